@@ -11,8 +11,8 @@ use std::sync::{Arc, RwLock};
 use std::task::{Context, Poll};
 use std::time::SystemTime;
 
+use bbq::service::stubs::queue_service_server::{QueueService, QueueServiceServer};
 use bbq_api::proto;
-use bbq_api::proto::queue_service_server::{QueueService, QueueServiceServer};
 use bbq_transport::h2::{self, H2Settings};
 use bbq_transport::h3::{self, H3Settings};
 use bbq_transport::quic::{self, QuicSettings};

@@ -1,4 +1,5 @@
-//! Compiles `proto/` into the server stubs, and into the descriptor set for reflection.
+//! Compiles `proto/` into the server's messages, and into the descriptor set for reflection. The root's
+//! `build.rs` generates the service traits.
 //!
 //! The server decodes published messages one at a time and delivers them without decoding, so its stubs declare
 //! the fields in `OPAQUE` as `bytes`. That is wire-compatible, because an embedded message is encoded like a
@@ -33,7 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     config.enable_type_names();
     tonic_prost_build::configure()
         .build_client(false)
-        .codec_path("crate::codec::BoundedCodec")
+        .build_server(false)
         .bytes(".bbq.v1")
         .btree_map(".bbq.v1.Message.attributes")
         .compile_fds_with_config(stubs.clone(), config)?;

@@ -19,6 +19,7 @@ use bbq_auth::identity::{Identity, Permission};
 use bbq_limits::{FairSemaphore, MemoryPressure, Permit, ShareExhausted, Slot, Slots};
 use bbq_transport::ConnectionSlot;
 use bbq_transport::body::{Guarded, ResetSignal, guard_until_end};
+use bbq_transport::{PeerInfo, Transport};
 use bbq_types::{DEFAULT_QUOTA_KEY, FairShare, Owner, Reloadable, TokenQuotas};
 use futures_util::TryFutureExt as _;
 use futures_util::future::{BoxFuture, Either};
@@ -27,7 +28,6 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::abort::Abortable;
-use super::peer::Peer;
 
 /// The path prefix of the calls that may use [`AdmissionSettings::admin_calls`].
 const ADMIN_SERVICE_PREFIX: &str = "/bbq.v1.AdminService/";
@@ -318,7 +318,7 @@ impl Admission {
     /// Admits a call without a token. At the limit, it evicts the oldest call of the IP address with the most
     /// calls, so a flood cannot block a health check.
     fn admit_unauthenticated(&self, request: &Request<Body>) -> Result<EvictableSlot, Rejection> {
-        let owner = request.extensions().get::<Peer>().map_or(Owner::UnixSocket, |peer| peer.owner.clone());
+        let owner = request.extensions().get::<PeerInfo>().map_or(Owner::UnixSocket, PeerInfo::owner);
         let signal = AbortSignal::default();
         let call = EvictableCall { owner: owner.clone(), signal: signal.clone() };
         let (slot, evicted) = self.unauthenticated_calls.admit(&owner, call).map_err(|usage| {
@@ -460,9 +460,12 @@ impl Consumers {
         owner: &Owner,
     ) -> Result<ConsumerPermits, Rejection> {
         // With the other transports, one address stands for many clients.
-        let peer = request.extensions().get::<Peer>().filter(|peer| ["h3", "h2"].contains(&peer.transport));
-        let acquire = |peer: &Peer| {
-            let address = peer.address.as_str().into();
+        let peer = request
+            .extensions()
+            .get::<PeerInfo>()
+            .filter(|peer| matches!(peer.transport, Transport::H3 | Transport::H2));
+        let acquire = |peer: &PeerInfo| {
+            let address = peer.address_text().into();
             self.by_connection.try_acquire_capped(&address, CONSUMERS_PER_CONNECTION).ok_or_else(|| {
                 let usage =
                     ShareExhausted { held: CONSUMERS_PER_CONNECTION, limit: CONSUMERS_PER_CONNECTION };
@@ -493,7 +496,7 @@ mod tests {
     }
 
     fn request_without_token(host: u8) -> Request<Body> {
-        let peer = peer_at(&format!("192.0.2.{host}:1"), "h3");
+        let peer = peer_at(&format!("192.0.2.{host}:1"));
         call("/open/Watch").extension(peer).body(Body::empty()).unwrap()
     }
 
@@ -681,7 +684,7 @@ mod tests {
         let layer = with_call_limit(100_000);
         let send = |path: &str, address: &str| {
             let mut request = request(path, "one", Consume);
-            request.extensions_mut().insert(peer_at(address, "h2"));
+            request.extensions_mut().insert(peer_at(address));
             start(&layer, request)
         };
         let mut held = Vec::new();

@@ -12,14 +12,13 @@ use std::task::{Context, Poll};
 use bbq_api::rejection::MaybeRejected;
 use bbq_auth::identity::Identity;
 use bbq_auth::{Authenticator, Credentials};
+use bbq_transport::PeerInfo;
 use bbq_types::Owner;
 use futures_util::future::{BoxFuture, Either};
 use http::header::AUTHORIZATION;
 use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service, ServiceExt as _};
-
-use super::peer::Peer;
 
 /// Rejects calls without valid credentials.
 #[derive(Clone)]
@@ -73,7 +72,7 @@ where
         if self.layer.public_prefixes.iter().any(|prefix| request.uri().path().starts_with(prefix)) {
             return Either::Left(MaybeRejected::forwarded(self.inner.call(attach_identity(request, None))));
         }
-        let peer = request.extensions().get::<Peer>();
+        let peer = request.extensions().get::<PeerInfo>();
         match self.layer.authenticator.identify_caller(
             request.headers(),
             request.extensions().get(),
@@ -84,7 +83,7 @@ where
             )),
             Ok(credentials @ Credentials::UnverifiedJwt(_)) => {
                 let Self { inner, layer } = self.clone();
-                let owner = peer.map_or(Owner::from_address(None), |peer| peer.owner.clone());
+                let owner = peer.map_or(Owner::from_address(None), PeerInfo::owner);
                 Either::Right(Box::pin(async move {
                     match layer.authenticator.verify(credentials, &owner).await {
                         Ok(identity) => inner.oneshot(attach_identity(request, Some(identity))).await,

@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
+use bbq_transport::PeerInfo;
 use bbq_transport::body;
 use http::{HeaderMap, Request, Response};
 use http_body::Body as HttpBody;
@@ -19,8 +20,6 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
-
-use super::peer::Peer;
 
 /// The name of the call duration histogram, for configuring its buckets.
 pub const DURATION_METRIC: &str = "bbq_call_duration_seconds";
@@ -82,7 +81,7 @@ struct Series {
 
 impl SeriesByMethod {
     fn series(&self, request: &Request<Body>) -> &Arc<Series> {
-        let transport = request.extensions().get::<Peer>().map_or(OTHER, |peer| peer.transport);
+        let transport = request.extensions().get::<PeerInfo>().map_or(OTHER, |peer| peer.transport.as_str());
         let SeriesByTransport(series) = self.known.get(request.uri().path()).unwrap_or(&self.other);
         let [.., other] = series;
         series.iter().find(|series| series.transport == transport).unwrap_or(other)
@@ -289,7 +288,7 @@ mod tests {
     const KNOWN: &str = "/bbq.v1.QueueService/Ack";
 
     fn request(path: &str) -> Request<Body> {
-        call(path).extension(peer_at("192.0.2.1:5", "h3")).body(Body::empty()).unwrap()
+        call(path).extension(peer_at("192.0.2.1:5")).body(Body::empty()).unwrap()
     }
 
     /// The exported lines that contain `part`, without comments and quantiles.

@@ -1,6 +1,6 @@
 //! The tower layers that every call passes through before it reaches a service.
 //!
-//! The order, outermost first, is [`peer`], [`metrics`], [`deadline`], [`auth`], [`revocation`],
+//! The order, outermost first, is [`span`], [`metrics`], [`deadline`], [`auth`], [`revocation`],
 //! [`admission`] and [`upload`].
 //!
 //! Invariants: a layer rejects a call by responding with a [`Rejection`](bbq_api::rejection::Rejection), never with a service
@@ -12,8 +12,8 @@ pub mod admission;
 pub mod auth;
 pub mod deadline;
 pub mod metrics;
-pub mod peer;
 pub mod revocation;
+pub mod span;
 pub mod upload;
 
 #[cfg(test)]
@@ -26,13 +26,12 @@ mod tests {
 
     use bbq_auth::identity::{Grant, Permission, QueuePattern};
     use bbq_auth::tokens::TokenTable;
-    use http::Request;
     use tonic::body::Body;
     use tower::{ServiceBuilder, ServiceExt as _};
 
     use super::admission::AdmissionSettings;
     use super::testing::{call, generous_admission, ok, read, responding};
-    use super::{admission, auth, deadline, metrics, peer, upload};
+    use super::{admission, auth, deadline, metrics, span, upload};
 
     #[tokio::test]
     async fn the_layers_compose() {
@@ -41,7 +40,7 @@ mod tests {
         let (_, secret) =
             table.commit(table.plan_create("test", vec![grant], None, SystemTime::UNIX_EPOCH).unwrap());
         let stack = ServiceBuilder::new()
-            .layer(peer::layer(|_: &Request<Body>| None))
+            .layer(span::layer())
             .layer(metrics::layer(&["/a/B"]))
             .layer(deadline::layer())
             .layer(auth::layer(

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use bbq_auth::identity::{Grant, Identity, Permission, QueuePattern};
 use bbq_limits::MemoryPressure;
+use bbq_transport::{PeerInfo, Transport};
 use bbq_types::{MemoryBudget, Owner, Reloadable, TokenQuotas};
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
@@ -17,19 +18,13 @@ use tonic::body::Body;
 use tower::{Service, service_fn};
 
 use super::admission::AdmissionSettings;
-use super::peer::Peer;
 
 pub(super) fn call(path: &str) -> http::request::Builder {
     Request::post(format!("http://test{path}"))
 }
 
-pub(super) fn peer_at(address: &str, transport: &'static str) -> Peer {
-    Peer {
-        address: address.to_owned(),
-        transport,
-        owner: Owner::from_address(address.parse().ok()),
-        certificate: None,
-    }
+pub(super) fn peer_at(address: &str) -> PeerInfo {
+    PeerInfo::new(address.parse().ok(), Transport::H3)
 }
 
 /// An identity with `permission` on all queues.

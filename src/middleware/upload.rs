@@ -22,6 +22,7 @@ use bbq_auth::identity::Identity;
 pub use bbq_limits::MemoryPressure;
 use bbq_limits::{FairSemaphore, Permit, ReceiveWindow, ShareExhausted, UNREAD_UPLOADS_MAX};
 use bbq_transport::body::{self, FramePoll};
+use bbq_transport::{PeerInfo, Transport};
 use bbq_types::{FairShare, Owner, SmallList};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -32,9 +33,6 @@ use pin_project_lite::pin_project;
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::body::Body;
 use tower::{Layer, Service};
-use xxhash_rust::xxh3::xxh3_64;
-
-use super::peer::Peer;
 
 const PUBLISH_PATH: &str = "/bbq.v1.QueueService/Publish";
 const RECEIVE_PATH: &str = "/bbq.v1.QueueService/Receive";
@@ -186,10 +184,11 @@ fn request_owner(request: &Request<Body>) -> Owner {
 
 /// Identifies the connection that a request arrived on. A follower forwards all calls of one caller over one
 /// connection, whatever their clients' addresses.
-fn connection_key(peer: Option<&Peer>, owner: &Owner) -> u64 {
+fn connection_key(peer: Option<&PeerInfo>, owner: &Owner) -> u64 {
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
     match peer {
-        Some(peer) if peer.transport != "node" => xxh3_64(peer.address.as_bytes()),
-        Some(_) | None => BuildHasherDefault::<DefaultHasher>::default().hash_one(owner),
+        Some(peer) if peer.transport != Transport::Node => hasher.hash_one(peer.address),
+        Some(_) | None => hasher.hash_one(owner),
     }
 }
 

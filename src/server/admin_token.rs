@@ -24,9 +24,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::first_start::{PROFILE_FILE, ProfileFile, https_url, update_profile_addresses};
-use super::tokens::{TokenWriter, now};
 use crate::cluster::{Cluster, Route, profile_url};
 use crate::config::Config;
+use crate::service::tokens::{TokenWriter, now};
 
 /// The empty file that asks the server for a new admin token.
 const REQUEST_FILE: &str = "admin-token.request";

@@ -9,20 +9,20 @@ use std::sync::{Arc, OnceLock};
 
 use bbq_auth::identity::Identity;
 use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
+use bbq_transport::PeerInfo;
 use http::Request;
 use tonic::body::Body;
 
 use super::methods::{BACKUP, CHANGES, READS};
-use super::tokens::now;
 use crate::middleware::metrics::{CallObserver, CallOutcome};
-use crate::middleware::peer::Peer;
+use crate::service::tokens::now;
 use crate::service::{AuditContext, AuditFields};
 
 /// Who made a call and what it acted on. Requests carry this extension if the audit log is enabled.
 struct AuditTrail {
     log: Arc<AuditLog>,
     method: &'static str,
-    peer: Option<Peer>,
+    peer: Option<PeerInfo>,
     identity: OnceLock<Arc<Identity>>,
     has_reached_handler: AtomicBool,
     context: AuditContext,
@@ -34,7 +34,7 @@ pub(super) fn observer(log: Arc<AuditLog>) -> CallObserver {
         let trail = Arc::new(AuditTrail {
             log: Arc::clone(&log),
             method,
-            peer: request.extensions().get::<Peer>().cloned(),
+            peer: request.extensions().get::<PeerInfo>().cloned(),
             identity: OnceLock::new(),
             has_reached_handler: AtomicBool::new(false),
             context: AuditContext::enabled(),
@@ -91,11 +91,12 @@ impl AuditTrail {
             request.into_iter().chain(result).reduce(|request, result| format!("{request}; {result}"));
         let identity = self.identity.get();
         let peer = self.peer.as_ref();
+        let address = peer.map(PeerInfo::address_text).unwrap_or_default();
         let entry = AuditEntry {
             token: identity.map(|identity| identity.name.as_str()),
             token_id: identity.map(|identity| identity.token_id.as_str()).filter(|id| !id.is_empty()),
             certificate: peer.and_then(|peer| peer.certificate.as_ref()?.first()),
-            peer: peer.map_or("", |peer| &peer.address),
+            peer: &address,
             object: object.as_deref(),
             detail: detail.as_deref(),
             ..AuditEntry::new(now(), self.method.rsplit('/').next().unwrap_or(self.method), outcome)

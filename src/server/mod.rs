@@ -58,6 +58,7 @@ pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, ConfigSources, PlaintextAddress};
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::upload::{MemoryPressure, UploadLayer};
+use crate::service::tokens::Tokens;
 use crate::service::{self, ClusterServer, Services};
 
 /// The task that runs the broker.
@@ -105,7 +106,8 @@ pub async fn run(
     let readiness = Readiness::new();
     let config = Config { http2: connections::fit_to_descriptor_limit(&config)?, ..config };
     let (spans, exporter) = bbq_telemetry::traces::start(&config.tracing)?.unzip();
-    let (audit, _audit_guard) = bbq_telemetry::audit::AuditLog::open(&config.audit, tokens::now)?.unzip();
+    let (audit, _audit_guard) =
+        bbq_telemetry::audit::AuditLog::open(&config.audit, service::tokens::now)?.unzip();
     let audit = audit.map(Arc::new);
     let observers = stack::call_observers(spans, audit.clone());
     let quota_reloader = reload::QuotaReloader::new(&config, sources, audit.clone());
@@ -356,9 +358,9 @@ fn stack_builder(
     Box::new(move |handle, cluster| {
         *lock_ignoring_poison(&queue_metrics) = Some(handle.queue_metrics());
         tokio::spawn(bbq_broker::refresh_oldest_message_times(handle.clone()));
-        let table =
-            Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator), handle.clone()));
-        let services = Services::new(handle, config.limits.clone(), table);
+        let ttl_max = Duration::from_millis(config.auth.token_ttl_max_ms);
+        let tokens = Tokens::new(Arc::clone(&authenticator), handle.clone(), ttl_max);
+        let services = Services::new(handle, config.limits.clone(), tokens);
         Ok(stack::build(
             &config,
             (&services, ClusterServer::new(Arc::new(ClusterAdmin(cluster)))),

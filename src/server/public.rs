@@ -21,13 +21,13 @@ use tower::util::BoxCloneSyncService;
 use tower::{Layer as _, ServiceBuilder, ServiceExt as _, service_fn};
 
 use super::methods::METHODS;
-use super::stack::{admission_settings, peer_of};
+use super::stack::admission_settings;
 use crate::cluster::Stack;
 use crate::config::Config;
 use crate::middleware::admission::AdmissionSettings;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::upload::UploadLayer;
-use crate::middleware::{admission, deadline, metrics, peer};
+use crate::middleware::{admission, deadline, metrics, span};
 
 const HEALTH_PREFIX: &str = "/grpc.health.v1.Health/";
 
@@ -56,7 +56,7 @@ pub(super) fn build(
     let health = admission::layer(for_health).layer(health);
     let reflection = admission::layer(for_reflection).layer(reflection()?);
     let stack = ServiceBuilder::new()
-        .layer(peer::layer(peer_of))
+        .layer(span::layer())
         .layer(metrics::layer(&METHODS.map(|(path, _)| path)).with_observers(observers))
         .layer(deadline::layer())
         .layer(uploads)

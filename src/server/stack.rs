@@ -1,7 +1,6 @@
 //! Builds the leader's tower stack, which every call but health and reflection passes through.
 //!
-//! The middleware and the services do not depend on each other. This file supplies the adapters between their
-//! types and the transport's, and the observers that feed tracing and the audit log.
+//! The layers are in `middleware`. This file orders them, and adds the observers for tracing and the audit log.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,7 +12,6 @@ use bbq_auth::identity::Identity;
 use bbq_telemetry::audit::AuditLog;
 use bbq_telemetry::traces::Spans;
 use bbq_transport::PeerInfo;
-use bbq_types::Owner;
 use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
@@ -23,13 +21,11 @@ use tower::{ServiceBuilder, ServiceExt as _};
 
 use super::audit;
 use super::methods::{METHODS, STREAMING};
-use super::tokens::IdentityPrincipal;
 use crate::cluster::Stack;
 use crate::config::Config;
 use crate::middleware::admission::AdmissionSettings;
 use crate::middleware::metrics::CallObserver;
-use crate::middleware::peer::Peer;
-use crate::middleware::{admission, auth, deadline, metrics, peer, revocation, upload};
+use crate::middleware::{admission, auth, deadline, metrics, revocation, span, upload};
 use crate::service::{Attempts, Caller, ClusterServer, NAMESPACE_HEADER, Services, attach_guards};
 
 /// The services that bypass the authentication layer. The KEDA scaler authenticates a token in the request.
@@ -49,8 +45,8 @@ pub(super) fn build(
     let request_bytes = config.limits.request_bytes;
     let attempts = Attempts::default();
     let stack = ServiceBuilder::new()
-        // First, so that all other layers have the peer and the span.
-        .layer(peer::layer(peer_of))
+        // First, so that all other layers log within the span.
+        .layer(span::layer())
         // Outside the layers that reject calls, so that rejections are counted.
         .layer(metrics::layer(&METHODS.map(|(path, _)| path)).with_observers(observers))
         // Outside everything that can wait.
@@ -128,30 +124,14 @@ fn translate_oversize(response: Response<Body>, limit: usize) -> Response<Body> 
     }
 }
 
-/// Converts the transport's `PeerInfo` to the middleware's `Peer`.
-pub(super) fn peer_of(request: &Request<Body>) -> Option<Peer> {
-    let info = request.extensions().get::<PeerInfo>()?;
-    let address = info.address.map_or_else(|| "unix".to_owned(), |address| address.to_string());
-    Some(Peer {
-        address,
-        transport: info.transport.as_str(),
-        owner: Owner::from_address(info.address),
-        certificate: info.certificate.clone(),
-    })
-}
-
 /// Adds the service's [`Caller`] to an authenticated request.
 fn attach_caller(mut request: Request<Body>, attempts: &Attempts) -> Request<Body> {
     let namespace = request.headers().get(NAMESPACE_HEADER).cloned();
     let extensions = request.extensions_mut();
-    if let (Some(identity), Some(peer)) = (extensions.get::<Arc<Identity>>(), extensions.get::<Peer>()) {
-        let connection = extensions.get::<PeerInfo>();
+    if let (Some(identity), Some(peer)) = (extensions.get::<Arc<Identity>>(), extensions.get::<PeerInfo>()) {
         let caller = Caller {
-            principal: Arc::new(IdentityPrincipal(Arc::clone(identity))),
-            peer: peer.address.clone(),
-            transport: peer.transport,
-            stream_ends_at: connection.and_then(|info| info.expires_at),
-            disconnect: connection.map(|info| info.disconnect.clone()).unwrap_or_default(),
+            identity: Arc::clone(identity),
+            peer: peer.clone(),
             audit: audit::enter_handler(extensions),
             namespace,
             attempts: attempts.clone(),

@@ -36,13 +36,13 @@ impl Rig {
         tokio::spawn(broker.run());
         let table = Arc::new(TokenTable::default());
         let all = Grant { permission: Permission::Admin, queues: QueuePattern::All };
-        let plan = table.plan_create("test", vec![all], None, tokens::now()).unwrap();
+        let plan = table.plan_create("test", vec![all], None, crate::service::tokens::now()).unwrap();
         handle.change_tokens(plan.changes).await.unwrap();
         let (_, secret) = plan.result;
         let authenticator =
             tokens::start_authenticator(&config, Arc::clone(&table), &mut tokio::task::JoinSet::new());
         let shared =
-            Arc::new(tokens::TableTokenStore::new(&config, Arc::clone(&authenticator), handle.clone()));
+            super::Tokens::new(Arc::clone(&authenticator), handle.clone(), std::time::Duration::ZERO);
         let services = Services::new(handle.clone(), config.limits.clone(), shared);
         let home = NodeContext { config: Arc::new(config.clone()), listen: config.listen };
         let hooks = Hooks {

@@ -1,6 +1,6 @@
 //! The authenticated caller of an RPC: authorization checks and the names it may see.
 //!
-//! The server builds a [`Caller`] from the middleware's results and stores it in the request extensions.
+//! A [`Caller`] joins the [`Identity`] that the auth layer has found with the connection that the call came on.
 //!
 //! Invariants:
 //! - A response or error never reveals the name of a queue or topic that the caller has no permission on.
@@ -10,12 +10,12 @@
 
 use std::sync::Arc;
 
+use bbq_auth::identity::{Grant, Identity, QueuePattern};
 use bbq_broker::{BrokerError, IfMissing, Precondition, Routed};
-use bbq_types::DisconnectCause;
+use bbq_transport::PeerInfo;
 pub(super) use bbq_types::Permission;
 use bbq_types::{QueueName, QueueOrigin, TopicName};
 use http::HeaderValue;
-use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use super::attempts::Attempts;
@@ -25,14 +25,8 @@ use super::{Services, status};
 /// The caller of an RPC. Every authenticated request has one in its extensions.
 #[derive(Clone)]
 pub struct Caller {
-    pub principal: Arc<dyn Principal>,
-    pub peer: String,
-    /// `h3`, `h2`, `h2c`, `web`, `sqs` or `node`.
-    pub transport: &'static str,
-    /// When the caller's streams must end because the connection reaches its maximum age.
-    pub stream_ends_at: Option<Instant>,
-    /// Why the call ends, if the transport drops it.
-    pub disconnect: DisconnectCause,
+    pub identity: Arc<Identity>,
+    pub peer: PeerInfo,
     pub audit: AuditContext,
     /// The request's [`NAMESPACE_HEADER`], by which a proxy may have chosen this cluster.
     pub namespace: Option<HeaderValue>,
@@ -50,7 +44,7 @@ impl Caller {
     /// Every handler begins with this. Fails with `ATTEMPT_SUPERSEDED` if the client has repeated the call.
     pub(super) fn from_request<T>(request: &Request<T>) -> Result<Self, Status> {
         let caller = request.extensions().get::<Self>().ok_or_else(status::no_caller)?;
-        caller.attempts.admit(caller.principal.name(), request.metadata())?;
+        caller.attempts.admit(&caller.identity.name, request.metadata())?;
         Ok(caller.clone())
     }
 
@@ -68,40 +62,39 @@ impl Caller {
     pub(super) fn authorize_topic(&self, any_of: &[Permission], topic: &TopicName) -> Result<(), Status> {
         let name = topic.as_str();
         self.enter(name, topic.namespace())?;
-        if any_of.iter().any(|&permission| self.principal.allows(permission, Some(name))) {
+        if any_of.iter().any(|&permission| self.identity.allows(permission, name)) {
             return Ok(());
         }
         let permission_names: Vec<_> = any_of.iter().map(|permission| permission.as_str()).collect();
-        Err(status::denied(self.principal.name(), &permission_names, Some(("topic", name))).into())
+        Err(status::denied(&self.identity.name, &permission_names, Some(("topic", name))).into())
     }
 
     /// The queue patterns of the caller's grants: a name, `prefix*`, or empty for all queues.
     pub(super) fn queue_patterns(&self) -> Vec<String> {
-        let mut grants = self.principal.grants();
-        if grants.iter().any(|grant| grant.permission == Permission::Admin) {
+        if self.identity.is_admin() {
             return vec![String::new()];
         }
-        grants.drain(..).map(|grant| grant.queues).collect()
+        self.identity.grants.iter().map(|grant| grant.queues.to_string()).collect()
     }
 
     /// The prefix of the most specific grant by which the caller may create `queue`, if that grant leaves the
     /// namespace to the caller: `shop` for `shop*`, and the empty string for a grant on all queues.
     pub(super) fn grant_prefix_without_namespace(&self, queue: &QueueName) -> Option<Arc<str>> {
-        if self.principal.allows(Permission::Admin, None) {
+        if self.identity.is_admin() {
             return None;
         }
-        let grants = self.principal.grants();
-        let patterns = grants.iter().filter(|grant| grant.permission.covers(Permission::Manage));
-        let prefixes = patterns.filter_map(|TokenGrant { queues, .. }| {
-            let is_complete = queues.is_empty() || queues == queue.as_str();
-            let prefix = queues.strip_suffix('*').or(is_complete.then_some(queues.as_str()))?;
-            queue.as_str().starts_with(prefix).then_some(prefix)
+        let applies = |grant: &&Grant| {
+            grant.permission.covers(Permission::Manage) && grant.queues.matches(queue.as_str())
+        };
+        let prefixes = self.identity.grants.iter().filter(applies).map(|grant| match &grant.queues {
+            QueuePattern::All => "",
+            QueuePattern::Exact(prefix) | QueuePattern::Prefix(prefix) => prefix,
         });
         prefixes.max_by_key(|prefix| prefix.len()).filter(|prefix| !prefix.contains('/')).map(Arc::from)
     }
 
     pub(super) fn can_see_queue(&self, queue: &QueueName, origin: QueueOrigin) -> bool {
-        allows(&*self.principal, &VIEW_PERMISSIONS, queue, origin)
+        allows(&self.identity, &VIEW_PERMISSIONS, queue, origin)
     }
 
     pub(super) fn can_manage(&self, queue: &QueueName) -> bool {
@@ -111,7 +104,7 @@ impl Caller {
     }
 
     pub(super) fn can_manage_queue(&self, queue: &QueueName, origin: QueueOrigin) -> bool {
-        allows(&*self.principal, &[Permission::Manage], queue, origin)
+        allows(&self.identity, &[Permission::Manage], queue, origin)
     }
 
     /// Whether the caller may see `queue`, whoever created it.
@@ -120,7 +113,7 @@ impl Caller {
     }
 
     pub(super) fn can_see_name(&self, name: &str) -> bool {
-        VIEW_PERMISSIONS.iter().any(|&permission| self.principal.allows(permission, Some(name)))
+        VIEW_PERMISSIONS.iter().any(|&permission| self.identity.allows(permission, name))
     }
 
     /// Requires the ADMIN permission. `object` names the token or node for the audit log, and may be empty.
@@ -128,21 +121,22 @@ impl Caller {
         if !object.is_empty() {
             self.audit.set_object(object);
         }
-        let allowed = self.principal.allows(Permission::Admin, None);
-        if allowed { Ok(()) } else { Err(status::denied(self.principal.name(), &["admin"], None).into()) }
+        let allowed = self.identity.is_admin();
+        if allowed { Ok(()) } else { Err(status::denied(&self.identity.name, &["admin"], None).into()) }
     }
 }
 
-/// Whether `principal` has one of the permissions on `queue`, given who created it.
-fn allows(principal: &dyn Principal, any_of: &[Permission], queue: &QueueName, origin: QueueOrigin) -> bool {
-    let allows_name = |name| any_of.iter().any(|&permission| principal.allows(permission, Some(name)));
+/// Whether `identity` has one of the permissions on `queue`, given who created it.
+fn allows(identity: &Identity, any_of: &[Permission], queue: &QueueName, origin: QueueOrigin) -> bool {
+    let allows_name = |name| any_of.iter().any(|&permission| identity.allows(permission, name));
     let Some(source) = queue.without_dead_letter_suffix().filter(|_| origin == QueueOrigin::Server) else {
         return allows_name(queue.as_str());
     };
-    let is_exact_grant = |grant: &TokenGrant| {
-        grant.queues == queue.as_str() && any_of.iter().any(|&permission| grant.permission.covers(permission))
+    let is_exact_grant = |grant: &Grant| {
+        matches!(&grant.queues, QueuePattern::Exact(name) if name == queue.as_str())
+            && any_of.iter().any(|&permission| grant.permission.covers(permission))
     };
-    allows_name(source) || principal.grants().iter().any(is_exact_grant)
+    allows_name(source) || identity.grants.iter().any(is_exact_grant)
 }
 
 impl Services {
@@ -158,7 +152,7 @@ impl Services {
         queue: &QueueName,
     ) -> Result<(), Status> {
         caller.enter(queue.as_str(), queue.namespace())?;
-        self.authorize_principal(&*caller.principal, any_of, queue, IfMissing::Pass)
+        self.authorize_identity(&caller.identity, any_of, queue, IfMissing::Pass)
     }
 
     /// Parses and authorizes the `queue` field of a request in which it may be empty.
@@ -185,7 +179,7 @@ impl Services {
         queue: &QueueName,
     ) -> Result<(), Status> {
         caller.enter(queue.as_str(), queue.namespace())?;
-        self.authorize_principal(&*caller.principal, any_of, queue, IfMissing::Fail)
+        self.authorize_identity(&caller.identity, any_of, queue, IfMissing::Fail)
     }
 
     /// Has the server create `queue` if it is a missing default dead-letter queue, and the caller would have
@@ -197,28 +191,28 @@ impl Services {
         queue: &QueueName,
     ) -> Result<(), Status> {
         if queue.without_dead_letter_suffix().is_some()
-            && allows(&*caller.principal, &[permission], queue, QueueOrigin::Server)
+            && allows(&caller.identity, &[permission], queue, QueueOrigin::Server)
         {
             self.broker.ensure_dead_letter_queue(queue.clone()).await?;
         }
         Ok(())
     }
 
-    /// `if_missing` applies if the principal's grants cover `queue` only as a default dead-letter queue.
-    pub(super) fn authorize_principal(
+    /// `if_missing` applies if the identity's grants cover `queue` only as a default dead-letter queue.
+    pub(super) fn authorize_identity(
         &mut self,
-        principal: &dyn Principal,
+        identity: &Identity,
         any_of: &[Permission],
         queue: &QueueName,
         if_missing: IfMissing,
     ) -> Result<(), Status> {
-        let if_from_user = allows(principal, any_of, queue, QueueOrigin::User);
+        let if_from_user = allows(identity, any_of, queue, QueueOrigin::User);
         let if_from_server = match queue.without_dead_letter_suffix() {
-            Some(_) => allows(principal, any_of, queue, QueueOrigin::Server),
+            Some(_) => allows(identity, any_of, queue, QueueOrigin::Server),
             None => if_from_user,
         };
         let denied = || BrokerError::Denied {
-            token: principal.name().to_owned(),
+            token: identity.name.clone(),
             any_of: any_of.iter().map(|permission| permission.as_str()).collect(),
             queue: queue.clone(),
         };
@@ -231,27 +225,6 @@ impl Services {
         self.broker.require(Precondition { queue: queue.clone(), origin, if_missing, error: denied() });
         Ok(())
     }
-}
-
-/// A permission on a set of queues.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TokenGrant {
-    pub permission: Permission,
-    /// A name, a prefix followed by `*`, or empty for all queues.
-    pub queues: String,
-}
-
-/// An authenticated identity and its permissions.
-pub trait Principal: Send + Sync {
-    /// Whether the principal has `permission` on `queue`. `None` checks a server-wide permission.
-    fn allows(&self, permission: Permission, queue: Option<&str>) -> bool;
-    fn grants(&self) -> Vec<TokenGrant>;
-    /// The token ID.
-    fn id(&self) -> &str;
-    /// The token name.
-    fn name(&self) -> &str;
-    /// Whether the token has expired, as opposed to being valid or revoked.
-    fn has_expired(&self) -> bool;
 }
 
 impl Caller {

@@ -114,7 +114,7 @@ mod tests {
         AckRequest {
             queue: queue.to_owned(),
             receipts: receipts.iter().map(ToString::to_string).collect(),
-            results: Default::default(),
+            ..Default::default()
         }
     }
 

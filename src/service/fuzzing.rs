@@ -4,15 +4,17 @@
 //! within the documented limits.
 
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use bbq_api::codec::BoundedCodec;
-use bbq_broker::fuzzing::{ConfiguredBounds, listen};
-use bbq_types::{Duration, Permission, QueueName, WallTime};
+use bbq_auth::Authenticator;
+use bbq_auth::identity::{Grant, Identity, QueuePattern};
+use bbq_broker::fuzzing::{ConfiguredBounds, Listener, listen};
+use bbq_transport::{PeerInfo, Transport};
+use bbq_types::{Permission, QueueName};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use prost::Message;
@@ -23,10 +25,8 @@ use tonic::{Code, Status, Streaming};
 use tower_service::Service as _;
 
 use super::proto::{self, PublishRequest};
-use super::{
-    Caller, NewToken, Principal, RequestLimits, Services, TokenError, TokenGrant, TokenRecord, TokenReply,
-    TokenStore,
-};
+use super::tokens::{Tokens, now};
+use super::{Caller, RequestLimits, Services};
 
 /// The fuzzed RPCs. The first byte of an input indexes this list, so appending keeps the corpus valid.
 const CALLS: [&str; 47] = [
@@ -79,8 +79,8 @@ const CALLS: [&str; 47] = [
     "AdminService/RunSchedule",
 ];
 
-/// The prefix of the names on which the test caller has no permission.
-const FORBIDDEN: &str = "no";
+/// The prefix of the names on which the restricted caller has no permission.
+const FORBIDDEN: char = 'n';
 
 /// The runtime for all fuzz inputs. It is never dropped, so any thread can use it.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
@@ -123,6 +123,34 @@ pub fn messages(bytes: &[u8]) {
 pub fn requests(bytes: &[u8]) {
     let Some((&selector, request)) = bytes.split_first() else { return };
     let call = CALLS[usize::from(selector) % CALLS.len()];
+    let (code, listener) =
+        run(vec![Grant { permission: Permission::Admin, queues: QueuePattern::All }], call, request);
+    let is_rejected = matches!(code, Code::InvalidArgument | Code::ResourceExhausted);
+    if listener.request_count > 0 {
+        // The stub broker fails every request with UNAVAILABLE.
+        assert_eq!(code, Code::Unavailable, "{call}");
+        check_accepted(call, request);
+    } else {
+        let without_broker = match call {
+            "AdminService/GetServer" | "AdminService/CreateWebLogin" | "AdminService/ListTokens" => {
+                Some(Code::Ok)
+            }
+            "AdminService/RevokeToken" | "AdminService/RotateToken" => Some(Code::NotFound),
+            _ => None,
+        };
+        assert!(is_rejected || Some(code) == without_broker, "{call}: {code:?}");
+    }
+
+    let grant =
+        |letter: char| Grant { permission: Permission::Manage, queues: QueuePattern::Prefix(letter.into()) };
+    let (_, listener) =
+        run(('a'..='z').filter(|&letter| letter != FORBIDDEN).map(grant).collect(), call, request);
+    let forbidden = listener.names.iter().find(|name| name.starts_with(FORBIDDEN));
+    assert_eq!(forbidden, None, "{call}: the broker was called for a forbidden name");
+}
+
+/// Makes one call with `grants`. Returns its status code, and the stub broker with what it has received.
+fn run(grants: Vec<Grant>, call: &str, request: &[u8]) -> (Code, Listener) {
     // Use small limits, so that short inputs can exceed them.
     let limits = RequestLimits {
         message_bytes: 64,
@@ -137,35 +165,17 @@ pub fn requests(bytes: &[u8]) {
         in_flight_messages: limits.in_flight_messages,
         in_flight_bytes: limits.in_flight_bytes,
     });
-    let tokens = Arc::new(CountingTokenStore::default());
-    let services = Services::new(handle, limits, tokens.clone());
+    let authenticator = Arc::new(Authenticator { table: Arc::default(), jwts: None, clock: now });
+    let services = Services::new(handle.clone(), limits, Tokens::new(authenticator, handle, Duration::ZERO));
+    let identity = Identity::new("id".to_owned(), "anybody".to_owned(), grants);
     let code = RUNTIME.block_on(async {
         tokio::select! {
             biased;
-            code = call_service(services, call, request) => code,
+            code = call_service(services, identity, call, request) => code,
             never = listener.listen() => match never {},
         }
     });
-    assert_eq!(tokens.violations.load(Ordering::Relaxed), 0, "{call}: an invalid token was stored");
-    let token_calls = tokens.calls.load(Ordering::Relaxed);
-    match (listener.request_count, token_calls) {
-        // These calls use neither the broker nor the token store.
-        (0, 0) if ["AdminService/GetServer", "AdminService/CreateWebLogin"].contains(&call) => {
-            assert!(matches!(code, Code::Ok | Code::InvalidArgument), "{code:?}");
-        }
-        (0, 0) => assert!(
-            matches!(code, Code::InvalidArgument | Code::ResourceExhausted | Code::PermissionDenied),
-            "{call}: unexpected code for a rejected request: {code:?}"
-        ),
-        (0, _) => assert!(matches!(code, Code::Ok | Code::NotFound), "{call}: {code:?}"),
-        // The stub broker fails every request with UNAVAILABLE.
-        _ => assert_eq!(code, Code::Unavailable, "{call}"),
-    }
-    let forbidden = listener.names.iter().find(|name| name.starts_with(FORBIDDEN));
-    assert_eq!(forbidden, None, "{call}: the broker was called for a forbidden name");
-    if listener.request_count > 0 {
-        check_accepted(call, request);
-    }
+    (code, listener)
 }
 
 /// Checks the fields of an accepted request that never reach the broker.
@@ -206,7 +216,7 @@ fn check_accepted(call: &str, request: &[u8]) {
 }
 
 /// Calls the service as a transport would, and returns the status code.
-async fn call_service(services: Services, call: &str, request: &[u8]) -> Code {
+async fn call_service(services: Services, identity: Identity, call: &str, request: &[u8]) -> Code {
     let mut body = BytesMut::with_capacity(5 + request.len());
     body.put_u8(0);
     body.put_u32(u32::try_from(request.len()).expect("inputs are small"));
@@ -214,11 +224,8 @@ async fn call_service(services: Services, call: &str, request: &[u8]) -> Code {
     let caller = Caller {
         namespace: None,
         attempts: super::Attempts::default(),
-        principal: Arc::new(TestPrincipal),
-        peer: "peer".to_owned(),
-        transport: "h3",
-        stream_ends_at: None,
-        disconnect: bbq_types::DisconnectCause::default(),
+        identity: Arc::new(identity),
+        peer: PeerInfo::new(None, Transport::H3),
         audit: super::AuditContext::default(),
     };
     let request = http::Request::post(format!("http://test/bbq.v1.{call}"))
@@ -237,86 +244,6 @@ async fn call_service(services: Services, call: &str, request: &[u8]) -> Code {
     }
     let collected = response.into_body().collect().await.expect("cannot read the response");
     collected.trailers().and_then(Status::from_header_map).expect("the response has no status").code()
-}
-
-/// Has every permission, except on names that start with [`FORBIDDEN`].
-struct TestPrincipal;
-
-impl Principal for TestPrincipal {
-    fn allows(&self, _: Permission, queue: Option<&str>) -> bool {
-        queue.is_none_or(|name| !name.starts_with(FORBIDDEN))
-    }
-
-    fn grants(&self) -> Vec<TokenGrant> {
-        vec![TokenGrant { permission: Permission::Admin, queues: String::new() }]
-    }
-
-    fn id(&self) -> &str {
-        self.name()
-    }
-
-    fn name(&self) -> &str {
-        "anybody"
-    }
-
-    fn has_expired(&self) -> bool {
-        false
-    }
-}
-
-/// A token store that only counts calls.
-#[derive(Default)]
-struct CountingTokenStore {
-    calls: AtomicUsize,
-    violations: AtomicUsize,
-}
-
-impl CountingTokenStore {
-    fn token(&self) -> TokenRecord {
-        self.calls.fetch_add(1, Ordering::Relaxed);
-        TokenRecord {
-            id: "id".to_owned(),
-            name: "name".to_owned(),
-            grants: Vec::new(),
-            created_at: WallTime(0),
-            expires_at: None,
-            certificate: None,
-            last_used_at: None,
-            sqs_namespace: None,
-        }
-    }
-}
-
-impl TokenStore for CountingTokenStore {
-    fn create<'a>(
-        &'a self,
-        name: &'a str,
-        grants: &'a [TokenGrant],
-        _: Option<Duration>,
-        _: super::TokenKind,
-    ) -> TokenReply<'a, NewToken> {
-        if !(1..=128).contains(&name.len()) || !(1..=100).contains(&grants.len()) {
-            self.violations.fetch_add(1, Ordering::Relaxed);
-        }
-        let token = TokenRecord { grants: grants.to_vec(), ..self.token() };
-        Box::pin(async { Ok(NewToken { token, secret: "secret".to_owned(), access_key_id: String::new() }) })
-    }
-
-    fn rotate<'a>(&'a self, _: &'a str, _: Duration) -> TokenReply<'a, NewToken> {
-        Box::pin(async { Err(TokenError::NotFound(self.token().id)) })
-    }
-
-    fn authenticate<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Option<Arc<dyn Principal>>> {
-        Box::pin(async { None })
-    }
-
-    fn list(&self) -> Vec<TokenRecord> {
-        vec![self.token(), self.token()]
-    }
-
-    fn revoke<'a>(&'a self, _: &'a str) -> TokenReply<'a, ()> {
-        Box::pin(async { Err(TokenError::NotFound(self.token().id)) })
-    }
 }
 
 #[cfg(test)]

@@ -1,62 +1,55 @@
 //! The gRPC services, which translate between protobuf and the broker.
 //!
-//! `queue_service` is the data plane, and `admin_service` the control plane. A handler authorizes the
-//! caller (`caller`), validates the request (`validate`) and then calls the broker.
+//! Each service has a folder: `queue` with Publish, Subscribe, Ack and Nack, `admin`, `cluster`, and `autoscaler`
+//! for KEDA. The files beside them are shared. A handler authorizes the caller (`caller`), validates the request
+//! (`validate`) and then calls the broker.
 //!
 //! Invariants: every field is validated once, here. An unsupported value is rejected, never ignored.
 
-mod admin_service;
+mod admin;
 mod attempts;
 mod audit;
 mod autoscaler;
-mod backup;
 mod caller;
 mod cluster;
 mod digest;
-mod explain;
-mod failures;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
-mod heartbeat;
-mod jobs;
-mod overview;
-mod queue_service;
-mod queue_settings;
-mod redrive;
+mod queue;
 mod response;
-mod schedules;
-mod selection;
 mod sending;
 mod settings;
-mod tokens;
-mod topics;
-mod transact;
+pub mod tokens;
 mod validate;
-mod watch;
 mod wire;
 
 use std::sync::Arc;
 
+pub use admin::backup::backup_chunks;
 pub use attempts::Attempts;
 pub use audit::{AuditContext, AuditFields};
-pub use backup::backup_chunks;
 use bbq_api::{proto, status};
 use bbq_broker::Handle;
 use bbq_limits::{FairSemaphore, Permit};
 use bbq_transport::body;
 use bbq_types::FairShare;
-pub use caller::{Caller, NAMESPACE_HEADER, Principal, TokenGrant};
+pub use caller::{Caller, NAMESPACE_HEADER};
 pub use cluster::{ClusterControl, ClusterError, ClusterReply, ClusterServer, RotationStep};
-#[cfg(test)]
-pub(crate) use jobs::WaitingCalls;
-use proto::admin_service_server::AdminServiceServer;
-use proto::queue_service_server::QueueServiceServer;
+pub(crate) use queue::jobs::WaitingCalls;
 pub use response::attach_guards;
 pub use settings::RequestLimits;
-pub use tokens::{NewToken, TokenError, TokenKind, TokenRecord, TokenReply, TokenStore};
+use stubs::admin_service_server::AdminServiceServer;
+use stubs::queue_service_server::QueueServiceServer;
+use tokens::Tokens;
 use tonic::{Request, Response, Status};
 
 use self::response::with_body;
+
+/// The service traits and their servers, which `build.rs` generates from `proto/`.
+#[allow(clippy::all, clippy::pedantic, reason = "generated code")]
+pub mod stubs {
+    tonic::include_proto!("bbq.v1");
+}
 
 /// The maximum number of calls in progress that read topics or messages, across all callers.
 const READS_MAX: u64 = 32;
@@ -69,19 +62,19 @@ const LIST_PAGE_BYTES: u32 = 256 << 10;
 pub struct Services {
     pub(crate) broker: Handle,
     pub(crate) limits: Arc<RequestLimits>,
-    pub(crate) tokens: Arc<dyn TokenStore>,
+    pub(crate) tokens: Arc<Tokens>,
     read_permits: FairSemaphore<Arc<str>>,
-    waiting_calls: jobs::WaitingCalls,
+    waiting_calls: WaitingCalls,
 }
 
 impl Services {
     #[must_use]
-    pub fn new(broker: Handle, limits: RequestLimits, tokens: Arc<dyn TokenStore>) -> Self {
+    pub fn new(broker: Handle, limits: RequestLimits, tokens: Tokens) -> Self {
         Self {
             broker,
-            waiting_calls: jobs::WaitingCalls::new(limits.calls),
+            waiting_calls: WaitingCalls::new(limits.calls),
             limits: Arc::new(limits),
-            tokens,
+            tokens: Arc::new(tokens),
             read_permits: FairSemaphore::new(FairShare::new(READS_MAX)),
         }
     }
@@ -89,12 +82,12 @@ impl Services {
     /// Returns the caller, and a copy of `self` whose broker requests count against the caller's fair share.
     fn for_caller<T>(&self, request: &Request<T>) -> Result<(Self, Caller), Status> {
         let caller = Caller::from_request(request)?;
-        let broker = self.broker.for_caller(caller.principal.name());
+        let broker = self.broker.for_caller(&caller.identity.name);
         Ok((Self { broker, ..self.clone() }, caller))
     }
 
     fn read_permit(&self, caller: &Caller) -> Result<Permit<Arc<str>>, Status> {
-        let name: Arc<str> = caller.principal.name().into();
+        let name: Arc<str> = caller.identity.name.as_str().into();
         self.read_permits.try_acquire(&name, 1).map_err(|_| status::too_many_reads(&name))
     }
 
@@ -126,7 +119,7 @@ impl Services {
         build: impl Future<Output = Result<T, Status>>,
     ) -> Result<Response<T>, Status> {
         let permit = self.broker.reserve_response(reserved_bytes).await;
-        let permit = permit.ok_or_else(|| status::too_many_reads(caller.principal.name()))?;
+        let permit = permit.ok_or_else(|| status::too_many_reads(&caller.identity.name))?;
         let page = build.await?;
         let permit = permit.resized(u32::try_from(page.encoded_len()).unwrap_or(u32::MAX));
         Ok(with_body(page, |encoded| {

@@ -10,18 +10,19 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
-use bbq_broker::UnsentCounters;
+use bbq_broker::{LeaseGuard, UnsentCounters};
 use bbq_transport::body::{self, FramePoll};
 use bytes::{Buf as _, Bytes};
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{Stream, StreamExt as _, stream};
 use http::HeaderMap;
 use http_body::{Body as HttpBody, Frame};
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Response, Status};
 
-use super::proto::{Delivery, SubscribeResponse};
+use super::proto::{Delivery, ReceiveResponse, SubscribeResponse};
+use super::response::{keep_leases_at_end, with_body};
 
 /// The size of the pieces that a transport gets.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -32,9 +33,32 @@ const DELIVERIES_FIELD: u32 = 1;
 /// The number of `Delivery.message`.
 const MESSAGE_FIELD: u32 = 6;
 
+/// The stream type that tonic's trait asks for. tonic gets an empty one, and the body that it makes of that is
+/// replaced with one that encodes the deliveries in chunks.
+pub(super) type DeliveryStream = stream::Empty<Result<SubscribeResponse, Status>>;
+
+/// The response that sends `responses`, and reports its progress to `unsent`.
+pub(super) fn subscribe_response(
+    responses: impl Stream<Item = Result<SubscribeResponse, Status>> + Send + Unpin + 'static,
+    unsent: Arc<UnsentCounters>,
+) -> Response<DeliveryStream> {
+    with_body(stream::empty(), |_| evictable(encode_deliveries(responses), unsent))
+}
+
+/// The response that sends `deliveries`. They are requeued unless the transport takes all of it.
+pub(super) fn receive_response(
+    deliveries: Vec<Delivery>,
+    lease_guard: LeaseGuard,
+) -> Response<ReceiveResponse> {
+    let unsent = lease_guard.counters().cloned().unwrap_or_default();
+    let body = encode_deliveries(stream::iter([Ok(SubscribeResponse { deliveries, ..Default::default() })]));
+    let body = keep_leases_at_end(body, lease_guard);
+    with_body(ReceiveResponse::default(), |_| evictable(body, unsent))
+}
+
 /// Encodes `responses` as gRPC messages, followed by the status. It also serves for a `ReceiveResponse`,
 /// which has the same encoding as a `SubscribeResponse` with only deliveries.
-pub(super) fn deliveries(
+fn encode_deliveries(
     responses: impl Stream<Item = Result<SubscribeResponse, Status>> + Send + Unpin + 'static,
 ) -> Body {
     let deliveries = Vec::new().into_iter();
@@ -197,7 +221,7 @@ impl HttpBody for EvictableBody {
 mod tests {
     use http_body_util::BodyExt as _;
 
-    use super::super::proto::{ReceiptFailure, ReceiveResponse};
+    use super::super::proto::ReceiptFailure;
     use super::*;
 
     #[tokio::test]
@@ -215,7 +239,7 @@ mod tests {
             SubscribeResponse { lost: vec![ReceiptFailure::default()], ..Default::default() },
         ];
         let items = responses.clone().map(Ok).into_iter().chain([Err(Status::aborted("the end"))]);
-        let mut body = deliveries(futures_util::stream::iter(items));
+        let mut body = encode_deliveries(futures_util::stream::iter(items));
         let mut bytes = Vec::new();
         let trailers = loop {
             match body.frame().await.unwrap().unwrap().into_data() {

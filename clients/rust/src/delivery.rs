@@ -260,6 +260,7 @@ impl Delivery {
             queue: self.queue().to_owned(),
             receipts: vec![self.handle.receipt.clone()],
             results: by_receipt(&self.handle.receipt, &self.handle.reported().result),
+            any_attempt: false,
         };
         let (Target::Queue(destination) | Target::Topic(destination)) = &target;
         let mut messages = vec![proto::Message::from(message)];

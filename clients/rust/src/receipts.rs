@@ -110,6 +110,7 @@ impl Rpc {
                 queue: queue.to_owned(),
                 receipts: to_owned_strings(receipts),
                 results: HashMap::new(),
+                any_attempt: false,
             };
             let response = call!(self, queue_service, ack, request).await?;
             failed.extend(response.failures.into_iter().map(FailedReceipt::from));

@@ -135,7 +135,8 @@ impl Direct {
         let failures = match &pending.disposition {
             Disposition::Ack => {
                 let results = by_receipt(&pending.receipt, &pending.ack_result);
-                let request = proto::AckRequest { queue: self.queue.clone(), receipts, results };
+                let request =
+                    proto::AckRequest { queue: self.queue.clone(), receipts, results, any_attempt: false };
                 call!(self.client.rpc, queue_service, ack, request).await?.failures
             }
             Disposition::Nack(nack) => {

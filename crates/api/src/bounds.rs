@@ -159,7 +159,7 @@ mod tests {
 
     fn transaction(receipts: Vec<String>) -> TransactRequest {
         TransactRequest {
-            acks: vec![AckRequest { queue: "q".to_owned(), receipts, results: Default::default() }],
+            acks: vec![AckRequest { queue: "q".to_owned(), receipts, ..Default::default() }],
             ..TransactRequest::default()
         }
     }

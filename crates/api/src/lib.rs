@@ -10,7 +10,7 @@ pub mod reason;
 pub mod rejection;
 pub mod status;
 
-/// The code generated from `proto/`.
+/// The messages generated from `proto/`.
 #[allow(clippy::all, clippy::pedantic, reason = "generated code")]
 pub mod proto {
     tonic::include_proto!("bbq.v1");

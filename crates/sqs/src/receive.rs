@@ -234,8 +234,12 @@ impl Call {
         handles: Vec<String>,
         codes: StaleCodes,
     ) -> Result<Vec<Result<Value, Error>>, Error> {
-        let request =
-            proto::AckRequest { queue: name.full(), receipts: handles.clone(), results: Default::default() };
+        let request = proto::AckRequest {
+            queue: name.full(),
+            receipts: handles.clone(),
+            any_attempt: true,
+            ..Default::default()
+        };
         let failures = by_receipt(self.unary(rpc::ACK, request).await?.failures);
         let is_fifo = !failures.is_empty() && self.config(name).await?.is_fifo();
         let result = |handle: &String| match failures.get(handle).filter(|_| handle != NO_LEASE) {

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 use bbq_types::CertificateNames;
-use bbq_types::{Disconnect, DisconnectCause};
+use bbq_types::{Disconnect, DisconnectCause, Owner};
 use tokio::time::Instant;
 use tonic::transport::server::TcpConnectInfo;
 
@@ -68,6 +68,18 @@ impl PeerInfo {
             expires_at: None,
             disconnect: DisconnectCause::default(),
         }
+    }
+
+    /// The address for logs and listings: `192.0.2.1:50000`, or `unix`.
+    #[must_use]
+    pub fn address_text(&self) -> String {
+        self.address.map_or_else(|| "unix".to_owned(), |address| address.to_string())
+    }
+
+    /// The key under which shared limits count the peer's unauthenticated calls.
+    #[must_use]
+    pub fn owner(&self) -> Owner {
+        Owner::from_address(self.address)
     }
 
     /// Records why the connection ends. Must be called before its calls are dropped.

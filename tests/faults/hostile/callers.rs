@@ -114,7 +114,7 @@ async fn a_token_with_all_its_long_polls_waiting_can_still_work() {
     let ack = proto::AckRequest {
         queue: "empty".to_owned(),
         receipts: vec!["unknown".to_owned()],
-        results: Default::default(),
+        ..Default::default()
     };
     assert_eq!(raw.queues.ack(ack).await.unwrap().into_inner().failures.len(), 1);
     let (_, secret) = token(&server, "other", Permission::Publish, "").await;

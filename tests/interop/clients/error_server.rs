@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bbq::service::stubs::queue_service_server::{QueueService, QueueServiceServer};
 use bbq_api::proto::publish_request::Target;
-use bbq_api::proto::queue_service_server::{QueueService, QueueServiceServer};
 use bbq_api::proto::{
     AckRequest, AckResponse, ExtendRequest, ExtendResponse, HeartbeatRequest, HeartbeatResponse, NackRequest,
     NackResponse, PublishRequest, PublishResponse, ReceiveRequest, ReceiveResponse, SubscribeRequest,

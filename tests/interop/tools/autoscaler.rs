@@ -12,7 +12,7 @@ use tokio::process::Command;
 async fn call_scaler(server: &Server, method: &str, request: &Value) -> Result<Vec<Value>, String> {
     let mut command = Command::new(tool("grpcurl"));
     command.arg("-cacert").arg(server.data().join("ca.pem"));
-    command.arg("-import-path").arg(bbq_harness::root().join("src/service"));
+    command.arg("-import-path").arg(bbq_harness::root().join("src/service/autoscaler"));
     command.args(["-proto", "autoscaler.proto"]);
     command.args(["-max-time", "3", "-d", &request.to_string(), &server.address.to_string()]);
     command.arg(format!("externalscaler.ExternalScaler/{method}"));

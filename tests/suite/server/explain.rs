@@ -130,7 +130,7 @@ async fn explain_names_what_the_workers_are_doing() {
     let request = proto::AckRequest {
         queue: scene.queue.clone(),
         receipts: scene.receive(1).await,
-        results: Default::default(),
+        ..Default::default()
     };
     scene.raw.queues.ack(request).await.unwrap();
     scene.publish("b").await;
@@ -318,7 +318,7 @@ async fn explain_remembers_what_has_just_happened() {
     let ack = proto::AckRequest {
         queue: scene.queue.clone(),
         receipts: scene.next_receipt().await,
-        results: Default::default(),
+        ..Default::default()
     };
     scene.raw.queues.ack(ack).await.unwrap();
     scene.expect(0, Reason::Empty, &["1 attempt failed"]).await;

@@ -102,11 +102,8 @@ async fn a_token_whose_idle_subscriptions_fill_its_share_can_still_publish_and_s
     let extend =
         proto::ExtendRequest { queue: queue.clone(), receipts: receipts.clone(), ..Default::default() };
     assert_eq!(shop.queues.extend(extend).await.unwrap().into_inner().failures, []);
-    let ack = proto::AckRequest {
-        queue: queue.clone(),
-        receipts: receipts[..1].to_vec(),
-        results: Default::default(),
-    };
+    let ack =
+        proto::AckRequest { queue: queue.clone(), receipts: receipts[..1].to_vec(), ..Default::default() };
     assert_eq!(shop.queues.ack(ack).await.unwrap().into_inner().failures, []);
     let nack = proto::NackRequest { queue, receipts: receipts[1..].to_vec(), ..Default::default() };
     assert_eq!(shop.queues.nack(nack).await.unwrap().into_inner().failures, []);
@@ -128,7 +125,7 @@ async fn dead_letter_reasons_cannot_be_traded_for_quota() {
         messages: vec![proto::Message { body: vec![0; 1000].into(), ..Default::default() }],
         ..Default::default()
     };
-    let acks = vec![proto::AckRequest { queue: "dead".to_owned(), receipts, results: Default::default() }];
+    let acks = vec![proto::AckRequest { queue: "dead".to_owned(), receipts, ..Default::default() }];
     let trade = proto::TransactRequest { acks, publishes: vec![publish], ..Default::default() };
     assert_eq!(expect_status(Raw::connect(&server).await.queues.transact(trade).await).1, "QUOTA_EXCEEDED");
 }

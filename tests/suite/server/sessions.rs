@@ -62,7 +62,7 @@ impl Worker {
         let request = proto::AckRequest {
             queue: QUEUE.to_owned(),
             receipts: vec![receipt.to_owned()],
-            results: Default::default(),
+            ..Default::default()
         };
         let response = within("an ack", self.raw.queues.ack(request)).await.unwrap().into_inner();
         assert_eq!(response.failures, [], "the receipt still counts");

@@ -18,7 +18,7 @@ use tonic_types::StatusExt as _;
 
 fn ack(queue: &str, receipts: &[&str]) -> proto::AckRequest {
     let receipts = receipts.iter().map(|&receipt| receipt.to_owned()).collect();
-    proto::AckRequest { queue: queue.to_owned(), receipts, results: Default::default() }
+    proto::AckRequest { queue: queue.to_owned(), receipts, ..Default::default() }
 }
 
 fn publish_to(target: Target, key: &str, bodies: &[&str]) -> proto::PublishRequest {

@@ -178,13 +178,10 @@ async fn a_settlement_is_rejected_only_if_it_is_ambiguous_or_has_the_wrong_numbe
     raw.queues.extend(request).await.unwrap();
     let request = proto::NackRequest { dead_letter: true, snooze: true, ..nack() };
     assert_eq!(expect_status(raw.queues.nack(request).await).0, Code::InvalidArgument);
-    let request = proto::AckRequest { queue: queue(), receipts: Vec::new(), results: Default::default() };
+    let request = proto::AckRequest { queue: queue(), receipts: Vec::new(), ..Default::default() };
     assert_invalid_field(raw.queues.ack(request).await, "receipts");
-    let request = proto::AckRequest {
-        queue: queue(),
-        receipts: vec![String::new(); 10_001],
-        results: Default::default(),
-    };
+    let request =
+        proto::AckRequest { queue: queue(), receipts: vec![String::new(); 10_001], ..Default::default() };
     assert_eq!(expect_status(raw.queues.ack(request).await).0, Code::ResourceExhausted);
 }
 
@@ -265,7 +262,7 @@ async fn every_call_rejects_an_invalid_name() {
         let receive = proto::ReceiveRequest { queue: name(), ..Default::default() };
         assert_invalid_field(queues.receive(receive).await, "queue");
         let receipts = || vec!["1.1.1.1".to_owned()];
-        let ack = proto::AckRequest { queue: name(), receipts: receipts(), results: Default::default() };
+        let ack = proto::AckRequest { queue: name(), receipts: receipts(), ..Default::default() };
         assert_invalid_field(queues.ack(ack).await, "queue");
         let nack = proto::NackRequest { queue: name(), receipts: receipts(), ..Default::default() };
         assert_invalid_field(queues.nack(nack).await, "queue");

@@ -134,7 +134,7 @@ pub async fn stale(context: &Context) -> Outcome {
         }
         other => return Err(format!("an ack of what somebody else has: {other:?}").into()),
     }
-    let ack = AckRequest { queue: queue.clone(), receipts: old.to_vec(), results: Default::default() };
+    let ack = AckRequest { queue: queue.clone(), receipts: old.to_vec(), ..Default::default() };
     let transaction = TransactRequest { acks: vec![ack], ..TransactRequest::default() };
     match client.transact(transaction).await {
         Err(error @ Error::Aborted(_)) => expect_eq("the reason", error.reason(), Some("STALE_RECEIPT"))?,

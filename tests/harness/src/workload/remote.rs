@@ -260,7 +260,7 @@ impl Link for Remote {
             ..Default::default()
         };
         let request = proto::TransactRequest {
-            acks: vec![proto::AckRequest { queue: self.name(from), receipts, results: Default::default() }],
+            acks: vec![proto::AckRequest { queue: self.name(from), receipts, ..Default::default() }],
             publishes: queues.iter().map(publish).collect(),
             ..Default::default()
         };

@@ -1217,7 +1217,11 @@ type AckRequest struct {
 	Receipts []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	// By receipt, the results for GetMessage: at most 16 KiB each. An ack never fails over its result; see
 	// `MessageStatus.result_dropped`. The result of a message without an `id` is ignored.
-	Results       map[string][]byte `protobuf:"bytes,3,rep,name=results,proto3" json:"results,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Results map[string][]byte `protobuf:"bytes,3,rep,name=results,proto3" json:"results,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Deletes a message even if it has been delivered again since its receipt was issued, as Amazon SQS does. By
+	// default, such a receipt fails as SUPERSEDED. It still does in an ordered or AT_MOST_ONCE queue, and if a restart
+	// or an election lies between the two deliveries. Not allowed with `results`, or in Transact.
+	AnyAttempt    bool `protobuf:"varint,4,opt,name=any_attempt,json=anyAttempt,proto3" json:"any_attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1271,6 +1275,13 @@ func (x *AckRequest) GetResults() map[string][]byte {
 		return x.Results
 	}
 	return nil
+}
+
+func (x *AckRequest) GetAnyAttempt() bool {
+	if x != nil {
+		return x.AnyAttempt
+	}
+	return false
 }
 
 type AckResponse struct {
@@ -2056,12 +2067,14 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x0fReceiveResponse\x120\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x10.bbq.v1.DeliveryR\n" +
-	"deliveries\"\xb5\x01\n" +
+	"deliveries\"\xd6\x01\n" +
 	"\n" +
 	"AckRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
 	"\breceipts\x18\x02 \x03(\tR\breceipts\x129\n" +
-	"\aresults\x18\x03 \x03(\v2\x1f.bbq.v1.AckRequest.ResultsEntryR\aresults\x1a:\n" +
+	"\aresults\x18\x03 \x03(\v2\x1f.bbq.v1.AckRequest.ResultsEntryR\aresults\x12\x1f\n" +
+	"\vany_attempt\x18\x04 \x01(\bR\n" +
+	"anyAttempt\x1a:\n" +
 	"\fResultsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"A\n" +

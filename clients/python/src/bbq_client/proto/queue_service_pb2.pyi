@@ -220,7 +220,7 @@ class ReceiveResponse(_message.Message):
     def __init__(self, deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ...) -> None: ...
 
 class AckRequest(_message.Message):
-    __slots__ = ("queue", "receipts", "results")
+    __slots__ = ("queue", "receipts", "results", "any_attempt")
     class ResultsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -231,10 +231,12 @@ class AckRequest(_message.Message):
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
+    ANY_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     queue: str
     receipts: _containers.RepeatedScalarFieldContainer[str]
     results: _containers.ScalarMap[str, bytes]
-    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., results: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
+    any_attempt: bool
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., results: _Optional[_Mapping[str, bytes]] = ..., any_attempt: bool = ...) -> None: ...
 
 class AckResponse(_message.Message):
     __slots__ = ("failures",)

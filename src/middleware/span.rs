@@ -1,65 +1,33 @@
-//! Identifies the remote end of each call, and opens the call's tracing span.
+//! Opens each call's tracing span, which names the method and the peer.
 //!
-//! The server passes [`layer`] a closure that converts the transport's connection data to a [`Peer`], so the
-//! middleware does not depend on the transport. The span also covers the response body. It has level `debug`
-//! because an enabled span formats its fields for every call, even if nothing is logged.
+//! The span also covers the response body. It has level `debug` because an enabled span formats its fields for
+//! every call, even if nothing is logged.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bbq_transport::body;
-use bbq_types::{CertificateNames, Owner};
+use bbq_transport::{PeerInfo, body};
 use http::{Request, Response};
 use pin_project_lite::pin_project;
 use tonic::body::Body;
-use tower::{Layer, Service};
+use tower::Service;
+use tower::layer::{LayerFn, layer_fn};
 use tracing::Span;
 
-/// The remote end of a connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
-    /// Its address as text: `192.0.2.1:50000`, or the socket's path.
-    pub address: String,
-    /// `h3`, `h2`, `h2c`, `web`, `sqs` or `node`.
-    pub transport: &'static str,
-    /// The key under which shared limits count the peer's unauthenticated calls.
-    pub owner: Owner,
-    /// The names in the verified client certificate, if there is one.
-    pub certificate: Option<CertificateNames>,
-}
-
-/// Adds a [`Peer`] to every request.
 #[derive(Clone, Debug)]
-pub struct PeerLayer<P> {
-    peer_of: P,
-}
-
-#[derive(Clone, Debug)]
-pub struct WithPeer<S, P> {
+pub struct Traced<S> {
     inner: S,
-    peer_of: P,
 }
 
-/// Stores the result of `peer_of` in the request extensions.
-pub fn layer<P>(peer_of: P) -> PeerLayer<P>
-where
-    P: Fn(&Request<Body>) -> Option<Peer> + Clone,
-{
-    PeerLayer { peer_of }
+/// Runs every call inside a span.
+#[must_use]
+pub fn layer<S>() -> LayerFn<fn(S) -> Traced<S>> {
+    layer_fn(|inner| Traced { inner })
 }
 
-impl<S, P: Clone> Layer<S> for PeerLayer<P> {
-    type Service = WithPeer<S, P>;
-
-    fn layer(&self, inner: S) -> WithPeer<S, P> {
-        WithPeer { inner, peer_of: self.peer_of.clone() }
-    }
-}
-
-impl<S, P> Service<Request<Body>> for WithPeer<S, P>
+impl<S> Service<Request<Body>> for Traced<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
-    P: Fn(&Request<Body>) -> Option<Peer>,
 {
     type Response = Response<Body>;
     type Error = S::Error;
@@ -69,17 +37,11 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
         let path = request.uri().path();
-        let span = match (self.peer_of)(&request) {
-            Some(peer) => {
-                let span =
-                    tracing::debug_span!("call", path, peer = peer.address, transport = peer.transport);
-                request.extensions_mut().insert(peer);
-                span
-            }
-            None => tracing::debug_span!("call", path),
-        };
+        let peer = request.extensions().get::<PeerInfo>();
+        let transport = peer.map(|peer| peer.transport.as_str());
+        let span = tracing::debug_span!("call", path, peer = peer.map(PeerInfo::address_text), transport);
         let future = span.in_scope(|| self.inner.call(request));
         TracedFuture { future, span }
     }
@@ -121,24 +83,11 @@ mod tests {
 
     use bytes::Bytes;
     use http_body::Frame;
-    use tower::ServiceExt as _;
+    use tower::{Layer as _, ServiceExt as _};
     use tracing_subscriber::fmt::MakeWriter;
 
-    use super::super::testing::{call, ok, peer_at, read, responding};
+    use super::super::testing::{call, peer_at, read, responding};
     use super::*;
-
-    #[tokio::test]
-    async fn the_peer_is_added_to_the_request() {
-        let peer = peer_at("192.0.2.1:5", "h3");
-        let expected = peer.clone();
-        let service = layer(move |_: &Request<Body>| Some(peer.clone())).layer(responding(move |request| {
-            assert_eq!(request.extensions().get::<Peer>(), Some(&expected));
-            ok()
-        }));
-        let (bytes, _) =
-            read(service.oneshot(call("/a/B").body(Body::empty()).unwrap()).await.unwrap()).await;
-        assert_eq!(&bytes[..], b"hello");
-    }
 
     #[derive(Clone, Default)]
     struct Lines(Arc<Mutex<Vec<u8>>>);
@@ -172,15 +121,20 @@ mod tests {
             .with_ansi(false)
             .finish();
         let _guard = tracing::subscriber::set_default(subscriber);
-        let peer = |_: &Request<Body>| Some(peer_at("192.0.2.9:1", "h2"));
-        let service = layer(peer).layer(responding(|_| {
+        let service = layer().layer(responding(|_| {
             let frames = futures_util::stream::once(async {
                 tracing::warn!("from the body");
                 Ok::<_, tonic::Status>(Frame::data(Bytes::from_static(b"x")))
             });
             Response::new(Body::new(http_body_util::StreamBody::new(frames)))
         }));
-        read(service.oneshot(call("/a/B").body(Body::empty()).unwrap()).await.unwrap()).await;
+        read(
+            service
+                .oneshot(call("/a/B").extension(peer_at("192.0.2.9:1")).body(Body::empty()).unwrap())
+                .await
+                .unwrap(),
+        )
+        .await;
         let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
         assert!(text.contains("from the body") && text.contains("192.0.2.9:1"), "{text}");
     }

@@ -58,15 +58,15 @@ impl Services {
         let metadata = object.unwrap_or_default().scaler_metadata;
         // KEDA resolves `tokenFromEnv` and passes the variable's value under the same key.
         let token = ["token", "tokenFromEnv"].iter().find_map(|name| metadata.get(*name));
-        let principal = self
-            .tokens
-            .authenticate(token.map_or("", String::as_str))
-            .await
-            .ok_or_else(status::no_trigger_token)?;
+        let authenticator = self.tokens.authenticator();
+        let credentials = authenticator.identify_bearer(token.map_or("", String::as_str));
+        let credentials = credentials.map_err(|_| status::no_trigger_token())?;
+        let identity = authenticator.verify(credentials, &bbq_types::Owner::Token("KEDA".into())).await;
+        let identity = identity.map_err(|_| status::no_trigger_token())?;
         let queue = metadata.get("queue").map(String::as_str).unwrap_or_default();
         let queue = validate::queue_name(&format!("{METADATA_FIELD}.queue"), queue)?;
         let mut services = self.clone();
-        services.authorize_principal(&*principal, &VIEW_PERMISSIONS, &queue, IfMissing::Pass)?;
+        services.authorize_identity(&identity, &VIEW_PERMISSIONS, &queue, IfMissing::Pass)?;
         Ok(Trigger {
             services,
             queue,

@@ -7,12 +7,13 @@ use bbq_broker::{BrokerError, Part, Receipts, Submission, Target};
 use bbq_types::{ProducerRequest, QueueName, SmallList};
 use tonic::Status;
 
-use super::caller::{Caller, Permission};
-use super::proto::{AckRequest, PublishRequest, TransactRequest, TransactResponse};
-use super::queue_service::ProducerFields;
-use super::status::InvalidField;
-use super::validate::Publisher;
-use super::{RequestLimits, Services, digest, jobs, queue_service, status, validate};
+use super::publish::ProducerFields;
+use super::{jobs, publish};
+use crate::service::caller::{Caller, Permission};
+use crate::service::proto::{AckRequest, PublishRequest, TransactRequest, TransactResponse};
+use crate::service::status::InvalidField;
+use crate::service::validate::Publisher;
+use crate::service::{RequestLimits, Services, digest, status, validate};
 
 impl Services {
     pub(super) async fn transact_all(
@@ -58,7 +59,7 @@ impl Services {
         let results = results.map_err(|error| transact_error(caller, error, &acks))?;
         let publishes = results.into_iter().zip(counts);
         let publishes =
-            publishes.map(|(result, count)| queue_service::publish_response(caller, result, count)).collect();
+            publishes.map(|(result, count)| publish::publish_response(caller, result, count)).collect();
         Ok(TransactResponse { publishes })
     }
 
@@ -70,6 +71,10 @@ impl Services {
         namespace: &mut TransactionNamespace,
     ) -> Result<QueueName, Status> {
         let prefix_field = |invalid: InvalidField| invalid.within(&format!("acks[{index}]"));
+        if ack.any_attempt {
+            let problem = "a transaction acks only the attempt that it has run; leave it unset";
+            return Err(prefix_field(InvalidField::new("any_attempt", problem)).into());
+        }
         let queue = validate::queue_name("queue", &ack.queue).map_err(prefix_field)?;
         namespace.require_same(queue.namespace(), queue.as_str(), &format!("acks[{index}].queue"))?;
         self.authorize(caller, &[Permission::Consume], &queue)?;
@@ -85,7 +90,7 @@ impl Services {
     ) -> Result<Target, Status> {
         let prefix_field = |invalid: InvalidField| invalid.within(&format!("publishes[{index}]"));
         reject_fields_of_a_call(publish).map_err(prefix_field)?;
-        let target = queue_service::parse_target(publish).map_err(prefix_field)?;
+        let target = publish::parse_target(publish).map_err(prefix_field)?;
         let (target_namespace, name, kind) = match &target {
             Target::Queue(queue) => (queue.namespace(), queue.as_str(), "queue"),
             Target::Topic(topic, _) => (topic.namespace(), topic.as_str(), "topic"),
@@ -152,7 +157,7 @@ fn parse_parts<'a>(
 ) -> Result<SmallList<Part>, InvalidField> {
     let mut parts = SmallList::with_capacity(publishes.len());
     for (index, (target, publish)) in targets.iter().zip(publishes).enumerate() {
-        let (part, _) = queue_service::parse_messages(target.clone(), publish, limits, publisher(target))
+        let (part, _) = publish::parse_messages(target.clone(), publish, limits, publisher(target))
             .map_err(|invalid| invalid.within(&format!("publishes[{index}]")))?;
         parts.push(part);
     }

@@ -8,10 +8,10 @@ use bbq_types::{Attributes, RoutingPattern, TopicName};
 use prost::Message as _;
 use tonic::Status;
 
-use super::caller::{Caller, Permission};
-use super::status::InvalidField;
-use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
-use super::{Services, audit, proto, validate, wire};
+use crate::service::caller::{Caller, Permission};
+use crate::service::status::InvalidField;
+use crate::service::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
+use crate::service::{Services, audit, proto, validate, wire};
 
 /// The number of topics fetched per broker request while listing.
 const LIST_BATCH_SIZE: usize = 100;

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::caller::Caller;
 use super::proto;
-use super::proto::cluster_service_server::{ClusterService, ClusterServiceServer};
+use super::stubs::cluster_service_server::{ClusterService, ClusterServiceServer};
 
 /// The reason a cluster operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -105,7 +105,7 @@ impl ClusterService for ClusterServer {
     ) -> Result<Response<proto::InviteNodeResponse>, Status> {
         let caller = Caller::from_request(&request)?;
         caller.require_admin("")?;
-        let invitation = self.0.invite(caller.principal.id().to_owned()).await?;
+        let invitation = self.0.invite(caller.identity.token_id.clone()).await?;
         caller.audit.set_object(&invitation.node.to_string());
         Ok(Response::new(invitation))
     }

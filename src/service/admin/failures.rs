@@ -15,10 +15,10 @@ use bbq_types::{DeliveryStatus, QueueName, REASON_DISK_DAMAGE, REASON_TIME_TO_LI
 use prost::Message as _;
 use tonic::{Code, Status};
 
-use super::caller::{Caller, Permission};
 use super::selection::to_selected_message;
-use super::status::InvalidField;
-use super::{Services, audit, digest, proto, validate, wire};
+use crate::service::caller::{Caller, Permission};
+use crate::service::status::InvalidField;
+use crate::service::{Services, audit, digest, proto, validate, wire};
 
 /// The most messages that one call scans, and their greatest size.
 const SCAN_MESSAGES_MAX: usize = 50_000;

@@ -4,10 +4,10 @@ use bbq_broker::{ConsumerPosition, ConsumerView, HISTORY_INTERVAL, HistoryPoint,
 use bbq_types::{LeaseOwnerId, QueueRecord};
 use tonic::Status;
 
-use super::caller::{Caller, Permission, VIEW_PERMISSIONS};
-use super::status::InvalidField;
-use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
-use super::{Services, proto, validate, wire};
+use crate::service::caller::{Caller, Permission, VIEW_PERMISSIONS};
+use crate::service::status::InvalidField;
+use crate::service::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
+use crate::service::{Services, proto, validate, wire};
 
 /// The number of consumers fetched per broker request.
 const LIST_BATCH_SIZE: usize = 1000;

@@ -17,10 +17,10 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::caller::{Caller, Permission};
-use super::status::InvalidField;
-use super::validate::{ID_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
-use super::{Services, digest, proto, validate, wire};
+use crate::service::caller::{Caller, Permission};
+use crate::service::status::InvalidField;
+use crate::service::validate::{ID_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
+use crate::service::{Services, digest, proto, validate, wire};
 
 /// A connection carries 1,024 calls.
 const WAITING_PER_CONNECTION_MAX: u64 = 500;
@@ -52,9 +52,9 @@ impl WaitingCalls {
 
     fn admit(&self, caller: &Caller) -> Option<[Permit<Arc<str>>; 2]> {
         Some([
-            self.by_token.try_acquire(&caller.principal.name().into(), 1).ok()?,
+            self.by_token.try_acquire(&caller.identity.name.as_str().into(), 1).ok()?,
             self.by_connection
-                .try_acquire_capped(&caller.peer.as_str().into(), WAITING_PER_CONNECTION_MAX)?,
+                .try_acquire_capped(&caller.peer.address_text().into(), WAITING_PER_CONNECTION_MAX)?,
         ])
     }
 }
@@ -68,7 +68,7 @@ impl Services {
             InvalidField::new("id", "is required; use the id that the message was published with")
         })?;
         let only_if_published_by =
-            (!caller.can_manage(&queue)).then(|| digest::of_publisher(caller.principal.name()));
+            (!caller.can_manage(&queue)).then(|| digest::of_publisher(&caller.identity.name));
         Ok(JobRef { queue, id, hash: hash.into(), only_if_published_by })
     }
 
@@ -117,7 +117,7 @@ impl Services {
         })
     }
 
-    pub(super) async fn list_recent_outcomes(
+    pub(in crate::service) async fn list_recent_outcomes(
         mut self,
         caller: &Caller,
         request: proto::ListOutcomesRequest,

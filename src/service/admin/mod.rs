@@ -3,20 +3,32 @@
 //! Each handler validates the name, authorizes the caller, and then calls the broker. Queue management is
 //! implemented here; larger features (topics, tokens, redrive, statistics, backups) have their own files.
 
+pub(super) mod backup;
+mod explain;
+mod failures;
+mod overview;
+mod queue_settings;
+mod redrive;
+mod schedules;
+mod selection;
+mod tokens;
+mod topics;
+mod watch;
+
 use std::str::FromStr;
 
 use bbq_broker::{BrokerError, NewQueue, PageRequest, Patch, QueueView, RunMode, UpdatedQueue, Waiting};
 use bbq_types::{LabelChange, Labels, QueueName, QueueRecord, QueueSettings, SettingsField, WallTime};
 use tonic::{Request, Response, Status};
 
+use self::selection::{Filter, Selection};
+use self::tokens::grant_to_proto;
 use super::caller::{Caller, Permission, VIEW_PERMISSIONS};
-use super::proto::admin_service_server::AdminService;
 use super::response::{KeepAlive, ResponseStream};
-use super::selection::{Filter, Selection};
 use super::status::InvalidField;
-use super::tokens::grant_to_proto;
+use super::stubs::admin_service_server::AdminService;
 use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
-use super::{LIST_PAGE_BYTES, Services, audit, proto, queue_settings, validate, wire};
+use super::{LIST_PAGE_BYTES, Services, audit, proto, validate, wire};
 
 /// The default page size of `PeekMessages`.
 const PEEK_PAGE_DEFAULT: u32 = 10;
@@ -113,8 +125,8 @@ impl AdminService for Services {
         Ok(Response::new(proto::GetServerResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             limits: Some(self.limits.to_proto()),
-            token_name: caller.principal.name().to_owned(),
-            grants: caller.principal.grants().into_iter().map(grant_to_proto).collect(),
+            token_name: caller.identity.name.clone(),
+            grants: caller.identity.grants.iter().map(grant_to_proto).collect(),
         }))
     }
 
@@ -421,7 +433,7 @@ impl AdminService for Services {
         &self,
         request: Request<proto::CreateWebLoginRequest>,
     ) -> Result<Response<proto::CreateWebLoginResponse>, Status> {
-        let token_name = Caller::from_request(&request)?.principal.name().to_owned();
+        let token_name = Caller::from_request(&request)?.identity.name.clone();
         Ok(Response::new(proto::CreateWebLoginResponse { token_name, ..Default::default() }))
     }
 

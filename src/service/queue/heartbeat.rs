@@ -4,13 +4,13 @@ use bbq_broker::{Heartbeat, ResponseNumber, Settlement};
 use bbq_types::{Duration, LEASE_MAX, LEASE_MIN};
 use tonic::Status;
 
-use super::caller::{Caller, Permission};
-use super::proto::{HeartbeatRequest, HeartbeatResponse};
-use super::queue_service::{
-    nack_settlement, parse_worker_status, receipt_failures, receipt_text, session_id,
-};
-use super::status::InvalidField;
-use super::{Services, jobs, validate, wire};
+use super::ack::{nack_settlement, receipt_failures, receipt_text};
+use super::jobs;
+use super::subscribe::{parse_worker_status, session_id};
+use crate::service::caller::{Caller, Permission};
+use crate::service::proto::{HeartbeatRequest, HeartbeatResponse};
+use crate::service::status::InvalidField;
+use crate::service::{Services, validate, wire};
 
 /// The most receipts in a heartbeat. It does not follow `limits.batch_items`, because a worker must be able to
 /// list all that it holds.

@@ -13,9 +13,9 @@ use futures_util::stream::try_unfold;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::caller::{Caller, NameRange, VIEW_PERMISSIONS};
-use super::status::InvalidField;
-use super::{Services, proto, validate, wire};
+use crate::service::caller::{Caller, NameRange, VIEW_PERMISSIONS};
+use crate::service::status::InvalidField;
+use crate::service::{Services, proto, validate, wire};
 
 /// The shortest report interval that a request may ask for.
 const INTERVAL_MIN: Duration = Duration(100);

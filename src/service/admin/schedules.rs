@@ -10,11 +10,11 @@ use bbq_types::{DELAY_MAX, Duration, NameError, QueueName, ScheduleName};
 use prost::Message as _;
 use tonic::Status;
 
-use super::admin_service::run_mode;
-use super::caller::{Caller, Permission};
-use super::status::InvalidField;
-use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
-use super::{Services, proto, validate, wire};
+use super::run_mode;
+use crate::service::caller::{Caller, Permission};
+use crate::service::status::InvalidField;
+use crate::service::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
+use crate::service::{Services, proto, validate, wire};
 
 const TEXT_BYTES_MAX: usize = 256;
 /// Keeps a schedule's row in the store below 32 KiB.
@@ -40,7 +40,7 @@ impl Services {
         Ok(to_proto(
             &name,
             self.broker
-                .put_schedule(name.clone(), spec, caller.principal.id().to_owned(), None, mode)
+                .put_schedule(name.clone(), spec, caller.identity.token_id.clone(), None, mode)
                 .await?,
         ))
     }
@@ -68,7 +68,7 @@ impl Services {
             let mode = run_mode(caller, request.validate_only, describe(&spec));
             match self
                 .broker
-                .put_schedule(name.clone(), spec, caller.principal.id().to_owned(), Some(old), mode)
+                .put_schedule(name.clone(), spec, caller.identity.token_id.clone(), Some(old), mode)
                 .await
             {
                 Err(BrokerError::ScheduleExists(_)) => {}
@@ -117,7 +117,7 @@ impl Services {
                 .schedules(PageRequest { from: first, count: LIST_BATCH_SIZE }, queue.clone())
                 .await?;
             for (name, schedule) in page.items {
-                if !caller.principal.allows(Permission::Manage, Some(schedule.spec.queue.as_str())) {
+                if !caller.identity.allows(Permission::Manage, schedule.spec.queue.as_str()) {
                     continue;
                 }
                 let schedule = to_proto(&name, schedule);
@@ -234,11 +234,8 @@ impl Services {
             let problem = "a schedule has times of its own; leave it unset, or set a delay";
             return Err(InvalidField::new("spec.message.deliver_at", problem));
         }
-        let publisher = validate::Publisher {
-            token_name: caller.principal.name(),
-            may_manage: true,
-            ..Default::default()
-        };
+        let publisher =
+            validate::Publisher { token_name: &caller.identity.name, may_manage: true, ..Default::default() };
         let size = message.encoded_len();
         if size > MESSAGE_BYTES_MAX {
             let problem =

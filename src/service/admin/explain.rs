@@ -15,10 +15,10 @@ use bbq_types::{
 };
 use tonic::Status;
 
-use super::caller::{Caller, Permission};
 use super::selection::Filter;
-use super::status::InvalidField;
-use super::{Services, proto, validate};
+use crate::service::caller::{Caller, Permission};
+use crate::service::status::InvalidField;
+use crate::service::{Services, proto, validate};
 
 struct Explanation {
     reason: proto::BlockedReason,
@@ -150,7 +150,10 @@ impl Services {
         match next {
             Some((at, name, problem)) if problem.is_empty() => {
                 add(
-                    format!("Schedule {name} publishes next at {}.", super::wire::format_rfc3339(at)),
+                    format!(
+                        "Schedule {name} publishes next at {}.",
+                        crate::service::wire::format_rfc3339(at)
+                    ),
                     String::new(),
                 );
             }
@@ -895,7 +898,7 @@ impl Subject<'_> {
     }
 
     fn format_time(&self, at: Timestamp) -> String {
-        super::wire::format_rfc3339(self.clock.wall(at))
+        crate::service::wire::format_rfc3339(self.clock.wall(at))
     }
 }
 

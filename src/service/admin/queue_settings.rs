@@ -11,9 +11,9 @@ use bbq_types::{
     RetryBackoff, SettingsField, each_setting,
 };
 
-use super::status::InvalidField;
-use super::validate::{duration, queue_name};
-use super::{proto, validate, wire};
+use crate::service::status::InvalidField;
+use crate::service::validate::{duration, queue_name};
+use crate::service::{proto, validate, wire};
 
 /// Converts one setting to and from its protobuf field. An unset field selects the default.
 trait ProtoField: Sized {

@@ -9,9 +9,9 @@ use bbq_broker::{MessageState, Page, PageRequest, PeekedMessage, SelectedMessage
 use bbq_types::{Attributes, QueueName, Sequence};
 use tonic::Status;
 
-use super::status::InvalidField;
-use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
-use super::{Services, proto, validate, wire};
+use crate::service::status::InvalidField;
+use crate::service::validate::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
+use crate::service::{Services, proto, validate, wire};
 
 /// The maximum number of pages that one call scans without finding a match.
 const SCAN_PAGES_MAX: usize = 10;

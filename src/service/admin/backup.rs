@@ -13,7 +13,7 @@ use futures_util::{Stream, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{AuditContext, Services, proto};
+use crate::service::{AuditContext, Services, proto};
 
 /// How long the client may read nothing before the backup is aborted.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -23,10 +23,10 @@ use bbq_types::{QueueName, QueueOrigin, QueueRecord, REASON_DISK_DAMAGE, Sequenc
 use futures_util::stream::try_unfold;
 use tonic::{Code, Status};
 
-use super::caller::{Caller, Permission};
-use super::response::ResponseStream;
-use super::status::InvalidField;
-use super::{Services, audit, proto, status, validate};
+use crate::service::caller::{Caller, Permission};
+use crate::service::response::ResponseStream;
+use crate::service::status::InvalidField;
+use crate::service::{Services, audit, proto, status, validate};
 
 /// The maximum number of messages that one step moves.
 const STEP_MESSAGES_MAX: usize = 256;

@@ -1,0 +1,176 @@
+//! `Ack`, `Nack` and `Extend`: end or renew the leases that receipts name.
+//!
+//! Invariant: a receipt that has no effect is listed in the response. It fails neither the call nor the others.
+
+use std::sync::Arc;
+
+use bbq_broker::{FailedReceipt, Settlement};
+use bbq_types::{
+    Duration, LEASE_MAX, LEASE_MIN, PROGRESS_BYTES_MAX, RETRY_DELAY_MAX, Receipt, ReceiptFailure as Failure,
+    Retry,
+};
+use tonic::Status;
+
+use super::jobs;
+use crate::service::caller::{Caller, Permission};
+use crate::service::proto::{AckRequest, ExtendRequest, ExtendResponse, NackRequest, ReceiptFailure};
+use crate::service::status::InvalidField;
+use crate::service::{Services, proto, validate};
+
+impl Services {
+    pub(super) async fn ack_all(
+        &mut self,
+        caller: &Caller,
+        request: AckRequest,
+    ) -> Result<Vec<ReceiptFailure>, Status> {
+        let AckRequest { queue, receipts, results, any_attempt } = request;
+        if any_attempt && !results.is_empty() {
+            return Err(
+                InvalidField::new("any_attempt", "cannot be combined with results; leave one unset").into()
+            );
+        }
+        let settlement =
+            if any_attempt { Settlement::AckAnyAttempt } else { jobs::ack_settlement(&receipts, &results) };
+        self.settle(caller, &queue, &receipts, settlement).await
+    }
+
+    pub(super) async fn nack_all(
+        &mut self,
+        caller: &Caller,
+        request: NackRequest,
+    ) -> Result<Vec<ReceiptFailure>, Status> {
+        let settlement = nack_settlement(&request)?;
+        self.settle(caller, &request.queue, &request.receipts, settlement).await
+    }
+
+    pub(super) async fn extend_all(
+        &mut self,
+        caller: &Caller,
+        request: ExtendRequest,
+    ) -> Result<ExtendResponse, Status> {
+        let queue = validate::queue_name("queue", &request.queue)?;
+        self.authorize(caller, &[Permission::Consume], &queue)?;
+        let receipts = validate::receipts(&request.receipts, &self.limits)?;
+        if let Some(bytes) =
+            request.progress.values().map(bytes::Bytes::len).find(|&bytes| bytes > PROGRESS_BYTES_MAX)
+        {
+            let problem = format!("is {bytes} bytes, the limit is {PROGRESS_BYTES_MAX}; report less");
+            return Err(InvalidField::over_limit("progress", problem).into());
+        }
+        let duration =
+            request.lease_duration.map(|duration| validate::clamped(duration, LEASE_MIN, LEASE_MAX));
+        let (failed, cancelled) = tokio::try_join!(
+            self.broker.settle(queue.clone(), receipts.clone(), Settlement::Extend(duration)),
+            self.broker.report_progress(queue, receipts, jobs::parse_progress(&request.progress)),
+        )?;
+        Ok(ExtendResponse {
+            failures: receipt_failures(&failed, &request.receipts),
+            cancelled: cancelled.iter().map(receipt_text).collect(),
+        })
+    }
+
+    async fn settle(
+        &mut self,
+        caller: &Caller,
+        queue: &str,
+        receipts: &[String],
+        settlement: Settlement,
+    ) -> Result<Vec<ReceiptFailure>, Status> {
+        let queue = validate::queue_name("queue", queue)?;
+        self.authorize(caller, &[Permission::Consume], &queue)?;
+        let parsed_receipts = validate::receipts(receipts, &self.limits)?;
+        let failed = self.broker.settle(queue, parsed_receipts, settlement).await?;
+        Ok(receipt_failures(&failed, receipts))
+    }
+}
+
+/// The typical length of an encoded receipt.
+const RECEIPT_BYTES: usize = 24;
+
+/// Formats a receipt with a single allocation, because this runs for every delivery.
+pub(super) fn receipt_text(receipt: &Receipt) -> String {
+    use std::fmt::Write as _;
+    let mut text = String::with_capacity(RECEIPT_BYTES);
+    // Writing to a `String` cannot fail.
+    let _ = write!(text, "{receipt}");
+    text
+}
+
+fn failure_reason(error: Failure) -> proto::ReceiptFailureReason {
+    match error {
+        Failure::Superseded => proto::ReceiptFailureReason::Superseded,
+        Failure::Expired => proto::ReceiptFailureReason::Expired,
+        Failure::Gone => proto::ReceiptFailureReason::Gone,
+        Failure::DeadLettered => proto::ReceiptFailureReason::DeadLettered,
+        Failure::TimedOut => proto::ReceiptFailureReason::TimedOut,
+        Failure::Invalid => proto::ReceiptFailureReason::Invalid,
+    }
+}
+
+/// Converts a lease that the consumer has lost.
+pub(super) fn lost_lease((receipt, error): &(Receipt, Failure)) -> proto::ReceiptFailure {
+    proto::ReceiptFailure { receipt: receipt_text(receipt), reason: failure_reason(*error).into() }
+}
+
+/// Pairs each failure with the receipt text from the request.
+pub(super) fn receipt_failures(failed: &[FailedReceipt], receipts: &[String]) -> Vec<proto::ReceiptFailure> {
+    failed
+        .iter()
+        .map(|&(index, error)| proto::ReceiptFailure {
+            receipt: receipts.get(index).cloned().unwrap_or_default(),
+            reason: failure_reason(error).into(),
+        })
+        .collect()
+}
+
+/// The length in bytes to which `NackRequest.reason` is cut.
+const NACK_REASON_BYTES_MAX: usize = 1 << 10;
+/// The delay of a snooze that names none.
+const SNOOZE_DEFAULT: Duration = Duration::seconds(1);
+
+/// A refused nack would leave its message to expire, so details that are out of range are corrected. Only a
+/// request that contradicts itself is refused.
+pub(super) fn nack_settlement(request: &proto::NackRequest) -> Result<Settlement, InvalidField> {
+    let delay = request.delay.map(|delay| validate::clamped(delay, Duration(0), RETRY_DELAY_MAX));
+    let retry = match (request.dead_letter, request.unstarted, request.snooze) {
+        (false, false, false) => delay.map_or(Retry::Backoff, Retry::After),
+        (true, false, false) => Retry::Never,
+        (false, true, false) => Retry::Unstarted,
+        (false, false, true) => Retry::Snooze(delay.unwrap_or(SNOOZE_DEFAULT)),
+        (.., snooze) => {
+            let problem = "set at most one of dead_letter, unstarted and snooze";
+            return Err(InvalidField::new(if snooze { "snooze" } else { "unstarted" }, problem));
+        }
+    };
+    if matches!(retry, Retry::Never | Retry::Unstarted) && delay.is_some_and(|delay| delay > Duration(0)) {
+        let problem = "dead_letter and unstarted take effect at once; set either one of them or a delay";
+        return Err(InvalidField::new("delay", problem));
+    }
+    let reason = &request.reason[..request.reason.floor_char_boundary(NACK_REASON_BYTES_MAX)];
+    Ok(Settlement::Nack { retry, reason: Arc::from(reason) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_nack_is_corrected_rather_than_refused() {
+        let nack = |seconds, snooze, reason: &str| {
+            let delay = Some(prost_types::Duration { seconds, nanos: 0 });
+            let request =
+                proto::NackRequest { delay, snooze, reason: reason.to_owned(), ..Default::default() };
+            nack_settlement(&request).ok()
+        };
+        let expected = |retry, reason: &str| Some(Settlement::Nack { retry, reason: reason.into() });
+        assert_eq!(nack(86_400, false, ""), expected(Retry::After(Duration::seconds(86_400)), ""));
+        assert_eq!(nack(i64::MAX, true, ""), expected(Retry::Snooze(RETRY_DELAY_MAX), ""));
+        assert_eq!(nack(-5, false, &"€".repeat(400)), expected(Retry::After(Duration(0)), &"€".repeat(341)));
+        let contradiction = proto::NackRequest { snooze: true, dead_letter: true, ..Default::default() };
+        assert!(nack_settlement(&contradiction).is_err());
+        let delay = Some(prost_types::Duration { seconds: 5, nanos: 0 });
+        let dead_later = proto::NackRequest { delay, dead_letter: true, ..Default::default() };
+        assert_eq!(nack_settlement(&dead_later).unwrap_err().field, "delay");
+        assert_eq!(nack(-5, true, ""), expected(Retry::Snooze(Duration(0)), ""));
+    }
+}

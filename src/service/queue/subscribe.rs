@@ -1,0 +1,268 @@
+//! `Subscribe` and `Receive`: register a consumer with the broker, and turn its leases into deliveries.
+//!
+//! Invariant: the response owns the consumer. When a client cancels, the transport drops the response, and with
+//! it the [`Deliveries`]. That tells the broker to requeue the messages.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bbq_api::rejection::OnlyToResume;
+use bbq_auth::identity::Identity;
+use bbq_broker::{
+    ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, RESPONSE_BYTES_MAX,
+    Subscription, SubscriptionEvent,
+};
+use bbq_types::{Consumer, DisconnectCause, Duration, SessionId, split_u128};
+use futures_util::Stream;
+use tokio::time::{Sleep, sleep_until};
+use tonic::{Request, Response, Status};
+
+use super::ack::{lost_lease, receipt_failures, receipt_text};
+use crate::service::caller::{Caller, Permission};
+use crate::service::proto::{ReceiveRequest, ReceiveResponse, SubscribeRequest, SubscribeResponse};
+use crate::service::response::KeepAlive;
+use crate::service::sending::DeliveryStream;
+use crate::service::status::InvalidField;
+use crate::service::{Services, digest, proto, sending, status, validate, wire};
+
+/// The default of `SubscribeRequest.max_in_flight_bytes`.
+const IN_FLIGHT_BYTES_DEFAULT: u64 = 16 << 20;
+const RECEIVE_MESSAGES_MAX: u32 = 1000;
+
+/// The maximum length of a session ID, in bytes.
+const SESSION_ID_BYTES_MAX: usize = 64;
+
+/// A Subscribe stream. Dropping it tells the broker that the stream has ended, and how.
+pub(super) struct Deliveries {
+    subscription: Subscription,
+    clock: ClockView,
+    /// Fires when the connection reaches its maximum age.
+    max_age_timer: Option<Pin<Box<Sleep>>>,
+    /// Lists the receipts from the session's previous stream whose leases were lost.
+    first_response: Option<SubscribeResponse>,
+    disconnect: DisconnectCause,
+    identity: Arc<Identity>,
+    /// After how many idle milliseconds the stream gets an empty response.
+    keep_alive_ms: u64,
+}
+
+impl Deliveries {
+    pub(super) fn into_response(self) -> Response<DeliveryStream> {
+        let unsent = Arc::clone(self.subscription.counters());
+        let keep_alive_ms = self.keep_alive_ms;
+        sending::subscribe_response(KeepAlive::new(self, keep_alive_ms), unsent)
+    }
+}
+
+impl Drop for Deliveries {
+    fn drop(&mut self) {
+        // A consumer whose token has expired is expected to return with a new one; after a revocation it is
+        // not.
+        let disconnect = if self.identity.has_expired() { Disconnect::Server } else { self.disconnect.get() };
+        self.subscription.disconnect(disconnect);
+    }
+}
+
+impl Services {
+    pub(super) async fn open_stream(
+        &mut self,
+        caller: &Caller,
+        request: Request<SubscribeRequest>,
+    ) -> Result<Deliveries, Status> {
+        // At its limits, the admission layer lets in only the consumers that have leases to resume.
+        if let Some(OnlyToResume(rejection)) = request.extensions().get()
+            && request.get_ref().receipts.is_empty()
+        {
+            return Err(rejection.status());
+        }
+        let request = request.into_inner();
+        let queue = validate::queue_name("queue", &request.queue)?;
+        self.authorize(caller, &[Permission::Consume], &queue)?;
+        let limits = &self.limits;
+        let credit = Credit {
+            messages: validate::bounded(
+                "max_in_flight",
+                request.max_in_flight,
+                request.concurrency.max(1),
+                limits.in_flight_messages,
+            )?,
+            bytes: validate::bounded(
+                "max_in_flight_bytes",
+                request.max_in_flight_bytes,
+                IN_FLIGHT_BYTES_DEFAULT,
+                limits.in_flight_bytes,
+            )?,
+        };
+        let mut options = consumer_options(caller, credit, request.lease_duration, request.consumer_name)?;
+        options.concurrency = request.concurrency;
+        options.prefetch_max =
+            request.max_prefetch.min(limits.in_flight_messages.saturating_sub(credit.messages));
+        let session = session_id(caller, &request.session)?;
+        Arc::make_mut(&mut options.consumer).session = session;
+        if let Some(status) = request.status {
+            options.status = Some(parse_worker_status(status)?);
+            if session.is_none() {
+                return Err(
+                    InvalidField::new("status", "requires a session; set session to a random ID").into()
+                );
+            }
+            if status.state() == proto::WorkerState::Leaving {
+                return Err(
+                    InvalidField::new("status.state", "cannot be LEAVING; send that in a Heartbeat").into()
+                );
+            }
+        }
+        if !request.receipts.is_empty() {
+            if session.is_none() {
+                let problem =
+                    "requires a session; set session to that of the stream that delivered the messages";
+                return Err(InvalidField::new("receipts", problem).into());
+            }
+            options.receipts = validate::receipts(&request.receipts, limits)?;
+        }
+        self.ensure_dead_letter_queue(caller, Permission::Consume, &queue).await?;
+        let (subscription, failed) = self.broker.resume(queue, options).await?;
+        let lost = receipt_failures(&failed, &request.receipts);
+        let first_response = (request.status.is_some() || !lost.is_empty())
+            .then(|| SubscribeResponse { lost, ..Default::default() });
+        let max_age_timer = caller.peer.expires_at.map(|at| Box::pin(sleep_until(at)));
+        Ok(Deliveries {
+            subscription,
+            clock: self.broker.clock().clone(),
+            max_age_timer,
+            first_response,
+            disconnect: caller.peer.disconnect.clone(),
+            identity: Arc::clone(&caller.identity),
+            keep_alive_ms: self.limits.stream_heartbeat_ms,
+        })
+    }
+
+    pub(super) async fn long_poll(
+        &mut self,
+        caller: &Caller,
+        request: ReceiveRequest,
+    ) -> Result<Response<ReceiveResponse>, Status> {
+        let queue = validate::queue_name("queue", &request.queue)?;
+        self.authorize(caller, &[Permission::Consume], &queue)?;
+        let messages = validate::bounded("max_messages", request.max_messages, 1, RECEIVE_MESSAGES_MAX)?;
+        let wait = validate::wait(request.wait)?;
+        let overhead = u64::from(messages) * DELIVERY_OVERHEAD;
+        let credit = Credit { messages, bytes: RESPONSE_BYTES_MAX - overhead };
+        let options = consumer_options(caller, credit, request.lease_duration, request.consumer_name)?;
+        let timeout = async move {
+            if wait > Duration(0) {
+                tokio::time::sleep(wait.into()).await;
+            }
+        };
+        self.ensure_dead_letter_queue(caller, Permission::Consume, &queue).await?;
+        let (deliveries, lease_guard) = self.broker.receive(queue, options, timeout).await?;
+        let clock = self.broker.clock();
+        let deliveries = deliveries.into_iter().map(|delivery| delivery_to_proto(delivery, clock)).collect();
+        Ok(sending::receive_response(deliveries, lease_guard))
+    }
+}
+
+fn consumer_options(
+    caller: &Caller,
+    credit: Credit,
+    lease_duration: Option<prost_types::Duration>,
+    consumer_name: String,
+) -> Result<ConsumerOptions, InvalidField> {
+    let consumer = Consumer {
+        name: validate::consumer_name(consumer_name)?,
+        peer: caller.peer.address_text(),
+        transport: caller.peer.transport.as_str().to_owned(),
+        session: None,
+    };
+    let lease_duration = validate::lease_duration("lease_duration", lease_duration)?;
+    Ok(ConsumerOptions {
+        prefetch_max: 0,
+        status: None,
+        credit,
+        lease_duration,
+        consumer: Arc::new(consumer),
+        concurrency: 0,
+        receipts: Vec::new(),
+    })
+}
+
+pub(super) fn parse_worker_status(
+    status: proto::WorkerStatus,
+) -> Result<bbq_broker::WorkerStatus, InvalidField> {
+    let state = match status.state() {
+        proto::WorkerState::Working => bbq_broker::WorkerState::Working,
+        proto::WorkerState::Draining => bbq_broker::WorkerState::Draining,
+        proto::WorkerState::Leaving => bbq_broker::WorkerState::Leaving,
+        proto::WorkerState::Unspecified => {
+            return Err(InvalidField::new("status.state", "must be WORKING, DRAINING or LEAVING"));
+        }
+    };
+    Ok(bbq_broker::WorkerStatus { state, busy_slots: status.busy_slots })
+}
+
+/// Hashes the session ID with the token name, so that other callers cannot take over the session.
+pub(super) fn session_id(caller: &Caller, id: &str) -> Result<Option<SessionId>, InvalidField> {
+    if id.is_empty() {
+        return Ok(None);
+    }
+    validate::max_len("session", id, SESSION_ID_BYTES_MAX)?;
+    Ok(Some(SessionId(split_u128(digest::of_id(&[&caller.identity.name, id])))))
+}
+
+impl Stream for Deliveries {
+    type Item = Result<SubscribeResponse, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(response) = self.first_response.take() {
+            return Poll::Ready(Some(Ok(response)));
+        }
+        if self.max_age_timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+            self.max_age_timer = None;
+            self.subscription.disconnect(Disconnect::Server);
+            return Poll::Ready(Some(Err(status::max_connection_age())));
+        }
+        let next = ready!(self.subscription.poll_event(cx));
+        Poll::Ready(next.map(|event| match event {
+            Ok(SubscriptionEvent::Deliveries(deliveries)) => {
+                let delivery = |delivery| delivery_to_proto(delivery, &self.clock);
+                let deliveries = deliveries.into_iter().map(delivery).collect();
+                let number = self.subscription.last_number().0;
+                Ok(SubscribeResponse { deliveries, number, ..Default::default() })
+            }
+            Ok(SubscriptionEvent::Lost(lost)) => {
+                Ok(SubscribeResponse { lost: lost.iter().map(lost_lease).collect(), ..Default::default() })
+            }
+            Ok(SubscriptionEvent::Cancelled(receipt)) => {
+                Ok(SubscribeResponse { cancelled: vec![receipt_text(&receipt)], ..Default::default() })
+            }
+            Ok(SubscriptionEvent::Recall) => Ok(SubscribeResponse { recall: true, ..Default::default() }),
+            Err(error) => Err(error.into()),
+        }))
+    }
+}
+
+fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
+    let Delivery {
+        receipt,
+        attempt,
+        is_last_attempt,
+        lease_expires_at,
+        ack_first,
+        lease_duration,
+        message,
+        ..
+    } = delivery;
+    proto::Delivery {
+        receipt: if lease_expires_at.is_some() { receipt_text(&receipt) } else { String::new() },
+        sequence: message.sequence.0,
+        attempt,
+        published_at: Some(wire::timestamp(clock.wall(message.first_published_at()))),
+        lease_expires_at: lease_expires_at.map(|at| wire::timestamp(clock.wall(at))),
+        message: message.content.message(),
+        lease_remaining: lease_expires_at.map(|at| wire::duration(clock.until(at))),
+        last_attempt: is_last_attempt,
+        ack_first,
+        lease_duration: lease_expires_at.map(|_| wire::duration(lease_duration)),
+    }
+}
