@@ -129,6 +129,7 @@ void Run(const std::string& address, const std::string& ca_file, const std::stri
     receive.set_queue(queue);
     receive.set_max_messages(left);
     receive.mutable_wait()->set_seconds(20);
+    receive.mutable_lease_duration()->set_seconds(300);  // Longer than all of these jobs take.
     const auto received = Call(*queues, &QueueService::Stub::Receive, receive);
     if (received.deliveries().empty()) throw std::runtime_error("Receive: nothing came back");
     for (const auto& delivery : received.deliveries()) {

@@ -2,8 +2,10 @@
 //!
 //! Run `bbq serve` and `bbq queue create jobs` first.
 
+use std::time::Duration;
+
 use bbq_client::proto::queue_service_client::QueueServiceClient;
-use bbq_client::proto::{AckRequest, Message, PublishRequest, SubscribeRequest, publish_request::Target};
+use bbq_client::proto::{AckRequest, Message, PublishRequest, ReceiveRequest, publish_request::Target};
 use bbq_client::{Channel, Profile};
 
 type Failure = Box<dyn std::error::Error>;
@@ -28,14 +30,17 @@ pub async fn round_trip(channel: Channel) -> Result<String, Failure> {
     })
     .await?;
 
-    let request = SubscribeRequest { queue: queue.clone(), ..Default::default() };
-    let mut responses = stub.subscribe(request).await?.into_inner();
-    while let Some(mut response) = responses.message().await? {
-        // A response without deliveries only keeps the stream open.
-        if let Some(delivery) = response.deliveries.pop() {
-            stub.ack(AckRequest { queue, receipts: vec![delivery.receipt], ..Default::default() }).await?;
-            return Ok(String::from_utf8(delivery.message.unwrap_or_default().body.into())?);
-        }
-    }
-    Err("the server ended the stream".into())
+    // Receive suits a program that takes one job and exits. A worker would call Subscribe.
+    let request = ReceiveRequest {
+        queue: queue.clone(),
+        wait: Some(Duration::from_secs(20).try_into()?),
+        // Longer than the slowest job.
+        lease_duration: Some(Duration::from_secs(300).try_into()?),
+        ..Default::default()
+    };
+    let delivery =
+        stub.receive(request).await?.into_inner().deliveries.pop().ok_or("no message has arrived")?;
+    let body = String::from_utf8(delivery.message.unwrap_or_default().body.into())?;
+    stub.ack(AckRequest { queue, receipts: vec![delivery.receipt], ..Default::default() }).await?;
+    Ok(body)
 }
