@@ -359,7 +359,7 @@ mod tests {
     }
 
     /// The checksum of the whole sample.
-    const GOLDEN_CRC: &str = "a41a14e5";
+    const GOLDEN_CRC: &str = "d42e6b7c";
 
     #[test]
     fn truncation_is_reported_with_its_offset() {

@@ -237,7 +237,12 @@ pub fn check_and_replay(
         }
     }
     let snapshot = state.as_ref().filter(|_| report.damage.count == 0);
-    let snapshot = snapshot.and_then(|state| catch_panic(|| recovery::load_snapshot(state)).ok());
+    let snapshot = snapshot.and_then(|state| {
+        // This finds rows that are intact but contradict each other, such as a lease without its message.
+        let loaded = catch_panic(|| recovery::load_snapshot(state));
+        let file = state.path().join("db");
+        loaded.map_err(|error| report.add_damage(&file, "the checkpoint".to_owned(), error.to_string())).ok()
+    });
     check_journal(
         &journal,
         applied,

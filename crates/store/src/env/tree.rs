@@ -114,6 +114,11 @@ impl Tree {
         }
     }
 
+    #[cfg(test)]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
     /// The number of rows. Scans the whole tree.
     pub(crate) fn len(&self) -> usize {
         self.iter().take_while(Result::is_ok).count()

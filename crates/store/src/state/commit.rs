@@ -182,7 +182,6 @@ fn apply_log(state: &StateDb, mut next: u64, end: u64) -> Result<(), ReadError> 
 fn transact(
     state: &StateDb,
     rows: &[Row<'_>],
-
     others: impl Fn([&TransactionalTree<'_>; 3]) -> TransactionResult,
 ) -> Result<(), ReadError> {
     let trees = [

@@ -2,6 +2,8 @@
 //!
 //! A lease reaches the journal first. A checkpoint then writes the rows of [`plan_writes`] in the sled
 //! transactions of [`commit`](super::commit), together with the acks and nacks that have ended other leases.
+//! One that begins and ends between two checkpoints never reaches sled. At a start, the journal is replayed over
+//! what [`load`] has found, and the broker then releases the leases of the streams that had no session.
 //!
 //! A row holds the leases of a range of sequences, because sled is slow with a row for each message. It has the
 //! key of that range's [`bitmap`], and the layout of a delivery [`record`] without the messages' histories.
