@@ -1,12 +1,15 @@
 //! Aborts streams when their token is revoked or expires.
 //!
-//! A call is authenticated only when it starts, but a stream can last for days. Short calls are allowed to
-//! finish, because aborting them would leave the caller unsure of the outcome.
+//! A call is authenticated only when it starts, but a stream can last for days. A unary call is refused
+//! if its token ends before its request does, or a slow upload could outlast a revocation. After that it is
+//! allowed to finish, because aborting it would leave the caller unsure of the outcome.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bbq_auth::AbortSignal;
 use bbq_auth::identity::Identity;
+use bbq_transport::body;
 use http::{Request, Response};
 use tonic::body::Body;
 use tower::{Layer, Service};
@@ -25,8 +28,8 @@ pub struct Revocable<S> {
     layer: RevocationLayer,
 }
 
-/// Applies to `streaming_paths`. Must be inside the authentication layer and outside the layers that hold
-/// permits, so that an abort releases them.
+/// Only `streaming_paths` are aborted after their request. Must be inside the authentication layer and outside
+/// the layers that hold permits, so that an abort releases them.
 #[must_use]
 pub fn layer(streaming_paths: &[&'static str]) -> RevocationLayer {
     RevocationLayer { streaming_paths: streaming_paths.into() }
@@ -53,11 +56,28 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let is_streaming = self.layer.streaming_paths.contains(&request.uri().path());
-        let identity = request.extensions().get::<Arc<Identity>>().filter(|_| is_streaming);
-        let signal = identity.map(|identity| identity.abort_signal.clone());
-        Abortable::new(self.inner.call(request), signal)
+        let Some(identity) = request.extensions().get::<Arc<Identity>>() else {
+            return Abortable::new(self.inner.call(request), None);
+        };
+        let signal = identity.abort_signal.clone();
+        if self.layer.streaming_paths.contains(&request.uri().path()) {
+            return Abortable::new(self.inner.call(request), Some(signal));
+        }
+        // The token has just been found valid, so an earlier expiry came from a wrong clock.
+        let request = if identity.has_expired() {
+            request
+        } else {
+            request.map(|upload| fail_on_signal(upload, signal))
+        };
+        Abortable::new(self.inner.call(request), None)
     }
+}
+
+fn fail_on_signal(upload: Body, signal: AbortSignal) -> Body {
+    body::wrap(upload, move |upload, context| match signal.reason() {
+        Some(rejection) => Poll::Ready(Some(Err(rejection.status()))),
+        None => body::poll(upload, context),
+    })
 }
 
 #[cfg(test)]
@@ -87,5 +107,16 @@ mod tests {
         assert_eq!(status.code(), Code::Unauthenticated);
         assert!(status.message().contains("token shop was revoked"), "{status}");
         assert_eq!(read(short).await.1.unwrap().code(), Code::Ok);
+    }
+
+    #[tokio::test]
+    async fn a_unary_request_that_is_read_after_the_revocation_fails() {
+        let identity = bearer("a", Consume);
+        let service = layer(&[]).layer(tower::service_fn(async |request: Request<Body>| {
+            request.extensions().get::<Arc<Identity>>().unwrap().revoke();
+            http_body_util::BodyExt::collect(request.into_body()).await.map(|_| Response::new(Body::empty()))
+        }));
+        let request = call("/a/Unary").extension(identity).body(Body::new("request".to_owned())).unwrap();
+        assert_eq!(service.oneshot(request).await.unwrap_err().code(), tonic::Code::Unauthenticated);
     }
 }
