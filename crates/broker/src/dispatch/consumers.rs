@@ -247,6 +247,14 @@ impl Consumers {
         self.by_id.get_mut(&id)?.progress.as_mut()
     }
 
+    /// Records that a worker renews its leases until `deadline`. That may restore leases that it had lost.
+    pub(super) fn on_renewal(&mut self, id: LeaseOwnerId, deadline: Timestamp) {
+        if let Some(progress) = self.progress_mut(id) {
+            progress.on_renewal(deadline);
+            self.stall_timers.set(id, deadline);
+        }
+    }
+
     /// Has a stream checked for messages to recall, if it holds more than it has slots for.
     pub(super) fn watch_for_recall(&mut self, now: Timestamp, queue: QueueId, id: LeaseOwnerId) {
         if self.ring(queue).is_some_and(|ring| ring.surplus(id).is_some()) {

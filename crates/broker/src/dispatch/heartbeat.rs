@@ -73,8 +73,8 @@ pub(crate) fn apply(
                 // The worker may have died since it sent this. One that lives is told to renew sooner.
                 duration = duration.min(Duration(state.settings().session_reconnect_ms).max(LEASE_MIN));
             }
-            if let Some(progress) = stream.and_then(|stream| state.consumers_mut().progress_mut(stream)) {
-                progress.on_renewal(batch.now.after(duration));
+            if let Some(stream) = stream {
+                state.consumers_mut().on_renewal(stream, batch.now.after(duration));
             }
             result.lease_duration = Some(duration);
             result.cancelled = cancelled_among(state, id, receipts);
