@@ -1,4 +1,4 @@
-//! The outermost service of a node: handles a call locally on the leader, and forwards it on a follower.
+//! Gives each gRPC call to the tower stack on the leader or a single server, and forwards it on a follower.
 //!
 //! While there is no leader, a call waits briefly for the election and then fails with `NO_LEADER`. Health
 //! and reflection are always answered locally.

@@ -392,12 +392,12 @@ impl Handle {
         queue: QueueName,
         options: ConsumerOptions,
     ) -> Result<Subscription, BrokerError> {
-        self.resume(queue, options).await.map(|(subscription, _)| subscription)
+        self.subscribe_or_resume(queue, options).await.map(|(subscription, _)| subscription)
     }
 
     /// Like [`subscribe`](Self::subscribe), but also returns which of `options.receipts` could not be
     /// resumed.
-    pub async fn resume(
+    pub async fn subscribe_or_resume(
         &self,
         queue: QueueName,
         options: ConsumerOptions,

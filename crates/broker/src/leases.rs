@@ -2,6 +2,9 @@
 //!
 //! A lease gives one consumer a message until a deadline; the consumer refers to the lease by its *receipt*.
 //! Releasing the leases of a disconnected consumer is in `dispatch::streams`.
+//!
+//! `dispatch` grants a lease with `Command::Lease`, which `bbq_engine` applies. `bbq_raft::Replica` passes each
+//! change on to the store, whose `state::leases` saves it in sled.
 
 use std::sync::Arc;
 

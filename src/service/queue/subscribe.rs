@@ -1,7 +1,7 @@
 //! `Subscribe` and `Receive`: register a consumer with the broker, and turn its leases into deliveries.
 //!
 //! Invariant: the response owns the consumer. When a client cancels, the transport drops the response, and with
-//! it the [`Deliveries`]. That tells the broker to requeue the messages.
+//! it the [`Deliveries`]. That tells the broker to requeue the messages, at once unless a session may resume them.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -122,7 +122,7 @@ impl Services {
             options.receipts = validate::receipts(&request.receipts, limits)?;
         }
         self.ensure_dead_letter_queue(caller, Permission::Consume, &queue).await?;
-        let (subscription, failed) = self.broker.resume(queue, options).await?;
+        let (subscription, failed) = self.broker.subscribe_or_resume(queue, options).await?;
         let lost = receipt_failures(&failed, &request.receipts);
         let first_response = (request.status.is_some() || !lost.is_empty())
             .then(|| SubscribeResponse { lost, ..Default::default() });

@@ -627,7 +627,7 @@ impl Run<'_> {
         let source = if holder.is_stream {
             let receipts = worker.receipts();
             let options = ConsumerOptions { receipts: receipts.iter().copied().map(Ok).collect(), ..options };
-            let (stream, failures) = handle.resume(name, options).await.unwrap();
+            let (stream, failures) = handle.subscribe_or_resume(name, options).await.unwrap();
             if holder.session.is_some() {
                 model.resume(&holder, answers(&receipts, &failures), self.log);
             }

@@ -223,7 +223,8 @@ pub(crate) enum StreamEvent {
     End(BrokerError),
 }
 
-/// Requeues a consumer's leased messages when dropped, unless [`keep`](Self::keep) was called.
+/// Requeues a consumer's leased messages when dropped, unless [`keep`](Self::keep) was called. A session
+/// first gets time to resume them; see `dispatch::streams`.
 pub struct LeaseGuard {
     pub(crate) lease_owner: LeaseOwnerId,
     events: mpsc::UnboundedSender<BrokerEvent>,

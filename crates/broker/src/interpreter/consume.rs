@@ -64,7 +64,8 @@ impl Script {
         options: ConsumerOptions,
     ) -> Result<Vec<FailedReceipt>, BrokerError> {
         let name = options.consumer.name.clone();
-        let (subscription, failures) = self.handle().resume(queue.parse().unwrap(), options).await?;
+        let (subscription, failures) =
+            self.handle().subscribe_or_resume(queue.parse().unwrap(), options).await?;
         self.streams.insert((queue.parse().unwrap(), name), Stream { subscription, arrived: Vec::new() });
         self.quiesce().await;
         Ok(failures)

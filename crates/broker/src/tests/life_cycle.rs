@@ -139,7 +139,7 @@ async fn a_session_that_returns_keeps_its_leases_and_their_credit_even_after_the
         rig.wait_for_depth(&queue, if minutes < RECONNECT_MINUTES { (0, 2) } else { (2, 0) }).await;
         let receipts = held.iter().map(|delivery| Ok(delivery.receipt)).collect();
         let options = ConsumerOptions { receipts, ..worker(1, 2) };
-        let (mut stream, failures) = rig.handle.resume(queue.clone(), options).await.unwrap();
+        let (mut stream, failures) = rig.handle.subscribe_or_resume(queue.clone(), options).await.unwrap();
         assert_eq!(failures, []);
         skip(2 * RECONNECT_MINUTES).await;
         rig.publish(&queue, &["c", "d"]).await;

@@ -1,5 +1,7 @@
 //! The HTTP/3 listener (RFC 9114): accepts QUIC connections until the drain begins.
 //!
+//! `request` serves one call through the h3 crate. `bbq_http3` connects that crate to h3-quinn and quinn.
+//!
 //! Invariants:
 //! - At most `connections_max` connections are open. At the limit, a new connection evicts an unauthenticated
 //!   one.
