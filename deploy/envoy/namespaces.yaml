@@ -45,6 +45,7 @@ static_resources:
                           direct_response: { status: 204 }
                         # These are safe to retry. Remove Publish and Transact if one of your clients sends no `producer_id`.
                         - match:
+                            grpc: {}
                             safe_regex: &idempotent { regex: '/bbq\.v1\.QueueService/(Publish|Transact|Ack|Nack|Extend|Heartbeat|GetMessage)' }
                             headers: &shop [{ name: bbq-namespace, string_match: { exact: shop } }] # YOURS
                           route:
@@ -63,7 +64,7 @@ static_resources:
                               retry_on: connect-failure,refused-stream
                               num_retries: 2
                         # Give each further namespace such a pair of routes here. The first match wins.
-                        - match: { safe_regex: *idempotent }
+                        - match: { grpc: {}, safe_regex: *idempotent }
                           route: { cluster: default, timeout: 0s, retry_policy: *retry_failed }
                         - match: { prefix: / }
                           route: { cluster: default, timeout: 0s, retry_policy: *retry_unsent }

@@ -18,7 +18,7 @@ use bbq_transport::origin;
 use bbq_types::Owner;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
-use http::header::{CONNECTION, TE};
+use http::header::{CONNECTION, CONTENT_LENGTH, TE};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri};
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -94,8 +94,9 @@ impl Forwarder {
                     return retry_elsewhere_response(&no_leader(&reason));
                 }
             };
-        // h3 accepts any value of these two. hyper would remove the headers that `connection` names, including
-        // those that identify the caller, and the leader would take another `te` for a protocol error.
+        // h3 accepts any value of these. hyper would remove the headers that `connection` names, including those
+        // that identify the caller. Bad values of the others would make the leader close the shared connection.
+        request.headers_mut().remove(CONTENT_LENGTH);
         request.headers_mut().remove(CONNECTION);
         request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
         origin::set_origin_header(&mut request);
@@ -125,7 +126,7 @@ impl Forwarder {
     }
 }
 
-/// Leaves out empty DATA frames, which the web listener produces while it reads JSON. The leader would take
+/// Leaves out empty DATA frames, which the JSON translator produces while it reads. The leader would take
 /// them for an attack (CVE-2019-9518), and close the connection with all of the token's calls.
 fn without_empty_frames(upload: Body) -> Body {
     body::wrap(upload, |upload, context| {

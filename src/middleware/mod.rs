@@ -1,7 +1,8 @@
 //! The tower layers that every call passes through before it reaches a service.
 //!
 //! The order, outermost first, is [`span`], [`metrics`], [`deadline`], [`auth`], [`revocation`],
-//! [`admission`] and [`upload`].
+//! [`admission`] and [`upload`]. `server/stack.rs` stacks them on the leader. Before them, on the node that has
+//! received the call, [`content_type`] turns JSON into gRPC, and `cluster/router.rs` finds the leader.
 //!
 //! Invariants: a layer rejects a call by responding with a [`Rejection`](bbq_api::rejection::Rejection), never with a service
 //! error. Per-call state (a permit, a gauge, a timer) moves into the response body, so it covers whole
@@ -10,6 +11,7 @@
 pub mod abort;
 pub mod admission;
 pub mod auth;
+pub mod content_type;
 pub mod deadline;
 pub mod metrics;
 pub mod revocation;

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use bbq_auth::identity::{Grant, Identity, Permission, QueuePattern};
 use bbq_limits::MemoryPressure;
 use bbq_transport::{PeerInfo, Transport};
-use bbq_types::{MemoryBudget, Owner, Reloadable, TokenQuotas};
+use bbq_types::{MemoryBudget, Reloadable, TokenQuotas};
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;

@@ -14,7 +14,7 @@ use bbq_transport::gateway::{self, Gateway};
 use bbq_transport::h2::H2Settings;
 use bbq_transport::tls::ServerIdentity;
 use bbq_transport::{Drain, TransportObserver};
-use bbq_web::{Logins, OriginGuard, Web};
+use bbq_web::{Logins, OriginGuard, Translator, Web};
 use tokio::task::JoinSet;
 
 use super::first_start;
@@ -35,14 +35,14 @@ impl Gateways<'_> {
     pub(super) fn start_web(
         &mut self,
         listener: TcpListener,
-        client: LocalClient,
+        translator: Arc<Translator>,
         logins: Arc<Logins>,
     ) -> anyhow::Result<String> {
         let address = listener.local_addr()?;
         let config = self.config;
         let on_loopback = address.ip().is_loopback();
         let guard = OriginGuard::new(on_loopback, config.tls.names.clone());
-        let web = (Gateway::Web, Web::new(client, guard, logins, config.limits.request_bytes)?);
+        let web = (Gateway::Web, Web::new(translator, guard, logins));
         let settings = H2Settings { connections_max: config.web.connections_max, ..config.http2.clone() };
         let listener = (listener, (!on_loopback).then_some(self.identity));
         self.tasks.spawn(gateway::serve(

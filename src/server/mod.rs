@@ -42,7 +42,7 @@ use bbq_transport::h2::{self, PlainListener};
 use bbq_transport::socket::bind_tcp;
 use bbq_transport::tls::{GeneratedCertificate, GeneratedFiles};
 use bbq_transport::{Drain, ListenerEnv, WindowPool, h3, http1, quic};
-use bbq_web::{IssueCodes, Logins};
+use bbq_web::{IssueCodes, Logins, Translator};
 pub use check::check;
 use gateways::Gateways;
 use signals::{SignalAction, Signals};
@@ -56,6 +56,7 @@ use crate::cluster::{
 };
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, ConfigSources, PlaintextAddress};
+use crate::middleware::content_type::ByContentType;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::upload::{MemoryPressure, UploadLayer};
 use crate::service::tokens::Tokens;
@@ -255,6 +256,14 @@ pub async fn run(
     tasks.spawn(admin_tokens.serve_requests());
 
     // All listeners share one router, which serves locally or forwards to the leader.
+    let client = LocalClient::new(router.clone());
+    let translator = Arc::new(Translator::new(
+        client.clone(),
+        Arc::clone(&authenticator),
+        config.limits.request_bytes,
+        config.limits.upload_bytes / 8,
+    )?);
+    let service = ByContentType::new(router, Arc::clone(&translator));
     let drain = match config.limits.connection_age_ms {
         0 => Drain::new(),
         age => Drain::new().with_connection_age(Duration::from_millis(age)),
@@ -270,24 +279,28 @@ pub async fn run(
     if let Some(socket) = udp_socket {
         let reset_key = reset_key::load_or_create(&config.data_dir);
         let endpoint = quic::endpoint(socket, &identity, &config.quic, &reset_key)?;
-        tasks.spawn(h3::serve(endpoint, identity.clone(), router.clone(), config.http3.clone(), env.clone()));
+        tasks.spawn(h3::serve(
+            endpoint,
+            identity.clone(),
+            service.clone(),
+            config.http3.clone(),
+            env.clone(),
+        ));
     }
     tasks.spawn(h2::serve_tls(
         sockets.tcp,
         (&identity, Some(on_peer_connection)),
-        router.clone(),
+        service.clone(),
         http2.clone(),
         alt_svc_port,
         env.clone(),
     )?);
     if let Some(listener) = bind_plaintext(&config)? {
-        tasks.spawn(h2::serve_plain(listener, router.clone(), http2, env));
+        tasks.spawn(h2::serve_plain(listener, service.clone(), http2, env));
     }
-    let client = LocalClient::new(router);
     let mut gateways =
         Gateways { config: &config, identity: &identity, drain: &drain, observer, tasks: &mut tasks };
-    let web =
-        web_listener.map(|listener| gateways.start_web(listener, client.clone(), logins)).transpose()?;
+    let web = web_listener.map(|listener| gateways.start_web(listener, translator, logins)).transpose()?;
     let start_sqs =
         |listener| gateways.start_sqs(listener, client, authenticator, pressure, readiness.clone());
     let sqs = sqs_listener.map(start_sqs).transpose()?;

@@ -1,4 +1,4 @@
-"""Checks the README's excerpt of the API, and runs its grpcurl call and its generated client."""
+"""Checks the README's excerpt of the API, and runs its calls, its generated client, and the guide to JSON."""
 
 import os
 import re
@@ -16,12 +16,23 @@ def test_the_four_calls_are_those_of_the_proto_file():
     assert len(calls) == 4 and set(calls) <= set(declared)
 
 
-def test_a_generated_client_acks_what_grpcurl_has_published(shell):
+def test_a_generated_client_acks_what_curl_and_grpcurl_have_published(shell):
     shell.serve()
     (shell.directory / "bin/grpcurl").symlink_to(os.environ["BBQ_TEST_GRPCURL"])
     shutil.copytree(ROOT / "proto", shell.directory / "proto")
     address = shell.address.replace("127.0.0.1", "localhost")
     (shell.directory / "client.py").write_text(CLIENT.replace("localhost:6789", address))
     publish = GRPCURL.replace("localhost:6789", address)
-    shell.start(f"bbq queue create jobs\n{publish}{GENERATE}exec python client.py", until="hello\n")
+    shell.start(f"bbq queue create jobs\n{publish}{GENERATE}exec python client.py", until="hello\nhello\n")
     eventually("the ack", lambda: [(queue["ready"], queue["leased"]) for queue in shell.json("bbq queue show jobs")] == [(0, 0)])
+
+
+def test_the_json_worker_acks_a_backlog_and_nacks_a_failed_job(shell):
+    shell.serve()
+    publish, worker = blocks("guides/json.md")
+    publish = publish.replace("localhost:6789", shell.address.replace("127.0.0.1", "localhost"))
+    backlog = "for body in bad one two; do bbq publish jobs $body; done\n"
+    (shell.directory / "worker").write_text(publish + backlog + worker.replace("cat; echo;", "grep -v bad;"))
+    shell.start("exec bash worker", until="hello\none\ntwo\n")
+    eventually("the acks", lambda: [(queue["ready"], queue["leased"]) for queue in shell.json("bbq queue show jobs")] == [(0, 0)])
+    assert "exit status 1" in shell.run("bbq failures jobs")

@@ -11,7 +11,7 @@ use std::convert::Infallible;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, TE};
-use http::{HeaderValue, Method, Request, Response, Version};
+use http::{Extensions, HeaderValue, Method, Request, Response, Version};
 use http_body_util::BodyExt as _;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -53,7 +53,10 @@ impl LocalClient {
         // A call that fails before its first message has its status in the headers.
         match Status::from_header_map(response.headers()) {
             Some(status) if status.code() != Code::Ok => Err(status),
-            Some(_) | None => Ok(ResponseReader { body: response.into_body(), buffer: BytesMut::new() }),
+            Some(_) | None => {
+                let (head, body) = response.into_parts();
+                Ok(ResponseReader { extensions: head.extensions, body, buffer: BytesMut::new() })
+            }
         }
     }
 }
@@ -76,6 +79,8 @@ pub fn decode<M: prost::Message + Default>(bytes: Bytes) -> Option<M> {
 
 /// Reads the messages and the final status of a gRPC response.
 pub struct ResponseReader {
+    /// What the layers have attached to the response for the transport.
+    pub extensions: Extensions,
     body: Body,
     buffer: BytesMut,
 }
@@ -103,7 +108,12 @@ impl ResponseReader {
             return Err(undecodable());
         }
         self.buffer.advance(PREFIX_LEN);
-        decode(self.buffer.split_to(length).freeze()).map(Some).ok_or_else(undecodable)
+        let message = self.buffer.split_to(length).freeze();
+        if self.buffer.len() < length {
+            // Otherwise a stream would keep the allocation of its largest message.
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
+        decode(message).map(Some).ok_or_else(undecodable)
     }
 
     /// Returns the only message of a unary response, as `decode` converts it.

@@ -216,9 +216,10 @@ impl RequestMeter {
         let position = usize::try_from(self.read_bytes).unwrap_or(usize::MAX);
         self.prefix.iter_mut().skip(position).zip(data).for_each(|(known, byte)| *known = *byte);
         self.read_bytes += data.len() as u64;
-        let [_, length @ ..] = self.prefix;
+        let [flags, length @ ..] = self.prefix;
         let declared_bytes = u64::from(u32::from_be_bytes(length)) + PREFIX_BYTES as u64;
-        let is_upload = declared_bytes > SMALL_REQUEST_BYTES;
+        // Other flags mean that the body is JSON, which is never left unread.
+        let is_upload = flags <= 1 && declared_bytes > SMALL_REQUEST_BYTES;
         let unread_bytes = if is_upload { declared_bytes.saturating_sub(self.read_bytes) } else { 0 };
         let claimed_bytes = unread_bytes.min(self.window.stream_window);
         let mut state = lock(&self.window.state);

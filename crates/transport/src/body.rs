@@ -8,8 +8,9 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use http::Response;
+use http::{HeaderValue, Response, StatusCode, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use http_body_util::Full;
 use pin_project_lite::pin_project;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -36,6 +37,17 @@ pub fn wrap(
 
 pub fn poll(body: &mut Body, context: &mut Context<'_>) -> FramePoll {
     Pin::new(body).poll_frame(context)
+}
+
+/// A response with one line of text, for a client that does not speak gRPC.
+#[must_use]
+pub fn text_response(status: StatusCode, text: &str) -> Response<Body> {
+    let mut response = Response::new(Body::new(Full::new(Bytes::from(format!("{text}\n")))));
+    *response.status_mut() = status;
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
 }
 
 /// Keeps `guard` alive until the body's last frame, or until the body is dropped.

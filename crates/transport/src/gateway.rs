@@ -13,21 +13,18 @@ use std::io;
 use std::net::TcpListener;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::ready;
 use std::time::Duration;
 
 use bbq_os::platform;
 use bbq_types::Disconnect;
-use bytes::Bytes;
-use futures_util::future::FusedFuture as _;
-use futures_util::{FutureExt as _, TryFutureExt as _};
+use futures_util::TryFutureExt as _;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
@@ -50,8 +47,8 @@ use crate::body;
 /// The size of the read buffer. A request's headers must fit.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 
-/// How much of a request's body is read before its connection has authenticated.
-const STRANGER_BODY_BYTES: usize = 16 * 1024;
+/// How long the rest of a refused request is read and discarded.
+const LINGER_TIME: Duration = Duration::from_secs(3);
 
 /// How long an SQS client's connection may be idle. SDKs keep idle connections for up to a minute, and a
 /// request fails if it crosses the server's close.
@@ -60,7 +57,7 @@ const SQS_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The service behind a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gateway {
-    /// Little of a request's body is read before its connection has authenticated.
+    /// The web page, and JSON for clients that have only HTTP/1.1.
     Web,
     /// A signature covers the whole body, so the service itself bounds what it reads. Only some of the many
     /// connections may be unauthenticated.
@@ -159,19 +156,36 @@ where
         socket.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(interval).with_interval(interval))
     }
 
-    async fn run<IO>(&self, io: IO, peer: PeerInfo, slot: ConnectionSlot) -> io::Result<()>
+    async fn run<IO>(&self, mut io: IO, peer: PeerInfo, slot: ConnectionSlot) -> io::Result<()>
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let _connection_guard = OpenConnectionGuard::open(&self.observer, peer.transport);
         let slot = Arc::new(slot);
+        self.serve_requests(&mut io, &peer, &slot).await?;
+        // A connection that the server has cut off must close at once.
+        if peer.disconnect.get() != Disconnect::Server {
+            // hyper ends a connection whose request was refused unread. Most clients read the response only after
+            // they have sent everything, and would report a broken pipe instead of the error.
+            let mut buffer = vec![0; 16 << 10];
+            let discard = async { while io.read(&mut buffer).await.is_ok_and(|length| length > 0) {} };
+            tokio::select! {
+                _ = timeout(LINGER_TIME, discard) => {}
+                () = slot.evicted() => {}
+                () = self.drain.begun() => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn serve_requests<IO>(&self, io: IO, peer: &PeerInfo, slot: &Arc<ConnectionSlot>) -> io::Result<()>
+    where
+        IO: AsyncRead + AsyncWrite + Unpin + Send,
+    {
         let call_service = service_fn(|request: Request<Incoming>| {
             let stream_guard = OpenStreamGuard::open(&self.observer, peer.transport);
             let aborted = |error| Status::aborted(format!("the request body is incomplete: {error}"));
             let mut request = request.map(|body| Body::new(body.map_err(aborted)));
-            if self.gateway == Gateway::Web && !slot.is_authenticated() {
-                request = request.map(|body| pause_until_authenticated(body, &slot));
-            }
             peer.insert_into(request.extensions_mut());
             slot.insert_into(request.extensions_mut());
             let response = self.service.clone().oneshot(request);
@@ -209,22 +223,6 @@ where
         };
         result.map_err(io::Error::other)
     }
-}
-
-/// Holds back all but the start of `request` until the connection authenticates. A follower reads a body
-/// without waiting for the leader's verdict on the token.
-fn pause_until_authenticated(request: Body, slot: &ConnectionSlot) -> Body {
-    let mut read_bytes = 0;
-    let mut authenticated = Box::pin(slot.authenticated().fuse());
-    body::wrap(request, move |request, context| {
-        if read_bytes > STRANGER_BODY_BYTES && !authenticated.is_terminated() {
-            ready!(authenticated.as_mut().poll(context));
-        }
-        body::poll(request, context).map_ok(|frame| {
-            read_bytes += frame.data_ref().map_or(0, Bytes::len);
-            frame
-        })
-    })
 }
 
 #[cfg(test)]

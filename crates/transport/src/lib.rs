@@ -59,6 +59,7 @@ use std::sync::Arc;
 
 pub use bbq_limits::WindowPool;
 pub use drain::Drain;
+pub use grpc::is_grpc;
 pub use observer::{NoopObserver, TransportObserver};
 pub use peer::{PeerInfo, Transport};
 pub use slots::{ConnectionSlot, ConnectionSlots, WatchGuard};

@@ -1,12 +1,13 @@
 //! The web listener: the static page, and every RPC as JSON over the Connect protocol.
 //!
 //! Apart from the page's logins, it only translates. Authentication and the RPCs themselves are handled by
-//! the regular gRPC stack.
+//! the regular gRPC stack. The main port serves JSON too, through the same [`Translator`].
 //!
 //! Invariants:
 //! - A page from another origin can neither call the API nor read its responses.
 //! - Cancelling a web request cancels the gRPC call behind it.
 
+mod buffers;
 mod call;
 mod files;
 mod guard;
@@ -20,9 +21,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bbq_api::local::LocalClient;
 use bytes::Bytes;
-use call::Translator;
+pub use call::Translator;
 pub use guard::OriginGuard;
 use http::header::{
     ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, REFERRER_POLICY,
@@ -61,18 +61,10 @@ struct WebContext {
 }
 
 impl Web {
-    /// Forwards the requests that `guard` admits to `client`. `request_bytes` limits a request's size.
-    ///
-    /// # Errors
-    /// If the built-in protobuf descriptors cannot be decoded.
-    pub fn new(
-        client: LocalClient,
-        guard: OriginGuard,
-        logins: Arc<Logins>,
-        request_bytes: usize,
-    ) -> Result<Self, prost_reflect::DescriptorError> {
-        let translator = Arc::new(Translator::new(client, request_bytes)?);
-        Ok(Self(Arc::new(WebContext { guard, logins, translator })))
+    /// Gives the calls that `guard` admits to `translator`.
+    #[must_use]
+    pub fn new(translator: Arc<Translator>, guard: OriginGuard, logins: Arc<Logins>) -> Self {
+        Self(Arc::new(WebContext { guard, logins, translator }))
     }
 }
 

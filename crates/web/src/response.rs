@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bbq_api::local::PREFIX_LEN;
 use bytes::Bytes;
-use http::header::CONTENT_TYPE;
+use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use prost::Message as _;
@@ -18,6 +18,7 @@ use prost_reflect::MessageDescriptor;
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::{Code, Status};
+use tonic_types::StatusExt as _;
 
 use super::schema::{Schema, protobuf_to_json};
 
@@ -74,10 +75,19 @@ fn finish_envelope(flags: u8, mut envelope: Vec<u8>) -> Bytes {
 
 /// Builds the response for a failed unary call.
 pub(super) fn error_response(status: &Status, schema: &Schema) -> Response<Body> {
-    let text = error_json(status, schema).to_string();
+    let error = error_json(status, schema);
+    // serde_json sorts keys, which would put the message behind the long details.
+    let text = format!(
+        r#"{{"code":{},"message":{},"details":{}}}"#,
+        error["code"], error["message"], error["details"]
+    );
     let mut response = Response::new(Body::new(Full::new(Bytes::from(text))));
     *response.status_mut() = connect_code(status.code()).1;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    // Status 429 alone does not tell a busy server from a message that is too large.
+    if let Some(delay) = status.get_details_retry_info().and_then(|info| info.retry_delay) {
+        response.headers_mut().insert(RETRY_AFTER, delay.as_secs().max(1).into());
+    }
     response
 }
 
@@ -122,6 +132,13 @@ mod tests {
 
     use super::super::schema::Schema;
     use super::*;
+
+    #[test]
+    fn only_an_error_that_will_pass_has_retry_after() {
+        let response = |status| error_response(&status, &Schema::new().unwrap());
+        assert_eq!(response(bbq_api::status::no_leader("electing")).headers()[RETRY_AFTER], "1");
+        assert!(!response(bbq_api::status::oversize(1)).headers().contains_key(RETRY_AFTER));
+    }
 
     #[test]
     fn the_same_report_is_translated_once() {

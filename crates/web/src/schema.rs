@@ -44,7 +44,9 @@ impl Schema {
 pub(super) fn json_to_grpc_message(descriptor: MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     let name = descriptor.full_name().to_owned();
     let invalid = |error: serde_json::Error| {
-        let problem = format!("not valid JSON for {name}: {error}");
+        let problem = format!(
+            "not valid JSON for {name}: {error}; send an object, with bytes in base64 and durations like \"90s\""
+        );
         Status::from(InvalidField::new("request", problem))
     };
     let mut json = serde_json::Deserializer::from_slice(json);

@@ -3,13 +3,13 @@
 //! Invariants: the JSON is read lazily, when the service polls the body, so a caller that fails
 //! authentication cannot make the server buffer it.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bbq_api::local::PREFIX_LEN;
-use bbq_api::reason::Reason;
 use bbq_api::status::{InvalidField, oversize, too_many_fields};
-use bytes::{Bytes, BytesMut};
+use bbq_limits::Permit;
+use bbq_types::Owner;
+use bytes::Bytes;
 use futures_util::stream::try_unfold;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::buffers::{CallBuffers, SMALL_BYTES};
 use super::schema::json_to_grpc_message;
 
 /// The maximum number of JSON values in a request. An empty object takes 3 bytes as JSON, but over 100 bytes
@@ -29,35 +30,6 @@ const INLINE_CONVERSION_BYTES_MAX: usize = 16 << 10;
 
 /// Ensures that only one large request at a time is converted on the blocking thread pool.
 static CONVERSION_LOCK: Semaphore = Semaphore::const_new(1);
-
-/// The size of all large JSON bodies in memory, in bytes. The upload layer sees a request only after its
-/// conversion, and on a follower not at all.
-static BUFFERED_BYTES: AtomicUsize = AtomicUsize::new(0);
-
-/// One request's part of [`BUFFERED_BYTES`].
-#[derive(Default)]
-struct BufferedBytes(usize);
-
-impl BufferedBytes {
-    /// Raises the part to `len`, unless all parts would then exceed one and a half requests of `limit` bytes.
-    fn grow_to(&mut self, len: usize, limit: usize) -> Result<(), Status> {
-        let added = len - std::mem::replace(&mut self.0, len);
-        let total_max = limit + limit / 2;
-        if BUFFERED_BYTES.fetch_add(added, Ordering::Relaxed) + added <= total_max {
-            return Ok(());
-        }
-        Err(Reason::TooManyUploads.status(format!(
-            "the JSON requests in flight exceed {total_max} bytes; send fewer large requests at a time, or \
-             use gRPC"
-        )))
-    }
-}
-
-impl Drop for BufferedBytes {
-    fn drop(&mut self) {
-        BUFFERED_BYTES.fetch_sub(self.0, Ordering::Relaxed);
-    }
-}
 
 /// Records a conversion error, so that this node can put it in the response. The leader cannot report the
 /// error for a forwarded call, because it sees only an aborted upload.
@@ -72,37 +44,45 @@ pub(super) enum Framing {
     Envelope,
 }
 
+/// What is known of a JSON request before its body is read.
+pub(super) struct JsonRequest {
+    pub(super) framing: Framing,
+    pub(super) descriptor: MessageDescriptor,
+    /// Its `content-length`.
+    pub(super) declared_bytes: Option<usize>,
+    /// Its maximum size, in bytes.
+    pub(super) limit: usize,
+}
+
 struct JsonBodyReader {
-    body: Body,
-    buffer: BytesMut,
-    counted: BufferedBytes,
-    limit: usize,
-    framing: Framing,
-    descriptor: MessageDescriptor,
+    /// `None` once the message has been handed on.
+    body: Option<Body>,
+    request: JsonRequest,
+    buffer: Vec<u8>,
+    buffers: Arc<CallBuffers>,
+    /// Covers `buffer`, and then the converted message until the upload layer has admitted it.
+    permit: Option<Permit<Owner>>,
+    reserved_bytes: usize,
 }
 
 /// Wraps a JSON request body in a body that yields the equivalent gRPC message.
 pub(super) fn json_to_grpc_body(
     body: Body,
-    (framing, descriptor): (Framing, MessageDescriptor),
-    limit: usize,
+    request: JsonRequest,
+    buffers: Arc<CallBuffers>,
     error_slot: ErrorSlot,
 ) -> Body {
     let reader = JsonBodyReader {
-        body,
-        buffer: BytesMut::new(),
-        counted: BufferedBytes::default(),
-        limit,
-        framing,
-        descriptor,
+        body: Some(body),
+        request,
+        buffer: Vec::new(),
+        buffers,
+        permit: None,
+        reserved_bytes: SMALL_BYTES,
     };
-    let frames = try_unfold(Some(reader), move |reader| {
+    let frames = try_unfold(Box::new(reader), move |reader| {
         let error_slot = Arc::clone(&error_slot);
-        async move {
-            let Some(reader) = reader else { return Ok(None) };
-            let next = reader.next_frame().await;
-            next.map(Some).inspect_err(|status| _ = error_slot.set(status.clone()))
-        }
+        async move { reader.next_frame().await.inspect_err(|status| _ = error_slot.set(status.clone())) }
     });
     Body::new(StreamBody::new(frames))
 }
@@ -110,24 +90,36 @@ pub(super) fn json_to_grpc_body(
 impl JsonBodyReader {
     /// Reads one chunk of the JSON, and returns a frame and the reader for the rest. The frame is empty until
     /// the JSON is complete, and then holds the whole gRPC message. Empty frames reset the upload idle timer.
-    async fn next_frame(mut self) -> Result<(Frame<Bytes>, Option<Self>), Status> {
-        let Some(frame) = self.body.frame().await else {
-            return Ok((Frame::data(self.into_grpc_message().await?), None));
+    async fn next_frame(mut self: Box<Self>) -> Result<Option<(Frame<Bytes>, Box<Self>)>, Status> {
+        let Some(body) = &mut self.body else { return Ok(None) };
+        let Some(frame) = body.frame().await else {
+            self.body = None;
+            return self.into_grpc_message().await.map(Some);
         };
         if let Ok(data) = frame?.into_data() {
-            let len = self.buffer.len() + data.len();
-            if len > self.limit {
-                return Err(oversize(self.limit));
-            }
-            if len > INLINE_CONVERSION_BYTES_MAX {
-                self.counted.grow_to(len, self.limit)?;
-            }
+            self.reserve(self.buffer.len() + data.len()).await?;
             self.buffer.extend_from_slice(&data);
         }
-        Ok((Frame::data(Bytes::new()), Some(self)))
+        Ok(Some((Frame::data(Bytes::new()), self)))
     }
 
-    async fn into_grpc_message(self) -> Result<Bytes, Status> {
+    /// Makes sure that the buffer may grow to `length`.
+    async fn reserve(&mut self, length: usize) -> Result<(), Status> {
+        let JsonRequest { declared_bytes, limit, .. } = self.request;
+        if length > limit {
+            return Err(oversize(limit));
+        }
+        if length > self.reserved_bytes {
+            // A known length is reserved at once, so that concurrent uploads do not all fail halfway.
+            self.reserved_bytes = declared_bytes.unwrap_or(length.next_power_of_two()).clamp(length, limit);
+            self.permit = None;
+            self.permit = Some(self.buffers.reserve_request(self.reserved_bytes).await?);
+            self.buffer.reserve_exact(self.reserved_bytes - self.buffer.len());
+        }
+        Ok(())
+    }
+
+    async fn into_grpc_message(self: Box<Self>) -> Result<(Frame<Bytes>, Box<Self>), Status> {
         if self.buffer.len() <= INLINE_CONVERSION_BYTES_MAX {
             return self.convert();
         }
@@ -139,15 +131,16 @@ impl JsonBodyReader {
         conversion.await.unwrap_or_else(|error| Err(Status::from_error(error.into())))
     }
 
-    fn convert(&self) -> Result<Bytes, Status> {
-        let json = match self.framing {
-            Framing::None => &self.buffer[..],
-            Framing::Envelope => strip_envelope(&self.buffer)?,
+    fn convert(mut self: Box<Self>) -> Result<(Frame<Bytes>, Box<Self>), Status> {
+        let buffer = std::mem::take(&mut self.buffer);
+        let json = match self.request.framing {
+            Framing::None => &buffer[..],
+            Framing::Envelope => strip_envelope(&buffer)?,
         };
         if estimate_value_count(json) > VALUES_MAX {
             return Err(too_many_fields(VALUES_MAX));
         }
-        json_to_grpc_message(self.descriptor.clone(), json)
+        Ok((Frame::data(json_to_grpc_message(self.request.descriptor.clone(), json)?), self))
     }
 }
 

@@ -18,6 +18,7 @@ mod explain;
 mod files;
 mod independent;
 mod jobs;
+mod json;
 mod jwt;
 mod labels;
 mod lease_recovery;

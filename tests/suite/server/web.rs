@@ -363,3 +363,20 @@ async fn a_million_empty_objects_are_refused_before_they_are_built() {
         page.call("QueueService/Publish", &json!({ "queue": "q", "messages": messages })).await;
     assert_eq!(status, StatusCode::OK, "{reply}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_reads_only_after_its_upload_gets_the_refusal() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    const LENGTH: usize = 8 << 20;
+    let page = Page::start(&[]).await;
+    let mut tcp = TcpStream::connect(&page.address).await.unwrap();
+    let request = format!(
+        "POST /bbq.v1.QueueService/Publish HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
+         content-length: {LENGTH}\r\n\r\n{}",
+        " ".repeat(LENGTH)
+    );
+    tcp.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    within("the response", tcp.read_to_string(&mut response)).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 401"), "{response}");
+}

@@ -39,7 +39,8 @@ use crate::peer::PeerInfo;
 use crate::slots::ConnectionSlot;
 use crate::{BoxError, grpc};
 
-/// How long the rest of a request is read and discarded after its response.
+/// How long the rest of a request is read and discarded after its response, and how long the text of an HTTP
+/// error may wait for flow control.
 const LINGER_TIME: Duration = Duration::from_secs(3);
 
 /// The state that the calls of one connection share.
@@ -93,18 +94,27 @@ pub(super) async fn run<S>(
     }
     let reset_signal = head.extensions.remove::<ResetSignal>();
     let is_complete = http_body::Body::is_end_stream(&body);
-    // Only a refusal lingers. Unread data would block the connection's window during a longer response.
-    let unread = unread.filter(|_| is_complete);
-    if let Ok(stream) = respond.send_response(Response::from_parts(head, ()), is_complete)
-        && !is_complete
-    {
-        // Dropping an unfinished stream resets it.
-        let write = pin!(write_body(stream, body, context.send_buffer_bytes));
-        ResetSignal::race(reset_signal, write).await;
+    let is_refusal = is_complete || !head.status.is_success();
+    let Ok(stream) = respond.send_response(Response::from_parts(head, ()), is_complete) else { return };
+    // Dropping an unfinished stream resets it.
+    let write = write_body(stream, body, context.send_buffer_bytes);
+    if !is_refusal {
+        // Only a refusal lingers. Unread data would block the connection's window during a longer response.
+        drop(unread);
+        ResetSignal::race(reset_signal, pin!(write)).await;
+        return;
     }
-    if let Some(unread) = unread {
-        _ = Box::pin(timeout(LINGER_TIME, discard(unread))).await;
-    }
+    // A refusal holds no permit, so only this timeout bounds how many can pile up.
+    let write = (!is_complete).then_some(write);
+    let finish = async {
+        if let Some(write) = write {
+            write.await;
+        }
+        if let Some(unread) = unread {
+            discard(unread).await;
+        }
+    };
+    _ = Box::pin(timeout(LINGER_TIME, finish)).await;
 }
 
 /// Reads a request to its end, if the handler has left a part of it unread.

@@ -94,9 +94,13 @@ impl<S> ListenerContext<S> {
         + Send
         + 'static,
     > {
-        let service = service_fn(async |_: Request<Body>| {
-            let status = TlsRequired.status("this port requires TLS; use a URL that begins with https://");
-            Ok(status.into_http())
+        let service = service_fn(async |request: Request<Body>| {
+            let message = "this port requires TLS; use a URL that begins with https://";
+            // A gRPC error has the HTTP status 200, which any other client would take for success.
+            Ok(match crate::is_grpc(request.headers()) {
+                true => TlsRequired.status(message).into_http(),
+                false => crate::body::text_response(http::StatusCode::BAD_REQUEST, message),
+            })
         });
         ListenerContext { service, settings: self.settings, alt_svc: None, env: self.env }
     }

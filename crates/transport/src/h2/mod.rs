@@ -28,8 +28,8 @@ use http::{HeaderValue, Request, Response};
 pub use plain::PlainListener;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
-use stream::{WithPreface, is_preface_start, read_preface};
-use tokio::io::{AsyncRead, AsyncReadExt as _};
+use stream::{WithPreface, is_plaintext_start, read_preface};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::StartHandshake;
@@ -303,7 +303,7 @@ struct Acceptor {
 
 async fn negotiate(acceptor: Acceptor, tcp: TcpStream, newcomer: &Newcomer) -> io::Result<Negotiated> {
     let mut first_byte = [0];
-    if tcp.peek(&mut first_byte).await? == 1 && is_preface_start(first_byte) {
+    if tcp.peek(&mut first_byte).await? == 1 && is_plaintext_start(first_byte) {
         return Ok(Negotiated::Plain(newcomer.read_preface(tcp).await?));
     }
     let hello = read_client_hello(tcp).await?;
@@ -364,7 +364,7 @@ impl Newcomer {
     }
 
     /// The handshake of a connection without TLS.
-    async fn read_preface<IO: AsyncRead + Unpin>(&self, io: IO) -> io::Result<WithPreface<IO>> {
+    async fn read_preface<IO: AsyncRead + AsyncWrite + Unpin>(&self, io: IO) -> io::Result<WithPreface<IO>> {
         let stream = read_preface(io).await?;
         self.advance().await;
         Ok(stream)

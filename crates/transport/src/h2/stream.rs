@@ -1,15 +1,25 @@
 //! The connection preface of HTTP/2.
 //!
 //! [`read_preface`] reads the client's connection preface (RFC 9113 §3.4) as part of the handshake, so that
-//! no HTTP/2 state is allocated for a peer that never sends it. [`WithPreface`] replays it to h2.
+//! no HTTP/2 state is allocated for a peer that never sends it. [`WithPreface`] replays it to h2. A client
+//! that sends HTTP/1.1 instead is told where to go.
 
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::time::timeout;
 
 const PREFACE: [u8; 24] = *b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// How the HTTP/1.1 requests begin that get an answer.
+const HTTP1_METHODS: [&[u8]; 6] = [b"GET ", b"POST ", b"PUT ", b"HEAD ", b"DELETE ", b"OPTIONS "];
+const HTTP1_ADVICE: &str = "This port does not serve HTTP/1.1. Use HTTP/2 or HTTP/3, as curl does with an https:// \
+    URL, or send the same JSON request to the web port (`web.listen`, by default http://127.0.0.1:6791).\n";
+/// How long such a client gets to finish its request and read the answer.
+const HTTP1_LINGER_TIME: Duration = Duration::from_secs(1);
 
 /// A stream whose preface has been consumed, and is replayed to the reader.
 pub(super) struct WithPreface<IO> {
@@ -18,13 +28,15 @@ pub(super) struct WithPreface<IO> {
     replayed: usize,
 }
 
-/// Whether a connection that begins with this byte may be HTTP/2 without TLS.
-pub(super) fn is_preface_start(first_byte: [u8; 1]) -> bool {
-    PREFACE.starts_with(&first_byte)
+/// Whether a connection that begins with this byte may be HTTP without TLS.
+pub(super) fn is_plaintext_start(first_byte: [u8; 1]) -> bool {
+    PREFACE.starts_with(&first_byte) || HTTP1_METHODS.iter().any(|method| method.starts_with(&first_byte))
 }
 
 /// Reads the preface, failing at the first byte that does not match.
-pub(super) async fn read_preface<IO: AsyncRead + Unpin>(mut io: IO) -> io::Result<WithPreface<IO>> {
+pub(super) async fn read_preface<IO: AsyncRead + AsyncWrite + Unpin>(
+    mut io: IO,
+) -> io::Result<WithPreface<IO>> {
     let mut received = [0; PREFACE.len()];
     let mut length = 0;
     while length < received.len() {
@@ -33,10 +45,26 @@ pub(super) async fn read_preface<IO: AsyncRead + Unpin>(mut io: IO) -> io::Resul
             bytes_read => length += bytes_read,
         }
         if received[..length] != PREFACE[..length] {
+            if HTTP1_METHODS.iter().any(|method| received.starts_with(method)) {
+                _ = Box::pin(timeout(HTTP1_LINGER_TIME, refuse_http1(&mut io))).await;
+            }
             return Err(io::Error::new(io::ErrorKind::InvalidData, "invalid HTTP/2 connection preface"));
         }
     }
     Ok(WithPreface { io, replayed: 0 })
+}
+
+async fn refuse_http1(io: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
+    let response = format!(
+        "HTTP/1.1 505 HTTP Version Not Supported\r\ncontent-type: text/plain\r\ncontent-length: {}\r\n\
+         connection: close\r\n\r\n{HTTP1_ADVICE}",
+        HTTP1_ADVICE.len()
+    );
+    io.write_all(response.as_bytes()).await?;
+    io.shutdown().await?;
+    // Closing a socket with unread input resets the connection, and the client could lose the answer.
+    while io.read(&mut [0; 1024]).await? > 0 {}
+    Ok(())
 }
 
 impl<IO: AsyncRead + Unpin> AsyncRead for WithPreface<IO> {

@@ -177,9 +177,12 @@ impl ServerIdentity {
         self.server_config(&[&TLS13], b"h3")
     }
 
-    /// The TLS configuration for HTTP/2: TLS 1.2 and 1.3, ALPN `h2`.
+    /// The TLS configuration for HTTP/2: TLS 1.2 and 1.3, preferring ALPN `h2`.
     pub(super) fn tcp_config(&self) -> Result<rustls::ServerConfig, rustls::Error> {
-        self.server_config(&[&TLS13, &TLS12], b"h2")
+        let mut config = self.server_config(&[&TLS13, &TLS12], b"h2")?;
+        // A client without HTTP/2 then gets an explanation instead of a failed handshake.
+        config.alpn_protocols.push(b"http/1.1".to_vec());
+        Ok(config)
     }
 
     /// The TLS configuration for browsers: ALPN `http/1.1`. Requests a client certificate only if one is

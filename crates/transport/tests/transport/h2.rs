@@ -76,14 +76,6 @@ async fn the_service_sees_the_peer_info() {
 }
 
 #[tokio::test]
-async fn another_content_type_gets_415() {
-    let (server, _events) = Server::start();
-    let channel = channel(&server).await;
-    let json = Request::post("/t/Echo").header("content-type", "application/json").body(full(b"{}"));
-    assert_eq!(send(&channel, json.unwrap()).await.status(), 415);
-}
-
-#[tokio::test]
 async fn binary_metadata_is_accepted_with_and_without_padding() {
     let (server, _events) = Server::start();
     let channel = channel(&server).await;

@@ -4,7 +4,6 @@
 
 use bbq_transport::quic::QuicSettings;
 use bytes::Buf as _;
-use http::Request;
 
 use crate::support::client::{Client, Raw, endpoint, reset_code, response_frames};
 use crate::support::frames::{self, HEADERS};
@@ -39,18 +38,6 @@ async fn packets_respect_the_clients_maximum_size() {
     assert_eq!(client.call("/t/Echo", &vec![7; 3_000_000]).await.body.len(), 3_000_000);
     let (_, largest) = relay.take_largest();
     assert!((1_201..=1_472).contains(&largest), "{largest} bytes");
-}
-
-#[tokio::test]
-async fn another_content_type_gets_415_and_another_method_405() {
-    let (server, _events) = Server::start();
-    let mut client = Client::connect(&server).await;
-    let json = Request::post("https://localhost/t/Echo").header("content-type", "application/json");
-    assert_eq!(client.send(json.body(()).unwrap(), b"{}").await.unwrap().status, 415);
-    let none = Request::post("https://localhost/t/Echo");
-    assert_eq!(client.send(none.body(()).unwrap(), b"").await.unwrap().status, 415);
-    let get = Request::get("https://localhost/t/Echo").header("content-type", "application/grpc");
-    assert_eq!(client.send(get.body(()).unwrap(), b"").await.unwrap().status, 405);
 }
 
 /// If the downloads deliver more than all buffers can hold while the small call waits, it is being starved.

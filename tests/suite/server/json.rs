@@ -1,0 +1,205 @@
+//! JSON on the main port, over HTTP/2 and HTTP/3. `web.rs` tests the translation itself.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bbq_harness::authority::CertificateAuthority;
+use bbq_harness::raw::{channel, channel_at, endpoint, endpoint_with};
+use bbq_harness::{Server, Setup, wire_h3, within};
+use bytes::{Buf as _, Bytes};
+use http::request::Builder;
+use http::{Request, Response};
+use http_body_util::{BodyExt as _, Full};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tonic::body::Body;
+use tonic::transport::{Channel, ClientTlsConfig, Identity};
+use tower::ServiceExt as _;
+
+enum Connection {
+    H2(Channel),
+    H3(h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>),
+}
+
+impl Connection {
+    async fn h3(server: &Server, address: SocketAddr) -> Self {
+        let quic = wire_h3::endpoint(&server.profile()).connect(address, "localhost").unwrap().await.unwrap();
+        let (mut driver, sender) = h3::client::new(h3_quinn::Connection::new(quic)).await.unwrap();
+        tokio::spawn(async move { driver.wait_idle().await });
+        Self::H3(sender)
+    }
+
+    async fn both(server: &Server, address: SocketAddr) -> [Self; 2] {
+        [Self::H2(channel_at(server, address).await), Self::h3(server, address).await]
+    }
+
+    async fn send(&self, request: Builder, body: impl Into<Bytes>) -> Response<String> {
+        let exchange = async {
+            match self {
+                Self::H2(channel) => {
+                    let (head, body) = begin(channel, request, body.into()).await.into_parts();
+                    Response::from_parts(head, body.collect().await.unwrap().to_bytes().to_vec())
+                }
+                Self::H3(sender) => {
+                    let mut stream = sender.clone().send_request(request.body(()).unwrap()).await.unwrap();
+                    // A refusal may stop the upload.
+                    _ = stream.send_data(body.into()).await;
+                    _ = stream.finish().await;
+                    let mut response = stream.recv_response().await.unwrap().map(|()| Vec::new());
+                    while let Some(data) = stream.recv_data().await.unwrap() {
+                        response.body_mut().extend_from_slice(data.chunk());
+                    }
+                    response
+                }
+            }
+        };
+        within("a response", exchange).await.map(|body| String::from_utf8_lossy(&body).into_owned())
+    }
+
+    async fn call(&self, request: Builder, body: &Value) -> (u16, Value) {
+        let response = self.send(request, body.to_string()).await;
+        (response.status().as_u16(), serde_json::from_str(response.body()).unwrap())
+    }
+}
+
+async fn begin(channel: &Channel, request: Builder, body: Bytes) -> Response<Body> {
+    channel.clone().oneshot(request.body(Body::new(Full::new(body))).unwrap()).await.unwrap()
+}
+
+fn post(method: &str, content_type: &str) -> Builder {
+    Request::post(format!("https://localhost/bbq.v1.QueueService/{method}"))
+        .header("content-type", content_type)
+}
+
+fn bearer(server: &Server) -> String {
+    format!("Bearer {}", server.profile().token.unwrap())
+}
+
+fn as_admin(server: &Server, method: &str) -> Builder {
+    post(method, "application/json").header("authorization", bearer(server))
+}
+
+fn publish(body: &str) -> Value {
+    json!({ "queue": "q", "messages": [{ "body": body }] })
+}
+
+async fn server_with_queue(args: &[&str]) -> Server {
+    let server = Server::start_with(args).await;
+    server.client().await.ensure_queue("q").await.unwrap();
+    server
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn small_and_large_jobs_are_published_received_and_acked_on_any_node() {
+    let leader = server_with_queue(&[]).await;
+    let follower = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
+    for connection in
+        [Connection::both(&leader, leader.address).await, Connection::both(&leader, follower.address).await]
+            .iter()
+            .flatten()
+    {
+        for body in ["aGVsbG8=".to_owned(), "YWJj".repeat(50_000)] {
+            let (status, published) = connection.call(as_admin(&leader, "Publish"), &publish(&body)).await;
+            assert_eq!(status, 200, "{published}");
+            let receive = json!({ "queue": "q", "wait": "20s", "leaseDuration": "600s" });
+            let (_, received) = connection.call(as_admin(&leader, "Receive"), &receive).await;
+            assert_eq!(received["deliveries"][0]["message"]["body"], body);
+            leader.until_counts("q", 0, 1).await;
+            let ack = json!({ "queue": "q", "receipts": [received["deliveries"][0]["receipt"]] });
+            assert_eq!(connection.call(as_admin(&leader, "Ack"), &ack).await, (200, json!({})));
+        }
+        let misrouted = as_admin(&leader, "Publish").header("bbq-namespace", "shop");
+        let (_, error) = connection.call(misrouted, &publish("")).await;
+        assert!(error.to_string().contains("NAMESPACE_MISMATCH"), "{error}");
+    }
+
+    // h3 accepts `connection`, which must not make the follower drop the header that it names.
+    let misrouted = post("Receive", "application/grpc")
+        .header("authorization", bearer(&leader))
+        .header("bbq-namespace", "shop")
+        .header("connection", "bbq-namespace");
+    let receive = bbq_client::proto::ReceiveRequest { queue: "q".to_owned(), ..Default::default() };
+    let response =
+        Connection::h3(&leader, follower.address).await.send(misrouted, wire_h3::message(&receive)).await;
+    assert_eq!(response.body(), "", "the call has a response message, so it was not refused");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_certificate_or_a_proxy_authorizes_grpc_but_never_json() {
+    const ID: &str = "spiffe://a/shop";
+    let ca = CertificateAuthority::new("ours");
+    let server =
+        server_with_queue(&[&ca.set("tls.client_ca", "ca.pem"), "--set=auth.proxies=[proxy.example.com]"])
+            .await;
+    server.run(&["token", "create", "shop", "--grant", "manage:q", "--for", ID]).await.ok();
+    for name in [ID, "proxy.example.com"] {
+        ca.issue("me", name, Duration::from_secs(3600));
+        let pem = std::fs::read(ca.path("me")).unwrap();
+        let tls = ClientTlsConfig::new().identity(Identity::from_pem(&pem, &pem));
+        let connection = Connection::H2(endpoint_with(&server, server.address, tls).connect().await.unwrap());
+        let request = |content_type| {
+            post("Receive", content_type).header("x-forwarded-client-cert", format!("URI={ID}"))
+        };
+        let receive = bbq_client::proto::ReceiveRequest { queue: "q".to_owned(), ..Default::default() };
+        let grpc = connection.send(request("application/grpc"), wire_h3::message(&receive)).await;
+        assert_eq!(grpc.headers().get("grpc-message"), None, "{name}");
+        assert_eq!(
+            connection.call(request("application/json"), &json!({ "queue": "q" })).await.0,
+            401,
+            "{name}"
+        );
+        assert_eq!(connection.call(as_admin(&server, "Receive"), &json!({ "queue": "q" })).await.0, 200);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_other_request_is_told_what_to_send_and_gets_no_cors() {
+    let server = Server::start().await;
+    for connection in Connection::both(&server, server.address).await {
+        for (request, status, advice) in [
+            (post("Publish", "application/x-www-form-urlencoded"), 415, "content-type: application/json"),
+            (post("Publish", "application/grpc-web"), 415, "a gRPC client"),
+            (post("Subscribe", "application/json"), 415, "call Receive"),
+            (post("Publish", "application/grpc").method("GET"), 405, "POST JSON"),
+            (post("Publish", "application/json").method("OPTIONS"), 405, "POST JSON"),
+        ] {
+            let response = connection.send(request.header("origin", "https://example.com"), "{}").await;
+            assert!(response.status() == status && response.body().contains(advice), "{response:?}");
+            assert!(!response.headers().contains_key("access-control-allow-origin"));
+        }
+    }
+    let mut tcp = tokio::net::TcpStream::connect(server.address).await.unwrap();
+    tcp.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
+    let mut response = String::new();
+    within("a response", tcp.read_to_string(&mut response)).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 505") && response.contains("web.listen"), "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_receive_whose_response_is_cancelled_unread_requeues() {
+    let server = server_with_queue(&[]).await;
+    server.client().await.publish("q", vec![0; 200_000]).await.unwrap();
+    let narrow = endpoint(&server, server.address).initial_stream_window_size(1024).connect().await.unwrap();
+    let receive = json!({ "queue": "q", "wait": "20s", "leaseDuration": "3600s" });
+    let response = begin(&narrow, as_admin(&server, "Receive"), receive.to_string().into()).await;
+    server.until_counts("q", 0, 1).await;
+    drop(response);
+    server.until_counts("q", 1, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_earlier_attempt_is_acked_only_with_any_attempt() {
+    let server = server_with_queue(&[]).await;
+    let connection = Connection::H2(channel(&server).await);
+    let call = async |method, body: Value| connection.call(as_admin(&server, method), &body).await;
+    call("Publish", publish("")).await;
+    let receive = json!({ "queue": "q", "wait": "20s", "leaseDuration": "3600s" });
+    let receipts = [call("Receive", receive.clone()).await.1["deliveries"][0]["receipt"].take()];
+    call("Nack", json!({ "queue": "q", "receipts": receipts, "delay": "0s" })).await;
+    call("Receive", receive).await;
+    let ack = |any_attempt| json!({ "queue": "q", "receipts": receipts, "anyAttempt": any_attempt });
+    assert!(call("Ack", ack(false)).await.1.to_string().contains("SUPERSEDED"));
+    assert_eq!(call("Transact", json!({ "acks": [ack(true)] })).await.0, 400);
+    assert_eq!(call("Ack", ack(true)).await, (200, json!({})));
+    server.until_counts("q", 0, 0).await;
+}
