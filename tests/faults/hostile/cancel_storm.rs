@@ -51,8 +51,13 @@ mod slow {
         let limits = ["--set", "store.checkpoint_interval_ms=500"];
         let mut server = Server::start_with(&limits).await;
         let admin = server.client().await;
-        // Every cancel counts as an attempt.
-        let settings = proto::QueueSettings { max_attempts: Some(0), ..Default::default() };
+        // Every cancel counts as an attempt, and from the third on the message would wait for its backoff.
+        let no_backoff = proto::RetryBackoff { initial: Some(Default::default()), ..Default::default() };
+        let settings = proto::QueueSettings {
+            max_attempts: Some(0),
+            retry_backoff: Some(no_backoff),
+            ..Default::default()
+        };
         admin.create_queue("jobs", settings).await.expect("a queue");
         let messages: Vec<_> = (0..10).map(|n: u32| bbq_client::Message::new(n.to_string())).collect();
         admin.publish_all("jobs", messages).await.expect("published");

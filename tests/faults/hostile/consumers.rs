@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use bbq_client::proto;
 use bbq_harness::bulk::{IdleConsumer, fill, message, stats, until};
-use bbq_harness::raw::Raw;
+use bbq_harness::raw::{Raw, endpoint};
 use bbq_harness::{Server, within};
+use futures_util::future::join_all;
 use tokio::time::sleep;
+use tonic::body::Body;
+use tonic::codegen::Service as _;
 
 use super::{attack, rounds, scale, tenant};
 
@@ -79,6 +82,31 @@ async fn one_queue_never_takes_all_tracked_messages() {
 
 mod slow {
     use super::*;
+
+    /// As JSON, the responses add up to twice the server's memory.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn unread_json_responses_stay_within_the_memory() {
+        const MESSAGES: usize = 100;
+        attack("unread JSON responses", &[], async |server: &Server| {
+            let (honest, secret) = tenant(server, "json").await;
+            publish_large(&honest, "json", MESSAGES).await;
+            let channel =
+                endpoint(server, server.address).initial_stream_window_size(100).connect().await.unwrap();
+            let receive = async |_| {
+                let request = http::Request::post("/bbq.v1.QueueService/Receive")
+                    .header("content-type", "application/json")
+                    .header("authorization", format!("Bearer {secret}"))
+                    .body(Body::new(r#"{"queue": "json", "wait": "10s"}"#.to_owned()));
+                let mut channel = channel.clone();
+                std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
+                channel.call(request.unwrap()).await
+            };
+            let first = receive(0).await.unwrap();
+            assert_eq!(first.status(), 200);
+            (first, within("every call has an answer", join_all((1..MESSAGES).map(receive))).await)
+        })
+        .await;
+    }
 
     /// The messages add up to more than the server's memory.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
