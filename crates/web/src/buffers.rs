@@ -148,7 +148,8 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn buffers() -> Arc<Buffers> {
-        let authenticator = Authenticator { table: Arc::default(), jwts: None, clock: SystemTime::now };
+        let authenticator =
+            Authenticator { table: Arc::default(), jwts: None, clock: || SystemTime::UNIX_EPOCH };
         Arc::new(Buffers::new(Arc::new(authenticator), 16 * MIB))
     }
 
@@ -156,7 +157,7 @@ mod tests {
         let table = &buffers.authenticator.table;
         let grants = vec![Grant { permission: Permission::Manage, queues: QueuePattern::All }];
         let (_, secret) =
-            table.commit(table.plan_create(token_name, grants, None, SystemTime::now()).unwrap());
+            table.commit(table.plan_create(token_name, grants, None, SystemTime::UNIX_EPOCH).unwrap());
         let header = (AUTHORIZATION, format!("Bearer {}", secret.expose()).parse().unwrap());
         CallBuffers::new(Arc::clone(buffers), method, HeaderMap::from_iter([header]), Owner::UnixSocket)
     }
