@@ -79,7 +79,7 @@ pub fn decode<M: prost::Message + Default>(bytes: Bytes) -> Option<M> {
 
 /// Reads the messages and the final status of a gRPC response.
 pub struct ResponseReader {
-    /// What the layers have attached to the response for the transport.
+    /// The response's extensions, which the layers set for the transport.
     pub extensions: Extensions,
     body: Body,
     buffer: BytesMut,

@@ -13,7 +13,7 @@ use h3::quic::{self, ConnectionErrorIncoming, RecvStream as _, StreamErrorIncomi
 
 use crate::{FrameGuard, RequestStream, StreamFailure, close};
 
-/// What h3's client and server are built on.
+/// The QUIC connection for h3's client or server.
 pub struct Connection {
     inner: h3_quinn::Connection,
     opener: Opener,

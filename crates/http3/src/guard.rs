@@ -29,7 +29,7 @@ pub struct FrameGuard {
     state: State,
     /// The unexamined rest of the latest chunk.
     input: Bytes,
-    /// What has been withheld of the current frame.
+    /// The bytes of the current frame that h3 has not got yet.
     withheld: Vec<u8>,
     /// The longest frame other than DATA, in bytes.
     limit: u64,

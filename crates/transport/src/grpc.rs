@@ -1,4 +1,4 @@
-//! What HTTP/3 and HTTP/2 share of gRPC: its content type, and the status for an error of the service.
+//! gRPC's content type, and its status for an error of the service, on HTTP/3 and HTTP/2 alike.
 
 use http::{HeaderMap, Request, Response, header};
 use tonic::Status;

@@ -44,7 +44,7 @@ pub(super) enum Framing {
     Envelope,
 }
 
-/// What is known of a JSON request before its body is read.
+/// The expected form and size of a JSON request.
 pub(super) struct JsonRequest {
     pub(super) framing: Framing,
     pub(super) descriptor: MessageDescriptor,

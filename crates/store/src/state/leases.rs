@@ -2,7 +2,7 @@
 //!
 //! A lease reaches the journal first. A checkpoint then writes the rows of [`plan_writes`] in the sled
 //! transactions of [`commit`](super::commit), together with the acks and nacks that have ended other leases.
-//! One that begins and ends between two checkpoints never reaches sled. At a start, the journal is replayed over
+//! A lease that ends before the next checkpoint never reaches sled. At a start, the journal is replayed over
 //! what [`load`] has found, and the broker then releases the leases of the streams that had no session.
 //!
 //! A row holds the leases of a range of sequences, because sled is slow with a row for each message. It has the
@@ -60,7 +60,7 @@ pub(crate) fn plan_writes(
     Ok(writes)
 }
 
-/// What the other trees store of a message.
+/// A message's delivery state as the other trees store it.
 pub(crate) fn without_lease(message: &DeliveryState) -> DeliveryState {
     match message.lease() {
         Some(_) => DeliveryState { status: DeliveryStatus::Ready, ..message.clone() },
