@@ -35,4 +35,5 @@ def test_the_json_worker_acks_a_backlog_and_nacks_a_failed_job(shell):
     (shell.directory / "worker").write_text(publish + backlog + worker.replace("cat; echo;", "grep -v bad;"))
     shell.start("exec bash worker", until="hello\none\ntwo\n")
     eventually("the acks", lambda: [(queue["ready"], queue["leased"]) for queue in shell.json("bbq queue show jobs")] == [(0, 0)])
-    assert "exit status 1" in shell.run("bbq failures jobs")
+    # The job is not listed while one of its retries runs.
+    eventually("the failure", lambda: "exit status 1" in shell.run("bbq failures jobs"))
