@@ -156,6 +156,9 @@ impl Engine {
                 let default = if lease.is_of_plain_stream() { lease.duration } else { LEASE_DEFAULT };
                 let duration = duration.or(settings.lease_duration).unwrap_or(default);
                 lease.deadline = settings.lease_deadline(lease.granted_at, now, duration);
+                if lease.on_expiry == OnExpiry::Stall {
+                    lease.on_expiry = OnExpiry::Count;
+                }
             });
             Ok(())
         })

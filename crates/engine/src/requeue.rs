@@ -35,10 +35,24 @@ pub(super) enum RequeueCause<'a> {
     Crash,
     /// Like `Crash`, but the worker held only this message.
     CrashAlone,
+    /// Like `Crash`, but the worker is still connected, and has stopped renewing its leases.
+    Stall,
     /// The server ended the stream, and its consumer did not resume the lease in time.
     Unclaimed,
     /// The consumer gave the message back, or never got it.
     Returned,
+}
+
+impl From<OnExpiry> for RequeueCause<'_> {
+    fn from(on_expiry: OnExpiry) -> Self {
+        match on_expiry {
+            OnExpiry::Count => Self::Expired,
+            OnExpiry::Requeue => Self::Unclaimed,
+            OnExpiry::Crash => Self::Crash,
+            OnExpiry::CrashAlone => Self::CrashAlone,
+            OnExpiry::Stall => Self::Stall,
+        }
+    }
 }
 
 impl RequeueCause<'_> {
@@ -48,7 +62,7 @@ impl RequeueCause<'_> {
             | Self::Expired
             | Self::TimedOut
             | Self::CrashAlone => true,
-            Self::Crash => state.is_suspect(),
+            Self::Crash | Self::Stall => state.is_suspect(),
             Self::Nack(Retry::Unstarted | Retry::Snooze(_), _) | Self::Unclaimed | Self::Returned => false,
         }
     }
@@ -68,6 +82,7 @@ impl RequeueCause<'_> {
             Self::Nack(..) => (FailureKind::Nack, "nacked without a reason".into()),
             Self::Expired => (FailureKind::Timeout, "the lease expired".into()),
             Self::TimedOut => (FailureKind::Timeout, "processing_timeout was exceeded".into()),
+            Self::Stall => (FailureKind::Crash, "the worker stopped renewing its leases".into()),
             Self::Crash | Self::CrashAlone if lease.consumer.session.is_none() => {
                 (FailureKind::Crash, "the consumer's stream ended".into())
             }
@@ -80,7 +95,7 @@ impl RequeueCause<'_> {
     /// Whether the consumer may still be working on the message, and can take its lease back.
     fn is_lapse(self, lease: &Lease) -> bool {
         match self {
-            Self::Expired | Self::TimedOut => true,
+            Self::Expired | Self::TimedOut | Self::Stall => true,
             Self::Crash | Self::CrashAlone | Self::Unclaimed => lease.consumer.session.is_some(),
             Self::Nack(..) | Self::Returned => false,
         }
@@ -93,7 +108,9 @@ impl RequeueCause<'_> {
             Self::Nack(..) => LeaseEnd::Failed,
             Self::Expired => LeaseEnd::Expired,
             Self::TimedOut => LeaseEnd::TimedOut,
-            Self::Crash | Self::CrashAlone | Self::Unclaimed | Self::Returned => LeaseEnd::Released,
+            Self::Crash | Self::CrashAlone | Self::Stall | Self::Unclaimed | Self::Returned => {
+                LeaseEnd::Released
+            }
         }
     }
 }
@@ -218,11 +235,8 @@ impl Engine {
         let cause = match lease.on_expiry {
             // A stream of an earlier epoch had no chance to extend its lease.
             _ if is_old_stream => RequeueCause::Unclaimed,
-            OnExpiry::Requeue => RequeueCause::Unclaimed,
-            OnExpiry::Crash => RequeueCause::Crash,
-            OnExpiry::CrashAlone => RequeueCause::CrashAlone,
             OnExpiry::Count if self.check_processing_time(id, sequence).is_err() => RequeueCause::TimedOut,
-            OnExpiry::Count => RequeueCause::Expired,
+            on_expiry => on_expiry.into(),
         };
         self.requeue(id, sequence, cause, effects)
     }
@@ -263,9 +277,10 @@ fn state_after(
     let backoff = || settings.retry_backoff.map_or(Duration(0), |backoff| backoff.delay(attempts, seed));
     let retry_delay = match cause {
         RequeueCause::Nack(Retry::After(delay) | Retry::Snooze(delay), _) => Some(delay),
-        RequeueCause::Nack(Retry::Backoff, _) | RequeueCause::Expired | RequeueCause::TimedOut => {
-            Some(backoff())
-        }
+        RequeueCause::Nack(Retry::Backoff, _)
+        | RequeueCause::Expired
+        | RequeueCause::TimedOut
+        | RequeueCause::Stall => Some(backoff()),
         // A lost machine delays nothing, but a message that keeps crashing consumers does so less often.
         RequeueCause::Crash | RequeueCause::CrashAlone => old.is_suspect().then(backoff),
         RequeueCause::Nack(Retry::Never | Retry::Unstarted, _)
@@ -289,7 +304,9 @@ fn state_after(
     let History { crashes: crashes_before, last_failure, is_retry: was_retry, .. } =
         old.history.as_deref().cloned().unwrap_or_default();
     let crashes = match cause {
-        RequeueCause::Crash | RequeueCause::CrashAlone => crashes_before.saturating_add(1),
+        RequeueCause::Crash | RequeueCause::CrashAlone | RequeueCause::Stall => {
+            crashes_before.saturating_add(1)
+        }
         // The consumer ran the message and survived.
         RequeueCause::Nack(retry, _) if retry != Retry::Unstarted => 0,
         _ => crashes_before,

@@ -110,11 +110,7 @@ impl Engine {
         }
         let leases: Vec<_> = self.leases_of(key).take(limit).collect();
         let requeue = |(sequence, may_have_started)| {
-            let cause = match end {
-                StreamEnd::CrashAlone if may_have_started => RequeueCause::CrashAlone,
-                StreamEnd::Crash if may_have_started => RequeueCause::Crash,
-                StreamEnd::CrashAlone | StreamEnd::Crash | StreamEnd::Server => RequeueCause::Unclaimed,
-            };
+            let cause = RequeueCause::from(if may_have_started { end.into() } else { OnExpiry::Requeue });
             self.requeue(id, sequence, cause, effects)
         };
         leases.into_iter().map(requeue).sum()
@@ -151,11 +147,7 @@ impl Engine {
         for &(sequence, may_have_started) in &leases {
             self.update_lease(id, sequence, effects, |_, lease| {
                 lease.deadline = lease.deadline.min(until);
-                lease.on_expiry = match end {
-                    StreamEnd::CrashAlone if may_have_started => OnExpiry::CrashAlone,
-                    StreamEnd::Crash if may_have_started => OnExpiry::Crash,
-                    StreamEnd::CrashAlone | StreamEnd::Crash | StreamEnd::Server => OnExpiry::Requeue,
-                };
+                lease.on_expiry = if may_have_started { end.into() } else { OnExpiry::Requeue };
             });
         }
         Outcome::Detached { messages: leases.len() as u64 }

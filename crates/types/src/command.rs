@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     AckResult, Binding, ClockOffset, Consumer, Content, Duration, FairnessKey, IdHash, IdHolder, LeaseOwner,
-    LeaseOwnerId, LeaseRef, OrderingKey, PageIn, Priority, Publication, QueueId, QueueName, QueueSettings,
-    Retry, RowChange, Sequence, Timestamp, TopicName,
+    LeaseOwnerId, LeaseRef, OnExpiry, OrderingKey, PageIn, Priority, Publication, QueueId, QueueName,
+    QueueSettings, Retry, RowChange, Sequence, Timestamp, TopicName,
 };
 
 /// The owner and duration of the leases that a command grants to one consumer.
@@ -64,6 +64,20 @@ pub enum StreamEnd {
     Server,
     /// Like `Crash`, but the worker was running only one message in all its queues. That attempt counts.
     CrashAlone,
+    /// Like `Crash`, but the stream is open, and the worker has only let its leases expire. The messages wait for the
+    /// backoff, in which the worker can take them back: it may have been the server that stood still.
+    Stall,
+}
+
+impl From<StreamEnd> for OnExpiry {
+    fn from(end: StreamEnd) -> Self {
+        match end {
+            StreamEnd::Crash => Self::Crash,
+            StreamEnd::Server => Self::Requeue,
+            StreamEnd::CrashAlone => Self::CrashAlone,
+            StreamEnd::Stall => Self::Stall,
+        }
+    }
 }
 
 /// Which messages a [`Command::Move`] may take.

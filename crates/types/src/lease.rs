@@ -123,6 +123,8 @@ pub enum OnExpiry {
     Crash,
     /// The consumer has crashed while it held only this message, so the attempt counts.
     CrashAlone,
+    /// See [`StreamEnd::Stall`](crate::StreamEnd::Stall). An extension turns it into `Count` again.
+    Stall,
 }
 
 /// A failed attempt.

@@ -82,8 +82,8 @@ pub(crate) struct Consumers {
     pub(super) unsent_batches: UnsentBatches,
     /// The streams that hold more messages than they have slots for.
     pub(super) recall_timers: StreamTimers,
-    /// No later than the first deadline of each session's stream that holds prefetched messages.
-    pub(super) prefetch_timers: StreamTimers,
+    /// No later than the first deadline of each stream for which [`Self::can_stall`] holds.
+    pub(super) stall_timers: StreamTimers,
 }
 
 impl Consumers {
@@ -118,7 +118,7 @@ impl Consumers {
                 self.sessions.remove(&session_id);
             }
             self.recall_timers.clear(id);
-            self.prefetch_timers.clear(id);
+            self.stall_timers.clear(id);
         }
         if let Some(queue_consumers) = self.by_queue.get_mut(&consumer.queue) {
             queue_consumers.ring.leave(id);
@@ -152,7 +152,18 @@ impl Consumers {
     }
 
     fn is_busy(&self, id: LeaseOwnerId) -> bool {
-        self.slot(id).is_some_and(|slot| slot.held.messages > 0 || slot.busy_slots() > 0)
+        // A stalled worker cannot report the handlers that have lost their leases.
+        self.progress(id).is_some_and(Progress::is_stalled)
+            || self.slot(id).is_some_and(|slot| slot.held.messages > 0 || slot.busy_slots() > 0)
+    }
+
+    /// Whether the expiry of a stream's lease can be the fault of the worker, rather than of that message.
+    pub(super) fn can_stall(&self, id: LeaseOwnerId) -> bool {
+        self.progress(id).is_some() || self.holds_prefetched(id)
+    }
+
+    pub(super) fn holds_prefetched(&self, id: LeaseOwnerId) -> bool {
+        self.queue_of(id).and_then(|queue| self.ring(queue)).is_some_and(|ring| ring.holds_prefetched(id))
     }
 
     fn slot(&self, id: LeaseOwnerId) -> Option<&ConsumerSlot> {
@@ -228,8 +239,20 @@ impl Consumers {
         self.by_queue.get(&queue).map(|queue_consumers| &queue_consumers.ring)
     }
 
+    pub(super) fn progress(&self, id: LeaseOwnerId) -> Option<&Progress> {
+        self.by_id.get(&id)?.progress.as_ref()
+    }
+
     pub(super) fn progress_mut(&mut self, id: LeaseOwnerId) -> Option<&mut Progress> {
         self.by_id.get_mut(&id)?.progress.as_mut()
+    }
+
+    /// Records that a worker renews its leases until `deadline`. That may restore leases that it had lost.
+    pub(super) fn on_renewal(&mut self, id: LeaseOwnerId, deadline: Timestamp) {
+        if let Some(progress) = self.progress_mut(id) {
+            progress.on_renewal(deadline);
+            self.stall_timers.set(id, deadline);
+        }
     }
 
     /// Has a stream checked for messages to recall, if it holds more than it has slots for.
@@ -245,8 +268,8 @@ impl Consumers {
             && let Some(consumer) = self.by_id.get(&id).filter(|it| it.identity.session.is_some())
         {
             let queue = consumer.queue;
-            if self.ring(queue).is_some_and(|ring| ring.holds_prefetched(id)) {
-                self.prefetch_timers.set(id, deadline);
+            if self.can_stall(id) {
+                self.stall_timers.set(id, deadline);
             }
             self.watch_for_recall(batch.now, queue, id);
         }
@@ -405,7 +428,7 @@ impl Consumers {
         }
         self.by_queue.clear();
         self.sessions.clear();
-        (self.recall_timers, self.prefetch_timers) = Default::default();
+        (self.recall_timers, self.stall_timers) = Default::default();
     }
 }
 

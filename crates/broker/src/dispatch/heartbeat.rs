@@ -73,6 +73,9 @@ pub(crate) fn apply(
                 // The worker may have died since it sent this. One that lives is told to renew sooner.
                 duration = duration.min(Duration(state.settings().session_reconnect_ms).max(LEASE_MIN));
             }
+            if let Some(stream) = stream {
+                state.consumers_mut().on_renewal(stream, batch.now.after(duration));
+            }
             result.lease_duration = Some(duration);
             result.cancelled = cancelled_among(state, id, receipts);
             let in_transit = stream.map(|stream| leases_in_transit(state, id, stream, heartbeat));
@@ -103,7 +106,7 @@ fn leases_in_transit(
     stream: LeaseOwnerId,
     heartbeat: &Heartbeat,
 ) -> Vec<LeaseRef> {
-    let progress = state.consumers().consumer(stream).and_then(|consumer| consumer.progress.as_ref());
+    let progress = state.consumers().progress(stream);
     let Some(since) = progress.and_then(|it| it.in_transit_since(heartbeat.last_response)) else {
         return Vec::new();
     };

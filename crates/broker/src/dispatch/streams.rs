@@ -60,8 +60,10 @@ impl Departure {
         // This is remembered, because the last chunk may have a single lease.
         self.ran_several = self.ran_several || state.engine().may_run_several(queue, lease_owner);
         let crash = if self.ran_several { StreamEnd::Crash } else { StreamEnd::CrashAlone };
+        let is_connected = state.consumers().queue_of(lease_owner).is_some();
         let (end, wait) = match self.disconnect {
             Disconnect::Closed => (crash, Duration(state.settings().session_reconnect_ms)),
+            Disconnect::Silent if self.ran_several && is_connected => (StreamEnd::Stall, LEASE_MAX),
             Disconnect::Silent => (crash, LEASE_MAX),
             Disconnect::Server => (StreamEnd::Server, Duration(state.settings().session_grace_ms)),
         };
@@ -167,7 +169,7 @@ impl Streams {
             self.next_admission(),
             consumers.unsent_batches.next_deadline(),
             consumers.recall_timers.next_deadline(),
-            consumers.prefetch_timers.next_deadline(),
+            consumers.stall_timers.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -298,11 +300,10 @@ impl Streams {
 
 /// Registers a consumer and schedules its queue.
 fn register(state: &mut State, id: LeaseOwnerId, slot: NewConsumer, consumer: ConnectedConsumer) {
-    let queue = consumer.queue;
     state.consumers_mut().register(id, slot, consumer);
     state.wake_queue_of(id);
-    if state.consumers().ring(queue).is_some_and(|ring| ring.holds_prefetched(id)) {
-        state.consumers_mut().prefetch_timers.set(id, Timestamp::default());
+    if state.consumers().can_stall(id) {
+        state.consumers_mut().stall_timers.set(id, Timestamp::default());
     }
 }
 
@@ -340,27 +341,43 @@ fn resume_session(
     parsed.into_failures(failures)
 }
 
-/// Treats a worker that lets a lease expire while it holds prefetched messages like one that has fallen silent.
-/// It may hold hundreds that it never started, so the rules for a crash decide which attempts count. Returns
-/// whether no such worker remains; until then no lease may be expired.
+/// Treats a stalled worker like one whose connection has fallen silent, so that the crash rule decides which
+/// attempts count. Returns whether no such worker remains; until then no lease may be expired.
 fn detach_stalled(state: &mut State, batch: &mut Batch) -> bool {
     let mut examined = 0;
     while examined < EXAMINED_LEASES_MAX && batch.has_budget() {
-        let Some(stream) = state.consumers_mut().prefetch_timers.pop_due(batch.now) else { break };
+        let Some(stream) = state.consumers_mut().stall_timers.pop_due(batch.now) else { break };
         let Some(queue) = state.consumers().queue_of(stream) else {
             continue;
         };
         let leases = state.engine().stream_leases(queue, stream).inspect(|_| examined += 1);
-        let Some(deadline) = leases.map(|(_, lease)| lease.deadline).min() else { continue };
-        let needs_timer = match deadline <= batch.now {
-            true => Departure::new(state, stream, Disconnect::Silent).release_chunk(state, batch),
-            false => state.consumers().ring(queue).is_some_and(|ring| ring.holds_prefetched(stream)),
-        };
-        if needs_timer {
-            state.consumers_mut().prefetch_timers.set(stream, deadline);
+        let deadlines: Vec<_> = leases.map(|(_, lease)| lease.deadline).collect();
+        let is_expiring = deadlines.iter().any(|&deadline| deadline <= batch.now);
+        let next_deadline = deadlines.into_iter().filter(|&deadline| deadline > batch.now).min();
+        if is_expiring && is_stalled(state, queue, stream, batch.now) {
+            state.consumers_mut().progress_mut(stream).into_iter().for_each(Progress::on_stall);
+            if Departure::new(state, stream, Disconnect::Silent).release_chunk(state, batch) {
+                state.consumers_mut().stall_timers.set(stream, batch.now);
+            }
+        } else if let Some(deadline) = next_deadline.filter(|_| state.consumers().can_stall(stream)) {
+            state.consumers_mut().stall_timers.set(stream, deadline);
         }
     }
-    state.consumers().prefetch_timers.next_deadline().is_none_or(|at| at > batch.now)
+    state.consumers().stall_timers.next_deadline().is_none_or(|at| at > batch.now)
+}
+
+/// Whether a lease that expires now is no evidence against its message. `stream` must have had a stall timer.
+fn is_stalled(state: &State, queue: QueueId, stream: LeaseOwnerId, now: Timestamp) -> bool {
+    let consumers = state.consumers();
+    match consumers.progress(stream) {
+        // Any of its jobs may have frozen the worker. One that still renews has only given up this message.
+        Some(progress) if !consumers.holds_prefetched(stream) => {
+            progress.has_stopped_renewing(now)
+                && (consumers.has_other_work(stream) || state.engine().may_run_several(queue, stream))
+        }
+        // It may hold hundreds of prefetched messages that it never started.
+        _ => true,
+    }
 }
 
 /// Schedules a consumer again after its transport has taken some deliveries.

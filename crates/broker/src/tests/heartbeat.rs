@@ -265,6 +265,41 @@ async fn a_message_is_not_alone_in_a_crash_beside_a_handler_without_a_lease() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_frozen_worker_is_one_crash_for_all_its_queues() {
+    let retry_backoff = Some(bbq_types::RetryBackoff::DEFAULT);
+    let settings = QueueSettings { max_attempts: 1, retry_backoff, ..QueueSettings::default() };
+    let mut test = Test::new(settings.clone(), 1).await;
+    let mut images = test.worker(1, 2, busy(0)).await;
+    images.take(1).await;
+    let longer = QueueSettings { lease_duration: Some(Duration(LEASE_MS + 100)), ..settings };
+    let first_queue = std::mem::replace(&mut test.queue, "reports".parse().unwrap());
+    test.rig.handle.create(test.queue.clone(), longer).await.unwrap();
+    test.rig.publish(&test.queue, &["report"]).await;
+    let mut reports = test.worker(1, 2, busy(0)).await;
+    reports.take(1).await;
+    // Polling again marks the deliveries as sent.
+    assert!(!images.was_recalled() && !reports.was_recalled());
+
+    test.advance(LEASE_MS + 1).await;
+    assert_eq!(test.rig.depth(&first_queue).await.retrying, 1, "the worker can still take it back");
+    test.advance(100).await;
+    assert_eq!(test.depth().await.retrying, 1, "the last lease to expire was not alone either");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_a_renewing_worker_lets_expire_counts() {
+    let test = Test::new(QueueSettings { max_attempts: 1, ..QueueSettings::default() }, 2).await;
+    let mut worker = test.worker(1, 2, busy(0)).await;
+    let held = worker.take(2).await;
+    assert!(!worker.was_recalled());
+    test.advance(LEASE_MS / 2).await;
+    test.beat(&mut worker, &[(RENEW, &held[..1])]).await;
+    test.advance(LEASE_MS / 2 + 1).await;
+    let depth = test.depth().await;
+    assert_eq!((depth.ready, depth.leased), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_heartbeat_ends_the_pause_after_an_expired_lease() {
     let test = Test::new(QueueSettings::default(), 1).await;
     let mut worker = test.worker(1, 4, busy(0)).await;

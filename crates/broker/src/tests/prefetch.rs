@@ -93,5 +93,5 @@ async fn a_frozen_worker_costs_its_prefetched_messages_no_attempt_and_gets_no_mo
         rig.depth(&queue).await;
     }
     let depth = rig.depth(&queue).await;
-    assert_eq!((depth.ready, depth.messages()), (94, 94));
+    assert_eq!((depth.ready, depth.retrying, depth.messages()), (86, 8, 94));
 }
