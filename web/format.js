@@ -73,6 +73,13 @@ export const timeOfDay = (timestamp) => new Date(timestamp).toLocaleTimeString()
 /** Untrusted text for one line. Control and format characters could reverse or break the line. */
 export const oneLine = (text) => text.replace(/\s+/g, " ").replace(/[\p{Cc}\p{Cf}]/gu, "·");
 
+/** An ID for a list. A long one loses its middle, because IDs tend to differ at one of their ends. */
+export function shortId(id) {
+  const characters = [...oneLine(id)];
+  if (characters.length > 28) characters.splice(16, characters.length - 24, "…");
+  return characters.join("");
+}
+
 /** Parses `kind=order, region=eu`, or one pair per line, into an object. Throws for a part without `=`. */
 export function parseAttributes(text) {
   const attributes = {};

@@ -97,6 +97,7 @@ func (c *Client) delivery(queue string, wire *bbqv1.Delivery, session *session) 
 			Priority:        message.GetPriority(),
 			DeduplicationID: message.GetDeduplicationId(),
 			ID:              message.GetId(),
+			Kind:            message.GetKind(),
 		},
 		Queue:          queue,
 		Sequence:       wire.GetSequence(),
@@ -194,8 +195,8 @@ func (d *Delivery) Extend(ctx context.Context, lease time.Duration) error {
 	return err
 }
 
-// CancelRequested reports whether [Client.CancelMessage] was called for this message. Its lease goes on. An ack
-// still makes it succeed, and any nack ends it as cancelled. A delivery from [Client.Receive] learns this from
+// CancelRequested reports whether [Client.CancelMessage] was called for this message. Its lease goes on for An ack still makes it succeed, and any nack ends
+// it as cancelled. A delivery from [Client.Receive] learns this from [Delivery.Extend].
 // [Delivery.Extend].
 func (d *Delivery) CancelRequested() bool {
 	d.mutex.Lock()

@@ -47,7 +47,7 @@ const (
 	StateExpired = JobState(bbqv1.JobState_JOB_STATE_EXPIRED)
 	// StateDropped is removed for a [MessageStatus.DropReason].
 	StateDropped = JobState(bbqv1.JobState_JOB_STATE_DROPPED)
-	// StateReplaced has given way to a newer message with its ID. It occurs only in [Client.ListOutcomes].
+	// StateReplaced has given way to a newer message with its ID.
 	StateReplaced = JobState(bbqv1.JobState_JOB_STATE_REPLACED)
 )
 
@@ -60,6 +60,7 @@ func (s JobState) String() string {
 // the server's clock, and zero if they do not apply.
 type MessageStatus struct {
 	ID    string
+	Kind  string
 	State JobState
 	// Sequence is the message's sequence number in its queue. A redrive or a replacement changes it.
 	Sequence    uint64
@@ -91,6 +92,7 @@ func (s MessageStatus) Finished() bool { return s.State >= StateSucceeded }
 func toStatus(wire *bbqv1.MessageStatus) MessageStatus {
 	return MessageStatus{
 		ID:              wire.GetId(),
+		Kind:            wire.GetKind(),
 		State:           JobState(wire.GetState()),
 		Sequence:        wire.GetSequence(),
 		PublishedAt:     fromTimestamp(wire.GetPublishedAt()),
@@ -113,6 +115,31 @@ func toStatus(wire *bbqv1.MessageStatus) MessageStatus {
 func (c *Client) GetMessage(ctx context.Context, queue, id string) (MessageStatus, error) {
 	response, err := c.Queues.GetMessage(ctx, &bbqv1.GetMessageRequest{Queue: queue, Id: id})
 	return toStatus(response.GetStatus()), err
+}
+
+// MessageDetails is the answer to [Client.InspectMessage].
+type MessageDetails struct {
+	Status MessageStatus
+	// Message is nil unless the message still exists: in its queue, or as a dead letter.
+	Message *Message
+	// DeadLetterQueue holds its dead letter. It is empty if there is none, or the caller may not see it.
+	DeadLetterQueue string
+	// DeadLetterSequence is the dead letter's sequence number in DeadLetterQueue, or 0 if that is empty.
+	DeadLetterSequence uint64
+}
+
+// InspectMessage is like [Client.GetMessage], but also returns the message itself while it exists.
+func (c *Client) InspectMessage(ctx context.Context, queue, id string) (MessageDetails, error) {
+	response, err := c.Queues.GetMessage(ctx, &bbqv1.GetMessageRequest{Queue: queue, Id: id, IncludeMessage: true})
+	details := MessageDetails{
+		Status:             toStatus(response.GetStatus()),
+		DeadLetterQueue:    response.GetDeadLetterQueue(),
+		DeadLetterSequence: response.GetDeadLetterSequence(),
+	}
+	if wire := response.GetMessage(); wire != nil {
+		details.Message = new(fromWire(wire))
+	}
+	return details, err
 }
 
 // WaitForMessage waits until the message has finished, and returns its final status, whether or not it has

@@ -57,6 +57,21 @@ func TestAWaitingMessageIsKeptReplacedAndCancelledByItsID(t *testing.T) {
 	}
 }
 
+func TestTheKindOutlivesTheMessageWhichCanBeInspectedUntilItsAck(t *testing.T) {
+	ctx, client := t.Context(), direct(t)
+	queue := newQueue(t, client)
+	must(client.Publish(ctx, queue, Message{Body: []byte("body"), ID: "a", Kind: "mail"}))
+	message := must(client.InspectMessage(ctx, queue, "a")).Message
+	is(t, "the message", string(message.Body)+" "+message.Kind, "body mail")
+
+	job := must(client.Receive(ctx, queue, 1, time.Minute))[0]
+	is(t, "the delivery's kind", job.Kind, "mail")
+	check(job.Ack(ctx))
+	details := must(client.InspectMessage(ctx, queue, "a"))
+	is(t, "the outcome's kind", details.Status.Kind, "mail")
+	is(t, "the acked message", details.Message, nil)
+}
+
 func TestPublishesOfOneIDOrOfOneOrderingKeyBehindItKeepTheirOrder(t *testing.T) {
 	ctx := t.Context()
 	proxy, client := proxied(t)

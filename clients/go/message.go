@@ -47,6 +47,9 @@ type Message struct {
 	// Replace takes the place of an unfinished message with the same ID. A running one may finish first, but is
 	// not retried.
 	Replace bool
+	// Kind is the type of the job, such as "send_invoice", for a queue that carries several. It is shown in lists,
+	// logs and spans. At most 128 bytes, without control characters.
+	Kind string
 
 	// invalid is why [JSON] could not encode the body, or nil.
 	invalid error
@@ -113,6 +116,7 @@ func (m Message) wire() *bbqv1.Message {
 		TimeToLive:      duration(m.TimeToLive),
 		DeduplicationId: m.DeduplicationID,
 		Id:              m.ID,
+		Kind:            m.Kind,
 	}
 	if m.Replace {
 		wire.IfExists = bbqv1.IfExists_IF_EXISTS_REPLACE
@@ -134,6 +138,7 @@ func fromWire(wire *bbqv1.Message) Message {
 		TimeToLive:      wire.GetTimeToLive().AsDuration(),
 		DeduplicationID: wire.GetDeduplicationId(),
 		ID:              wire.GetId(),
+		Kind:            wire.GetKind(),
 		Replace:         wire.GetIfExists() == bbqv1.IfExists_IF_EXISTS_REPLACE,
 		DeliverAt:       fromTimestamp(wire.GetDeliverAt()),
 	}
@@ -145,7 +150,7 @@ func (m Message) check() error {
 		return fmt.Errorf("cannot encode a message as JSON: %w", m.invalid)
 	}
 	isValid := utf8.ValidString(m.OrderingKey) && utf8.ValidString(m.FairnessKey) &&
-		utf8.ValidString(m.DeduplicationID) && utf8.ValidString(m.ID)
+		utf8.ValidString(m.DeduplicationID) && utf8.ValidString(m.ID) && utf8.ValidString(m.Kind)
 	for name, value := range m.Attributes {
 		isValid = isValid && utf8.ValidString(name) && utf8.ValidString(value)
 	}

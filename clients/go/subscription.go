@@ -84,7 +84,7 @@ func (s *Subscription) run() {
 	consumer.waitFor(timeout, s.session.isDrained)
 	for _, job := range consumer.acking {
 		slog.Warn("bbq: an at-most-once message was acked for a call of Next that ended first, and is lost",
-			"queue", job.Queue, "sequence", job.Sequence)
+			job.logAttrs()...)
 	}
 	consumer.Unlock()
 	s.session.leave()

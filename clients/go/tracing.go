@@ -96,6 +96,8 @@ func startSend(
 	if batch {
 		options = append(options,
 			trace.WithAttributes(attribute.Int("messaging.batch.message_count", len(messages))))
+	} else if len(messages) == 1 {
+		options = append(options, withMessageKind(messages[0].GetKind()))
 	}
 	ctx, span := startSpan(ctx, kind, "send", "send", destination, options...)
 	carrier := propagation.MapCarrier{}
@@ -153,7 +155,7 @@ func startDeliverySpan(
 	}
 	created := creationContext(job.Attributes)
 	id := attribute.String("messaging.message.id", fmt.Sprint(job.Sequence))
-	options := []trace.SpanStartOption{trace.WithAttributes(id)}
+	options := []trace.SpanStartOption{trace.WithAttributes(id), withMessageKind(job.Kind)}
 	if created.IsValid() {
 		options = append(options, trace.WithLinks(trace.Link{SpanContext: created}))
 	}
@@ -161,6 +163,13 @@ func startDeliverySpan(
 		ctx = contextOf(ctx, job.Attributes)
 	}
 	return startSpan(ctx, kind, operation, name, job.Queue, options...)
+}
+
+func withMessageKind(kind string) trace.SpanStartOption {
+	if kind == "" {
+		return trace.WithAttributes()
+	}
+	return trace.WithAttributes(attribute.String("messaging.bbq.message.kind", kind))
 }
 
 func startSpan(

@@ -53,7 +53,8 @@ var errGraceOver = errors.New("the worker is stopping and its grace period has e
 // keeps its slot until it returns. No handler is cancelled because the server is out of reach, and its result
 // is sent when the server is back.
 //
-// [Client.CancelMessage] cancels the handler's context too, with the cause [ErrCancelled], but the lease goes on.
+// [Client.CancelMessage] cancels the handler's context too, with the cause [ErrCancelled], but the lease goes on
+// for up to the server's broker.cancel_grace_ms.
 // Then nil still acks the message, and an error ends it as cancelled without being logged.
 //
 // When ctx ends or the client is closed, Work accepts no more messages and returns those that no handler has
@@ -264,7 +265,11 @@ func describeRunning(queues ...*workerQueue) string {
 	var names []string
 	for _, q := range queues {
 		for job := range q.running {
-			names = append(names, fmt.Sprintf("message %d of %s", job.Sequence, job.Queue))
+			name := fmt.Sprint("message ", job.Sequence)
+			if job.Kind != "" {
+				name += " [" + job.Kind + "]"
+			}
+			names = append(names, name+" of "+job.Queue)
 		}
 	}
 	slices.Sort(names)
@@ -331,11 +336,20 @@ func handleFailure(ctx context.Context, job *Delivery, err *report) disposition 
 }
 
 func log(ctx context.Context, level slog.Level, what string, job *Delivery, err error) {
-	attrs := []any{"queue", job.Queue, "sequence", job.Sequence, "attempt", job.Attempt}
+	attrs := job.logAttrs()
 	if report, ok := err.(*report); !ok {
 		attrs = append(attrs, "error", err)
 	} else if report != nil {
 		attrs = append(attrs, report.logAttrs()...)
 	}
 	slog.Log(ctx, level, what, attrs...)
+}
+
+// logAttrs names the delivery, for slog.
+func (d *Delivery) logAttrs() []any {
+	attrs := []any{"queue", d.Queue, "sequence", d.Sequence, "attempt", d.Attempt}
+	if d.Kind != "" {
+		attrs = append(attrs, "kind", d.Kind)
+	}
+	return attrs
 }

@@ -96,6 +96,13 @@ groups:
           summary: "The disk of {{ $labels.instance }} is too full to publish."
           description: "Consuming and purging still work, and make room. Or delete other files on that disk. Publishing continues by itself."
 
+      - alert: BbqOutcomesEvicted
+        expr: increase(bbq_outcome_evictions_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} evicts the outcomes and results of jobs before their retention has passed."
+          description: "The log names the namespace. Raise `quotas.outcome_bytes` or its quota of bytes, or lower `outcome_retention`."
+
       - alert: BbqMemoryLow
         expr: avg_over_time(bbq_memory_low[5m]) > 0.1
         labels: { severity: warning }

@@ -25,6 +25,7 @@ tests:
       - { series: 'bbq_queue_circuit_open{queue="mails"}', values: '1x120' }
       - { series: bbq_schedules_blocked, values: '1x120' }
       - { series: 'bbq_schedule_times_total{outcome="skipped"}', values: '0+1x120' }
+      - { series: bbq_outcome_evictions_total, values: '0+1x120' }
       - { series: bbq_memory_low, values: '1x120' }
       - { series: bbq_disk_stalled, values: '1x120' }
       - { series: bbq_commit_seconds_sum, values: '0+60x120' }
@@ -61,6 +62,7 @@ tests:
           - { labels: '{alertname="BbqConfigNotReloaded"}', value: 1 }
           - { labels: '{alertname="BbqPublishesRefused"}', value: 1 }
           - { labels: '{alertname="BbqMemoryLow"}', value: 1 }
+          - { labels: '{alertname="BbqOutcomesEvicted"}', value: 1 }
           - { labels: '{alertname="BbqDiskStalled"}', value: 1 }
           - { labels: '{alertname="BbqSlowDisk"}', value: 1 }
           - { labels: '{alertname="BbqQueueNearlyFull"}', value: 1 }
@@ -146,6 +148,7 @@ tests:
       - { series: bbq_schedules_blocked, values: '0x120' }
       - { series: 'bbq_schedule_times_total{outcome="fired"}', values: '0+1x120' }
       - { series: 'bbq_schedule_times_total{outcome="skipped"}', values: '2x120' }
+      - { series: bbq_outcome_evictions_total, values: '3x120' }
       - { series: bbq_memory_low, values: '0x120' }
       - { series: bbq_disk_stalled, values: '0x120' }
       - { series: bbq_commit_seconds_sum, values: '0+1x120' }

@@ -89,6 +89,7 @@ pub(super) async fn open(
         let settings = bbq_broker::BrokerSettings {
             skipped_epochs: if begins_history { bbq_store::epochs_to_skip() } else { 0 },
             quotas: config.live_quotas.namespaces.clone(),
+            outcome_bytes: config.live_quotas.outcome_bytes.clone(),
             ..config.broker.clone()
         };
         anyhow::Ok(NodeTask::start(opened, settings, options, mailbox)?)

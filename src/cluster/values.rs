@@ -130,6 +130,15 @@ fn report(request: &ValueRequest, Replaced { lost }: Replaced, source: &str) {
         tracing::warn!(queue, source, "repaired damaged data; nothing is lost. Check the disk");
         return;
     };
+    if request.is_for_payloads() {
+        tracing::error!(
+            queue,
+            count = lost.len(),
+            "damaged results or error texts cannot be repaired, and no intact copy exists. Their jobs keep their \
+             outcomes, with result_dropped. Check the disk; the damaged bytes are kept in bodies/*.damaged"
+        );
+        return;
+    }
     metrics::counter!("bbq_messages_lost_total").increment(lost.len() as u64);
     tracing::error!(
         queue,

@@ -170,6 +170,9 @@ pub struct Quotas {
     pub namespaces: NamespaceQuotas,
     /// Limits on open `calls` and `streams`, by token name.
     pub tokens: TokenQuotas,
+    /// The budget for the outcomes and results of all jobs, beyond which the oldest are evicted: at least 1 MiB. The
+    /// leader's value is stored and replicated. 0 keeps the stored budget, which is at first a tenth of the disk.
+    pub outcome_bytes: u64,
 }
 
 /// [`Quotas`] that can be replaced while the server runs. Clones share them.
@@ -177,12 +180,14 @@ pub struct Quotas {
 pub struct LiveQuotas {
     pub namespaces: Reloadable<NamespaceQuotas>,
     pub tokens: Reloadable<TokenQuotas>,
+    pub outcome_bytes: Reloadable<u64>,
 }
 
 impl LiveQuotas {
     pub fn set(&self, quotas: &Quotas) {
         self.namespaces.set(quotas.namespaces.clone());
         self.tokens.set(quotas.tokens.clone());
+        self.outcome_bytes.set(quotas.outcome_bytes);
     }
 }
 
@@ -397,6 +402,10 @@ pub(crate) fn is_host_and_port(address: &str) -> bool {
 
 impl Quotas {
     fn check(&self) -> Result<(), InvalidSetting> {
+        if (1..1 << 20).contains(&self.outcome_bytes) {
+            let reason = "must be 0, or at least 1048576; it is a number of bytes".to_owned();
+            return Err(InvalidSetting { key: "quotas.outcome_bytes", reason });
+        }
         let is_namespace = |name: &str| {
             ["", DEFAULT_QUOTA_KEY].contains(&name) || format!("{name}/a").parse::<QueueName>().is_ok()
         };

@@ -36,6 +36,12 @@ use tower::{Layer, Service};
 
 const PUBLISH_PATH: &str = "/bbq.v1.QueueService/Publish";
 const RECEIVE_PATH: &str = "/bbq.v1.QueueService/Receive";
+const SETTLE_PATHS: [&str; 4] = [
+    "/bbq.v1.QueueService/Ack",
+    "/bbq.v1.QueueService/Nack",
+    "/bbq.v1.QueueService/Extend",
+    "/bbq.v1.QueueService/Heartbeat",
+];
 const TRANSACT_PATH: &str = "/bbq.v1.QueueService/Transact";
 
 /// The length of a gRPC message's prefix: a byte of flags, and the message's length.
@@ -209,6 +215,8 @@ enum CallKind {
     Transact,
     /// Holds its reservation while it waits for a message.
     LongPoll,
+    /// Settles or renews leases, which must work at every limit. Results can make it large.
+    Settle,
     Other,
 }
 
@@ -218,6 +226,7 @@ impl CallKind {
             PUBLISH_PATH => Self::Publish,
             TRANSACT_PATH => Self::Transact,
             RECEIVE_PATH => Self::LongPoll,
+            _ if SETTLE_PATHS.contains(&path) => Self::Settle,
             _ => Self::Other,
         }
     }
@@ -314,12 +323,15 @@ impl Meter {
     fn reserve(&self, length: u64) -> Result<Option<Admission>, Rejection> {
         let Self { pools, owner, .. } = self;
         let is_small = length <= SMALL_REQUEST_BYTES;
-        if self.kind == CallKind::Publish || !is_small {
+        if self.kind == CallKind::Publish || !is_small && self.kind != CallKind::Settle {
             pools.pressure.check().map_err(Rejection::MemoryLow)?;
         }
         let cost = length + (4 * length).min(DECODING_BYTES_MAX);
-        let small_pool =
-            if self.kind == CallKind::Other { &pools.small_others } else { &pools.small_publishes };
+        let small_pool = if matches!(self.kind, CallKind::Settle | CallKind::Other) {
+            &pools.small_others
+        } else {
+            &pools.small_publishes
+        };
         let small_permit = is_small.then(|| small_pool.try_acquire(owner, cost).ok()).flatten();
         if let Some(permit) = small_permit.or_else(|| pools.main.try_acquire_in_turn(owner, cost)) {
             self.reservation.add(permit);
@@ -465,7 +477,7 @@ mod tests {
         rig.pressure.record(MemoryBudget::MIN.total());
         let status = rig.send("one", PUBLISH_PATH, message(10)).refusal().await;
         assert!(status.message().contains("of 128 MiB of memory"), "{status}");
-        assert!(rig.send("one", ACK_PATH, message(10)).is_admitted());
+        assert!(rig.send("one", ACK_PATH, message(MIB)).is_admitted());
         assert!(rig.send("one", TRANSACT_PATH, message(10)).is_admitted());
         rig.pressure.record(0);
         assert!(rig.send("one", PUBLISH_PATH, message(10)).is_admitted());

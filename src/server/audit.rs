@@ -13,7 +13,7 @@ use bbq_transport::PeerInfo;
 use http::Request;
 use tonic::body::Body;
 
-use super::methods::{BACKUP, CHANGES, READS};
+use super::methods::{BACKUP, CANCEL_MESSAGE, CHANGES, GET_MESSAGE, READS};
 use crate::middleware::metrics::{CallObserver, CallOutcome};
 use crate::service::tokens::now;
 use crate::service::{AuditContext, AuditFields};
@@ -28,7 +28,8 @@ struct AuditTrail {
     context: AuditContext,
 }
 
-/// Logs the calls in [`CHANGES`] and [`READS`], and every call that fails authentication or authorization.
+/// Logs the calls in [`CHANGES`] and [`READS`], those on another publisher's job, and every call that fails
+/// authentication or authorization.
 pub(super) fn observer(log: Arc<AuditLog>) -> CallObserver {
     Arc::new(move |method, request| {
         let trail = Arc::new(AuditTrail {
@@ -70,7 +71,9 @@ impl AuditTrail {
     fn end(&self, outcome: CallOutcome) {
         let is_denied = ["UNAUTHENTICATED", "PERMISSION_DENIED"].contains(&outcome.name());
         let is_change = CHANGES.contains(&self.method);
-        if !is_denied && !is_change && !READS.contains(&self.method) {
+        let is_foreign_job =
+            [GET_MESSAGE, CANCEL_MESSAGE].contains(&self.method) && self.context.fields().request.is_some();
+        if !is_denied && !is_change && !is_foreign_job && !READS.contains(&self.method) {
             return;
         }
         let fields = self.context.fields();
@@ -78,7 +81,7 @@ impl AuditTrail {
             Class::Unauthenticated
         } else if !self.has_reached_handler.load(Ordering::Relaxed) || is_denied && fields.result.is_none() {
             Class::Denied
-        } else if is_change {
+        } else if is_change || self.method == CANCEL_MESSAGE {
             Class::Change
         } else {
             Class::Read

@@ -50,6 +50,10 @@ pub(super) const METHODS: [RequiredPermissions; 59] = methods! {
 
 pub(super) const BACKUP: &str = "/bbq.v1.AdminService/Backup";
 
+/// These two are audited only for another publisher's job. Their handlers signal that by describing the request.
+pub(super) const GET_MESSAGE: &str = "/bbq.v1.QueueService/GetMessage";
+pub(super) const CANCEL_MESSAGE: &str = "/bbq.v1.QueueService/CancelMessage";
+
 /// The audited RPCs that only read: those that reveal tokens, or a message without consuming it.
 pub(super) const READS: [&str; 5] = [
     "/bbq.v1.AdminService/ListOutcomes",
@@ -92,7 +96,7 @@ pub(super) const CHANGES: [&str; 25] = [
 pub(super) const STREAMING: [&str; 6] = [
     "/bbq.v1.QueueService/Subscribe",
     "/bbq.v1.QueueService/Receive",
-    "/bbq.v1.QueueService/GetMessage",
+    GET_MESSAGE,
     "/bbq.v1.AdminService/RedriveMessages",
     "/bbq.v1.AdminService/WatchStats",
     BACKUP,

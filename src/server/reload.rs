@@ -89,8 +89,11 @@ impl QuotaReloader {
         if config.quotas != self.quotas {
             self.live.set(&config.quotas);
             let old = std::mem::replace(&mut self.quotas, config.quotas.clone());
-            self.report_changes("namespaces", &old.namespaces, &config.quotas.namespaces);
-            self.report_changes("tokens", &old.tokens, &config.quotas.tokens);
+            self.report_changes("quotas.namespaces", &old.namespaces, &config.quotas.namespaces);
+            self.report_changes("quotas.tokens", &old.tokens, &config.quotas.tokens);
+            let budget =
+                |quotas: &Quotas| BTreeMap::from([("outcome_bytes".to_owned(), quotas.outcome_bytes)]);
+            self.report_changes("quotas", &budget(&old), &budget(&config.quotas));
             tracing::info!("quotas reloaded");
         }
         let settings = other_settings(config);
@@ -108,7 +111,7 @@ impl QuotaReloader {
         new: &BTreeMap<String, Q>,
     ) {
         for name in changed_keys(old, new) {
-            let quota = format!("quotas.{section}.{name}");
+            let quota = format!("{section}.{name}");
             let change = format!("{} -> {}", describe(old.get(name)), describe(new.get(name)));
             tracing::info!(quota, change, "a quota has changed");
             if let Some(audit) = &self.audit {

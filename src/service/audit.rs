@@ -2,8 +2,8 @@
 //!
 //! A handler describes the request before it acts, so that the line of a cancelled call is informative too.
 //!
-//! Invariant: no description contains a secret or any part of a message. Attribute values in a filter would
-//! reveal those of the messages that match, so only their keys are shown.
+//! Invariant: no description contains a secret or any part of a message but its id and kind. Attribute values
+//! in a filter would reveal those of the messages that match, so only their keys are shown.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

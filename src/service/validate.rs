@@ -37,6 +37,7 @@ const OVERHEAD_BYTES_MAX: usize = 8 << 10;
 const ORDERING_KEY_MAX: usize = 256;
 /// The maximum length of an id of either kind.
 pub(super) const ID_BYTES_MAX: usize = 256;
+const KIND_BYTES_MAX: usize = 128;
 const WAIT_MAX: Duration = Duration::seconds(60);
 const CONSUMER_NAME_MAX: usize = 128;
 /// The longest `google.protobuf.Duration`: 10,000 years.
@@ -196,6 +197,7 @@ fn decode_message(
     decoded.attributes.retain(|key, _| !is_server_attribute(key));
     decoded.delay = decoded.delay.filter(|&delay| !is_negative(delay));
     self::attributes("attributes", &decoded.attributes)
+        .and_then(|()| kind("kind", &decoded.kind))
         .map_err(|invalid| invalid.within(&format!("messages[{index}]")))?;
     Ok(decoded)
 }
@@ -320,6 +322,15 @@ pub(super) fn wait(wait: Option<prost_types::Duration>) -> Result<Duration, Inva
 pub(super) fn hash_id(field: &str, text: &str, limit: usize) -> Result<Option<u128>, InvalidField> {
     max_len(field, text, limit)?;
     Ok((!text.is_empty()).then(|| digest::of_id(&[text])))
+}
+
+/// Validates a `Message.kind`. Workers write it to their logs, where a control character could forge a line.
+pub(super) fn kind(field: &str, kind: &str) -> Result<(), InvalidField> {
+    max_len(field, kind, KIND_BYTES_MAX)?;
+    if kind.contains(char::is_control) {
+        return Err(InvalidField::new(field, "has a control character; use a name such as send_invoice"));
+    }
+    Ok(())
 }
 
 pub(super) fn max_len(field: &str, text: &str, limit: usize) -> Result<(), InvalidField> {
@@ -608,6 +619,8 @@ mod tests {
         for (bad, field) in [
             (proto::Message { attributes: reserved, ..proto::Message::default() }, "attributes"),
             (proto::Message { ordering_key: "k".repeat(257), ..proto::Message::default() }, "ordering_key"),
+            (proto::Message { kind: "k".repeat(129), ..proto::Message::default() }, "kind"),
+            (proto::Message { kind: "a\nb".to_owned(), ..proto::Message::default() }, "kind"),
             (proto::Message { priority: 10, ..proto::Message::default() }, "priority"),
             (proto::Message { delay: seconds(3653 * 86_400 + 1), ..proto::Message::default() }, "delay"),
             (proto::Message { time_to_live: seconds(0), ..proto::Message::default() }, "time_to_live"),

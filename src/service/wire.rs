@@ -103,6 +103,7 @@ pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) 
     }
 }
 
+/// Leaves `id` and `kind` empty, because they may need a disk read.
 pub(super) fn lease_to_proto(view: LeaseView, clock: &ClockView) -> proto::Lease {
     let LeaseView { sequence, attempt, lease } = view;
     proto::Lease {
@@ -114,6 +115,7 @@ pub(super) fn lease_to_proto(view: LeaseView, clock: &ClockView) -> proto::Lease
         leased_at: Some(timestamp(clock.wall(lease.granted_at))),
         expires_at: Some(timestamp(clock.wall(lease.deadline))),
         via_receive: matches!(lease.lease_owner, LeaseOwner::Receive(_)),
+        ..proto::Lease::default()
     }
 }
 

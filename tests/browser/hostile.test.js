@@ -74,10 +74,10 @@ test("hostile errors and long names stay text, and fit a phone", async (t) => {
   });
 });
 
-test("a job's ID, progress, error and result stay text, and fit a phone", async () => {
+test("a job's ID, kind, progress, error and result stay text, and fit a phone", async () => {
   const [queue, id] = ["hostile-jobs", ATTACK + "W".repeat(100)];
   await createQueue(queue);
-  await fail(queue, ATTACK, [{ body: "x", id }], { delay: "0s" });
+  await fail(queue, ATTACK, [{ body: "x", id, kind: ATTACK.slice(0, 60) + "W".repeat(60) }], { delay: "0s" });
   const [{ receipt }] = await receive(queue);
   await reportProgress(queue, receipt, ATTACK);
   await open(`/queues/${queue}`, async (page) => {
@@ -86,7 +86,7 @@ test("a job's ID, progress, error and result stay text, and fit a phone", async 
       assert.equal(await page.locator("img, body script, [href^=javascript]").count(), 0);
       assert.deepEqual(await sidewaysScrollers(page), [], page.url());
     };
-    await page.getByRole("cell", { name: id }).click();
+    await page.getByTitle(id).click();
     await page.getByRole("link", { name: id }).waitFor();
     await check();
     await page.getByRole("link", { name: id }).click();
@@ -101,7 +101,7 @@ test("a job's ID, progress, error and result stay text, and fit a phone", async 
     assert.equal(await page.getByLabel("Result", { exact: true }).textContent(), ATTACK);
     await check();
     await page.getByRole("link", { name: queue }).click();
-    await page.getByRole("rowheader", { name: id }).waitFor();
+    await page.getByRole("rowheader").getByTitle(id).waitFor();
     await check();
   });
 });

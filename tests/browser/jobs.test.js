@@ -114,6 +114,34 @@ test("a dead letter shows its ID, and leads to the job in its source queue", asy
   });
 });
 
+test("a dead job is listed by its kind and a short ID, shows its arguments, and is retried", async () => {
+  const id = "0123456789abcdef".repeat(4);
+  await createQueue("tasks");
+  await fail("tasks", "timeout", [job(id, { kind: "send_invoice", body: "order 7" })], { deadLetter: true });
+  await open("/queues/tasks/jobs", async (page) => {
+    await page.getByRole("link", { name: "send_invoice 0123456789abcdef…89abcdef" }).click();
+    await inState(page, "dead");
+    for (const text of ["send_invoice", "order 7", "started"]) await story(page).getByText(text).waitFor();
+    await button(story(page), "Retry").click();
+    await inState(page, "ready");
+    assert.deepEqual(await bodies("tasks"), ["order 7"]);
+  });
+});
+
+test("the failures of one kind are deleted, and the others stay", async () => {
+  await createQueue("mixed");
+  const messages = ["mail", "resize"].map((kind) => ({ kind, body: kind }));
+  await fail("mixed", "timeout", messages);
+  await open("/queues/mixed/failures", async (page) => {
+    await page.getByRole("searchbox", { name: "Exact kind" }).fill("mail");
+    await page.keyboard.press("Enter");
+    await button(page, "Delete all that match").click();
+    await button(page.getByRole("dialog").filter({ hasText: "of the kind “mail”" }), "Delete").click();
+    await waitForStatus(page, "Deleted 1 message.");
+    assert.deepEqual(await bodies("mixed"), ["resize"]);
+  });
+});
+
 test("a token that may only publish sees no outcomes, and not the job of another token", async () => {
   await createQueue("private");
   await publish("private", job("theirs"));

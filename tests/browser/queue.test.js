@@ -145,14 +145,14 @@ test("failures are grouped by error, searched, retried, and deleted only after c
     assert.equal(await page.getByLabel("Error", { exact: true }).textContent(), trace);
     await group("timeout").getByText("resizer-3").waitFor();
 
-    await page.getByRole("searchbox").fill("EVE");
+    await page.getByRole("searchbox", { name: "Search" }).fill("EVE");
     await page.keyboard.press("Enter");
     await group("timeout").waitFor({ state: "hidden" });
     await button(group("no such mailbox"), "Delete").click();
     await button(page.getByRole("dialog", { name: "Delete 1 failed message?" }), "Delete").click();
     await waitForStatus(page, "Deleted 1 message.");
 
-    await page.getByRole("searchbox").fill("");
+    await page.getByRole("searchbox", { name: "Search" }).fill("");
     await group("timeout").waitFor();
     await group("no such mailbox").getByRole("button", { name: "no such mailbox" }).press("r");
     await button(page.getByRole("dialog", { name: "Retry 1 failed message?" }), "Retry").click();

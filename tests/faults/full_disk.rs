@@ -27,7 +27,7 @@ const SMALL: [&str; 8] = [
 /// No checkpoints, so that the journal fills the disk.
 const NO_CHECKPOINTS: [&str; 4] =
     ["--set", "store.checkpoint_interval_ms=3600000", "--set", "store.checkpoint_journal_bytes=1073741824"];
-/// Free space is measured, and outcomes are evicted, once per checkpoint interval.
+/// Free space is measured once per checkpoint interval.
 const FREQUENT_CHECKPOINTS: &str = "store.checkpoint_interval_ms=100";
 
 /// The size of the test file system.
@@ -364,45 +364,25 @@ async fn a_follower_with_a_nearly_full_disk_recovers_when_the_backlog_is_gone() 
     eventually("the other two serve", async || client.publish("q", "after").await.ok()).await;
 }
 
-/// Creates the queue `q`, and finishes the job `done` in it.
-async fn finish_a_job(client: &Client) {
-    client.create_queue("q", proto::QueueSettings::default()).await.unwrap();
-    client.publish("q", Message::new("0.").id("done")).await.unwrap();
-    consume(client, 0, 1).await;
-}
-
-async fn until_the_outcome_is_evicted(client: &Client) {
-    let is_evicted = async || matches!(client.get_message("q", "done").await, Err(Error::NotFound(_)));
-    eventually("the outcome is evicted", async || is_evicted().await.then_some(())).await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn a_nearly_full_disk_evicts_outcomes() {
+async fn a_nearly_full_disk_evicts_no_outcome() {
     let disk = SmallDisk::new();
-    let (_server, client) = start(disk.setup().args(&["--set", FREQUENT_CHECKPOINTS])).await;
-    finish_a_job(&client).await;
+    let (server, client) = start(disk.setup().args(&["--set", FREQUENT_CHECKPOINTS])).await;
+    client.create_queue("q", proto::QueueSettings::default()).await.unwrap();
+    for number in 0..5 {
+        client.publish("q", Message::new("").id(number.to_string())).await.unwrap();
+    }
     disk.nearly_fill();
-    until_the_outcome_is_evicted(&client).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_evicts_outcomes_only_if_a_majority_is_short_of_disk() {
-    let disks = [SmallDisk::new(), SmallDisk::new()];
-    let mut cluster =
-        start_cluster([disks[0].node_setup(), disks[1].node_setup(), Cluster::new_setup()]).await;
-    finish_a_job(&cluster.admin()).await;
-
-    // The other node with space is down, so the nearly full one is a part of every quorum.
-    cluster.stop(2).await;
-    disks[0].nearly_fill();
-    let client = cluster.client_of(1).with_deadline(Duration::from_secs(1));
-    let is_refused = async || client.publish("q", "").await.is_err_and(|error| is_disk_low(&error));
+    let impatient = client.clone().with_deadline(Duration::from_secs(1));
+    let is_refused = async || impatient.publish("q", "").await.is_err_and(|error| is_disk_low(&error));
     eventually("publishes are refused", async || is_refused().await.then_some(())).await;
-    cluster.restart(2).await;
-    let client = cluster.admin();
-    eventually("publishes succeed again", async || client.publish("q", "").await.ok()).await;
-    assert_eq!(client.get_message("q", "done").await.unwrap().state(), proto::JobState::Succeeded);
-
-    disks[1].nearly_fill();
-    until_the_outcome_is_evicted(&client).await;
+    for number in 0..5 {
+        client.cancel_message("q", &number.to_string()).await.unwrap();
+        let bytes = Some(f64::from(201 * (number + 1)));
+        eventually("a checkpoint", async || {
+            (server.metric("bbq_outcome_bytes").await == bytes).then_some(())
+        })
+        .await;
+    }
+    assert_eq!(client.get_message("q", "0").await.unwrap().state(), proto::JobState::Cancelled);
 }

@@ -178,6 +178,21 @@ print(result.id)
     assert site.run(fetch, prelude="") == "describe\n"
 
 
+def test_the_kind_of_a_django_task_is_its_path_or_the_end_of_a_long_one(site):
+    long_name = "ж" * 70
+    site.run(f"""
+@task
+def {long_name}():
+    pass
+
+def kind_of(result):
+    return backend.client.get_message("django.default", result.id).kind
+
+assert kind_of(total.enqueue([])) == "shop.tasks.total"
+assert kind_of({long_name}.enqueue()).endswith("..." + "ж" * 56)
+""")
+
+
 def test_neither_a_django_message_nor_its_error_causes_an_import(shell, site):
     (shell.directory / "some_script.py").write_text("open('imported', 'w').close()")
     (shell.directory / "shop/__init__.py").write_text(LAZY_MODULE)

@@ -210,8 +210,12 @@ impl Link for Client {
             .peek(name(from), window, Some(MessageState::Ready), 100_000)
             .await
             .map_err(failure)?;
-        let moved =
-            |PeekedMessage { message, sub_queue, .. }| MessageMove { message, sub_queue, to: name(to) };
+        let moved = |PeekedMessage { message, sub_queue, .. }| MessageMove {
+            message,
+            sub_queue,
+            to: name(to),
+            if_replaced: bbq_broker::IfReplaced::Skip,
+        };
         let messages = page.items.into_iter().map(moved).collect();
         self.trace(
             self.call(self.handle.move_messages(name(from), messages)).await?.map_err(failure)?.messages,

@@ -5,6 +5,7 @@ import { Poller, call, hasPermission } from "../api.js";
 import { age, count, plural, since, until } from "../format.js";
 import { errorMessage, requestRender, table } from "../ui.js";
 import { Workers, workerName } from "../workers.js";
+import { jobLink } from "./message.js";
 
 const PAGE_SIZE = 200;
 
@@ -74,12 +75,13 @@ export class Consumers {
     if (this.#error) return errorMessage(this.#error);
     if (!this.#leases) return html`<p class="empty">Loading…</p>`;
     if (!this.#leases.length) return html`<p class="empty">No message is leased.</p>`;
-    return table("Leases", COLUMNS, this.#leases, (lease) => lease.sequence);
+    return table("Leases", columns(this.#queue), this.#leases, (lease) => lease.sequence);
   }
 }
 
-const COLUMNS = [
+const columns = (queue) => [
   { header: "message", cell: ({ sequence }) => sequence },
+  { header: "job", class: "wraps", cell: (lease) => jobLink(queue, lease) },
   { header: "worker", class: "wraps", cell: ({ consumerName }) => workerName(consumerName) },
   { header: "address", class: "wraps", cell: ({ peer }) => peer ?? nothing },
   { header: "attempt", class: "numeric", cell: ({ attempt }) => attempt },

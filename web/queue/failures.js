@@ -3,7 +3,7 @@
 // ListFailures reads the messages themselves, so the tab scans rarely, a bounded part at a time, and not by
 // itself while the user reads a group.
 //
-// Invariant: an action uses the search of the scan that is on the screen, never text that was only typed.
+// Invariant: an action uses the filter of the scan that is on the screen, never text that was only typed.
 
 import { repeat } from "../vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
@@ -21,7 +21,7 @@ import {
 } from "../ui.js";
 import { workerName } from "../workers.js";
 import { Actions } from "./actions.js";
-import { preview, reasonText } from "./message.js";
+import { jobLink, jobName, preview, reasonText } from "./message.js";
 
 /** The least time between two scans that the user did not ask for, in milliseconds. */
 export const RESCAN_INTERVAL = 30_000;
@@ -95,7 +95,7 @@ export const failedAt = ({ failure }) => Date.parse(failure?.failedAt) || 0;
 export class Failures {
   #queue;
   #changed;
-  #search = "";
+  #filter = { search: "", kind: "" };
   #scan = null;
   #scannedAt = 0;
   #scanTime = 0;
@@ -161,7 +161,7 @@ export class Failures {
     const isDue = Date.now() - this.#scannedAt >= RESCAN_INTERVAL && !this.#open && !this.#scan?.hasMore;
     if (!this.#isRequested && !isDue) return;
     const from = performance.now();
-    this.#scan = await new Scan(this.#queue, { search: this.#search }).advance(signal);
+    this.#scan = await new Scan(this.#queue, this.#filter).advance(signal);
     this.#scanTime = performance.now() - from;
     this.#scannedAt = Date.now();
     [this.#error, this.#isRequested] = ["", false];
@@ -170,9 +170,9 @@ export class Failures {
     requestRender();
   }
 
-  #searchFor(text) {
-    if (text.trim() === this.#search) return;
-    this.#search = text.trim();
+  #filterBy(field, text) {
+    if (text.trim() === this.#filter[field]) return;
+    this.#filter = { ...this.#filter, [field]: text.trim() };
     this.refresh();
   }
 
@@ -201,6 +201,7 @@ export class Failures {
     const { filter, totals, hasMore, isTruncated } = this.#scan;
     const counts = group ?? totals;
     const conditions = [
+      filter.kind && `of the kind “${oneLine(filter.kind)}”`,
       group && `with the error “${summaryOf(group)}”`,
       filter.search && `whose error, body or key contains “${oneLine(filter.search)}”`,
     ].filter(Boolean);
@@ -248,19 +249,9 @@ export class Failures {
         Only a token with the manage permission on a queue can see its failures.
       </p>`;
     }
-    const label = "Search errors and bodies";
     return html`
       <div class="bar">
-        <input
-          type="search"
-          aria-label=${label}
-          placeholder=${label}
-          enterkeyhint="search"
-          spellcheck="false"
-          .value=${this.#search}
-          @change=${(event) => this.#searchFor(event.target.value)}
-          @input=${(event) => event.target.value || this.#searchFor("")}
-        />
+        ${this.#filterField("search", "Search errors and bodies")} ${this.#filterField("kind", "Exact kind")}
         ${this.#scan?.groups.length ? this.#buttons() : nothing}
         <span class="gap"></span>
         <span class="hint">
@@ -273,9 +264,24 @@ export class Failures {
     `;
   }
 
+  #filterField(field, label) {
+    return html`<input
+      type="search"
+      name=${field}
+      aria-label=${label}
+      placeholder=${label}
+      enterkeyhint="search"
+      spellcheck="false"
+      autocapitalize="off"
+      .value=${this.#filter[field]}
+      @change=${(event) => this.#filterBy(field, event.target.value)}
+      @input=${(event) => event.target.value || this.#filterBy(field, "")}
+    />`;
+  }
+
   /** The server deletes only by a filter, so there is no "Delete all". */
   #buttons() {
-    return this.#scan.filter.search
+    return isFiltered(this.#scan.filter)
       ? html`<button type="button" @click=${() => this.#retry()}>Retry all that match</button>
           <button type="button" @click=${() => this.#delete()}>Delete all that match</button>`
       : html`<button type="button" @click=${() => this.#retry()}>Retry all</button>`;
@@ -285,7 +291,7 @@ export class Failures {
     const scan = this.#scan;
     const { groups, filter, deadLetterQueue, totals } = scan;
     const link = html` in <a href=${routes.queue(deadLetterQueue)}>${deadLetterQueue}</a>`;
-    const none = filter.search
+    const none = isFiltered(filter)
       ? "No failed message matches."
       : "No message has failed in this queue and waits for a retry or as a dead letter.";
     return html`
@@ -368,6 +374,7 @@ export class Failures {
         <button type="button" class="disclosure" data-open aria-expanded=${isOpen} @click=${toggle}>
           Message ${sequence}
         </button>
+        ${example.kind || example.id ? html`<span class="key id">${jobName(example)}</span>` : nothing}
         <span>${stateOf(example)}, after ${plural(attempts, "attempt")}</span>
         <span class="text"><bdi>${preview(bodyPrefix)}</bdi></span>
       </div>
@@ -375,7 +382,8 @@ export class Failures {
     </li>`;
   }
 
-  #details({ queue, sequence, dead, retryAt, bodyPrefix = "" }, { error, consumerName, peer, failedAt }) {
+  #details(example, { error, consumerName, peer, failedAt }) {
+    const { queue, sequence, dead, retryAt, bodyPrefix = "" } = example;
     const actions = new Actions(queue, this.#changed);
     const one = { sequences: [sequence] };
     // A dead letter that has not moved yet has no number in the dead-letter queue to redrive it by.
@@ -386,6 +394,12 @@ export class Failures {
     return html`<div class="failure-details">
       <pre class="trace" tabindex="0" aria-label="Error">${error || "no reason given"}</pre>
       <dl>
+        ${
+          example.kind || example.id
+            ? html`<dt>job</dt>
+                <dd>${jobLink(this.#queue, example)}</dd>`
+            : nothing
+        }
         ${
           consumerName || peer
             ? html`<dt>worker</dt>
@@ -413,6 +427,8 @@ export class Failures {
     </div>`;
   }
 }
+
+const isFiltered = ({ search, kind }) => Boolean(search || kind);
 
 const keyOf = (example) => `${example?.queue} ${example?.sequence}`;
 

@@ -1,6 +1,6 @@
-// The view of one message with an ID: its state, times, progress, last error and result, followed live.
+// The view of one message with an ID: its kind, body, state, times, progress, error and result, followed live.
 //
-// Invariant: IDs, progress, errors and results are untrusted, and are only ever rendered as text.
+// Invariant: IDs, kinds, bodies, progress, errors and results are untrusted, and are only ever rendered as text.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission } from "../api.js";
@@ -15,6 +15,7 @@ import {
   showError,
   showSuccess,
 } from "../ui.js";
+import { Actions } from "./actions.js";
 import { Body, preview, reasonText } from "./message.js";
 
 /** Shorter than STALE_AFTER in app.js, so that a job without news does not look like a lost connection. */
@@ -79,7 +80,10 @@ export function runTime({ startedAt, finishedAt }) {
 export class JobView {
   readAt = 0;
   #status = null;
+  #body = null;
   #result = null;
+  /** The `queue` and `sequence` of the dead letter, if there is one. */
+  #deadLetter = null;
   #pause = PAUSE;
   #error = null;
   #poller = null;
@@ -114,6 +118,7 @@ export class JobView {
     return {
       Escape: { description: "back to the queue's jobs", run: back },
       ...(this.#canCancel && { c: { description: "cancel the job", run: () => this.#cancel() } }),
+      ...(this.#canRetry && { r: { description: "retry the job", run: () => this.#retry() } }),
     };
   }
 
@@ -122,10 +127,27 @@ export class JobView {
     return Boolean(this.#status) && !stateOf(this.#status).isFinal && !this.#status.cancelRequested;
   }
 
+  get #canRetry() {
+    if (!this.#status || !this.#deadLetter) return false;
+    return [this.name, this.#deadLetter.queue].every((queue) => hasPermission("MANAGE", queue));
+  }
+
+  #retry() {
+    const { queue, sequence } = this.#deadLetter;
+    return new Actions(queue, () => this.#poller.refresh()).retry({ sequences: [sequence] });
+  }
+
   async #read(signal) {
-    const wait = this.#status && { wait: WAIT, version: this.#status.version };
-    const request = { queue: this.name, id: this.id, ...wait };
-    const { status, retryAfter } = await call("QueueService/GetMessage", request, signal);
+    const get = (more) => call("QueueService/GetMessage", { queue: this.name, id: this.id, ...more }, signal);
+    const known = this.#status;
+    let response = known && (await get({ wait: WAIT, version: known.version }));
+    // A body can be large and never changes, so it is read once for each message that takes the ID.
+    if (!known || response.status.sequence !== known.sequence) {
+      response = await get({ includeMessage: true });
+      this.#body = response.message ? new Body(response.message.body) : null;
+    }
+    const { status, retryAfter, deadLetterQueue, deadLetterSequence } = response;
+    this.#deadLetter = deadLetterQueue ? { queue: deadLetterQueue, sequence: deadLetterSequence } : null;
     // The same result keeps the format that the user has chosen.
     if (!this.#status || status.result !== this.#status.result) {
       this.#result = status.result ? new Body(status.result, "Result") : null;
@@ -182,9 +204,11 @@ export class JobView {
             ? html`<a class="button" href=${routes.queue(this.name, "failures")}>See the failures</a>`
             : nothing
         }
+        ${this.#canRetry ? html`<button type="button" @click=${() => this.#retry()}>Retry</button>` : nothing}
         ${this.#canCancel ? html`<button type="button" @click=${() => this.#cancel()}>Cancel</button>` : nothing}
       </div>
       ${progress ? textBlock("Progress", preview(progress, Infinity)) : nothing} ${facts(status)}
+      ${this.#body?.template()}
       ${lastError ? textBlock("Last error", reasonText(lastError)) : nothing} ${this.#result?.template()}
       ${
         resultDropped
@@ -200,9 +224,10 @@ const textBlock = (name, text) =>
     <pre class="trace" tabindex="0" aria-label=${name}>${text}</pre>`;
 
 function facts(status) {
-  const { publishedAt, readyAt, startedAt, finishedAt, attempts = 0, sequence } = status;
+  const { kind, publishedAt, readyAt, startedAt, finishedAt, attempts = 0, sequence } = status;
   const past = (at) => at && html`${dateTime(at)} ${dimmed(`${age(since(at))} ago`)}`;
   const rows = [
+    ["kind", kind && html`<bdi class="kind">${oneLine(kind)}</bdi>`],
     ["published", past(publishedAt)],
     ["due", readyAt && html`${dateTime(readyAt)} ${dimmed(dueIn(readyAt))}`],
     ["started", past(startedAt)],

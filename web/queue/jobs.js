@@ -6,7 +6,7 @@ import { age, dateTime, oneLine, since } from "../format.js";
 import { navigate, routes } from "../navigation.js";
 import { errorMessage, requestRender, table } from "../ui.js";
 import { runTime, stateBadge } from "./job.js";
-import { reasonText } from "./message.js";
+import { jobLink, reasonText } from "./message.js";
 
 /** The number of outcomes shown at first, and added by the "more" button. */
 const ROWS_STEP = 50;
@@ -124,11 +124,7 @@ function errorStart({ lastError }) {
 }
 
 const columns = (queue) => [
-  {
-    header: "ID",
-    class: "wraps",
-    cell: ({ id }) => html`<a data-open href=${routes.job(queue, id)}><bdi>${oneLine(id)}</bdi></a>`,
-  },
+  { header: "job", class: "wraps", cell: (status) => jobLink(queue, status) },
   { header: "outcome", class: "unlabelled", cell: stateBadge },
   {
     header: "finished",

@@ -4,7 +4,18 @@
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { call } from "../api.js";
-import { age, dateTime, duration, milliseconds, oneLine, plural, since, size, until } from "../format.js";
+import {
+  age,
+  dateTime,
+  duration,
+  milliseconds,
+  oneLine,
+  plural,
+  shortId,
+  since,
+  size,
+  until,
+} from "../format.js";
 import { routes } from "../navigation.js";
 import { explanation, requestRender } from "../ui.js";
 import { workerName } from "../workers.js";
@@ -44,6 +55,17 @@ export const reasonOf = ({ deadLetter }) => oneLine(reasonText(deadLetter?.reaso
 
 /** The start of the body, on one line. */
 export const bodyStart = ({ message }) => preview(message?.body);
+
+/** How a list names a job: by its kind, then its ID. Either may be missing. */
+export function jobName({ kind = "", id = "" } = {}) {
+  if (!kind && !id) return nothing;
+  const first = kind ? html`<bdi class="kind">${oneLine(kind)}</bdi> ` : nothing;
+  return html`${first}<bdi title=${oneLine(id)}>${shortId(id)}</bdi>`;
+}
+
+/** The name of a job, as a link to its view if it has an ID. */
+export const jobLink = (queue, job) =>
+  job.id ? html`<a data-open href=${routes.job(queue, job.id)}>${jobName(job)}</a>` : jobName(job);
 
 /** The message in the details pane. */
 export class MessageDetails {
@@ -139,6 +161,7 @@ function metadata(peeked) {
     }
     <h3>Metadata</h3>
     <dl>
+      ${field("kind", message.kind)}
       ${field("published", `${dateTime(publishedAt)}, ${age(since(publishedAt))} ago`)}
       ${field("ready", readyAt && until(readyAt) && `${dateTime(readyAt)}, in ${age(until(readyAt))}`)}
       ${field("attempts", String(attemptsOf(peeked)))} ${field("ordering key", message.orderingKey)}

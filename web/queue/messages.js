@@ -11,6 +11,7 @@ import {
   attemptsOf,
   bodyStart,
   isDeadLetter,
+  jobName,
   lengthOf,
   reasonOf,
   stateName,
@@ -268,7 +269,7 @@ export class Messages {
     }
     const mayChange = hasPermission("MANAGE", this.#queue);
     const withReasons = this.#list.some(reasonOf);
-    const withIds = this.#list.some(({ message }) => message?.id);
+    const withJobs = this.#list.some(({ message }) => message?.kind || message?.id);
     const withKeys = this.#list.some(({ message }) => message?.fairnessKey);
     const more = html`<button type="button" class="more" @click=${() => this.#loadMore()}>
       More messages
@@ -293,7 +294,7 @@ export class Messages {
                 : nothing
             }
             <th class="numeric" scope="col">number</th>
-            ${withIds ? html`<th scope="col">ID</th>` : nothing}
+            ${withJobs ? html`<th scope="col">job</th>` : nothing}
             <th scope="col">state</th>
             <th class="numeric medium" scope="col">attempts</th>
             <th class="numeric medium" scope="col">age</th>
@@ -306,7 +307,7 @@ export class Messages {
           ${repeat(
             this.#list,
             (message) => message.sequence,
-            (message) => this.#row(message, { mayChange, withIds, withKeys, withReasons }),
+            (message) => this.#row(message, { mayChange, withJobs, withKeys, withReasons }),
           )}
         </tbody>
       </table>
@@ -314,7 +315,7 @@ export class Messages {
     `;
   }
 
-  #row(peeked, { mayChange, withIds, withKeys, withReasons }) {
+  #row(peeked, { mayChange, withJobs, withKeys, withReasons }) {
     const { sequence, publishedAt, message } = peeked;
     return html`<tr
       data-row
@@ -339,7 +340,7 @@ export class Messages {
           : nothing
       }
       <th class="numeric" scope="row"><button type="button" data-open>${sequence}</button></th>
-      ${withIds ? html`<td class="key id"><bdi>${oneLine(message?.id ?? "")}</bdi></td>` : nothing}
+      ${withJobs ? html`<td class="key id">${jobName(message)}</td>` : nothing}
       <td>${stateOf(peeked)}</td>
       <td class="numeric medium">${attemptsOf(peeked)}</td>
       <td class="numeric medium">${age(since(publishedAt))}</td>

@@ -11,6 +11,7 @@ export const MESSAGE_FIELDS = html`
     >Attributes
     <textarea name="attributes" rows="2" spellcheck="false" placeholder="name=value, one per line"></textarea>
   </label>
+  <label>Kind <input name="kind" spellcheck="false" autocapitalize="off" placeholder="optional" /></label>
 `;
 
 const ID_FIELDS = html`
@@ -39,7 +40,9 @@ const base64 = (text) =>
 /** The message that a form describes. Throws if its attributes are invalid. */
 export function messageOf(form) {
   const message = { body: base64(form.get("body")), attributes: parseAttributes(form.get("attributes")) };
-  for (const key of ["id", "orderingKey", "fairnessKey"]) if (form.get(key)) message[key] = form.get(key);
+  for (const key of ["kind", "id", "orderingKey", "fairnessKey"]) {
+    if (form.get(key)) message[key] = form.get(key);
+  }
   if (Number(form.get("delay"))) message.delay = `${form.get("delay")}s`;
   if (form.get("deliverAt")) message.deliverAt = new Date(form.get("deliverAt")).toISOString();
   if (form.get("replace")) message.ifExists = "IF_EXISTS_REPLACE";

@@ -147,6 +147,7 @@ func (r *recorder) Transact(
 			TimeToLive:      wire.GetTimeToLive().AsDuration(),
 			DeduplicationID: wire.GetDeduplicationId(),
 			ID:              wire.GetId(),
+			Kind:            wire.GetKind(),
 			Replace:         wire.GetIfExists() == bbqv1.IfExists_IF_EXISTS_REPLACE,
 		}
 		if wire.GetDeliverAt() != nil {

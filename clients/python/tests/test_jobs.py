@@ -48,6 +48,25 @@ class JobTest(ServerTest):
 
 
 class Publishing(JobTest):
+    async def test_a_job_shows_its_kind_and_its_message_also_as_a_dead_letter(self) -> None:
+        await self.publish("a", kind="mail")
+        (job,) = await self.client.receive(self.queue, wait=TIMEOUT)
+        self.assertEqual(job.kind, "mail")
+        await job.dead_letter("no address")
+        self.assertEqual((await self.outcome("a")).kind, "mail")
+        details = await self.client.inspect_message(self.queue, "a")
+        assert details.message is not None
+        self.assertEqual((details.message.body, details.message.kind), (b"a", "mail"))
+
+    async def test_failures_are_selected_by_kind(self) -> None:
+        await self.publish("a", kind="mail")
+        (job,) = await self.client.receive(self.queue, wait=TIMEOUT)
+        await job.nack(delay=3600, reason="busy")
+        self.assertEqual(await self.client.list_failures(self.queue, kind="export"), [])
+        self.assertEqual(await self.client.retry_failures(self.queue, kind="export"), 0)
+        self.assertEqual(await self.client.delete_failures(self.queue, kind="mail"), 1)
+        self.assertIsNone((await self.client.inspect_message(self.queue, "a")).message)
+
     async def test_every_way_to_publish_reports_a_duplicate(self) -> None:
         message = Message("x", id="a")
         self.assertEqual(await self.publish("a"), Published(1, False))

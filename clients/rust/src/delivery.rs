@@ -43,9 +43,9 @@ impl Delivery {
     pub(crate) fn new(source: Arc<dyn Source>, mut delivery: proto::Delivery, signals: Signals) -> Self {
         let to_system_time = |time: prost_types::Timestamp| SystemTime::try_from(time).ok();
         let message: Message = delivery.message.take().unwrap_or_default().into();
-        let trace = MessageTrace::new(delivery.sequence, &message.attributes);
+        let trace = MessageTrace::new(delivery.sequence, &message);
         Self {
-            handle: Arc::new(AckHandle::new(source, &delivery, trace, signals)),
+            handle: Arc::new(AckHandle::new(source, &delivery, message.kind.clone(), trace, signals)),
             last_attempt: delivery.last_attempt,
             published_at: delivery.published_at.and_then(to_system_time),
             lease_expires_at: delivery.lease_expires_at.and_then(to_system_time),
@@ -76,6 +76,12 @@ impl Delivery {
     #[must_use]
     pub fn id(&self) -> Option<&str> {
         Some(self.message.id.as_str()).filter(|id| !id.is_empty())
+    }
+
+    /// The kind that the message was published with; empty if none.
+    #[must_use]
+    pub fn kind(&self) -> &str {
+        &self.message.kind
     }
 
     /// The name of the queue that the message came from.
@@ -121,7 +127,8 @@ impl Delivery {
     }
 
     /// A token that is cancelled when [`Client::cancel_message`](crate::Client::cancel_message) asks for the work
-    /// to stop. The lease goes on: an ack still counts, and any nack ends the message as cancelled.
+    /// to stop. The lease goes on for up to the server's `broker.cancel_grace_ms`, 30 s by default: an ack
+    /// still counts, and any nack ends the message as cancelled.
     ///
     /// A worker then drops the handler's future and cancels [`lost`](Self::lost), so this token only tells why.
     /// With a subscription, watch it yourself. A delivery from [`Client::receive`](crate::Client::receive)

@@ -58,7 +58,7 @@ pub enum ReceiptFailure {
     Gone,
     /// The message has become a dead letter, for example because the lease of its last attempt ended.
     DeadLettered,
-    /// The queue's `processing_timeout` has ended the lease.
+    /// The queue's `processing_timeout`, or the grace period of a cancellation, has ended the lease.
     TimedOut,
     /// The receipt is malformed or belongs to another queue.
     Invalid,
@@ -417,7 +417,7 @@ impl std::fmt::Display for ReceiptFailure {
             Self::Expired => "its lease expired, and the message is waiting for redelivery",
             Self::Gone => "the message has been acked, purged or dropped",
             Self::DeadLettered => "the message has become a dead letter",
-            Self::TimedOut => "the queue's processing_timeout has ended its lease",
+            Self::TimedOut => "the queue's processing_timeout or a cancellation has ended its lease",
             Self::Invalid => "it is not a receipt of this queue",
         })
     }

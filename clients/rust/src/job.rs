@@ -11,7 +11,7 @@ use crate::admin::require_field;
 use crate::message::proto_duration;
 use crate::proto::{self, CancelResult, JobState, MessageStatus};
 use crate::rpc::{Rpc, TIMEOUT_MAX, call};
-use crate::{CallError, Client, Error, Page, PageRequest};
+use crate::{CallError, Client, Error, Message, Page, PageRequest};
 
 /// The longest wait of one call. Many proxies end a call that has been silent for 60 s.
 const POLL_WAIT: Duration = Duration::from_secs(30);
@@ -25,6 +25,19 @@ pub struct Cancellation {
     pub result: CancelResult,
     /// The status after the call.
     pub status: MessageStatus,
+}
+
+/// The result of [`Client::inspect_message`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct MessageDetails {
+    /// What [`Client::get_message`] returns.
+    pub status: MessageStatus,
+    /// The message while it exists: in its queue, or as a dead letter.
+    pub message: Option<Message>,
+    /// The queue that holds its dead letter. Empty if there is none, or the caller may not see it.
+    pub dead_letter_queue: String,
+    /// The dead letter's sequence number in `dead_letter_queue`; 0 if that is empty.
+    pub dead_letter_sequence: u64,
 }
 
 /// The changes of one message's status; created by [`Client::watch_message`].
@@ -59,6 +72,26 @@ impl Client {
     /// any call.
     pub async fn get_message(&self, queue: &str, id: &str) -> Result<MessageStatus, Error> {
         Poller::new(self, queue, id).poll(Duration::ZERO).await
+    }
+
+    /// Like [`Client::get_message`], but also returns the message itself while it exists.
+    ///
+    /// # Errors
+    /// Those of [`Client::get_message`].
+    pub async fn inspect_message(&self, queue: &str, id: &str) -> Result<MessageDetails, Error> {
+        let request = proto::GetMessageRequest {
+            queue: queue.to_owned(),
+            id: id.to_owned(),
+            include_message: true,
+            ..Default::default()
+        };
+        let response = call!(self.rpc, queue_service, get_message, request).await?;
+        Ok(MessageDetails {
+            status: require_field(response.status)?,
+            message: response.message.map(Message::from),
+            dead_letter_queue: response.dead_letter_queue,
+            dead_letter_sequence: response.dead_letter_sequence,
+        })
     }
 
     /// Waits until the message with `id` has finished, and returns its outcome, whether it succeeded or not.
@@ -106,7 +139,7 @@ impl Client {
     }
 
     /// Removes the message with `id` if it is waiting. If it is running, its worker is asked to stop, and it
-    /// gets no further attempt, but it can still succeed.
+    /// gets no further attempt, but it can still succeed within the server's `broker.cancel_grace_ms`.
     ///
     /// Cancel safe and idempotent.
     ///

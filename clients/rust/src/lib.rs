@@ -80,7 +80,7 @@ pub use error::{CallError, Error, ReceiptFailure};
 pub use failed_messages::{Failures, Retried};
 pub use failure::{HandlerError, Permanent, RetryAfter, Snooze};
 pub use handler::Next;
-pub use job::{Cancellation, MessageWatch};
+pub use job::{Cancellation, MessageDetails, MessageWatch};
 pub use message::Message;
 pub use panic::Panic;
 pub use profile::{Pem, Profile, Transport};

@@ -13,7 +13,7 @@ use crate::proto;
 ///
 /// ```
 /// use bbq_client::Message;
-/// let message = Message::new("hello").attribute("kind", "greeting").ordering_key("user-7").priority(5);
+/// let message = Message::new("hello").kind("greeting").ordering_key("user-7").priority(5);
 /// assert_eq!(message.body, "hello");
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,6 +47,9 @@ pub struct Message {
     /// Whether the message takes the place of an unfinished one with its `id`. A waiting one is removed. A
     /// running one may finish, but gets no further attempt, and this message waits for it.
     pub replace: bool,
+    /// The type of the job, such as `send_invoice`, for a queue that carries several. It is shown in lists, logs
+    /// and spans, and has no effect on delivery. At most 128 bytes, without control characters; empty for none.
+    pub kind: String,
 }
 
 impl Message {
@@ -60,6 +63,13 @@ impl Message {
     #[must_use]
     pub fn attribute(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.attributes.insert(key.into(), value.into());
+        self
+    }
+
+    /// Sets the type of the job, such as `send_invoice`.
+    #[must_use]
+    pub fn kind(mut self, kind: impl Into<String>) -> Self {
+        self.kind = kind.into();
         self
     }
 
@@ -167,6 +177,7 @@ impl From<Message> for proto::Message {
             deduplication_id: message.deduplication_id,
             deliver_at: message.deliver_at.map(Into::into),
             id: message.id,
+            kind: message.kind,
             if_exists: if_exists.into(),
         }
     }
@@ -177,6 +188,7 @@ impl From<proto::Message> for Message {
         Self {
             replace: message.if_exists() == proto::IfExists::Replace,
             id: message.id,
+            kind: message.kind,
             deliver_at: message.deliver_at.and_then(|time| time.try_into().ok()),
             body: message.body,
             attributes: message.attributes,

@@ -1,10 +1,10 @@
 //! No-op versions of everything in `spans.rs`, used without the `opentelemetry` feature.
 
-use std::{collections::HashMap, fmt::Display};
+use std::fmt::Display;
 
 use tonic::metadata::MetadataMap;
 
-use crate::{Error, proto};
+use crate::{Error, Message, proto};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Span;
@@ -13,7 +13,7 @@ pub(crate) struct Span;
 pub(crate) struct MessageTrace;
 
 impl MessageTrace {
-    pub(crate) fn new(_: u64, _: &HashMap<String, String>) -> Self {
+    pub(crate) fn new(_: u64, _: &Message) -> Self {
         Self
     }
 }

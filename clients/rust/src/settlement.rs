@@ -96,6 +96,7 @@ pub(crate) struct AckHandle {
     /// Empty in an at-most-once queue.
     pub(crate) receipt: String,
     pub(crate) sequence: u64,
+    pub(crate) kind: String,
     pub(crate) attempt: u32,
     pub(crate) trace: MessageTrace,
     /// Cancelled when work on the message should stop.
@@ -112,6 +113,7 @@ impl AckHandle {
     pub(crate) fn new(
         source: Arc<dyn Source>,
         delivery: &proto::Delivery,
+        kind: String,
         trace: MessageTrace,
         Signals { lost, cancel_requested }: Signals,
     ) -> Self {
@@ -119,6 +121,7 @@ impl AckHandle {
             source,
             receipt: delivery.receipt.clone(),
             sequence: delivery.sequence,
+            kind,
             attempt: delivery.attempt,
             trace,
             lost,
@@ -165,6 +168,7 @@ impl AckHandle {
             disposition,
             ack_result: self.reported().result.clone(),
             sequence: self.sequence,
+            kind: self.kind.clone(),
             attempt: self.attempt,
             result,
         };
@@ -218,7 +222,7 @@ impl AckHandle {
 
     /// Logs a warning about the message.
     pub(crate) fn warn(&self, text: &str) {
-        warnings::warn_about(self.source.queue(), self.sequence, self.attempt, text);
+        warnings::warn_about(self.source.queue(), self.sequence, &self.kind, self.attempt, text);
     }
 }
 
@@ -251,6 +255,7 @@ pub(crate) struct Pending {
     pub(crate) ack_result: Bytes,
     pub(crate) span: Span,
     sequence: u64,
+    kind: String,
     attempt: u32,
     result: Option<oneshot::Sender<Result<(), Error>>>,
 }
@@ -266,7 +271,7 @@ impl Pending {
         let is_unstarted = matches!(self.disposition, Disposition::Nack(Nack { unstarted: true, .. }));
         if let (Some(Err(error)), false) = (unreported, is_unstarted) {
             let text = format!("the {} failed: {error}", self.disposition.name());
-            warnings::warn_about(queue, self.sequence, self.attempt, &text);
+            warnings::warn_about(queue, self.sequence, &self.kind, self.attempt, &text);
         }
     }
 }

@@ -16,7 +16,7 @@ use opentelemetry::{
 };
 use tonic::metadata::{Ascii, MetadataKey, MetadataMap};
 
-use crate::{Error, proto};
+use crate::{Error, Message, proto};
 
 /// The server's limit on the number of attributes in a message.
 const ATTRIBUTES_MAX: usize = 64;
@@ -27,16 +27,17 @@ const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 #[derive(Clone, Debug)]
 pub(crate) struct Span(Context);
 
-/// A delivered message's sequence number, and the trace context that it was published with.
+/// A delivered message's sequence number and kind, and the trace context that it was published with.
 #[derive(Debug)]
 pub(crate) struct MessageTrace {
     sequence: u64,
+    kind: String,
     context: Context,
 }
 
 impl MessageTrace {
-    pub(crate) fn new(sequence: u64, attributes: &HashMap<String, String>) -> Self {
-        Self { sequence, context: extract_context(attributes) }
+    pub(crate) fn new(sequence: u64, message: &Message) -> Self {
+        Self { sequence, kind: message.kind.clone(), context: extract_context(&message.attributes) }
     }
 }
 
@@ -98,8 +99,10 @@ pub(crate) fn start_send(destination: &str, messages: &mut [proto::Message], is_
         messages.iter().map(|message| valid_span_context(&extract_context(&message.attributes))).collect();
     let all_have_context = !existing_contexts.is_empty() && existing_contexts.iter().all(Option::is_some);
     let kind = if all_have_context { SpanKind::Client } else { SpanKind::Producer };
-    let count = messages.len();
-    let attributes = || is_batch.then(|| batch_size_attribute(count));
+    let attributes = || match &*messages {
+        [message] if !is_batch => kind_attribute(&message.kind),
+        batch => is_batch.then(|| batch_size_attribute(batch.len())),
+    };
     let links = existing_contexts.iter().flatten().cloned();
     let span = start_span(kind, ["send", "send", destination], attributes, links, &Context::current());
     let mut injected = Carrier(HashMap::new());
@@ -159,7 +162,7 @@ fn start_for_message(kind: SpanKind, names: [&str; 3], trace: &MessageTrace) -> 
     start_span(
         kind,
         names,
-        || Some(message_id_attribute(trace.sequence)),
+        || std::iter::once(message_id_attribute(trace.sequence)).chain(kind_attribute(&trace.kind)),
         valid_span_context(&trace.context),
         &parent,
     )
@@ -170,15 +173,15 @@ static HAS_PROVIDER: AtomicBool = AtomicBool::new(false);
 
 /// Without a provider, a span costs no name and no attributes. The first span of a provider gets them just
 /// after its start, and all others before, so that samplers see them.
-fn start_span(
+fn start_span<A: IntoIterator<Item = KeyValue>>(
     kind: SpanKind,
     [operation, name, destination]: [&str; 3],
-    own_attribute: impl FnOnce() -> Option<KeyValue>,
+    own_attributes: impl FnOnce() -> A,
     links: impl IntoIterator<Item = SpanContext>,
     parent: &Context,
 ) -> Span {
     let attributes = || {
-        own_attribute().into_iter().chain([
+        own_attributes().into_iter().chain([
             KeyValue::new("messaging.system", "bbq"),
             KeyValue::new("messaging.operation.type", operation.to_owned()),
             KeyValue::new("messaging.operation.name", name.to_owned()),
@@ -207,6 +210,10 @@ fn start_span(
 
 fn message_id_attribute(sequence: u64) -> KeyValue {
     KeyValue::new("messaging.message.id", sequence.to_string())
+}
+
+fn kind_attribute(kind: &str) -> Option<KeyValue> {
+    (!kind.is_empty()).then(|| KeyValue::new("messaging.bbq.message.kind", kind.to_owned()))
 }
 
 fn batch_size_attribute(messages: usize) -> KeyValue {

@@ -47,12 +47,18 @@ pub(crate) fn warn(text: &str) {
 }
 
 /// Like [`warn`], about one delivery.
-pub(crate) fn warn_about(queue: &str, sequence: u64, attempt: u32, text: &str) {
+pub(crate) fn warn_about(queue: &str, sequence: u64, kind: &str, attempt: u32, text: &str) {
     if has_subscriber() {
-        tracing::warn!(queue, sequence, attempt, "{text}");
+        let kind = (!kind.is_empty()).then_some(kind);
+        tracing::warn!(queue, sequence, kind, attempt, "{text}");
     } else {
-        print(&format!("queue {queue}, message {sequence}, attempt {attempt}: {text}"));
+        print(&format!("queue {queue}, {}, attempt {attempt}: {text}", label(sequence, kind)));
     }
+}
+
+/// Names a message in a log line: `message 7`, or `message 7 [send_invoice]` if it has a kind.
+pub(crate) fn label(sequence: u64, kind: &str) -> String {
+    if kind.is_empty() { format!("message {sequence}") } else { format!("message {sequence} [{kind}]") }
 }
 
 fn has_subscriber() -> bool {

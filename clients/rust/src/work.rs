@@ -71,6 +71,7 @@ impl Client {
     /// [`Client::cancel_message`] also drops the handler's future, and [`Delivery::cancel_requested`] tells that
     /// this was the reason. The lease is renewed until the `Delivery` is dropped, and the message then ends as
     /// cancelled. It succeeds instead if the handler returned `Ok` first, or if spawned code still acks it.
+    /// After the server's `broker.cancel_grace_ms`, 30 s by default, the lease is lost regardless.
     ///
     /// # Stopping
     /// The worker survives lost connections and server restarts. It stops on SIGTERM or Ctrl-C, when

@@ -284,7 +284,9 @@ impl Job {
 }
 
 fn describe<'a>(jobs: impl Iterator<Item = &'a Job>) -> String {
-    let name = |Job { handle, .. }: &Job| format!("message {} of {}", handle.sequence, handle.source.queue());
+    let name = |Job { handle, .. }: &Job| {
+        format!("{} of {}", warnings::label(handle.sequence, &handle.kind), handle.source.queue())
+    };
     jobs.map(name).collect::<Vec<_>>().join(", ")
 }
 

@@ -12,7 +12,7 @@ import type { Consumer, FailureGroup, Schedule } from "./gen/bbq/v1/admin_servic
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import type { Handler } from "./handlers.js";
 import * as jobs from "./jobs.js";
-import type { Cancellation, MessageStatus, WaitOptions } from "./jobs.js";
+import type { Cancellation, MessageDetails, MessageStatus, WaitOptions } from "./jobs.js";
 import {
   checkTarget,
   type Publishable,
@@ -284,6 +284,11 @@ export class Client implements AsyncDisposable {
    */
   getMessage(queue: string, id: string): Promise<MessageStatus> {
     return withCallerStack(jobs.getMessage(this.stub, { queue, id }));
+  }
+
+  /** Like `getMessage`, but also returns the message itself while it exists. */
+  inspectMessage(queue: string, id: string): Promise<MessageDetails> {
+    return withCallerStack(jobs.inspectMessage(this.stub, { queue, id }));
   }
 
   /**

@@ -56,6 +56,8 @@ export function directSettler(stub: QueueStub, queue: string): Settler {
 export class Delivery {
   /** The id that the publisher gave the message; empty if none. */
   readonly id: string;
+  /** The type of the job, as the publisher named it; empty if none. */
+  readonly kind: string;
   /** The payload as bytes, even if it was published as a string. `text` and `json` decode it. */
   readonly body: Uint8Array;
   /** The metadata that the publisher set, as in `job.attributes.template`; may be empty. */
@@ -101,6 +103,7 @@ export class Delivery {
     private readonly settler: Settler,
   ) {
     this.id = wire.message?.id ?? "";
+    this.kind = wire.message?.kind ?? "";
     this.body = wire.message?.body ?? new Uint8Array();
     this.attributes = wire.message?.attributes ?? {};
     this.orderingKey = wire.message?.orderingKey ?? "";
@@ -114,6 +117,12 @@ export class Delivery {
     this.publishedAt = wire.publishedAt && timestampDate(wire.publishedAt);
     this.leaseExpiresAt = wire.leaseExpiresAt && timestampDate(wire.leaseExpiresAt);
     this.#acksFirst = wire.ackFirst ? wire : undefined;
+  }
+
+  /** @internal Names the message in a log line. */
+  get label(): string {
+    const kind = this.kind === "" ? "" : ` [${this.kind}]`;
+    return `message ${this.sequence}${kind} of ${this.queue}`;
   }
 
   /** The name of the message's queue. */
@@ -146,7 +155,8 @@ export class Delivery {
   }
 
   /**
-   * Whether `Client.cancelMessage` was called for it, which also aborts `signal`. The lease goes on.
+   * Whether `Client.cancelMessage` was called for it, which also aborts `signal`. The lease goes on
+   * for up to the server's `broker.cancel_grace_ms`, 30 s by default.
    * A throw or a nack ends the message as cancelled, and a return or an ack as succeeded.
    */
   get cancelRequested(): boolean {
@@ -163,7 +173,7 @@ export class Delivery {
   setResult(value: unknown): void {
     if (this.id === "" || this.receipt === "") return;
     const warn = (problem: string) =>
-      console.error(`bbq: the result of message ${this.sequence} of ${this.queue} is dropped: ${problem}`);
+      console.error(`bbq: the result of ${this.label} is dropped: ${problem}`);
     if (this.#isSettled) {
       if (value !== undefined && value !== this.#confirmations)
         warn("call setResult before you settle the message");
@@ -237,7 +247,7 @@ export class Delivery {
     try {
       await this.settleForWorker(undefined);
     } catch (error) {
-      const what = `at-most-once message ${this.sequence} of ${this.queue}`;
+      const what = `at-most-once ${this.label}`;
       console.error(`bbq: ${what} is skipped, because its ack failed: ${(error as Error).message}`);
       return undefined;
     }

@@ -106,7 +106,7 @@ export class BbqError extends Error {
  * - `GONE`: the message was acked, purged or dropped.
  * - `INVALID`: it is not a receipt of this queue.
  * - `DEAD_LETTERED`: the message has become a dead letter.
- * - `TIMED_OUT`: the queue's processing timeout has ended the lease.
+ * - `TIMED_OUT`: the queue's processing timeout or a cancellation has ended the lease.
  */
 export type ReceiptFailureReason = keyof typeof RECEIPT_FAILURES;
 
@@ -122,7 +122,7 @@ const RECEIPT_FAILURES = {
   GONE: "the message is no longer in the queue",
   INVALID: "it is not a receipt of this queue",
   DEAD_LETTERED: "the message has become a dead letter",
-  TIMED_OUT: "the queue's processing timeout has passed",
+  TIMED_OUT: "the queue's processing timeout or a cancellation's grace period has passed",
 };
 
 /** The server rejected a receipt. `reason` is a `ReceiptFailureReason`. */

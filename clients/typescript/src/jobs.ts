@@ -9,6 +9,7 @@ import type { AdminClient } from "./admin.js";
 import { BbqError, invalidArgument, MessageNotFoundError, TimeoutError } from "./error.js";
 import { JobState as WireState, type MessageStatus as WireStatus } from "./gen/bbq/v1/message_pb.js";
 import { CancelResult, QueueService } from "./gen/bbq/v1/queue_service_pb.js";
+import { type Message, plainMessage } from "./message.js";
 import type { QueueStub } from "./stub.js";
 import { duration, durationMs, now } from "./time.js";
 import { checkShape, type Shape } from "./validation.js";
@@ -39,7 +40,8 @@ export type JobState =
 /** The state of a message with an id or, once it has finished, its outcome. Times are the server's. */
 export class MessageStatus {
   readonly id: string;
-  /** `replaced` occurs only in `listOutcomes`. */
+  /** The type of the job, as the publisher named it; empty if none. */
+  readonly kind: string;
   readonly state: JobState;
   /** Whether the state is final. Only a redrive, or a new message with the id, changes it then. */
   readonly finished: boolean;
@@ -70,6 +72,7 @@ export class MessageStatus {
   constructor(wire: WireStatus) {
     const date = (time: Timestamp | undefined) => time && timestampDate(time);
     this.id = wire.id;
+    this.kind = wire.kind;
     this.state = String(WireState[wire.state]).toLowerCase() as JobState;
     this.finished = wire.state >= WireState.SUCCEEDED;
     this.sequence = wire.sequence;
@@ -107,6 +110,17 @@ export class MessageStatus {
   }
 }
 
+/** The answer of `Client.inspectMessage`. */
+export interface MessageDetails {
+  status: MessageStatus;
+  /** The message while it exists: in its queue, or as a dead letter. */
+  message: (Message & { body: Uint8Array }) | undefined;
+  /** The queue that holds its dead letter. Empty if there is none, or the caller may not see it. */
+  deadLetterQueue: string;
+  /** The dead letter's sequence number in `deadLetterQueue`; 0 if that is empty. */
+  deadLetterSequence: bigint;
+}
+
 /** What `Client.cancelMessage` has done. */
 export interface Cancellation {
   /**
@@ -139,6 +153,18 @@ export async function getMessage(stub: QueueStub, name: MessageName): Promise<Me
   checkName(name);
   const { status } = await stub.connection.unary(method.getMessage, name, stub.deadline()).catch(rethrow);
   return new MessageStatus(status!);
+}
+
+export async function inspectMessage(stub: QueueStub, name: MessageName): Promise<MessageDetails> {
+  checkName(name);
+  const request = { ...name, includeMessage: true };
+  const response = await stub.connection.unary(method.getMessage, request, stub.deadline()).catch(rethrow);
+  return {
+    status: new MessageStatus(response.status!),
+    message: response.message && plainMessage(response.message),
+    deadLetterQueue: response.deadLetterQueue,
+    deadLetterSequence: response.deadLetterSequence,
+  };
 }
 
 export async function cancelMessage(stub: QueueStub, name: MessageName): Promise<Cancellation> {

@@ -4,13 +4,13 @@
 // everything, and every way to publish converts before its first `await`, so callers may reuse their buffers.
 
 import { create, toBinary } from "@bufbuild/protobuf";
-import { timestampFromDate } from "@bufbuild/protobuf/wkt";
+import { timestampDate, timestampFromDate } from "@bufbuild/protobuf/wkt";
 import { types } from "node:util";
 
 import { invalidArgument } from "./error.js";
 import { IfExists, type Message as WireMessage, MessageSchema } from "./gen/bbq/v1/message_pb.js";
 import type { PublishRequest, PublishResult } from "./gen/bbq/v1/queue_service_pb.js";
-import { duration } from "./time.js";
+import { duration, durationMs } from "./time.js";
 import { bodyHint, checkShape, isRecord, type Shape, typeName } from "./validation.js";
 
 /** An upper bound on the bytes that the tags and lengths of a message and its body add to a request. */
@@ -46,6 +46,11 @@ export interface Message {
    * retried. Default: false.
    */
   replace?: boolean;
+  /**
+   * The type of the job, such as `send_invoice`, for a queue that carries several. It is shown in lists, logs
+   * and spans. At most 128 bytes, without control characters.
+   */
+  kind?: string;
 }
 
 const MESSAGE: Shape<Message> = {
@@ -60,6 +65,7 @@ const MESSAGE: Shape<Message> = {
   deduplicationId: "a string",
   id: "a string",
   replace: "a boolean",
+  kind: "a string",
 };
 
 /** A whole message, or its body alone. */
@@ -113,6 +119,7 @@ export function checkMessage(publishable: Publishable): Message {
   checkText("fairnessKey", fairnessKey);
   checkText("deduplicationId", deduplicationId);
   checkText("id", message.id ?? "");
+  checkText("kind", message.kind ?? "");
   return message;
 }
 
@@ -188,6 +195,7 @@ export function wireMessage(publishable: Publishable): WireMessage {
     priority: message.priority ?? 0,
     deduplicationId: message.deduplicationId ?? "",
     id: message.id ?? "",
+    kind: message.kind ?? "",
   });
   if (message.replace) wire.ifExists = IfExists.REPLACE;
   if (message.deliverAt !== undefined) wire.deliverAt = timestampFromDate(message.deliverAt);
@@ -196,11 +204,29 @@ export function wireMessage(publishable: Publishable): WireMessage {
   return wire;
 }
 
+/** The inverse of `wireMessage`. */
+export function plainMessage(wire: WireMessage): Message & { body: Uint8Array } {
+  return {
+    body: wire.body,
+    attributes: { ...wire.attributes },
+    orderingKey: wire.orderingKey,
+    fairnessKey: wire.fairnessKey,
+    priority: wire.priority,
+    deduplicationId: wire.deduplicationId,
+    id: wire.id,
+    kind: wire.kind,
+    replace: wire.ifExists === IfExists.REPLACE,
+    ...(wire.deliverAt && { deliverAt: timestampDate(wire.deliverAt) }),
+    ...(wire.delay && { delayMs: durationMs(wire.delay) }),
+    ...(wire.timeToLive && { timeToLiveMs: durationMs(wire.timeToLive) }),
+  };
+}
+
 /** The message's size in a request, including framing. Throws INVALID_ARGUMENT if it cannot be encoded. */
 export function encodedBytes(message: WireMessage): number {
   const { body, attributes, orderingKey, fairnessKey, priority, deduplicationId } = message;
-  const { delay, deliverAt, timeToLive, id, ifExists } = message;
-  const hasKeys = orderingKey || fairnessKey || deduplicationId || id;
+  const { delay, deliverAt, timeToLive, id, ifExists, kind } = message;
+  const hasKeys = orderingKey || fairnessKey || deduplicationId || id || kind;
   const hasOptions = hasKeys || priority !== 0 || delay || deliverAt || timeToLive || ifExists;
   if (!hasOptions && Object.keys(attributes).length === 0) return body.length + FRAME_BYTES;
   try {

@@ -13,11 +13,13 @@ export interface FailureFilter {
   groupId?: string;
   /** A part of the error or the body, ignoring the case of ASCII letters. At most 256 bytes. */
   search?: string;
+  /** The exact `kind` of the message. */
+  kind?: string;
 }
 
 /** Throws INVALID_ARGUMENT for an unknown key, which would otherwise select more messages than meant. */
 export function checkFilter(filter: FailureFilter): void {
-  checkShape("the filter", filter, { groupId: "a string", search: "a string" });
+  checkShape("the filter", filter, { groupId: "a string", search: "a string", kind: "a string" });
 }
 
 /** Repeats `call` until its last page. */

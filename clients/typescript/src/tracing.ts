@@ -13,10 +13,12 @@ const ATTRIBUTE_BYTES_MAX = 64 * 1024;
 type Carrier = Record<string, string>;
 
 interface Outgoing {
+  readonly kind: string;
   attributes: Carrier;
 }
 
 interface Incoming {
+  readonly kind: string;
   readonly attributes: Readonly<Carrier>;
   readonly queue: string;
   readonly sequence: bigint;
@@ -107,7 +109,9 @@ export function send(to: string | { topic: string }, messages: Outgoing[], isBat
   const existing = messages.map(({ attributes }) => creationContext(attributes));
   const kind =
     existing.length === 0 || existing.includes(undefined) ? api.SpanKind.PRODUCER : api.SpanKind.CLIENT;
-  const attributes = isBatch ? { "messaging.batch.message_count": messages.length } : {};
+  const attributes = isBatch
+    ? { "messaging.batch.message_count": messages.length }
+    : kindAttribute(messages[0]?.kind);
   const destination = typeof to === "string" ? to : to.topic;
   const context = start(kind, "send", "send", destination, attributes, links(existing));
   const carrier: Carrier = {};
@@ -164,10 +168,14 @@ function messageSpan(kind: SpanKind, type: string, name: string, message: Incomi
     api.trace.getSpanContext(active) === undefined
       ? api.propagation.extract(active, message.attributes)
       : active;
-  const attributes = { "messaging.message.id": String(message.sequence) };
+  const attributes = { "messaging.message.id": String(message.sequence), ...kindAttribute(message.kind) };
   return new Span(
     start(kind, type, name, message.queue, attributes, links([creationContext(message.attributes)]), parent),
   );
+}
+
+function kindAttribute(kind: string | undefined): Record<string, string> {
+  return kind ? { "messaging.bbq.message.kind": kind } : {};
 }
 
 /** Starts a span and returns a context in which it is current. */

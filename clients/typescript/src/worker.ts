@@ -253,7 +253,7 @@ function isDrained({ session, running, stuck }: Queue): boolean {
 }
 
 function describe(jobs: Iterable<Delivery>): string {
-  return [...jobs].map(({ sequence, queue }) => `message ${sequence} of ${queue}`).join(", ");
+  return [...jobs].map(({ label }) => label).join(", ");
 }
 
 /** Runs a handler on one delivery, and starts its settlement. Never rejects. */
@@ -297,10 +297,10 @@ function reportSafely(onError: OnError, error: unknown, job: Delivery): void {
 }
 
 /** Writes the failure to standard error, with its stack trace. */
-function logFailure(error: unknown, { queue, sequence, attempt, cancelled }: Delivery): void {
+function logFailure(error: unknown, { label, attempt, cancelled }: Delivery): void {
   let text = stackTrace(error);
   if (cancelled && error === cancelled) text += "; a handler that ignores `job.signal` keeps its slot";
-  console.error(`bbq: message ${sequence} of ${queue}, attempt ${attempt}: ${text}`);
+  console.error(`bbq: ${label}, attempt ${attempt}: ${text}`);
 }
 
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;

@@ -42,6 +42,19 @@ test("a waiting message is kept, replaced and cancelled by its id", TIMEOUT, asy
     await assert.rejects(client.publish(queue, { body: "", deliverAt }), /must be a valid Date/);
 });
 
+test("the kind outlives the message, which can be inspected until its ack", TIMEOUT, async (context) => {
+  const { client, queue } = await setUp(context);
+  await client.publish(queue, { body: "body", id: "a", kind: "mail" });
+  const { message } = await client.inspectMessage(queue, "a");
+  assert.deepEqual([new TextDecoder().decode(message!.body), message!.kind], ["body", "mail"]);
+
+  const [job] = await client.receive(queue, { waitMs: 20_000 });
+  assert.equal(job!.kind, "mail");
+  await job!.ack();
+  const details = await client.inspectMessage(queue, "a");
+  assert.deepEqual([details.status.kind, details.message], ["mail", undefined]);
+});
+
 test("publishes of one id, or of one ordering key behind it, keep their order", TIMEOUT, async (context) => {
   const { proxy, client, queue } = await setUp(context, { ordering: "by-key" });
   const held: Call[] = [];

@@ -61,7 +61,8 @@ test("a message carries the span that sent it", TIMEOUT, async (context) => {
   const { client, requests, traces } = await served(context);
   const order = trace.getTracer("application").startSpan("order");
   const within = trace.setSpan(current.active(), order);
-  await current.with(within, () => client.publish("q", { body: "x", attributes: { color: "red" } }));
+  const message = { body: "x", kind: "paint", attributes: { color: "red" } };
+  await current.with(within, () => client.publish("q", message));
   const send = await finished("send q");
   assert.deepEqual([send.kind, parent(send)], [SpanKind.PRODUCER, order.spanContext().spanId]);
   assert.deepEqual(send.attributes, {
@@ -70,6 +71,7 @@ test("a message carries the span that sent it", TIMEOUT, async (context) => {
     "messaging.operation.name": "send",
     "messaging.destination.name": "q",
     "messaging.message.id": "1",
+    "messaging.bbq.message.kind": "paint",
   });
   assert.deepEqual(
     { ...requests()[0]!.messages[0]!.attributes },

@@ -157,7 +157,7 @@ test("cancelled handlers keep their slots, and end the worker if they hold all",
   const { done, reported } = await working(context, [..."abcdef"], () => (started++, forever()), options);
   await assert.rejects(done, /all slots of a queue are held .*: message 1 of \S+, message 2 of/);
   assert.equal(started, 2);
-  assert.match(reported[0]!, /the lease was lost: the queue's processing timeout has passed/);
+  assert.match(reported[0]!, /the lease was lost: the queue's processing timeout/);
 });
 
 test("handlers that never wait for I/O do not starve the heartbeats", TIMEOUT, async (context) => {

@@ -211,7 +211,10 @@ sections! {
         Counter bbq_repaired_values_total()
             "Damaged values in blob files that were repaired without loss, from parity or from peers.";
         Counter bbq_outcome_evictions_total()
-            "Times that a queue's oldest outcomes were given up before their `outcome_retention`, for disk space.";
+            "Times that a queue's oldest outcomes were evicted before their `outcome_retention`, because they exceeded the \
+             budget or a quota.";
+        Gauge bbq_outcome_bytes() "What the stored outcomes count against their budget. Only set on the leader.";
+        Gauge bbq_outcome_budget_bytes() "The budget for outcomes; see `quotas.outcome_bytes`. Only set on the leader.";
         Counter bbq_messages_lost_total()
             "Messages that this node has found destroyed by disk damage, without an intact copy.";
         Counter bbq_scrub_bytes_total() "Bytes read by the scrub.";

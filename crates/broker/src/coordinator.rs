@@ -24,6 +24,7 @@ use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
 use super::faults::{Call, PageFaults, ReadyCall};
 use super::inbox::{Request, SharedInbox};
+use super::jobs::budget::OutcomeBudget;
 use super::jobs::reports;
 use super::maintenance::backup::Backups;
 use super::maintenance::dead_letters::{DeadLetters, ensure_default};
@@ -57,6 +58,7 @@ pub(crate) struct Coordinator {
     purges: Purges,
     backups: Backups,
     cron: CronIndex,
+    outcome_budget: OutcomeBudget,
 }
 
 impl Coordinator {
@@ -74,6 +76,7 @@ impl Coordinator {
             purges: Purges::default(),
             backups: Backups::default(),
             cron: CronIndex::default(),
+            outcome_budget: OutcomeBudget::default(),
         }
     }
 
@@ -160,6 +163,7 @@ impl Coordinator {
         state.waits_mut().fire_timers(batch.now);
         self.pager.page_in(state, batch, self.dispatcher.body_cache())?;
         self.expiry.run(state, batch)?;
+        self.outcome_budget.run(state, batch);
         cron::fire_due(&mut self.cron, state, batch);
         for name in self.cron.take_awaiting_lookup() {
             self.run_when_ready(batch, &CallerName::default(), Call::Schedule(name));
@@ -527,6 +531,7 @@ impl Coordinator {
         statistics.start_totals_refresh();
         self.state.waits_mut().wake(Wake::Tick);
         self.state.watchers_mut().remove_closed();
+        self.outcome_budget.request_check();
         self.dispatcher.on_checkpoint_tick(&self.state);
         self.pager.on_checkpoint_tick(&mut self.state);
     }
@@ -544,9 +549,8 @@ impl Coordinator {
         statistics.refresh_totals(engine)
     }
 
-    /// Removes the producers and ids whose retention has ended, and the oldest outcomes if disk space is short.
-    pub(crate) fn prune(&mut self, batch: &mut Batch, quorum_disk_free_max: Option<u64>) {
-        jobs::evict_outcomes_if_needed(&mut self.state, batch, quorum_disk_free_max);
+    /// Removes the producers and ids whose retention has ended.
+    pub(crate) fn prune(&mut self, batch: &mut Batch) {
         let mut expiries = self.state.store().id_usages().values().filter_map(|usage| usage.expires_at);
         // An idle server takes no checkpoint without an entry.
         if self.state.engine().needs_pruning(batch.now) || expiries.any(|at| at <= batch.now) {
@@ -564,6 +568,7 @@ impl Coordinator {
     pub(crate) fn on_checkpoint_done(&mut self) {
         self.publisher.on_checkpoint_done();
         self.state.follow_id_usages();
+        self.outcome_budget.request_check();
         self.state.waits_mut().wake(Wake::Checkpoint);
     }
 

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bbq_store::{IdDetail, IdLookup, IdLookups, IdQuery};
 use bbq_types::{
-    FoundIds, IdKey, IdRecord, QueueId, QueueName, Receipt, ReceiptFailure, ScheduleName, Sequence,
+    FoundIds, IdKey, IdRecord, Location, QueueId, QueueName, Receipt, ReceiptFailure, ScheduleName, Sequence,
 };
 
 use crate::admin::explain::example_of;
@@ -67,17 +67,15 @@ fn id_queries_of(state: &State, request: &Request) -> Vec<IdQuery> {
             queries(job.key(state), IdDetail::Full)
         }
         Request::MoveMessages { messages, .. } => {
-            let keys = messages.iter().filter_map(|moved| {
-                jobs::key_after_move(&moved.message, state.engine().queue_by_name(&moved.to)?)
-            });
-            queries(keys, IdDetail::Summary)
+            let keys = messages.iter().filter_map(|moved| jobs::MoveKeys::of(state, moved));
+            queries(keys.flat_map(|keys| keys.source.into_iter().chain([keys.target])), IdDetail::Summary)
         }
         _ => Vec::new(),
     }
 }
 
 fn queries(keys: impl IntoIterator<Item = IdKey>, detail: IdDetail) -> Vec<IdQuery> {
-    keys.into_iter().map(|key| IdQuery { key, detail }).collect()
+    keys.into_iter().map(|key| IdQuery::new(key, detail)).collect()
 }
 
 /// The ids and messages that a call needs in memory.
@@ -85,6 +83,7 @@ fn queries(keys: impl IntoIterator<Item = IdKey>, detail: IdDetail) -> Vec<IdQue
 struct Needs {
     /// The ids that only the disk knows.
     cold_ids: BTreeSet<IdQuery>,
+    /// Complete only while no message of `names` is paged.
     found: FoundIds,
     names: Names,
 }
@@ -93,17 +92,22 @@ impl Needs {
     fn add(&mut self, state: &State, batch: &Batch, lookups: &IdLookups, call: &Call) {
         let has_pages = state.engine().memory().queues.pages > 0;
         for query @ IdQuery { key, .. } in call.id_queries(state) {
-            let Some(queue) = state.engine().queue(key.queue) else { continue };
             match state.store().lookup_id(lookups, query) {
-                IdLookup::Found(record) if jobs::is_retained(queue, key.kind, &record, batch) => {
-                    if has_pages && record.outcome.is_none() {
-                        let sequence = std::iter::once(record.holder.sequence);
-                        self.names.add(state, &queue.record().name, Among::All, sequence);
+                IdLookup::Found(record) => {
+                    if let Some(Location { queue, holder }) = record.location(key.queue).filter(|_| has_pages)
+                        && let Some(queue) = state.engine().queue(queue)
+                    {
+                        self.names.add(
+                            state,
+                            &queue.record().name,
+                            Among::All,
+                            std::iter::once(holder.sequence),
+                        );
                     }
-                    self.found.insert(key, record);
+                    self.found.extend(jobs::retained(state, batch, key, *record).map(|record| (key, record)));
                 }
-                IdLookup::Found(_) | IdLookup::Missing => {}
-                IdLookup::Cold => _ = self.cold_ids.insert(query),
+                IdLookup::Missing => {}
+                IdLookup::Cold(query) => _ = self.cold_ids.insert(query),
             }
         }
         if has_pages {

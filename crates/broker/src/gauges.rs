@@ -9,6 +9,7 @@ use bbq_engine::Depth;
 use bbq_raft::PeerDiskSpace;
 use bbq_store::{Compacted, DiskSpace, Store, StoreEvent};
 
+use super::jobs::budget::budget;
 use super::state::State;
 
 /// The duration from which a step (one iteration of the broker's event loop) counts as slow and is logged as
@@ -23,7 +24,11 @@ pub(crate) fn set_totals(state: &State) {
     set_gauges([
         ("bbq_journal_bytes", store.journal_bytes()),
         ("bbq_memtable_bytes", store.memtable_bytes()),
+        ("bbq_outcome_bytes", store.id_usages().values().map(|usage| usage.outcome_bytes).sum()),
+        ("bbq_outcome_budget_bytes", budget(state).unwrap_or(0)),
     ]);
+    // An alert on its increase needs a sample from before the first eviction.
+    metrics::counter!("bbq_outcome_evictions_total").increment(0);
     set_state_memory(state.accounts().sample_used_ratio());
 }
 
@@ -31,6 +36,7 @@ pub(crate) fn set_totals(state: &State) {
 pub(crate) fn clear_leader_gauges() {
     set_queue_gauges(Depth::default(), 0, 0);
     set_gauges([("bbq_publishes_refused", 0), ("bbq_journal_bytes", 0), ("bbq_memtable_bytes", 0)]);
+    set_gauges([("bbq_outcome_bytes", 0), ("bbq_outcome_budget_bytes", 0)]);
     set_state_memory(0.0);
 }
 

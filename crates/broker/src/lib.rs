@@ -89,10 +89,10 @@ pub use settings::BrokerSettings;
 pub use stats::{QueueMetrics, Stats, StatsRow, Watch};
 pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{
-    CircuitView, ConsumerOptions, Disconnect, FailedReceipt, IfMissing, LeaseView, MessageMove, MessageState,
-    MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part, PartResult, Patch, PeekedMessage,
-    Precondition, QueueView, Receipts, Refusal, Results, Routed, RunMode, SelectedMessage, Settlement,
-    Submission, Target, TopicResult, TopicView, UpdatedQueue, Waiting, WorkerState, WorkerStatus,
+    CircuitView, ConsumerOptions, Disconnect, FailedReceipt, IfMissing, IfReplaced, LeaseView, MessageMove,
+    MessageState, MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part, PartResult, Patch,
+    PeekedMessage, Precondition, QueueView, Receipts, Refusal, Results, Routed, RunMode, SelectedMessage,
+    Settlement, Submission, Target, TopicResult, TopicView, UpdatedQueue, Waiting, WorkerState, WorkerStatus,
 };
 
 #[cfg(test)]

@@ -80,6 +80,9 @@ pub struct BrokerSettings {
     /// milliseconds. After that the consumer is taken to have crashed. A larger value tolerates slower
     /// reconnects, but delays redelivery after a real crash. Default: 3,000.
     pub session_reconnect_ms: u64,
+    /// How long a running message keeps its lease after it was cancelled, in milliseconds. After that it counts as
+    /// cancelled, and a new message with its id can start beside a handler that has not stopped. Default: 30,000.
+    pub cancel_grace_ms: u64,
     /// How many queues, in name order, have per-queue metrics. Each adds about 1 KB to a scrape. Default:
     /// 1000.
     pub queues_in_metrics: usize,
@@ -88,6 +91,9 @@ pub struct BrokerSettings {
     /// The namespace quotas, which follow `[quotas.namespaces]`.
     #[serde(skip)]
     pub quotas: Reloadable<NamespaceQuotas>,
+    /// The budget for outcomes, which follows `quotas.outcome_bytes`. 0 leaves it as it is.
+    #[serde(skip)]
+    pub outcome_bytes: Reloadable<u64>,
     /// How many epochs the first term skips, because it begins a new history.
     #[serde(skip)]
     pub skipped_epochs: u32,
@@ -114,10 +120,12 @@ impl Default for BrokerSettings {
             concurrent_peeks: 32,
             session_grace_ms: 15_000,
             session_reconnect_ms: 3000,
+            cancel_grace_ms: 30_000,
             queues_in_metrics: 1000,
             state_hashes: None,
             skipped_epochs: 0,
             quotas: Reloadable::default(),
+            outcome_bytes: Reloadable::default(),
         }
     }
 }

@@ -311,7 +311,7 @@ impl Broker {
                 // Start the checkpoint before applying anything: it must not include the entry being filled.
                 self.coordinator.begin_checkpoint();
                 if !self.is_backpressured() {
-                    self.coordinator.prune(&mut batch, self.driver.quorum_disk_free_max());
+                    self.coordinator.prune(&mut batch);
                 }
             }
             WakeReason::Stats => self.stats.extend_snapshot(batch.now, self.coordinator.state()),

@@ -222,10 +222,12 @@ impl MessageState {
     pub(crate) fn of(delivery_state: &DeliveryState) -> Self {
         match &delivery_state.status {
             DeliveryStatus::Ready => Self::Ready,
-            DeliveryStatus::Delayed { .. } => match delivery_state.delay_cause() {
-                Some(DelayCause::Retry) => Self::Retrying,
-                Some(DelayCause::Scheduled) | None => Self::Scheduled,
-            },
+            DeliveryStatus::Delayed { .. } | DeliveryStatus::Successor => {
+                match delivery_state.delay_cause() {
+                    Some(DelayCause::Retry) => Self::Retrying,
+                    Some(DelayCause::Scheduled) | None => Self::Scheduled,
+                }
+            }
             DeliveryStatus::Leased(_) => Self::Leased,
             DeliveryStatus::Blocked | DeliveryStatus::Deleted => Self::Blocked,
             DeliveryStatus::Dead { .. } => Self::Dead,
@@ -284,6 +286,14 @@ pub struct MessageMove {
     /// The sub-queue that stores the message.
     pub sub_queue: SubQueue,
     pub to: QueueName,
+    pub if_replaced: IfReplaced,
+}
+
+/// What a move does with a dead letter whose id has since passed to a newer message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfReplaced {
+    Skip,
+    Move,
 }
 
 /// A message selected for deletion, as found by an earlier peek.

@@ -1,4 +1,4 @@
-//! Checks that the broker's files do not import each other in a cycle.
+//! Checks that neither the broker's files nor the store's import each other in a cycle.
 //!
 //! A file imports another if it has a path that leads there, in a `use`, in code or in a macro. A path to a
 //! re-export leads to the file that re-exports. `mod x;` is not an import, and `#[cfg(test)]` items are
@@ -16,8 +16,17 @@ use syn::{Attribute, Item, UseTree};
 
 #[test]
 fn the_broker_has_no_import_cycle() {
-    // Cargo runs tests in the directory of their package.
-    let imports = Imports::read(Path::new("src"));
+    assert_no_cycle(Path::new("src"));
+}
+
+#[test]
+fn the_store_has_no_import_cycle() {
+    assert_no_cycle(Path::new("../store/src"));
+}
+
+/// `root` is relative to the directory of this package, in which Cargo runs its tests.
+fn assert_no_cycle(root: &Path) {
+    let imports = Imports::read(root);
     assert!(!imports.0.is_empty(), "no imports were found");
     if let Some(cycle) = imports.shortest_cycle() {
         panic!(

@@ -22,7 +22,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 use super::output::{Output, print_stderr};
-use super::record::{format_time, json_object};
+use super::record::{format_time, json_object, message_label, text_json};
 
 /// The exit code that dead-letters the message: `EX_DATAERR` in sysexits.h.
 pub(super) const EXIT_DEAD_LETTER: i32 = 65;
@@ -57,6 +57,7 @@ bbq itself, its running commands go on beside their retries.
 
 The body is on standard input. The environment has
   BBQ_QUEUE         the queue's name
+  BBQ_KIND          empty if it has none
   BBQ_MESSAGE_ID    empty if it has none
   BBQ_SEQUENCE      the message's sequence number
   BBQ_ATTEMPT       the attempt number, starting at 1
@@ -115,6 +116,7 @@ impl Exit {
 async fn run_for_delivery(command: &str, stdout: StdoutUse, delivery: &Delivery) -> Result<Exit> {
     let mut variables = attribute_variables(delivery.attributes());
     variables.push(("BBQ_QUEUE".to_owned(), delivery.queue().to_owned()));
+    variables.push(("BBQ_KIND".to_owned(), delivery.message().kind.clone()));
     variables.push(("BBQ_MESSAGE_ID".to_owned(), delivery.message().id.clone()));
     variables.push(("BBQ_SEQUENCE".to_owned(), delivery.sequence().to_string()));
     variables.push(("BBQ_ATTEMPT".to_owned(), delivery.attempt().to_string()));
@@ -331,6 +333,9 @@ impl ResultRecorder {
         // A message from an at-most-once queue has no receipt and cannot be redelivered.
         let is_redeliverable = !delivery.receipt().is_empty();
         let sequence = delivery.sequence();
+        let kind = delivery.message().kind.clone();
+        let id = delivery.message().id.clone();
+        let label = message_label(sequence, &kind, &id);
         let attempt = delivery.attempt();
         let queue = delivery.queue().to_owned();
         let Some(tracker) = &self.tracker else { return Ok(()) };
@@ -340,7 +345,7 @@ impl ResultRecorder {
                 tracker.track(delivery.nack_with(Nack { reason: format!("{error:#}"), ..Nack::new() }));
                 let loss_note =
                     if is_redeliverable { "" } else { "; it was delivered at most once and is lost" };
-                return Err(anyhow!("message {sequence}: {error:#}{loss_note}"));
+                return Err(anyhow!("{label}: {error:#}{loss_note}"));
             }
         };
         let status = exit.status;
@@ -365,11 +370,13 @@ impl ResultRecorder {
         });
         if !matches!(outcome, "acked" | "snoozed") {
             let note = if is_redeliverable { outcome } else { "delivered at most once and lost" };
-            print_stderr(format_args!("message {sequence}: the command ended with {status}, {note}"));
+            print_stderr(format_args!("{label}: the command ended with {status}, {note}"));
         }
         let json = json_object([
             ("queue", queue.into()),
             ("sequence", sequence.into()),
+            ("kind", text_json(&kind)),
+            ("id", text_json(&id)),
             ("attempt", attempt.into()),
             ("outcome", outcome.into()),
             ("exit_code", status.code().into()),

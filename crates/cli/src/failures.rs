@@ -16,10 +16,16 @@ use super::output::{
     Column::{self, Number, Text},
     Output, confirm_on_terminal, escape, escape_lines, is_interactive, print_stderr,
 };
-use super::record::{bytes_json, count_with_noun, format_timestamp, json_object};
+use super::record::{bytes_json, count_with_noun, format_timestamp, json_object, message_label, text_json};
 
-const COLUMNS: [Column; 5] =
-    [Text("GROUP"), Number("RETRYING"), Number("DEAD"), Text("LAST FAILED"), Text("ERROR")];
+const COLUMNS: [Column; 6] = [
+    Text("GROUP"),
+    Number("RETRYING"),
+    Number("DEAD"),
+    Text("LAST FAILED"),
+    Text("LAST KIND"),
+    Text("ERROR"),
+];
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("filter").multiple(true))]
@@ -29,13 +35,16 @@ pub struct Failures {
     /// Only messages whose error, body or fairness key contains this text, ignoring case
     #[arg(long, value_name = "TEXT", group = "filter", value_parser = NonEmptyStringValueParser::new())]
     search: Option<String>,
+    /// Only messages of exactly this kind
+    #[arg(long, group = "filter", value_parser = NonEmptyStringValueParser::new())]
+    kind: Option<String>,
     /// Only this group; shows its latest messages, each with its worker and stack trace
     #[arg(long, value_name = "ID", group = "filter", value_parser = NonEmptyStringValueParser::new())]
     group: Option<String>,
     /// Retry the messages now: end their backoff, or move them back from the dead-letter queue
     #[arg(long, conflicts_with = "delete")]
     retry: bool,
-    /// Delete the messages that --group or --search selects; on a terminal, ask first
+    /// Delete the messages that --group, --kind or --search selects; on a terminal, ask first
     #[arg(long, requires = "filter")]
     delete: bool,
     /// Do not ask
@@ -75,6 +84,7 @@ impl Failures {
         FailureFilter {
             group_id: self.group.clone().unwrap_or_default(),
             search: self.search.clone().unwrap_or_default(),
+            kind: self.kind.clone().unwrap_or_default(),
         }
     }
 
@@ -161,13 +171,14 @@ async fn peek_first(client: &Client, queue: &str) -> Result<Option<proto::Peeked
     Ok(client.peek(queue, proto::MessageState::Unspecified, first).await?.items.pop())
 }
 
-fn table_cells(group: &proto::FailureGroup) -> [String; 5] {
+fn table_cells(group: &proto::FailureGroup) -> [String; 6] {
     let last_failure = group.examples.first().and_then(|example| example.failure.as_ref());
     [
         group.id.clone(),
         group.retrying.to_string(),
         group.dead.to_string(),
         last_failure.and_then(|failure| format_timestamp(failure.failed_at)).unwrap_or_default(),
+        group.examples.first().map(|example| example.kind.clone()).unwrap_or_default(),
         group.summary.clone(),
     ]
 }
@@ -189,8 +200,8 @@ fn example_text(example: &proto::FailedMessage) -> String {
     };
     let failure = example.failure.clone().unwrap_or_default();
     format!(
-        "message {} of {}: {state}, after {}\n  body: {}\n  failed ({}):\n    {}",
-        example.sequence,
+        "{} of {}: {state}, after {}\n  body: {}\n  failed ({}):\n    {}",
+        message_label(example.sequence, &example.kind, &example.id),
         example.queue,
         count_with_noun(example.attempts, "attempt"),
         preview(whole_characters(&example.body_prefix)),
@@ -212,6 +223,8 @@ fn group_json(group: &proto::FailureGroup) -> Value {
         json_object([
             ("queue", example.queue.as_str().into()),
             ("sequence", example.sequence.into()),
+            ("kind", text_json(&example.kind)),
+            ("id", text_json(&example.id)),
             ("dead", example.dead.into()),
             ("attempts", example.attempts.into()),
             ("failure", example.failure.as_ref().map(failure_json).into()),
@@ -244,10 +257,12 @@ mod tests {
                 ..Default::default()
             }),
             retry_at: None,
+            kind: "mail".into(),
+            id: "m-1".into(),
             body_prefix: b"gr\xc3".to_vec().into(),
         };
         let expected = "\
-message 7 of jobs.dead: a dead letter, after 3 attempts
+message 7 [mail m-1] of jobs.dead: a dead letter, after 3 attempts
   body: gr
   failed (mailer, 1970-01-01T00:00:00.000Z):
     boom\\u{1b}

@@ -16,15 +16,16 @@ use super::output::{
     Column::{self, Number, Text},
     Output, escape, escape_lines, print_stderr,
 };
-use super::record::{self, format_timestamp, json_object};
+use super::record::{self, format_timestamp, json_object, message_label, text_json};
 
 /// The server's largest page size.
 const PAGE_MAX: u32 = 1000;
 /// The width of the body column.
 const PREVIEW_CHARACTERS: usize = 60;
 
-const PEEK_COLUMNS: [Column; 12] = [
+const PEEK_COLUMNS: [Column; 13] = [
     Number("SEQUENCE"),
+    Text("KIND"),
     Text("ID"),
     Text("STATE"),
     Number("ATTEMPTS"),
@@ -37,13 +38,15 @@ const PEEK_COLUMNS: [Column; 12] = [
     Text("LAST FAILURE"),
     Text("BODY"),
 ];
-const LEASE_COLUMNS: [Column; 8] = [
+const LEASE_COLUMNS: [Column; 10] = [
     Number("SEQUENCE"),
+    Text("KIND"),
+    Text("ID"),
     Number("ATTEMPT"),
     Text("CONSUMER"),
     Text("PEER"),
     Text("TRANSPORT"),
-    Text("KIND"),
+    Text("VIA"),
     Text("SINCE"),
     Text("EXPIRES"),
 ];
@@ -55,7 +58,7 @@ const WORKER_COLUMNS: [Column; 10] = [
     Number("SIZE"),
     Text("PEER"),
     Text("TRANSPORT"),
-    Text("KIND"),
+    Text("VIA"),
     Text("SINCE"),
     Text("MESSAGES"),
 ];
@@ -191,7 +194,7 @@ pub(super) async fn collect_pages<T>(
     }
 }
 
-fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 12], Value) {
+fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 13], Value) {
     let message = Message::from(peeked.message.clone().unwrap_or_default());
     let published = format_timestamp(peeked.published_at);
     let ready_at = format_timestamp(peeked.ready_at);
@@ -208,6 +211,7 @@ fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 12], Value) {
     json.append(&mut record::message_json(&message));
     let cells = [
         peeked.sequence.to_string(),
+        message.kind.clone(),
         message.id.clone(),
         record::state_text(peeked),
         peeked.attempt.to_string(),
@@ -248,9 +252,11 @@ fn failure_text(failure: &proto::Failure) -> String {
 
 /// Formats a message's whole last failure, below a heading.
 fn failure_details(peeked: &proto::PeekedMessage) -> String {
-    let proto::PeekedMessage { sequence, last_failure, .. } = peeked;
-    let Some(failure) = last_failure else { return format!("message {sequence} has not failed") };
-    format!("message {sequence} ({}):\n  {}", failure_origin(failure), escape_lines(&failure.error))
+    let proto::PeekedMessage { sequence, last_failure, message, .. } = peeked;
+    let proto::Message { kind, id, .. } = message.clone().unwrap_or_default();
+    let label = message_label(*sequence, &kind, &id);
+    let Some(failure) = last_failure else { return format!("{label} has not failed") };
+    format!("{label} ({}):\n  {}", failure_origin(failure), escape_lines(&failure.error))
 }
 
 /// `CONSUMER, TIME`. A consumer without a name is shown by its address.
@@ -279,27 +285,31 @@ pub(super) fn preview(body: &[u8]) -> String {
     ellipsize(&escaped, end)
 }
 
-fn lease_row(lease: &proto::Lease) -> ([String; 8], Value) {
-    let kind = if lease.via_receive { "receive" } else { "stream" };
+fn lease_row(lease: &proto::Lease) -> ([String; 10], Value) {
+    let via = if lease.via_receive { "receive" } else { "stream" };
     let since = format_timestamp(lease.leased_at);
     let expires = format_timestamp(lease.expires_at);
     let json = json_object([
         ("sequence", lease.sequence.into()),
+        ("kind", text_json(&lease.kind)),
+        ("id", text_json(&lease.id)),
         ("attempt", lease.attempt.into()),
         ("consumer_name", lease.consumer_name.clone().into()),
         ("peer", lease.peer.clone().into()),
         ("transport", lease.transport.clone().into()),
-        ("kind", kind.into()),
+        ("via", via.into()),
         ("leased_at", since.clone().into()),
         ("expires_at", expires.clone().into()),
     ]);
     let cells = [
         lease.sequence.to_string(),
+        lease.kind.clone(),
+        lease.id.clone(),
         lease.attempt.to_string(),
         lease.consumer_name.clone(),
         lease.peer.clone(),
         lease.transport.clone(),
-        kind.to_owned(),
+        via.to_owned(),
         since.unwrap_or_default(),
         expires.unwrap_or_default(),
     ];
@@ -307,14 +317,14 @@ fn lease_row(lease: &proto::Lease) -> ([String; 8], Value) {
 }
 
 fn worker_row(consumer: &proto::Consumer) -> ([String; 10], Value) {
-    let kind = if consumer.via_receive { "receive" } else { "stream" };
+    let via = if consumer.via_receive { "receive" } else { "stream" };
     let since = format_timestamp(consumer.connected_at);
     let json = json_object([
         ("queue", consumer.queue.clone().into()),
         ("consumer_name", consumer.consumer_name.clone().into()),
         ("peer", consumer.peer.clone().into()),
         ("transport", consumer.transport.clone().into()),
-        ("kind", kind.into()),
+        ("via", via.into()),
         ("connected_at", since.clone().into()),
         ("max_in_flight", consumer.max_in_flight.into()),
         ("leased", consumer.leased.into()),
@@ -333,7 +343,7 @@ fn worker_row(consumer: &proto::Consumer) -> ([String; 10], Value) {
         HumanBytes(consumer.leased_bytes).to_string(),
         consumer.peer.clone(),
         consumer.transport.clone(),
-        if consumer.throttled { format!("{kind}, throttled") } else { kind.to_owned() },
+        if consumer.throttled { format!("{via}, throttled") } else { via.to_owned() },
         since.unwrap_or_default(),
         sequences.collect::<Vec<_>>().join(" "),
     ];
@@ -371,7 +381,7 @@ mod tests {
             ..Default::default()
         });
         let failure = "no\\troute (mailer, 1970-01-01T00:00:00.000Z)";
-        assert_eq!(cells, ["7", "", "leased", "2", "", "", "k", "3", "", "", failure, "hello"]);
+        assert_eq!(cells, ["7", "", "", "leased", "2", "", "", "k", "3", "", "", failure, "hello"]);
         let expected = json!({
             "sequence": 7, "state": "leased", "attempt": 2, "body": "hello",
             "ordering_key": "k", "priority": 3,

@@ -18,15 +18,25 @@ use super::output::{
     Column::{self, Number, Text},
     Output, escape, escape_lines, print_stderr,
 };
-use super::record::{bytes_json, enum_name, field_line, format_duration, format_timestamp, json_object};
+use super::record::{
+    bytes_json, enum_name, field_line, format_duration, format_timestamp, json_object, message_json,
+    text_json,
+};
 
 /// The exit code if the awaited message has finished without succeeding.
 const EXIT_NOT_SUCCEEDED: i32 = 4;
 /// The exit code if the awaited message is unfinished at the timeout.
 const EXIT_UNFINISHED: i32 = 5;
 
-const OUTCOME_COLUMNS: [Column; 6] =
-    [Text("ID"), Text("STATE"), Number("SEQUENCE"), Number("ATTEMPTS"), Text("FINISHED"), Text("LAST ERROR")];
+const OUTCOME_COLUMNS: [Column; 7] = [
+    Text("KIND"),
+    Text("ID"),
+    Text("STATE"),
+    Number("SEQUENCE"),
+    Number("ATTEMPTS"),
+    Text("FINISHED"),
+    Text("LAST ERROR"),
+];
 
 #[derive(Debug, Subcommand)]
 pub enum JobCommand {
@@ -58,6 +68,9 @@ pub struct ShowArgs {
     /// Like --wait, and print a line for each change, such as a progress
     #[arg(long, group = "waiting")]
     watch: bool,
+    /// Also show the body, attributes and keys while the message exists, in its queue or as a dead letter
+    #[arg(long, conflicts_with = "watch")]
+    body: bool,
     /// How long to wait or watch [default: no limit]
     #[arg(long, value_name = "DURATION", requires = "waiting", value_parser = duration,
         allow_hyphen_values = true)]
@@ -94,7 +107,16 @@ impl ShowArgs {
             if self.watch {
                 return Ok(());
             }
-            output.print_result(status_text(&last), &status_json(&last).into())
+            let mut extra = Map::new();
+            if self.body {
+                (last, extra) = self.read_message(&client).await?;
+            }
+            let mut json = status_json(&last);
+            extra.retain(|key, _| !json.contains_key(key));
+            let lines = extra.iter().map(|(key, value)| escape_lines(&field_line(key, value)));
+            let text = std::iter::once(status_text(&last)).chain(lines).collect::<Vec<_>>().join("\n");
+            json.append(&mut extra);
+            output.print_result(text, &json.into())
         })
         .await?;
         if !(self.wait || self.watch) || last.state() == JobState::Succeeded {
@@ -108,6 +130,20 @@ impl ShowArgs {
         let timeout = format_duration(self.timeout.unwrap_or_default());
         print_stderr(format_args!("message {id} is still {} after {timeout}", state_text(&last)));
         std::process::exit(EXIT_UNFINISHED)
+    }
+
+    /// The current status, and the fields that `--body` adds to it.
+    async fn read_message(&self, client: &Client) -> Result<(MessageStatus, Map<String, Value>)> {
+        let response = client.inspect_message(&self.queue, &self.id).await?;
+        let mut fields = json_object([
+            ("dead_letter_queue", text_json(&response.dead_letter_queue)),
+            ("dead_letter_sequence", Some(response.dead_letter_sequence).filter(|&it| it > 0).into()),
+        ]);
+        match response.message {
+            Some(message) => fields.append(&mut message_json(&message)),
+            None => print_stderr("the message itself no longer exists; only its outcome is kept"),
+        }
+        Ok((response.status, fields))
     }
 
     /// Waits as the flags say, and returns the last status. With `--watch`, prints each.
@@ -168,8 +204,9 @@ impl Outcomes {
     }
 }
 
-fn outcome_cells(status: &MessageStatus) -> [String; 6] {
+fn outcome_cells(status: &MessageStatus) -> [String; 7] {
     [
+        status.kind.clone(),
         status.id.clone(),
         state_text(status),
         status.sequence.to_string(),
@@ -194,24 +231,24 @@ fn state_text(status: &MessageStatus) -> String {
 }
 
 /// The fields of a status in the order of `show`. Those that are unset are null.
-fn status_fields(status: &MessageStatus) -> [(&'static str, Value); 14] {
-    let text = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
+fn status_fields(status: &MessageStatus) -> [(&'static str, Value); 15] {
     let bytes = |keys: [&'static str; 2], bytes: &[u8]| match bytes {
         [] => (keys[0], Value::Null),
         _ => bytes_json(keys, bytes),
     };
     [
         ("id", status.id.as_str().into()),
+        ("kind", text_json(&status.kind)),
         ("state", state_name(status).into()),
         ("cancel_requested", status.cancel_requested.then_some(true).into()),
-        ("drop_reason", text(&status.drop_reason)),
+        ("drop_reason", text_json(&status.drop_reason)),
         ("sequence", status.sequence.into()),
         ("attempts", status.attempts.into()),
         ("published_at", format_timestamp(status.published_at).into()),
         ("ready_at", format_timestamp(status.ready_at).into()),
         ("started_at", format_timestamp(status.started_at).into()),
         ("finished_at", format_timestamp(status.finished_at).into()),
-        ("last_error", text(&status.last_error)),
+        ("last_error", text_json(&status.last_error)),
         bytes(["progress", "progress_base64"], &status.progress),
         bytes(["result", "result_base64"], &status.result),
         ("result_dropped", status.result_dropped.then_some(true).into()),

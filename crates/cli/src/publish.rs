@@ -68,6 +68,9 @@ pub struct Publish {
 /// The properties of every published message.
 #[derive(Debug, Args)]
 struct MessageProperties {
+    /// The type of the job, such as send-invoice, for a queue that carries several
+    #[arg(long, default_value = "", hide_default_value = true)]
+    kind: String,
     /// An attribute of each message; may be repeated
     #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
     attributes: Vec<(String, String)>,
@@ -123,6 +126,7 @@ impl MessageProperties {
             deliver_at: self.at,
             id: self.id.clone().unwrap_or_default(),
             replace: self.replace,
+            kind: self.kind.clone(),
         }
     }
 

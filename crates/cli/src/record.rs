@@ -10,6 +10,8 @@ use base64::engine::general_purpose::STANDARD;
 use bbq_client::{Delivery, Message, proto};
 use serde_json::{Map, Value, json};
 
+use super::output::escape;
+
 /// Builds a JSON object, omitting null values.
 pub(super) fn json_object<const N: usize>(fields: [(&str, Value); N]) -> Map<String, Value> {
     fields.into_iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.into(), value)).collect()
@@ -29,22 +31,36 @@ pub(super) fn message_json(message: &Message) -> Map<String, Value> {
         deliver_at,
         id,
         replace,
+        kind,
     } = message;
-    let text = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
     json_object([
         bytes_json(["body", "body_base64"], body),
         ("attributes", if attributes.is_empty() { Value::Null } else { json!(attributes) }),
-        ("ordering_key", text(ordering_key)),
-        ("fairness_key", text(fairness_key)),
+        ("ordering_key", text_json(ordering_key)),
+        ("fairness_key", text_json(fairness_key)),
         ("priority", if *priority == 0 { Value::Null } else { (*priority).into() }),
         ("delay", delay.map(format_duration).into()),
         ("time_to_live", time_to_live.map(format_duration).into()),
-        ("deduplication_id", text(deduplication_id)),
+        ("deduplication_id", text_json(deduplication_id)),
         // The server accepts any time in the past, but one before 1970 cannot be formatted.
         ("deliver_at", deliver_at.map(|at| format_time(at.max(SystemTime::UNIX_EPOCH))).into()),
-        ("id", text(id)),
+        ("kind", text_json(kind)),
+        ("id", text_json(id)),
         ("replace", replace.then_some(true).into()),
     ])
+}
+
+/// Returns a string field as JSON: null if it is unset.
+pub(super) fn text_json(text: &str) -> Value {
+    if text.is_empty() { Value::Null } else { text.into() }
+}
+
+/// Names a message in a sentence: `message 7`, or with its kind and id `message 7 [resize photo-1]`.
+pub(super) fn message_label(sequence: u64, kind: &str, id: &str) -> String {
+    match format!("{kind} {id}").trim() {
+        "" => format!("message {sequence}"),
+        job => format!("message {sequence} [{}]", escape(job)),
+    }
 }
 
 /// Returns bytes as a JSON field: as text under the first key, or in base64 under the second.

@@ -127,6 +127,9 @@ pub(super) struct SpecArgs {
     /// The queue to publish to
     #[arg(long)]
     pub(super) queue: Option<String>,
+    /// The message's kind, such as send-report; '' for none
+    #[arg(long)]
+    kind: Option<String>,
     /// The message's body [default: empty]
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     body: Option<String>,
@@ -247,6 +250,7 @@ impl SpecArgs {
             deliver_at: message.deliver_at,
             id,
             replace,
+            kind: self.kind.clone().unwrap_or(message.kind),
         };
         ScheduleSpec {
             cron: self.cron.clone().unwrap_or(base.cron),

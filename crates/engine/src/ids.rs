@@ -5,64 +5,59 @@
 //!
 //! Invariants:
 //! - Every removal of a single message that may have an id reports an outcome, in the same command.
-//! - A successor is not leased while the withdrawn message is.
+//! - A successor is not leased while the withdrawn message is. If it is removed first, the withdrawn message gets
+//!   the id back.
+//! - The lease of a cancelled message does not outlast its deadline.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bbq_types::{
-    AckResult, Change, Content, DeliveryState, DeliveryStatus, Duration, History, IdChange, IdHash, IdHolder,
-    IdKey, IdKind, IdRecord, MessageOutcome, OutcomeKind, QueueId, Sequence, TakenIds, Timestamp, Withdrawal,
+    AckResult, Change, Content, DeliveryState, DeliveryStatus, Duration, Envelope, History, IdChange, IdHash,
+    IdHolder, IdKey, IdKind, IdRecord, Location, MessageOutcome, OutcomeKind, Position, PurgedRange, QueueId,
+    Sequence, SubQueue, TakenIds, Timestamp, Withdrawal,
 };
 
 use super::outcome::{Cancelled, Effects, Outcome};
 use super::{Engine, Queue};
 
-/// How long a successor is set aside when its turn comes too early. The end of the withdrawn message makes it ready
-/// at once, unless it has been paged out meanwhile.
-const SUCCESSOR_PAUSE: Duration = Duration::seconds(5);
-
 /// The index of the withdrawn messages, derived from their delivery states.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Withdrawn {
     by_id: BTreeMap<(QueueId, IdHash), Sequence>,
-    successors: BTreeSet<(QueueId, Sequence)>,
+    /// The id of each successor.
+    successors: BTreeMap<(QueueId, Sequence), IdHash>,
 }
 
 impl Withdrawn {
     pub(super) fn insert(&mut self, queue: QueueId, sequence: Sequence, state: &DeliveryState) {
         if let Some(Withdrawal { id, successor, .. }) = state.withdrawal() {
             self.by_id.insert((queue, id), sequence);
-            self.successors.extend(successor.map(|successor| (queue, successor)));
+            self.successors.extend(successor.map(|successor| ((queue, successor.sequence), id)));
         }
     }
 
     pub(super) fn remove(&mut self, queue: QueueId, state: &DeliveryState) {
         if let Some(Withdrawal { id, successor, .. }) = state.withdrawal() {
             self.by_id.remove(&(queue, id));
-            successor.inspect(|&successor| _ = self.successors.remove(&(queue, successor)));
+            successor.inspect(|&successor| _ = self.successors.remove(&(queue, successor.sequence)));
         }
     }
 
     pub(super) fn remove_queue(&mut self, deleted: QueueId) {
         self.by_id.retain(|&(queue, _), _| queue != deleted);
-        self.successors.retain(|&(queue, _)| queue != deleted);
+        self.successors.retain(|&(queue, _), _| queue != deleted);
     }
 
-    /// Replaces the first lease of a successor, which is not granted, with a pause. `None` for any other message.
-    pub(super) fn pause_if_successor(
+    /// The state that a successor gets in place of its first lease. `None` for any other message.
+    pub(super) fn hold_if_successor(
         &self,
         queue: QueueId,
         sequence: Sequence,
         leased: &DeliveryState,
-        now: Timestamp,
     ) -> Option<DeliveryState> {
-        self.successors.contains(&(queue, sequence)).then(|| {
-            let status = DeliveryStatus::Delayed { until: now.after(SUCCESSOR_PAUSE) };
-            DeliveryState {
-                key: leased.key,
-                history: History { awaits_predecessor: true, ..History::default() }.into_shared(),
-                ..DeliveryState::unleased(leased.size, leased.sub_queue, status)
-            }
+        self.successors.contains_key(&(queue, sequence)).then(|| DeliveryState {
+            key: leased.key,
+            ..DeliveryState::unleased(leased.size, leased.sub_queue, DeliveryStatus::Successor)
         })
     }
 }
@@ -89,34 +84,111 @@ impl Queue {
         state.map_or_else(|| self.contains(holder), |state| state.lease().is_none() && !state.is_dead())
     }
 
-    /// Whether the message keeps others from its id: it is waiting, or is leased and not cancelled.
+    /// Whether the message keeps others from its id: it is waiting, or is leased and not withdrawn.
     #[must_use]
     pub fn is_unfinished(&self, holder: IdHolder) -> bool {
         let state = self.delivery_state(holder.sequence);
-        state.map_or_else(|| self.contains(holder), |state| !state.is_dead() && !state.is_cancelled())
+        state.map_or_else(|| self.contains(holder), |state| !state.is_dead() && state.withdrawal().is_none())
+    }
+
+    /// The state with which a new message of `size` bytes takes the place of the ready one that it replaces. Otherwise
+    /// a job that is replaced more often than the backlog takes would never run. `None` if it goes to the end.
+    pub(super) fn inherit_place(
+        &self,
+        envelope: &Envelope,
+        size: u32,
+        taken: &TakenIds,
+    ) -> Option<DeliveryState> {
+        let old =
+            taken.get(&IdKey { queue: self.record().id, kind: IdKind::Message, hash: envelope.id?.hash })?;
+        let has_delay = envelope.delay.max(self.settings().delay) > Duration(0);
+        let changes_lane =
+            old.sub_queue.priority() != envelope.priority || old.fairness_key != envelope.fairness_key;
+        if self.is_ordered() || has_delay || changes_lane || !self.is_ready(old.sub_queue, old.sequence) {
+            return None;
+        }
+        let tracked = self.delivery_state(old.sequence);
+        let Position { ready_at, rank, .. } = tracked
+            .map_or(Position::new(old.stored_at, old.sequence), |state| Position::of(old.sequence, state));
+        Some(DeliveryState {
+            ready_at,
+            lane_key: tracked.and_then(|state| state.lane_key),
+            history: History { inherited_rank: Some(rank), ..History::default() }.into_shared(),
+            ..DeliveryState::unleased(size, SubQueue::delayed(envelope.priority), DeliveryStatus::Ready)
+        })
     }
 }
 
 impl Engine {
-    /// The leased message with the id `hash` that has been cancelled or replaced.
-    #[must_use]
-    pub fn withdrawn_message(&self, id: QueueId, hash: IdHash) -> Option<Sequence> {
-        self.withdrawn.by_id.get(&(id, hash)).copied()
-    }
-
     /// Reports the outcome of a message that has just been removed. `state` is `None` if it was not tracked.
     pub(super) fn report_outcome(
-        &self,
+        &mut self,
         id: QueueId,
         sequence: Sequence,
         kind: OutcomeKind,
         state: Option<&DeliveryState>,
         effects: &mut Effects,
     ) {
-        if self.queues.get(&id).is_some_and(|queue| queue.may_have_id(sequence)) {
-            let outcome = MessageOutcome::new(kind, state, self.record.now);
-            effects.changes.push(Change::Ids { queue: id, change: IdChange::Ended(sequence, outcome) });
+        let Some(queue) = self.queues.get_mut(&id).filter(|queue| queue.may_have_id(sequence)) else {
+            return;
+        };
+        let mut outcome = MessageOutcome::new(kind, state, self.record.now);
+        if outcome.error.is_some() {
+            outcome.error_position = Some(queue.allocate_payload(outcome.at));
+            self.dirty_queues.insert(id);
         }
+        let keeps_id = outcome.kind == OutcomeKind::DeadLettered;
+        effects.changes.push(Change::Ids { queue: id, change: IdChange::Ended(sequence, outcome) });
+        if !keeps_id {
+            self.return_id_if_successor(id, sequence, effects);
+        }
+    }
+
+    /// Reports the outcomes of all untracked messages, which are about to be purged.
+    pub(super) fn report_purge(&mut self, id: QueueId, effects: &mut Effects) {
+        let Some(queue) = self.queues.get(&id) else { return };
+        for (priority, sub_queue) in queue.record().sub_queues.non_empty() {
+            let sequences = sub_queue.cursor..queue.record().ids_end;
+            if !sequences.is_empty() {
+                let range =
+                    PurgedRange { priority, sequences, messages: sub_queue.messages, at: self.record.now };
+                effects.changes.push(Change::Ids { queue: id, change: IdChange::Purged(range) });
+            }
+        }
+        let withdrawn = self.withdrawn.by_id.range((id, 0.into())..=(id, u128::MAX.into()));
+        let successors =
+            withdrawn.filter_map(|(_, &sequence)| queue.delivery_state(sequence)?.withdrawal()?.successor);
+        let purged: Vec<_> = successors.filter(|it| queue.is_untracked(it.sub_queue, it.sequence)).collect();
+        purged.into_iter().for_each(|successor| self.return_id_if_successor(id, successor.sequence, effects));
+    }
+
+    fn return_id_if_successor(&mut self, id: QueueId, removed: Sequence, effects: &mut Effects) {
+        if let Some(&hash) = self.withdrawn.successors.get(&(id, removed))
+            && let Some(sequence) =
+                self.withdraw(id, hash, None, effects, |withdrawal| withdrawal.successor = None)
+        {
+            effects.changes.push(Change::Ids {
+                queue: id,
+                change: IdChange::Reclaimed { hash, sequence, from: removed },
+            });
+        }
+    }
+
+    /// Links the record of a message that has just died in queue `id` with its dead letter, in both directions.
+    pub(super) fn link_dead_letter(
+        &mut self,
+        id: QueueId,
+        sequence: Sequence,
+        dead_letter: Location,
+        effects: &mut Effects,
+    ) {
+        let Location { queue, holder } = dead_letter;
+        self.queues.entry(queue).and_modify(|queue| queue.record_id(holder.sequence));
+        let link = Box::new(IdRecord::new(IdHash::of_origin(id, sequence), holder));
+        effects.changes.push(Change::Ids { queue, change: IdChange::Added(IdKind::DeadLetter, link) });
+        effects
+            .changes
+            .push(Change::Ids { queue: id, change: IdChange::DeadLettered(sequence, dead_letter) });
     }
 
     /// Gives a message that has just been stored its ids, in the index and in `taken`. It replaces an unfinished
@@ -138,20 +210,18 @@ impl Engine {
             }
             queue.record_id(holder.sequence);
             let is_message_id = kind == IdKind::Message;
-            let record = IdRecord {
-                hash,
-                text: if is_message_id { content.id_text() } else { String::new() },
-                publisher: envelope.id.map(|id| id.publisher).unwrap_or_default(),
-                published_at: envelope.first_published_at.unwrap_or(self.record.now),
-                holder,
-                outcome: None,
-            };
+            let mut record = IdRecord::new(hash, holder);
+            if is_message_id {
+                (record.text, record.kind) = content.id_and_kind();
+                record.publisher = envelope.id.map(|id| id.publisher).unwrap_or_default();
+                record.published_at = envelope.first_published_at.unwrap_or(holder.stored_at);
+            }
             effects.changes.push(Change::Ids { queue: id, change: IdChange::Added(kind, Box::new(record)) });
             let previous = taken.insert(IdKey { queue: id, kind, hash }, holder);
             if is_message_id {
+                // In this order, so that the removal of an earlier successor does not return the id.
+                self.withdraw(id, hash, previous, effects, |withdrawal| withdrawal.successor = Some(holder));
                 self.remove_if_waiting(id, previous, OutcomeKind::Replaced, effects);
-                let successor = Some(holder.sequence);
-                self.withdraw(id, hash, previous, effects, |withdrawal| withdrawal.successor = successor);
             }
         }
     }
@@ -161,10 +231,19 @@ impl Engine {
         id: QueueId,
         hash: IdHash,
         holder: Option<IdHolder>,
+        grace: Duration,
         effects: &mut Effects,
     ) -> Outcome {
         let was_waiting = self.remove_if_waiting(id, holder, OutcomeKind::Cancelled, effects);
-        let leased = self.withdraw(id, hash, holder, effects, |withdrawal| withdrawal.is_cancelled = true);
+        let deadline = self.record.now.after(grace);
+        let leased = self.withdraw(id, hash, holder, effects, |withdrawal| {
+            _ = withdrawal.cancel_deadline.get_or_insert(deadline);
+        });
+        if let Some(sequence) = leased {
+            self.update_lease(id, sequence, effects, |_, lease| {
+                lease.deadline = lease.deadline.min(deadline);
+            });
+        }
         Outcome::Cancelled(Cancelled { was_waiting, leased })
     }
 
@@ -192,10 +271,11 @@ impl Engine {
         effects: &mut Effects,
         update: impl FnOnce(&mut Withdrawal),
     ) -> Option<Sequence> {
-        let sequence = self.withdrawn_message(id, hash).or(newest.map(|holder| holder.sequence))?;
+        let sequence =
+            self.withdrawn.by_id.get(&(id, hash)).copied().or(newest.map(|holder| holder.sequence))?;
         let old = self.delivery_state(id, sequence).filter(|state| state.lease().is_some())?.clone();
         let mut withdrawal =
-            old.withdrawal().unwrap_or(Withdrawal { id: hash, is_cancelled: false, successor: None });
+            old.withdrawal().unwrap_or(Withdrawal { id: hash, cancel_deadline: None, successor: None });
         update(&mut withdrawal);
         let history = History {
             withdrawal: Some(Box::new(withdrawal)),
@@ -211,22 +291,29 @@ impl Engine {
         Some(sequence)
     }
 
-    /// Ends the pause of the successor of a message that has been removed in the state `ended`.
+    /// Stops holding back the successor of a message that has been removed in the state `ended`.
     pub(super) fn release_successor(&mut self, id: QueueId, ended: &DeliveryState, effects: &mut Effects) {
         let Some(successor) = ended.withdrawal().and_then(|withdrawal| withdrawal.successor) else { return };
-        let is_paused = |state: &DeliveryState| state.awaits_predecessor() && state.delay_cause().is_some();
-        if self.delivery_state(id, successor).is_some_and(is_paused) {
-            self.fire_timer(id, successor, effects);
+        let held =
+            self.delivery_state(id, successor.sequence).filter(|it| it.status == DeliveryStatus::Successor);
+        if let Some(state) = held.cloned() {
+            let state = DeliveryState { status: DeliveryStatus::Ready, ready_at: self.record.now, ..state };
+            self.set_delivery_state(id, successor.sequence, state, effects);
         }
     }
 
     pub(super) fn add_results(
+        &mut self,
         id: QueueId,
         results: Vec<(Sequence, AckResult)>,
         effects: &mut Effects,
     ) -> Outcome {
-        let changes = results.into_iter().map(|(sequence, result)| IdChange::Result(sequence, result));
-        effects.changes.extend(changes.map(|change| Change::Ids { queue: id, change }));
+        let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
+        for (sequence, result) in results {
+            let change = IdChange::Result(sequence, result, queue.allocate_payload(self.record.now));
+            effects.changes.push(Change::Ids { queue: id, change });
+        }
+        self.dirty_queues.insert(id);
         Outcome::OutcomesChanged
     }
 

@@ -62,7 +62,7 @@ impl Engine {
             });
             let state = lease.and_then(|lease| start_attempt(queue, candidate, lease, effects));
             let Some(state) = state else { continue };
-            let state = self.withdrawn.pause_if_successor(id, sequence, &state, now).unwrap_or_else(|| {
+            let state = self.withdrawn.hold_if_successor(id, sequence, &state).unwrap_or_else(|| {
                 let counted_attempts = state.counted_attempts();
                 granted.push(GrantedLease { sequence, attempt: state.attempt, counted_attempts });
                 state
@@ -156,7 +156,7 @@ impl Engine {
                 let default = if lease.is_of_plain_stream() { lease.duration } else { LEASE_DEFAULT };
                 let duration = duration.or(settings.lease_duration).unwrap_or(default);
                 lease.deadline = settings.lease_deadline(lease.granted_at, now, duration);
-                if lease.on_expiry == OnExpiry::Stall {
+                if matches!(lease.on_expiry, OnExpiry::Stall | OnExpiry::Unstarted) {
                     lease.on_expiry = OnExpiry::Count;
                 }
             });
@@ -164,15 +164,17 @@ impl Engine {
         })
     }
 
-    /// Fails if the message's current or lapsed lease began more than `processing_timeout` ago.
+    /// Fails if the message's current or lapsed lease began more than `processing_timeout` ago, or the deadline of
+    /// its cancellation has passed.
     pub(super) fn check_processing_time(
         &self,
         id: QueueId,
         sequence: Sequence,
     ) -> Result<(), ReceiptFailure> {
         let deadline = self.queues.get(&id).and_then(|queue| {
-            let lease = latest_lease(queue.delivery_state(sequence)?)?;
-            queue.settings().processing_deadline(lease.granted_at)
+            let state = queue.delivery_state(sequence)?;
+            let timeout = queue.settings().processing_deadline(latest_lease(state)?.granted_at);
+            timeout.into_iter().chain(state.cancel_deadline()).min()
         });
         if deadline.is_some_and(|at| at <= self.record.now) { Err(ReceiptFailure::TimedOut) } else { Ok(()) }
     }
@@ -254,6 +256,7 @@ impl Engine {
         let Some(old) = queue.delivery_state(sequence).cloned() else { return };
         let Some(mut lease) = old.lease().cloned() else { return };
         update(queue.settings(), &mut lease);
+        lease.deadline = old.cancel_deadline().map_or(lease.deadline, |at| at.min(lease.deadline));
         self.remove_from_indexes(id, sequence, &old);
         let state = DeliveryState { status: DeliveryStatus::Leased(lease), ..old };
         self.set_delivery_state(id, sequence, state, effects);
@@ -416,6 +419,7 @@ impl Engine {
             }
             DeliveryStatus::Delayed { until } => self.timers.insert(*until, id, sequence),
             DeliveryStatus::Ready
+            | DeliveryStatus::Successor
             | DeliveryStatus::Blocked
             | DeliveryStatus::Deleted
             | DeliveryStatus::Dead { .. } => {}
@@ -427,6 +431,7 @@ impl Engine {
             DeliveryStatus::Leased(lease) => lease,
             DeliveryStatus::Delayed { until } => return self.timers.remove(*until, id, sequence),
             DeliveryStatus::Ready
+            | DeliveryStatus::Successor
             | DeliveryStatus::Blocked
             | DeliveryStatus::Deleted
             | DeliveryStatus::Dead { .. } => return,
@@ -505,7 +510,7 @@ fn start_attempt(
     let epoch = lease.epoch;
     let status = DeliveryStatus::Leased(lease);
     queue.end_turn_of(lane);
-    let history = History { lapsed: None, awaits_predecessor: false, ..history }.into_shared();
+    let history = History { lapsed: None, inherited_rank: None, ..history }.into_shared();
     Some(DeliveryState {
         attempt,
         uncounted,

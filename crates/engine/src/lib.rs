@@ -288,9 +288,13 @@ impl Engine {
             Command::DeleteExpired { queue, candidates } => {
                 self.delete_messages(queue, &candidates, OutcomeKind::Expired, effects)
             }
-            Command::Cancel { queue, id, holder } => self.cancel(queue, id, holder, effects),
-            Command::AddResults { queue, results } => Self::add_results(queue, results, effects),
+            Command::Cancel { queue, id, holder, grace } => self.cancel(queue, id, holder, grace, effects),
+            Command::AddResults { queue, results } => self.add_results(queue, results, effects),
             Command::EvictOutcomes { queue, before } => self.evict_outcomes(queue, before),
+            Command::LimitOutcomes { bytes } => {
+                self.record.outcome_bytes_max = Some(bytes);
+                Outcome::OutcomesChanged
+            }
             Command::Promote { queue, sequences } => self.promote(queue, &sequences, effects),
             Command::DeadLetterLost { queue, candidates } => {
                 self.dead_letter_lost(queue, &candidates, effects)

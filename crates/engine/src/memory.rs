@@ -173,7 +173,8 @@ impl Queue {
         });
         let reason = if let DeliveryStatus::Dead { reason } = &state.status { excess(reason) } else { 0 };
         if self.is_pageable(state) {
-            let base = if state.attempt.0 == 0 { SCHEDULED_BYTES } else { TRACKED_BYTES };
+            let base =
+                if state.attempt.0 == 0 && state.history.is_none() { SCHEDULED_BYTES } else { TRACKED_BYTES };
             return Footprint { pageable: base + failure + reason, ..Footprint::default() };
         }
         let bytes = TRACKED_BYTES + failure;

@@ -270,6 +270,10 @@ impl Engine {
             let mut delays = delays.into_iter().peekable();
             for (index, content) in (0..).zip(&messages) {
                 let Some(envelope) = content.envelope() else { continue };
+                if let Some(state) = queue.inherit_place(&envelope, content.size(), taken) {
+                    states.push((index, state));
+                    continue;
+                }
                 let key =
                     envelope.fairness_key.filter(|_| key_lanes == KeyLanes::Use && queue.has_key_lanes());
                 let lane_key = key.and_then(|key| queue.choose_lane(envelope.priority, key, &mut opened));
@@ -294,7 +298,7 @@ impl Engine {
             let content = messages[index as usize].clone();
             let listed = sub_queues.binary_search_by_key(&index, |&(index, _)| index);
             let sub_queue = listed.map(|at| sub_queues[at].1).unwrap_or_default();
-            (IdHolder { sequence: first.plus(index.into()), size: content.size(), sub_queue }, content)
+            (IdHolder::new(first.plus(index.into()), &content, sub_queue, now), content)
         };
         let holders: Vec<_> = with_ids.into_iter().map(holder_at).collect();
         if !messages.is_empty() {
@@ -391,7 +395,7 @@ impl Queue {
                 IdKind::Message => {
                     taken.get(&key).filter(|&&it| self.is_unfinished(it)).map(|it| it.sequence)
                 }
-                IdKind::Deduplication => taken.get(&key).map(|holder| holder.sequence),
+                IdKind::Deduplication | IdKind::DeadLetter => taken.get(&key).map(|holder| holder.sequence),
             });
             if let Some(original) = original {
                 result.duplicates.push((index, original));

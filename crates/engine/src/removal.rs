@@ -14,9 +14,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, DeliveryState, DeliveryStatus, IdChange, IdHolder, MessageRef, MoveEntry, MoveKind, MoveTarget,
-    OrderingKey, OutcomeKind, Priority, QueueId, REASON_DISK_DAMAGE, REASON_TIME_TO_LIVE, Sequence, SubQueue,
-    TakenIds,
+    Change, DeliveryState, DeliveryStatus, IdClaim, IdHolder, Location, MessageRef, MoveEntry, MoveKind,
+    MoveTarget, OrderingKey, OutcomeKind, Priority, QueueId, REASON_DISK_DAMAGE, REASON_TIME_TO_LIVE,
+    Sequence, SubQueue, TakenIds,
 };
 
 use super::outcome::SettledMessage;
@@ -45,7 +45,7 @@ impl Engine {
 
     /// Reports the removal of a message that `take_ready` or the like has taken out of its queue.
     fn finish(
-        &self,
+        &mut self,
         id: QueueId,
         sequence: Sequence,
         state: &DeliveryState,
@@ -174,16 +174,10 @@ impl Engine {
 
     /// Removes all untracked messages, at a cost that does not depend on their number.
     pub(super) fn purge_untracked(&mut self, id: QueueId, effects: &mut Effects) -> Outcome {
+        self.report_purge(id, effects);
         let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
         let tombstones = queue.deleted_count();
         let messages = queue.record().sub_queues.messages() - tombstones as u64;
-        for (priority, sub_queue) in queue.record().sub_queues.non_empty() {
-            let sequences = sub_queue.cursor..queue.record().ids_end;
-            if !sequences.is_empty() {
-                let change = IdChange::Purged { priority, sequences, at: self.record.now };
-                effects.changes.push(Change::Ids { queue: id, change });
-            }
-        }
         queue.purge_untracked(effects);
         queue.update_delay_timer(&mut self.timers);
         self.tracked_count -= tombstones;
@@ -302,7 +296,7 @@ impl Engine {
             return Some(DeliveryState::unleased(size, SubQueue::default(), DeliveryStatus::Ready));
         }
         let status = queue.delivery_state(sequence).map(|state| &state.status);
-        if !matches!(status, Some(DeliveryStatus::Delayed { .. })) {
+        if !matches!(status, Some(DeliveryStatus::Delayed { .. } | DeliveryStatus::Successor)) {
             return self.take_ready(id, candidate, effects);
         }
         let state = queue.remove(sequence)?;
@@ -362,7 +356,11 @@ impl Engine {
             if let Some(sub_queue) = self.take_for_move(id, kind, message, effects) {
                 // A dead-letter queue is rarely consumed, so lanes would only cost memory there.
                 let key_lanes = if kind == MoveKind::Dead { KeyLanes::Avoid } else { KeyLanes::Use };
-                self.store_moved(target, sub_queue.priority(), key_lanes, effects);
+                let claim = target.content.envelope().and_then(|envelope| Some(envelope.id?.claim));
+                let location = self.store_moved(target, sub_queue.priority(), key_lanes, effects);
+                if let Some(location) = location.filter(|_| claim == Some(IdClaim::DeadLetter)) {
+                    self.link_dead_letter(id, sequence, location, effects);
+                }
                 moved += 1;
             }
         }
@@ -416,9 +414,9 @@ impl Engine {
 
         key_lanes: KeyLanes,
         effects: &mut Effects,
-    ) {
+    ) -> Option<Location> {
         let now = self.record.now;
-        let Some(queue) = self.queues.get_mut(&id) else { return };
+        let queue = self.queues.get_mut(&id)?;
         let key = content.fairness_key().filter(|_| key_lanes == KeyLanes::Use && queue.has_key_lanes());
         let lane_key = key.and_then(|key| queue.choose_lane(priority, key, &mut BTreeSet::new()));
         let ready_at = now.after(queue.settings().delay);
@@ -434,8 +432,9 @@ impl Engine {
             self.set_delivery_state(id, first, state, effects);
         }
         // The leader moves no message whose id is taken in the target.
-        let holder = IdHolder { sequence: first, size: content.size(), sub_queue };
+        let holder = IdHolder::new(first, &content, sub_queue, now);
         self.take_ids(id, &content, holder, &mut TakenIds::new(), effects);
+        Some(Location { queue: id, holder })
     }
 
     /// Advances the cursor past a message that stays in the queue, which makes it tracked and ready.

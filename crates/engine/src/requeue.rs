@@ -47,7 +47,7 @@ impl From<OnExpiry> for RequeueCause<'_> {
     fn from(on_expiry: OnExpiry) -> Self {
         match on_expiry {
             OnExpiry::Count => Self::Expired,
-            OnExpiry::Requeue => Self::Unclaimed,
+            OnExpiry::Requeue | OnExpiry::Unstarted => Self::Unclaimed,
             OnExpiry::Crash => Self::Crash,
             OnExpiry::CrashAlone => Self::CrashAlone,
             OnExpiry::Stall => Self::Stall,
@@ -153,7 +153,12 @@ impl Engine {
             self.dirty_queues.insert(id);
         }
         let failure = cause.error(lease).map(|(kind, error)| {
-            let failure = Failure { error, consumer: Arc::clone(&lease.consumer), at: now };
+            let failure = Failure {
+                error,
+                consumer: Arc::clone(&lease.consumer),
+                started_at: lease.granted_at,
+                at: now,
+            };
             effects.failures.push(FailedAttempt { queue: id, sequence, kind, failure: failure.clone() });
             failure
         });
@@ -227,7 +232,8 @@ impl Engine {
         };
         let is_old_stream =
             matches!(lease.lease_owner, LeaseOwner::Stream(_)) && lease.epoch < self.record.epoch;
-        let grace_end = self.record.sessions_until;
+        let sessions_until = self.record.sessions_until;
+        let grace_end = state.cancel_deadline().map_or(sessions_until, |at| at.min(sessions_until));
         if is_old_stream && lease.consumer.session.is_some() && self.record.now < grace_end {
             self.update_lease(id, sequence, effects, |_, lease| lease.deadline = grace_end);
             return 1;
@@ -245,7 +251,7 @@ impl Engine {
 /// The outcome of a message that is removed even if its lease ends without an ack. `None` for any other message.
 fn outcome_without_retry(state: &DeliveryState) -> Option<OutcomeKind> {
     match state.withdrawal() {
-        Some(withdrawal) if withdrawal.is_cancelled => Some(OutcomeKind::Cancelled),
+        Some(_) if state.is_cancelled() => Some(OutcomeKind::Cancelled),
         Some(_) => Some(OutcomeKind::Replaced),
         // The same outcome as for an at-most-once consumer that acks before it starts.
         None => state.lease()?.is_final.then_some(OutcomeKind::Acked),

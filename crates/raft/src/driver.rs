@@ -299,11 +299,6 @@ impl RaftDriver {
         self.node.as_ref().and_then(voters::quorum_disk_free)
     }
 
-    /// See [`voters::quorum_disk_free_max`]. `None` on a standalone server.
-    pub fn quorum_disk_free_max(&self) -> Option<u64> {
-        self.node.as_ref().map(voters::quorum_disk_free_max)
-    }
-
     pub fn on_command(&mut self, replica: &mut Replica, command: NodeCommand) {
         match (command, &mut self.node) {
             (NodeCommand::Stop, _) => self.is_stopping = true,

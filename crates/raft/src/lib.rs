@@ -53,7 +53,7 @@ pub use voters::PeerDiskSpace;
 use crate::replica::RecoveryError;
 
 const _: () = assert!(
-    bbq_store::FORMAT == 15,
+    bbq_store::FORMAT == 16,
     "nodes exchange entries and snapshots in the store's format: raise the version in the nodes' ALPN names too"
 );
 

@@ -108,18 +108,6 @@ pub(super) fn quorum_disk_free(raft: &RaftNode) -> Option<u64> {
     quorum_value(reports.map(|report| report.disk_free), voters.len()).filter(|_| voters.len() > 1)
 }
 
-/// An upper bound for [`quorum_disk_free`], for decisions that cannot be undone: a voter that is unreachable or
-/// has not reported counts as having unlimited space. A nearly full disk counts as 0.
-pub(super) fn quorum_disk_free_max(raft: &RaftNode) -> u64 {
-    let free_max = |&node: &u64| match raft.peer_report(node).filter(|_| raft.is_reachable(node)) {
-        Some(report) if report.disk_low => 0,
-        Some(report) if report.disk_free > 0 => report.disk_free,
-        _ => u64::MAX,
-    };
-    let voters = &raft.config().voters;
-    quorum_value(voters.iter().map(free_max), voters.len()).unwrap_or(u64::MAX)
-}
-
 /// The largest value that a majority of `voters` reaches. `None` if there are too few `values`.
 fn quorum_value(values: impl Iterator<Item = u64>, voters: usize) -> Option<u64> {
     let mut values: Vec<_> = values.collect();

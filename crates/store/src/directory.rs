@@ -12,9 +12,11 @@ use std::sync::Arc;
 
 use rustix::fs::FlockOperation;
 
-use crate::env::{Disk, OsEnv};
-use crate::error::Context;
-use crate::{FORMAT, OpenError, StoreOptions, space};
+use crate::encoding::FORMAT;
+use crate::env::disk::{Disk, OsEnv};
+use crate::error::{Context, OpenError};
+use crate::options::StoreOptions;
+use crate::space;
 
 /// The files that an interrupted first start can leave behind.
 const FIRST_START_FILES: [&str; 2] = ["LOCK", "FORMAT.new"];

@@ -44,7 +44,7 @@ pub enum OpenError {
     #[error(
         "data directory {} has format {found}, but this build supports only format {}; use the version \
          of bbq that wrote it, or a new directory",
-        .directory.display(), crate::FORMAT
+        .directory.display(), crate::encoding::FORMAT
     )]
     UnsupportedFormat { directory: PathBuf, found: u32 },
     #[error("{} is damaged at byte {offset}: {reason}", .file.display())]

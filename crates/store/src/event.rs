@@ -11,8 +11,9 @@ use bbq_types::LogId;
 use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender};
 use tokio::sync::watch;
 
-use crate::ReadError;
-use crate::state::recovery::Recovered;
+use crate::error::ReadError;
+use crate::ids::sets::IdUsages;
+use crate::state::snapshot::Recovered;
 
 /// Which events an appended entry needs. Every event wakes the owner, so `Written` is sent only on request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,7 +73,7 @@ pub enum StoreEvent {
     /// A checkpoint is durable, and the journal segments that it covers were purged.
     Checkpointed {
         /// The usage of the index of ids after this checkpoint.
-        id_usages: Arc<crate::ids::tables::IdUsages>,
+        id_usages: Arc<IdUsages>,
         /// The last entry that it covers.
         applied: LogId,
         /// Its duration, including the wait for the journal.

@@ -10,11 +10,15 @@ use bbq_types::{QueueId, Sequence, StoredMessage};
 
 use crate::directory::Directory;
 use crate::encoding::{chunk, to_u64};
-use crate::env::OsEnv;
-use crate::journal::{self, JournalSummary, Replay};
+use crate::env::disk::OsEnv;
+use crate::error::{OpenError, ReadError};
+use crate::journal;
+use crate::journal::inspect::JournalSummary;
+use crate::journal::replay::Replay;
+use crate::options::StoreOptions;
+use crate::state::snapshot::Snapshot;
 use crate::state::sweep::load_sweeps;
 use crate::state::{StateDb, chunk_info, chunk_key, recovery};
-use crate::{OpenError, ReadError, Snapshot, StoreOptions};
 
 /// The contents of a data directory.
 #[derive(Debug)]
@@ -60,7 +64,7 @@ pub fn inspect(path: &Path) -> Result<Inspection, OpenError> {
     let state = StateDb::open(directory, &options)?;
     let open_error = |error: ReadError| state.open_error(&error);
     let snapshot = recovery::load_snapshot(&state).map_err(open_error)?;
-    let (journal, replay) = journal::summarize(&journal_path, snapshot.applied)?;
+    let (journal, replay) = journal::inspect::summarize(&journal_path, snapshot.applied)?;
     Ok(Inspection {
         queues: count_chunks(&state).map_err(open_error)?,
         sweeps: load_sweeps(&state).map_err(open_error)?.len(),

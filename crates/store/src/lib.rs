@@ -37,38 +37,39 @@ mod space;
 mod state;
 mod store;
 
-pub use backup::{
-    Backup, BackupInfo, BackupRequest, PinGuard, RestoreError, backup_cluster_id, epochs_to_skip,
-    install_snapshot, restore, restore_keeping_tokens, restore_with_env, stage_snapshot, verify,
+pub use backup::restore::{
+    BackupInfo, RestoreError, backup_cluster_id, epochs_to_skip, install_snapshot, restore,
+    restore_keeping_tokens, restore_with_env, stage_snapshot, verify,
 };
+pub use backup::{Backup, BackupRequest, PinGuard};
 pub use directory::{DirectoryLock, check_format_version, has_data, lock_directory, set_aside};
+pub use encoding::FORMAT;
 pub use encoding::entry::{EntryBuilder, is_config as is_config_entry};
 pub use error::{OpenError, ReadError, catch_panic_message, is_media_error};
 pub use event::{Compacted, DiskCheck, NotifyOn, StoreEvent};
 pub use ids::lookup::{IdDetail, IdLookup, IdLookups, IdQuery, OutcomePage, OutcomeSearch};
-pub use ids::tables::{IdSet, IdUsage, IdUsages, LogKey};
-pub use journal::{
-    CatchUpReader, ClusterConfigFile, EntryBatch, Journal, JournalReader, JournalSummary, Records, Replay,
-    ReplayEntry, TornTail, Vote, VoteFile,
-};
+pub use ids::sets::{IdSet, IdUsage, IdUsages, LogKey};
+pub use journal::catch_up::{CatchUpReader, EntryBatch};
+pub use journal::inspect::JournalSummary;
+pub use journal::raft_state::{ClusterConfigFile, Vote, VoteFile};
+pub use journal::replay::{Records, Replay, ReplayEntry};
+pub use journal::saved_tails::TornTail;
+pub use journal::{Journal, JournalReader};
 pub use memory_use::MemoryUse;
-pub use memtable::drop_in_background;
+pub use memtable::sub_queue::drop_in_background;
 pub use mirrored::{BadCopy, MirroredFile, MirroredValue};
 pub use options::StoreOptions;
-pub use repair::{IfMissing, Replaced, ValueCopy, ValueRepair, ValueRequest};
+pub use repair::ValueRepair;
+pub use repair::replacement::{IfMissing, Replaced, ValueCopy, ValueRequest};
 pub use scratch::ScratchCopy;
 pub use space::DiskSpace;
 pub use state::reader::Reader;
-pub use state::recovery::{Recovered, Snapshot};
+pub use state::snapshot::{Recovered, Snapshot};
 #[cfg(any(test, feature = "test-util"))]
 pub use store::open_with_disk;
 pub use store::{
     Lookup, Opened, Pressure, Store, has_cluster_config, has_journal, init_directory, open, open_with_env,
 };
-
-/// The only format of data directories and backups that this build reads and writes. Raise it with every change
-/// to a byte layout, including a change to a type with a derived codec, such as `Command` or `QueueSettings`.
-pub const FORMAT: u32 = 15;
 
 #[cfg(test)]
 mod tests;

@@ -10,8 +10,8 @@
 use bbq_types::MemoryBudget;
 
 use crate::encoding::{Input, Malformed};
+use crate::error::{OpenError, ReadError};
 use crate::state::StateDb;
-use crate::{OpenError, ReadError};
 
 /// How many times its share the state may take at a start. The excess comes out of the other shares, and the
 /// server refuses what would add to it until consumers have worked it off.

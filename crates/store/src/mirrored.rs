@@ -11,10 +11,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::OpenError;
 use crate::encoding::{Input, to_u64};
-use crate::env::{Disk, OsEnv};
-use crate::error::{Context, is_media_error};
+use crate::env::disk::{Disk, OsEnv};
+use crate::error::{Context, OpenError, is_media_error};
 
 const HEADER_BYTES: usize = 16;
 

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use bbq_types::{MemoryBudget, cap};
 
-use crate::OpenError;
 use crate::encoding::to_usize;
-use crate::env::Disk;
-use crate::memtable::{PAGE_COST, SUB_QUEUE_COST};
+use crate::env::disk::Disk;
+use crate::error::OpenError;
+use crate::memtable::usage::{PAGE_COST, SUB_QUEUE_COST};
 
 /// Memory and disk limits of the store.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize)]

@@ -6,9 +6,9 @@ use std::{fs, io};
 
 use crate::check::data_directory_problem;
 use crate::directory::{self, Directory};
-use crate::env::OsEnv;
-use crate::error::Context as _;
-use crate::{OpenError, StoreOptions};
+use crate::env::disk::OsEnv;
+use crate::error::{Context as _, OpenError};
+use crate::options::StoreOptions;
 
 /// A standalone store with the checkpoint and the journal of a data directory, inside that directory. Blob files
 /// are never modified, so they are linked and take no space. Dropping it deletes it, and unlocks the original.

@@ -11,7 +11,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -20,8 +20,10 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, timeout};
 
 use crate::encoding::to_u64;
-use crate::env::{Disk, Threads, yield_point};
-use crate::{DiskCheck, StoreEvent, StoreOptions};
+use crate::env::disk::Disk;
+use crate::env::{Threads, yield_point};
+use crate::event::{DiskCheck, StoreEvent};
+use crate::options::StoreOptions;
 
 /// Whether the disk has enough space for more messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +48,10 @@ pub(crate) struct SpaceTracker {
     last_check: DiskCheck,
     /// The size of the index of ids. A backup or a snapshot needs room for a copy of it.
     id_bytes: u64,
+    /// The pins of the backups and snapshots in progress.
+    copies: Vec<Weak<()>>,
+    /// Whether the last check may have been measured while a copy used its room.
+    had_copy: bool,
     /// Whether the last check found too little space. Clearing this flag takes an extra margin (hysteresis),
     /// so that it does not flap as journal segments are created and deleted.
     is_low: bool,
@@ -70,6 +76,8 @@ impl SpaceTracker {
             reserve,
             last_check,
             id_bytes: 0,
+            copies: Vec::new(),
+            had_copy: false,
             is_low: false,
             bytes_written: 0,
             written_at_request: 0,
@@ -84,11 +92,18 @@ impl SpaceTracker {
 
     pub(crate) fn set_id_bytes(&mut self, bytes: u64) {
         if std::mem::replace(&mut self.id_bytes, bytes) != bytes {
-            self.record_check(self.last_check);
+            self.is_low = self.last_check.free < self.required_free();
         }
     }
 
+    /// Lets a backup or a snapshot use the room that is kept for it, while `pin` lives.
+    pub(crate) fn record_copy(&mut self, pin: &Arc<()>) {
+        self.copies.push(Arc::downgrade(pin));
+    }
+
     pub(crate) fn record_check(&mut self, check: DiskCheck) {
+        self.had_copy = !self.copies.is_empty();
+        self.copies.retain(|pin| pin.strong_count() > 0);
         self.last_check = check;
         self.is_low = check.free < self.required_free();
     }
@@ -149,7 +164,8 @@ impl SpaceTracker {
     fn required_free(&self) -> u64 {
         let spare = if self.last_check.spare_is_missing { self.reserve } else { 0 };
         let margin = if self.is_low { self.reserve / 4 } else { 0 };
-        self.reserve.saturating_add(spare).saturating_add(margin).saturating_add(self.id_bytes)
+        let copy = if self.had_copy { 0 } else { self.id_bytes };
+        self.reserve.saturating_add(spare).saturating_add(margin).saturating_add(copy)
     }
 
     /// The free bytes at the last check.

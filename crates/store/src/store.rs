@@ -16,24 +16,39 @@ use bbq_types::{
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::Instant;
 
-use crate::checkpoint::{CheckpointJob, Checkpointer, SegmentRecycler};
+use crate::backup::BackupRequest;
+use crate::checkpoint::Checkpointer;
+use crate::checkpoint::request::CheckpointJob;
+use crate::checkpoint::worker::SegmentRecycler;
+use crate::directory;
 use crate::encoding::rows::PageKey;
 use crate::encoding::to_u64;
-use crate::env::{Disk, Env, OsEnv, Threads};
-use crate::error::{self, Context};
-use crate::event::DamageReporter;
+use crate::env::disk::{Disk, OsEnv};
+use crate::env::{Env, Threads};
+use crate::error::{self, Context, OpenError};
+use crate::event::{Compacted, DamageReporter, StoreEvent};
 use crate::ids::changes::IdChanges;
 use crate::ids::lookup::{Flushed, IdLookup, IdLookups, IdQuery, OutcomeSearch};
-use crate::ids::tables::{IdUsages, LogKey};
-use crate::memtable::{Memtable, MemtableLookup, Usage, drop_in_background};
+use crate::ids::sets::{IdUsages, LogKey};
+use crate::journal::progress::Progress;
+use crate::journal::recovery::OpenedJournal;
+use crate::journal::replay::Replay;
+use crate::journal::{self, Journal};
+use crate::memory_use::MemoryUse;
+use crate::memtable::Memtable;
+use crate::memtable::sub_queue::{MemtableLookup, drop_in_background};
+use crate::memtable::usage::Usage;
+use crate::options::StoreOptions;
 use crate::repair::ValueRepair;
 use crate::scrub::{ScrubThread, Scrubber};
-use crate::state::recovery::{self, Recovered};
-use crate::state::{SharedStateDb, StateDb, compaction};
-use crate::{
-    BackupRequest, Compacted, DiskSpace, Journal, MemoryUse, OpenError, Reader, Replay, Snapshot, StoreEvent,
-    StoreOptions, directory, journal, space,
-};
+use crate::space::{self, DiskSpace};
+use crate::state::reader::Reader;
+use crate::state::shared::SharedStateDb;
+use crate::state::snapshot::{Recovered, Snapshot};
+use crate::state::{StateDb, compaction, recovery};
+
+/// By default, outcomes may take this fraction of the disk.
+const OUTCOME_DISK_DIVISOR: u64 = 10;
 
 /// The message state: the last checkpoint plus the memtables. It has a single owner, and no method blocks.
 ///
@@ -41,7 +56,7 @@ use crate::{
 /// first.
 #[derive(Debug)]
 pub struct Store {
-    progress: journal::Progress,
+    progress: Progress,
     /// `None` if the scrub is turned off, and in a custom environment.
     _scrub: Option<ScrubThread>,
     checkpointer: Checkpointer,
@@ -58,6 +73,8 @@ pub struct Store {
     cold_ends: BTreeMap<SubQueueId, Sequence>,
     id_usages: Arc<IdUsages>,
     flushed_ids: Arc<Flushed>,
+    /// See [`Store::outcome_budget`].
+    outcome_budget: Option<u64>,
     /// A backup to start after the next checkpoint.
     backup_request: Option<BackupRequest>,
     growth: JournalGrowth,
@@ -161,6 +178,13 @@ impl Store {
         &self.id_usages
     }
 
+    /// The budget for outcomes in the last checkpoint or, if that has none, the default for this disk. In bytes. `None` if
+    /// the size of the disk is unknown.
+    #[must_use]
+    pub fn outcome_budget(&self) -> Option<u64> {
+        self.outcome_budget
+    }
+
     /// Oldest first.
     fn id_changes(&self) -> impl Iterator<Item = &IdChanges> + Clone {
         [self.frozen_memtable(), Some(&self.active)].into_iter().flatten().map(|memtable| &*memtable.ids)
@@ -228,8 +252,11 @@ impl Store {
         let StoreOptions { memtable_tracked_max, memtable_publish_bytes_max, .. } = self.options;
         let active = self.active.usage();
         let disk_limits = (self.space.free(), self.space.journal_bytes_limit());
+        // Outcomes are evicted only after their checkpoint, so this bounds how far they exceed the budget.
+        let payload_bytes_max = self.outcome_budget.map_or(u64::MAX, |budget| (budget / 4).max(1 << 20));
         !self.checkpoint_running()
-            && (self.backup_request.is_some()
+            && (self.active.ids.payload_bytes >= payload_bytes_max
+                || self.backup_request.is_some()
                 || !self.active.is_empty() && self.space.needs_checkpoint(self.unsaved_bytes())
                 || self.growth.is_due(&self.options, self.active.bytes(), disk_limits)
                 || active.deltas >= memtable_tracked_max
@@ -240,11 +267,13 @@ impl Store {
     /// Requests a backup of the next checkpoint, which becomes due immediately. Replaces an earlier request
     /// whose checkpoint has not started.
     pub fn request_backup(&mut self, request: BackupRequest) {
+        self.space.record_copy(&request.data_pin);
         self.backup_request = Some(request);
     }
 
     /// Starts a backup of the last completed checkpoint. Works even while the next one waits for a commit.
     pub fn back_up_last_checkpoint(&mut self, request: BackupRequest) {
+        self.space.record_copy(&request.data_pin);
         self.checkpointer.back_up(request);
     }
 
@@ -318,6 +347,7 @@ impl Store {
         let memtable = Arc::new(self.active.freeze());
         self.frozen = Some((memtable.clone(), Instant::now()));
         self.growth.freeze();
+        self.outcome_budget = engine.outcome_bytes_max.or(self.outcome_budget);
         let truncations = self.progress.truncations_requested();
         let backup = self.backup_request.take();
         let config_index = self.config_index.take();
@@ -334,7 +364,7 @@ impl Store {
                 self.set_id_usages(id_usages);
                 self.space.record_write(bytes.saturating_mul(2));
                 if let Some((memtable, _)) = self.frozen.take() {
-                    self.space.record_write(2 * memtable.ids.rewritten_bytes());
+                    self.space.record_write(2 * memtable.ids.rewritten_bytes() + memtable.ids.payload_bytes);
                     self.update_cold_ends(&memtable);
                     Flushed::push(&mut self.flushed_ids, Arc::clone(&memtable.ids));
                     drop_in_background(memtable);
@@ -656,8 +686,8 @@ fn open_state(
     let (sender, events) = unbounded_channel();
     let shared = Arc::new(SharedStateDb::new(Arc::clone(&state)).reporting_to(DamageReporter::new(&sender)));
     let env = (&disk, &shared.threads);
-    let opened = journal::open(env, &journal, options, snapshot.applied, sender.clone())?;
-    let journal::OpenedJournal { journal: journal_handle, replay, bytes } = opened;
+    let opened = journal::recovery::open(env, &journal, options, snapshot.applied, sender.clone())?;
+    let OpenedJournal { journal: journal_handle, replay, bytes } = opened;
     let progress = journal_handle.progress.clone();
     let path = state.path().to_owned();
     let root = state.directory().map(|directory| directory.root().to_owned());
@@ -672,6 +702,7 @@ fn open_state(
         ScrubThread::start(scrubber, options.scrub_bytes_per_second, sender.clone())
     });
     let scrub = scrub.transpose().context("start the scrub thread for", &path)?;
+    let default_budget = disk.total_bytes(&journal).map(|bytes| bytes / OUTCOME_DISK_DIVISOR);
     let recycler = SegmentRecycler::new(disk, journal, &journal_handle);
     let checkpointer =
         Checkpointer::start(state, &shared, recycler, (sweeps, options), progress.clone(), sender)
@@ -679,6 +710,7 @@ fn open_state(
     let mut store = Store {
         id_usages: Arc::default(),
         flushed_ids: Arc::default(),
+        outcome_budget: snapshot.engine.outcome_bytes_max.or(default_budget),
         progress,
         _scrub: scrub,
         checkpointer,

@@ -80,6 +80,8 @@ pub struct EngineRecord {
     /// The memory for retained results that a leader has set. `None` means
     /// [`RETAINED_BYTES_MAX`](crate::RETAINED_BYTES_MAX).
     pub retained_bytes_max: Option<u64>,
+    /// The budget for the outcomes of all queues, in bytes. `None` until a leader has set it.
+    pub outcome_bytes_max: Option<u64>,
 }
 
 /// The records that changed since the last checkpoint began. `None` marks a removal.

@@ -67,6 +67,8 @@ pub enum StreamEnd {
     /// Like `Crash`, but the stream is open, and the worker has only let its leases expire. The messages wait for the
     /// backoff, in which the worker can take them back: it may have been the server that stood still.
     Stall,
+    /// The stream is open, and its worker was already stalled when it got the messages. No attempt counts.
+    Unstarted,
 }
 
 impl From<StreamEnd> for OnExpiry {
@@ -76,6 +78,7 @@ impl From<StreamEnd> for OnExpiry {
             StreamEnd::Server => Self::Requeue,
             StreamEnd::CrashAlone => Self::CrashAlone,
             StreamEnd::Stall => Self::Stall,
+            StreamEnd::Unstarted => Self::Unstarted,
         }
     }
 }
@@ -329,15 +332,21 @@ pub enum Command {
         id: IdHash,
         /// The newest message, unless it has finished.
         holder: Option<IdHolder>,
+        /// How much longer a lease can last.
+        grace: Duration,
     },
     /// Adds results to the outcomes of messages that the same entry has acked.
     AddResults {
         queue: QueueId,
         results: Vec<(Sequence, AckResult)>,
     },
-    /// Gives up the outcomes from before a time, to free disk space.
+    /// Gives up the outcomes from before a time, because they exceed their budget.
     EvictOutcomes {
         queue: QueueId,
         before: Timestamp,
+    },
+    /// Sets the budget for outcomes, so that a new leader with another disk keeps the same ones.
+    LimitOutcomes {
+        bytes: u64,
     },
 }

@@ -2,6 +2,10 @@
 //!
 //! Both kinds of id are in one index on disk, which the engine never reads. The engine reports [`IdChange`]s to the
 //! store. The leader looks ids up before it builds a command, and the command carries the [`IdHolder`]s that it found.
+//!
+//! An id refers to one [`IdRecord`]: that of its newest message or, if that was removed while an older one was
+//! running, that of the older one. The record lives while its message or that message's dead letter exists, and for the
+//! queue's `outcome_retention` after the message has ended.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,14 +15,16 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DeliveryState, DeliveryStatus, Duration, MessageRef, Priority, QueueId, QueueRecord, REASON_DISK_DAMAGE,
-    Sequence, SubQueue, Timestamp,
+    Content, DeliveryState, DeliveryStatus, Duration, FairnessKey, MessageRef, Priority, QueueId,
+    QueueRecord, REASON_DISK_DAMAGE, Sequence, SubQueue, Timestamp,
 };
 
 /// The longest result that is kept, in bytes.
 pub const RESULT_BYTES_MAX: usize = 16 << 10;
 /// The longest progress that is kept, in bytes.
 pub const PROGRESS_BYTES_MAX: usize = 1 << 10;
+/// What an outcome counts against the budget besides its id, kind, result and error text: its rows in the index.
+pub const OUTCOME_OVERHEAD_BYTES: u64 = 200;
 
 /// The first 128 bits of the SHA-256 of an id, big-endian. Nobody can construct two ids with the same hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -30,17 +36,39 @@ impl From<u128> for IdHash {
     }
 }
 
+impl IdHash {
+    /// Stands for the message that a dead letter was made from; see [`IdKind::DeadLetter`].
+    #[must_use]
+    pub fn of_origin(queue: QueueId, sequence: Sequence) -> Self {
+        Self::from(u128::from(queue.0) << 64 | u128::from(sequence.0))
+    }
+
+    /// The inverse of [`Self::of_origin`].
+    #[must_use]
+    pub fn origin(self) -> (QueueId, Sequence) {
+        let [_, _, _, _, a, b, c, d, sequence @ ..] = self.0;
+        (QueueId(u32::from_be_bytes([a, b, c, d])), Sequence(u64::from_be_bytes(sequence)))
+    }
+}
+
 /// A 64-bit hash of the token name that has published a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PublisherId(pub [u8; 8]);
 
-/// The two kinds of id. A message can have one of each.
+/// The kinds of record that the index can have for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum IdKind {
     /// `Message.id`, which is taken while its message is unfinished.
     Message,
     /// `Message.deduplication_id`, which is taken for the queue's `deduplication_window`.
     Deduplication,
+    /// Links a dead letter to the record of the message that has died, and keeps that from expiring. Its hash is
+    /// [`IdHash::of_origin`], and is never looked up.
+    DeadLetter,
+}
+
+impl IdKind {
+    pub const ALL: [Self; 3] = [Self::Message, Self::Deduplication, Self::DeadLetter];
 }
 
 /// Identifies an id across all queues.
@@ -68,25 +96,51 @@ pub enum IdClaim {
     ReplaceOwn = 1,
     /// It replaces any message, because its publisher may manage the queue.
     ReplaceAny = 2,
-    /// It is a dead letter, which only carries the id for a redrive. The index doesn't list it.
-    None = 3,
+    /// It is a dead letter. The id belongs to the queue in which it has died.
+    DeadLetter = 3,
+    /// It is a dead letter that has died again. It only carries the id for a redrive.
+    None = 4,
 }
 
 impl IdClaim {
-    pub(crate) const ALL: [Self; 4] = [Self::Keep, Self::ReplaceOwn, Self::ReplaceAny, Self::None];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Keep, Self::ReplaceOwn, Self::ReplaceAny, Self::DeadLetter, Self::None];
+
+    /// Whether the message takes its id in the queue that holds it.
+    #[must_use]
+    pub fn takes_id(self) -> bool {
+        matches!(self, Self::Keep | Self::ReplaceOwn | Self::ReplaceAny)
+    }
 }
 
-/// The message that an id refers to, with what the engine needs to find and remove it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The message that an id refers to, with what the engine needs to find, remove or replace it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct IdHolder {
     pub sequence: Sequence,
     /// In bytes.
     pub size: u32,
     pub sub_queue: SubQueue,
+    /// When it was stored in its queue, which decides its place while it is untracked.
+    pub stored_at: Timestamp,
+    pub fairness_key: Option<FairnessKey>,
+}
+
+impl IdHolder {
+    #[must_use]
+    pub fn new(sequence: Sequence, content: &Content, sub_queue: SubQueue, stored_at: Timestamp) -> Self {
+        Self { sequence, size: content.size(), sub_queue, stored_at, fairness_key: content.fairness_key() }
+    }
+}
+
+/// A message in any queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Location {
+    pub queue: QueueId,
+    pub holder: IdHolder,
 }
 
 impl From<IdHolder> for MessageRef {
-    fn from(IdHolder { sequence, size, sub_queue }: IdHolder) -> Self {
+    fn from(IdHolder { sequence, size, sub_queue, .. }: IdHolder) -> Self {
         Self { sequence, size, priority: sub_queue.priority() }
     }
 }
@@ -101,14 +155,45 @@ pub type FoundIds = BTreeMap<IdKey, IdRecord>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdRecord {
     pub hash: IdHash,
-    /// Empty for a deduplication id.
+    /// `Message.id`. Empty unless the record is of [`IdKind::Message`].
     pub text: String,
+    /// `Message.kind`, likewise.
+    pub kind: String,
     pub publisher: PublisherId,
     /// When the message was published to its first queue.
     pub published_at: Timestamp,
     pub holder: IdHolder,
-    /// `None` while the message is in its queue, and if a purge has removed it while it was untracked.
+    /// The newer message from which this one has got its id back; see [`IdChange::Reclaimed`].
+    pub reclaimed_from: Option<Sequence>,
+    /// `None` while the message is in its queue.
     pub outcome: Option<MessageOutcome>,
+}
+
+impl IdRecord {
+    /// The record of a message that has just been stored, without texts.
+    #[must_use]
+    pub fn new(hash: IdHash, holder: IdHolder) -> Self {
+        Self {
+            hash,
+            text: String::new(),
+            kind: String::new(),
+            publisher: PublisherId::default(),
+            published_at: holder.stored_at,
+            holder,
+            reclaimed_from: None,
+            outcome: None,
+        }
+    }
+
+    /// Where the message was last stored: in `queue`, which is the record's, or as a dead letter. `None` if it has
+    /// ended in another way.
+    #[must_use]
+    pub fn location(&self, queue: QueueId) -> Option<Location> {
+        match &self.outcome {
+            None => Some(Location { queue, holder: self.holder }),
+            Some(outcome) => outcome.dead_letter.as_deref().copied(),
+        }
+    }
 }
 
 /// Why a message has left its queue.
@@ -160,19 +245,52 @@ impl AckResult {
     }
 }
 
-/// How a message has ended.
+/// The place of a *payload*, which is a result or an error text, among those of its queue. It is the same on every
+/// node. The upper 48 bits are the time, so the positions alone tell which payloads have expired.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct PayloadPosition(pub u64);
+
+impl PayloadPosition {
+    const PER_MILLISECOND: u64 = 1 << 16;
+
+    /// Treats `self` as the first unused position, and takes one for a message that ends at `now`.
+    #[must_use]
+    pub fn allocate(&mut self, now: Timestamp) -> Self {
+        let position = self.0.max(Self::first_at(now).0);
+        self.0 = position.saturating_add(1);
+        Self(position)
+    }
+
+    /// The first position of the messages that end at `time`.
+    #[must_use]
+    pub fn first_at(time: Timestamp) -> Self {
+        Self(time.0.saturating_mul(Self::PER_MILLISECOND).min(u64::MAX / 2))
+    }
+
+    /// When the payload's message has ended.
+    #[must_use]
+    pub fn time(self) -> Timestamp {
+        Timestamp(self.0 / Self::PER_MILLISECOND)
+    }
+}
+
+/// How a message has ended. The index on disk has only the positions of its error text and of a kept result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageOutcome {
     pub kind: OutcomeKind,
     pub at: Timestamp,
     /// The attempts that count towards `max_attempts`.
     pub attempts: u32,
-    /// How long the message had been leased when it ended. `None` if it was not leased.
+    /// How long before `at` the attempt began that has ended the message. `None` if no attempt has.
     pub ran_for: Option<Duration>,
     /// The error of its last failed attempt, or else the reason why it died.
     #[serde(with = "crate::codec::optional_shared")]
     pub error: Option<Arc<str>>,
+    pub error_position: Option<PayloadPosition>,
     pub result: AckResult,
+    pub result_position: Option<PayloadPosition>,
+    /// Where its dead letter was stored.
+    pub dead_letter: Option<Box<Location>>,
 }
 
 impl MessageOutcome {
@@ -191,14 +309,19 @@ impl MessageOutcome {
             }
             Some(_) => OutcomeKind::Discarded,
         };
-        let last_error = state.and_then(DeliveryState::last_failure).map(|failure| &failure.error);
+        let failure = state.and_then(DeliveryState::last_failure);
+        let leased_at = state.and_then(DeliveryState::lease).map(|lease| lease.granted_at);
+        let started_at = leased_at.or(dead_reason.and(failure).map(|failure| failure.started_at));
         Self {
             kind,
             at: now,
             attempts: state.map_or(0, DeliveryState::counted_attempts),
-            ran_for: state.and_then(DeliveryState::lease).map(|lease| now.since(lease.granted_at)),
-            error: last_error.or(dead_reason).cloned(),
+            ran_for: started_at.map(|at| now.since(at)),
+            error: failure.map(|failure| &failure.error).or(dead_reason).cloned(),
+            error_position: None,
             result: AckResult::None,
+            result_position: None,
+            dead_letter: None,
         }
     }
 }
@@ -207,10 +330,10 @@ impl MessageOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Withdrawal {
     pub id: IdHash,
-    /// Whether its consumer is asked to stop. Otherwise the message has only been replaced.
-    pub is_cancelled: bool,
+    /// If its consumer is asked to stop: when its lease ends at the latest. `None` if it has only been replaced.
+    pub cancel_deadline: Option<Timestamp>,
     /// The newest message with the same id, which is not leased before this one has ended.
-    pub successor: Option<Sequence>,
+    pub successor: Option<IdHolder>,
 }
 
 /// A change to the index of one queue.
@@ -221,17 +344,50 @@ pub enum IdChange {
     /// A message was removed. It may have no id, which the engine doesn't know.
     Ended(Sequence, MessageOutcome),
     /// The ack that has just ended a message had a result.
-    Result(Sequence, AckResult),
+    Result(Sequence, AckResult, PayloadPosition),
+    /// The message that has just ended is now this dead letter.
+    DeadLettered(Sequence, Location),
+    /// The successor `from` was removed, so the id refers to the running message `sequence` again.
+    Reclaimed { hash: IdHash, sequence: Sequence, from: Sequence },
     /// The untracked messages of one priority were purged.
-    Purged { priority: Priority, sequences: Range<Sequence>, at: Timestamp },
+    Purged(PurgedRange),
+}
+
+/// Stands for the outcomes of a purge's untracked messages, which it does not visit one by one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgedRange {
+    pub priority: Priority,
+    pub sequences: Range<Sequence>,
+    /// The number of messages, with or without an id.
+    pub messages: u64,
+    pub at: Timestamp,
+}
+
+impl PurgedRange {
+    /// The outcome of a message that has no other. `None` if it is not in the range.
+    #[must_use]
+    pub fn outcome_of(&self, holder: IdHolder) -> Option<MessageOutcome> {
+        let is_purged =
+            holder.sub_queue == SubQueue::of(self.priority) && self.sequences.contains(&holder.sequence);
+        is_purged.then(|| MessageOutcome::new(OutcomeKind::Purged, None, self.at))
+    }
 }
 
 impl QueueRecord {
+    /// The time of the oldest outcome that can still be kept at `now`.
+    #[must_use]
+    pub fn outcomes_kept_since(&self, now: Timestamp) -> Timestamp {
+        self.outcomes_from
+            .max(Timestamp(now.0.saturating_sub(self.settings.outcome_retention.0.saturating_sub(1))))
+    }
+
     /// When the index forgets an id: a deduplication id that was published at `since`, or the id of a message that
     /// ended then.
     #[must_use]
     pub fn id_expires_at(&self, kind: IdKind, since: Timestamp) -> Timestamp {
         match kind {
+            IdKind::DeadLetter => since,
+            IdKind::Deduplication if since < self.deduplication_from => Timestamp(0),
             IdKind::Deduplication => since.after(self.settings.deduplication_window),
             IdKind::Message if since < self.outcomes_from => Timestamp(0),
             IdKind::Message => since.after(self.settings.outcome_retention),

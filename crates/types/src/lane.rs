@@ -49,19 +49,30 @@ impl Lane {
 pub struct Position {
     /// See [`DeliveryState::ready_at`].
     pub ready_at: Timestamp,
+    /// Orders the messages that became ready in the same millisecond. It is the sequence, unless the message has
+    /// taken the place of another.
+    pub rank: Sequence,
     pub sequence: Sequence,
 }
 
 impl Position {
     /// Behind every message.
-    pub const MAX: Self = Self { ready_at: Timestamp(u64::MAX), sequence: Sequence(u64::MAX) };
+    pub const MAX: Self = Self::new(Timestamp(u64::MAX), Sequence(u64::MAX));
+
+    #[must_use]
+    pub const fn new(ready_at: Timestamp, sequence: Sequence) -> Self {
+        Self { ready_at, rank: sequence, sequence }
+    }
 
     /// The position that a message has, or will have once its delay has ended.
     #[must_use]
     pub fn of(sequence: Sequence, state: &DeliveryState) -> Self {
         match state.status {
-            DeliveryStatus::Ready => Self { ready_at: state.ready_at, sequence },
-            DeliveryStatus::Delayed { until } => Self { ready_at: until, sequence },
+            DeliveryStatus::Ready => {
+                let inherited = state.history.as_ref().and_then(|history| history.inherited_rank);
+                Self { ready_at: state.ready_at, rank: inherited.unwrap_or(sequence), sequence }
+            }
+            DeliveryStatus::Delayed { until } => Self::new(until, sequence),
             _ => Self::at_front(sequence),
         }
     }
@@ -69,7 +80,7 @@ impl Position {
     /// The position of a message that goes before all those that have a time.
     #[must_use]
     pub fn at_front(sequence: Sequence) -> Self {
-        Self { ready_at: Timestamp(0), sequence }
+        Self::new(Timestamp(0), sequence)
     }
 }
 

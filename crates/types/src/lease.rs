@@ -125,6 +125,8 @@ pub enum OnExpiry {
     CrashAlone,
     /// See [`StreamEnd::Stall`](crate::StreamEnd::Stall). An extension turns it into `Count` again.
     Stall,
+    /// Like `Requeue`, but an extension turns it into `Count` again.
+    Unstarted,
 }
 
 /// A failed attempt.
@@ -136,6 +138,8 @@ pub struct Failure {
     /// Encoded by [`StateList`](crate::StateList).
     #[serde(skip)]
     pub consumer: Arc<Consumer>,
+    /// When the attempt began.
+    pub started_at: Timestamp,
     pub at: Timestamp,
 }
 
@@ -161,8 +165,8 @@ pub struct History {
     pub lapsed: Option<LapsedLease>,
     /// Set while the message is leased, if it has been cancelled or replaced since.
     pub withdrawal: Option<Box<Withdrawal>>,
-    /// Whether the message is delayed only because an older one with its id is leased.
-    pub awaits_predecessor: bool,
+    /// The [`Position::rank`](crate::Position::rank) that a ready message has taken over from the one that it replaces.
+    pub inherited_rank: Option<Sequence>,
 }
 
 impl History {
@@ -224,6 +228,9 @@ pub enum DeliveryStatus {
         #[serde(with = "crate::codec::shared")]
         reason: Arc<str>,
     },
+    /// Its turn has come while an older message with its id is leased. The end of that lease makes it ready. It
+    /// holds up its ordering group like a delayed message, but has no timer and is never paged.
+    Successor,
 }
 
 /// Why a message waits for a time.
@@ -298,13 +305,13 @@ impl DeliveryState {
     /// Whether the message is leased, and its consumer is asked to stop.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
-        self.withdrawal().is_some_and(|withdrawal| withdrawal.is_cancelled)
+        self.cancel_deadline().is_some()
     }
 
-    /// See [`History::awaits_predecessor`].
+    /// See [`Withdrawal::cancel_deadline`].
     #[must_use]
-    pub fn awaits_predecessor(&self) -> bool {
-        self.history.as_ref().is_some_and(|history| history.awaits_predecessor)
+    pub fn cancel_deadline(&self) -> Option<Timestamp> {
+        self.withdrawal()?.cancel_deadline
     }
 
     #[must_use]
@@ -319,6 +326,7 @@ impl DeliveryState {
             DeliveryStatus::Leased(lease) => Some(lease),
             DeliveryStatus::Ready
             | DeliveryStatus::Delayed { .. }
+            | DeliveryStatus::Successor
             | DeliveryStatus::Blocked
             | DeliveryStatus::Deleted
             | DeliveryStatus::Dead { .. } => None,
@@ -331,6 +339,7 @@ impl DeliveryState {
             DeliveryStatus::Ready => true,
             DeliveryStatus::Delayed { .. }
             | DeliveryStatus::Leased(_)
+            | DeliveryStatus::Successor
             | DeliveryStatus::Blocked
             | DeliveryStatus::Deleted
             | DeliveryStatus::Dead { .. } => false,
@@ -345,6 +354,7 @@ impl DeliveryState {
             DeliveryStatus::Ready
             | DeliveryStatus::Delayed { .. }
             | DeliveryStatus::Leased(_)
+            | DeliveryStatus::Successor
             | DeliveryStatus::Blocked
             | DeliveryStatus::Deleted => false,
         }

@@ -63,14 +63,14 @@ pub struct Envelope {
     pub first_published_at: Option<Timestamp>,
     /// The hash of the message's fairness key. In an unordered queue, keys take turns.
     pub fairness_key: Option<FairnessKey>,
-    /// The text of the id is in the message; see [`Content::id_text`].
+    /// The text of the id is in the message; see [`Content::id_and_kind`].
     pub id: Option<MessageId>,
 }
 
 impl Envelope {
     /// The ids that the index lists for the message.
     pub fn ids(&self) -> impl Iterator<Item = (IdKind, IdHash)> + use<> {
-        let id = self.id.filter(|id| id.claim != IdClaim::None).map(|id| (IdKind::Message, id.hash));
+        let id = self.id.filter(|id| id.claim.takes_id()).map(|id| (IdKind::Message, id.hash));
         id.into_iter().chain(self.deduplication.map(|hash| (IdKind::Deduplication, hash)))
     }
 
@@ -238,16 +238,19 @@ impl Content {
         self.envelope()?.fairness_key
     }
 
-    /// The message's `id`. Empty if it has none.
+    /// The message's `id` and `kind`. Each is empty if it is not set.
     #[must_use]
-    pub fn id_text(&self) -> String {
-        /// The one field of `bbq.v1.Message` that is needed.
+    pub fn id_and_kind(&self) -> (String, String) {
+        /// The fields of `bbq.v1.Message` that are needed.
         #[derive(prost::Message)]
-        struct IdOnly {
+        struct Names {
             #[prost(string, tag = "9")]
             id: String,
+            #[prost(string, tag = "12")]
+            kind: String,
         }
-        <IdOnly as prost::Message>::decode(self.message()).unwrap_or_default().id
+        let Names { id, kind } = prost::Message::decode(self.message()).unwrap_or_default();
+        (id, kind)
     }
 
     /// The protobuf bytes without the envelope.

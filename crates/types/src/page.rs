@@ -74,7 +74,7 @@ impl PageEntry {
     pub fn encoded_bytes(&self) -> usize {
         let key = |key: Option<FairnessKey>| if key.is_some() { 8 } else { 0 };
         let history = self.state.history.as_deref().map_or(0, |history| {
-            let failure = history.last_failure.as_ref().map_or(0, |failure| 16 + failure.error.len());
+            let failure = history.last_failure.as_ref().map_or(0, |failure| 24 + failure.error.len());
             16 + failure + history.lapsed.as_ref().map_or(0, |lapsed| 56 + key(lapsed.lease.fairness_key))
         });
         let reason = match &self.state.status {

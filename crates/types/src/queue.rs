@@ -12,8 +12,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ArrivalTime, Circuit, HeavyKeys, Labels, QueueId, QueueName, QueueSettings, Sequence, SequenceSet,
-    Timestamp,
+    ArrivalTime, Circuit, HeavyKeys, Labels, PayloadPosition, QueueId, QueueName, QueueSettings, Sequence,
+    SequenceSet, Timestamp,
 };
 
 /// A message priority from 0 (the default) to 9. Higher priorities are delivered first.
@@ -21,7 +21,7 @@ use super::{
 pub struct Priority(u8);
 
 /// Selects a sub-queue. Each priority has two. The *delayed* one is for messages that are tracked from their
-/// publish on, because they have a delay or wait in the lane of their fairness key.
+/// publish on, because they have a delay, wait in the lane of their fairness key, or take another's place.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubQueue(u8);
 
@@ -58,6 +58,10 @@ impl Priority {
 }
 
 impl SubQueue {
+    /// Holds no messages. The store keeps a queue's results and error texts under it, each with its
+    /// [`PayloadPosition`] as the sequence. It is not among [`Self::all`].
+    pub const PAYLOADS: Self = Self(2 * DELAYED_OFFSET);
+
     /// The sub-queue for messages published without a delay.
     #[must_use]
     pub fn of(priority: Priority) -> Self {
@@ -242,8 +246,12 @@ pub struct QueueRecord {
     pub message_ttl_end: Sequence,
     pub dead_letter_log: DeadLetterLog,
     pub origin: QueueOrigin,
-    /// The outcomes from before this time have been given up for lack of disk space.
+    /// The outcomes from before this time are gone, whatever the `outcome_retention` is now.
     pub outcomes_from: Timestamp,
+    /// The same for deduplication ids and the `deduplication_window`.
+    pub deduplication_from: Timestamp,
+    /// No result or error text has this position or a later one.
+    pub next_payload: PayloadPosition,
     /// The untracked messages that the queue's `delay` holds back, in sequence order.
     #[serde(with = "crate::codec::delayed_runs")]
     pub delayed_runs: VecDeque<DelayedRun>,
@@ -321,6 +329,12 @@ impl FromIterator<(Sequence, Sequence)> for DeadLetterLog {
 }
 
 impl QueueRecord {
+    /// The exclusive end of the sequences in `sub_queue`.
+    #[must_use]
+    pub fn end_of(&self, sub_queue: SubQueue) -> Sequence {
+        if sub_queue == SubQueue::PAYLOADS { Sequence(self.next_payload.0) } else { self.next_sequence }
+    }
+
     /// The record of a new, empty queue.
     #[must_use]
     pub fn new(id: QueueId, name: QueueName, settings: QueueSettings, created_at: Timestamp) -> Self {
@@ -336,6 +350,8 @@ impl QueueRecord {
             dead_letter_log: DeadLetterLog::default(),
             origin: QueueOrigin::User,
             outcomes_from: Timestamp(0),
+            deduplication_from: Timestamp(0),
+            next_payload: PayloadPosition(0),
             delayed_runs: VecDeque::new(),
             quota_namespace: None,
             arrival_time: ArrivalTime::default(),

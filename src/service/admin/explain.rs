@@ -508,6 +508,11 @@ impl Subject<'_> {
             BlockedReason::Delayed { until, cause } => {
                 return self.explain_delay(&subject_text, *until, *cause);
             }
+            BlockedReason::Successor => (
+                proto::BlockedReason::Busy,
+                format!("{subject_text} waits until an older message with its id has ended."),
+                format!("`bbq leases {queue}` shows who has that one."),
+            ),
             BlockedReason::Suspect { sequence, crashes, held } => (
                 proto::BlockedReason::Busy,
                 format!(
@@ -824,9 +829,6 @@ impl Subject<'_> {
         let until = self.format_time(until);
         let mut explanation = match cause {
             DelayCause::Own => format!("{subject_text} is delayed for another {remaining}, until {until}."),
-            DelayCause::Predecessor => {
-                format!("{subject_text} waits until an older message with its id has ended.")
-            }
             DelayCause::Queue(delay) => format!(
                 "{subject_text} is delayed for another {remaining}, until {until}, because queue {queue} \
                  delays every message by {delay}."
@@ -862,13 +864,11 @@ impl Subject<'_> {
                     pluralize(attempts_max.into(), "attempt")
                 ),
                 DelayCause::Own | DelayCause::Snooze => format!("{promote}."),
-                DelayCause::Predecessor => format!("`bbq leases {queue}` shows who has that one."),
             }
         });
         let reason = match cause {
             DelayCause::Retry { .. } => proto::BlockedReason::Retrying,
             DelayCause::Own | DelayCause::Queue(_) | DelayCause::Snooze => proto::BlockedReason::Scheduled,
-            DelayCause::Predecessor => proto::BlockedReason::Busy,
         };
         Explanation { reason, explanation, advice }
     }

@@ -52,6 +52,7 @@ struct Scan {
     group_id: String,
     /// In lower case.
     search: String,
+    kind: String,
     /// Where the next step starts. `None` at the end.
     position: Option<(Place, Sequence)>,
     dead_letters_end: Sequence,
@@ -69,12 +70,17 @@ impl Scan {
     ) -> Result<Self, Status> {
         let queue = validate::queue_name("queue", queue)?;
         services.authorize(caller, &[Permission::Manage], &queue)?;
-        let proto::FailureFilter { group_id, search } = filter.unwrap_or_default();
+        let proto::FailureFilter { group_id, search, kind } = filter.unwrap_or_default();
         validate::max_len("filter.search", &search, SEARCH_BYTES_MAX)?;
         validate::max_len("filter.group_id", &group_id, SEARCH_BYTES_MAX)?;
+        validate::kind("filter.kind", &kind)?;
         // The text can be part of a body, which the audit log must not hold.
         let searches = if search.is_empty() { "" } else { "search" };
-        caller.audit.set_request(&[audit::labelled("group", &group_id), searches.to_owned()]);
+        caller.audit.set_request(&[
+            audit::labelled("group", &group_id),
+            audit::labelled("kind", &kind),
+            searches.to_owned(),
+        ]);
         let resumed = match page_token {
             "" => None,
             token => Some(parse_page_token(token).ok_or_else(|| {
@@ -98,6 +104,7 @@ impl Scan {
             dead_letter_queue,
             group_id,
             search,
+            kind,
             position,
             dead_letters_end,
             messages: 0,
@@ -169,11 +176,12 @@ impl Scan {
             failure.error = reason;
         }
         let summary = summarize(&failure.error);
-        let proto::Message { body, fairness_key, .. } =
+        let proto::Message { body, fairness_key, id, kind, .. } =
             proto::Message::decode(wire.message).unwrap_or_default();
         let contains =
             |text: &[u8]| memchr::memmem::find(&text.to_ascii_lowercase(), self.search.as_bytes()).is_some();
         let is_match = (self.group_id.is_empty() || self.group_id == group_id(&summary))
+            && (self.kind.is_empty() || self.kind == kind)
             && (self.search.is_empty()
                 || [failure.error.as_bytes(), &body, fairness_key.as_bytes()].into_iter().any(contains));
         let description = is_match.then(|| proto::FailedMessage {
@@ -184,6 +192,8 @@ impl Scan {
             failure: Some(failure),
             retry_at: wire.ready_at.filter(|_| !dead),
             body_prefix: body[..body.len().min(BODY_PREFIX_BYTES)].to_vec().into(),
+            id,
+            kind,
         })?;
         Some(Match { peeked, summary, description })
     }
@@ -292,6 +302,7 @@ impl Services {
                     message,
                     sub_queue,
                     to: scan.queue.clone(),
+                    if_replaced: bbq_broker::IfReplaced::Skip,
                 };
                 let moves: Vec<_> = peeked.map(to_move).collect();
                 if !moves.is_empty() {
@@ -310,10 +321,12 @@ impl Services {
         caller: &Caller,
         request: proto::DeleteFailuresRequest,
     ) -> Result<proto::DeleteFailuresResponse, Status> {
-        if request.filter.as_ref().is_none_or(|it| it.group_id.is_empty() && it.search.is_empty()) {
-            return Err(
-                InvalidField::new("filter", "select the messages to delete by group_id or search").into()
-            );
+        if request.filter.as_ref().is_none_or(|it| *it == proto::FailureFilter::default()) {
+            return Err(InvalidField::new(
+                "filter",
+                "select the messages to delete by group_id, kind or search",
+            )
+            .into());
         }
         let scan = Scan::start(self, caller, &request.queue, request.filter, &request.page_token).await?;
         Self::delete_matches(caller, scan).await.map_err(|status| maybe_applied(&status))

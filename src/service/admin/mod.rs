@@ -18,7 +18,9 @@ mod watch;
 use std::str::FromStr;
 
 use bbq_broker::{BrokerError, NewQueue, PageRequest, Patch, QueueView, RunMode, UpdatedQueue, Waiting};
-use bbq_types::{LabelChange, Labels, QueueName, QueueRecord, QueueSettings, SettingsField, WallTime};
+use bbq_types::{
+    LabelChange, Labels, QueueName, QueueRecord, QueueSettings, Sequence, SettingsField, WallTime,
+};
 use tonic::{Request, Response, Status};
 
 use self::selection::{Filter, Selection};
@@ -27,7 +29,7 @@ use super::caller::{Caller, Permission, VIEW_PERMISSIONS};
 use super::response::{KeepAlive, ResponseStream};
 use super::status::InvalidField;
 use super::stubs::admin_service_server::AdminService;
-use super::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
+use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use super::{LIST_PAGE_BYTES, Services, audit, proto, validate, wire};
 
 /// The default page size of `PeekMessages`.
@@ -97,6 +99,27 @@ impl Services {
             oldest => oldest?,
         };
         Ok(oldest.map(|at| self.broker.clock().wall(at)))
+    }
+
+    /// Completes `leases`, which are in sequence order, as far as one page of their messages goes.
+    async fn add_ids_and_kinds(
+        &self,
+        caller: &Caller,
+        queue: QueueName,
+        leases: &mut [proto::Lease],
+    ) -> Result<(), Status> {
+        if leases.is_empty() {
+            return Ok(());
+        }
+        let _permit = self.read_permit(caller)?;
+        let sequences = leases.iter().map(|lease| Sequence(lease.sequence)).collect();
+        for peeked in self.broker.find(queue, sequences, PAGE_BYTES_MAX).await?.items {
+            if let Ok(index) = leases.binary_search_by_key(&peeked.message.sequence.0, |lease| lease.sequence)
+            {
+                (leases[index].id, leases[index].kind) = peeked.message.content.id_and_kind();
+            }
+        }
+        Ok(())
     }
 
     async fn peek(
@@ -225,12 +248,13 @@ impl AdminService for Services {
         services.authorize(&caller, &[Permission::Manage], &queue)?;
         let page_request = validate::page_request(&request.page_token, request.page_size, PAGE_SIZE_DEFAULT)?;
         let list = async {
-            let page = services.broker.leases(queue, page_request).await?;
+            let page = services.broker.leases(queue.clone(), page_request).await?;
             let clock = self.broker.clock();
-            Ok(proto::ListLeasesResponse {
-                leases: page.items.into_iter().map(|item| wire::lease_to_proto(item, clock)).collect(),
-                next_page_token: wire::page_token(page.next),
-            })
+            let mut leases: Vec<_> =
+                page.items.into_iter().map(|item| wire::lease_to_proto(item, clock)).collect();
+            // An operator needs the leases most of all when the disk fails or the server is busy.
+            _ = services.add_ids_and_kinds(&caller, queue, &mut leases).await;
+            Ok(proto::ListLeasesResponse { leases, next_page_token: wire::page_token(page.next) })
         };
         services.page(&caller, LIST_PAGE_BYTES, list).await
     }

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use bbq_api::reason::maybe_applied;
 use bbq_broker::{
-    BrokerError, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage, QueueView,
-    dead_letter_attribute, dead_letter_source,
+    BrokerError, IfReplaced, MessageMove, MessageState, MoveResult, Page, PageRequest, PeekedMessage,
+    QueueView, dead_letter_attribute, dead_letter_source,
 };
 use bbq_types::{QueueName, QueueOrigin, QueueRecord, REASON_DISK_DAMAGE, Sequence};
 use futures_util::stream::try_unfold;
@@ -284,12 +284,15 @@ impl RedriveRun {
         if message.content.is_lost() || reason.as_deref() == Some(REASON_DISK_DAMAGE) {
             return Ok(None);
         }
+        // An old version of a job must not run after a newer one, unless the caller singles it out for another queue.
+        let is_singled_out = self.selected.is_some() && self.target.is_some() && self.target != source;
+        let if_replaced = if is_singled_out { IfReplaced::Move } else { IfReplaced::Skip };
         let target = self.target.clone().or(source);
         let Some(target) = target.filter(|target| *target != self.queue) else { return Ok(None) };
         if self.target.is_none() && !self.source_exists(&target).await? {
             return Ok(None);
         }
-        Ok(Some(MessageMove { message, sub_queue, to: target }))
+        Ok(Some(MessageMove { message, sub_queue, to: target, if_replaced }))
     }
 
     async fn source_exists(&mut self, name: &QueueName) -> Result<bool, Status> {

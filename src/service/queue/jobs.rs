@@ -6,26 +6,33 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bbq_api::is_server_attribute;
 use bbq_broker::{
     Cancellation, ClockView, JobRef, JobState, JobStatus, LogKey, PageRequest, Results, Settlement, WaitFor,
+    dead_letter_attribute,
 };
 use bbq_limits::{FairSemaphore, Permit};
-use bbq_types::{AckResult, Duration, FairShare, OutcomeKind, PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, Receipt};
+use bbq_types::{
+    AckResult, Content, Duration, FairShare, OutcomeKind, PROGRESS_BYTES_MAX, QueueName, RESULT_BYTES_MAX,
+    Receipt,
+};
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
+use tonic::{Code, Response, Status};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::service::caller::{Caller, Permission};
 use crate::service::status::InvalidField;
-use crate::service::validate::{ID_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
-use crate::service::{Services, digest, proto, validate, wire};
+use crate::service::validate::{ID_BYTES_MAX, PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
+use crate::service::{Services, audit, digest, proto, validate, wire};
 
 /// A connection carries 1,024 calls.
 const WAITING_PER_CONNECTION_MAX: u64 = 500;
 /// How long a call that could not wait should pause.
 const RETRY_AFTER: Duration = Duration::seconds(1);
+/// How often `GetMessage` looks for a message that keeps moving, before it answers without it.
+const READ_TRIES_MAX: usize = 3;
 
 /// The `GetMessage` calls that are waiting.
 #[derive(Clone)]
@@ -76,22 +83,112 @@ impl Services {
         &mut self,
         caller: &Caller,
         request: proto::GetMessageRequest,
-    ) -> Result<proto::GetMessageResponse, Status> {
+    ) -> Result<Response<proto::GetMessageResponse>, Status> {
         let job = self.authorize_job(caller, &request.queue, request.id)?;
         let wait = validate::wait(request.wait)?;
+        let (status, pause) = self.await_status(caller, &job, wait, request.version).await?;
+        let retry_after = pause.map(wire::duration);
+        if request.include_message {
+            // Memory is reserved only now, so that a waiting call holds none.
+            let build = async {
+                let (status, content) = self.follow_message(&job, status).await?;
+                let response = self.job_response(caller, &job, status, content.as_ref());
+                let message = content.and_then(|content| visible_message(caller, &job, &content));
+                if message.is_some() {
+                    caller.audit.set_result("read the message");
+                }
+                Ok(proto::GetMessageResponse { retry_after, message, ..response })
+            };
+            return self.large_page(caller, build).await;
+        }
+        // The status is still useful without its error text, so this read may fail.
+        let permit = lacks_error(&status).then(|| self.read_permit(caller).ok()).flatten();
+        let content = match permit {
+            Some(_permit) => self.read_message(&status).await.unwrap_or_default(),
+            None => None,
+        };
+        let response = self.job_response(caller, &job, status, content.as_ref());
+        Ok(Response::new(proto::GetMessageResponse { retry_after, ..response }))
+    }
+
+    /// The message of a job, if it is still where `status` says.
+    async fn read_message(&self, status: &JobStatus) -> Result<Option<Content>, Status> {
+        let Some((queue, sequence)) = status.location.clone() else { return Ok(None) };
+        let found = match self.broker.find(queue, vec![sequence], PAGE_BYTES_MAX).await.map_err(Status::from)
+        {
+            // The queue has just been deleted.
+            Err(error) if error.code() == Code::NotFound => None,
+            page => page?.items.pop(),
+        };
+        // A queue that was deleted and created again reuses its sequence numbers.
+        Ok(found.map(|peeked| peeked.message.content).filter(|content| content.id_and_kind().0 == status.id))
+    }
+
+    /// Reads the message of a job that may have moved or finished since `status`. Returns the status that goes with it.
+    async fn follow_message(
+        &self,
+        job: &JobRef,
+        mut status: JobStatus,
+    ) -> Result<(JobStatus, Option<Content>), Status> {
+        for _ in 0..READ_TRIES_MAX {
+            let content = self.read_message(&status).await?;
+            if content.is_some() || status.location.is_none() {
+                return Ok((status, content));
+            }
+            (status, _) = self.broker.job(job.clone(), None).await?;
+        }
+        Ok((status, None))
+    }
+
+    /// Builds a response without `message` and `retry_after`, and reports the read to the audit log.
+    fn job_response(
+        &self,
+        caller: &Caller,
+        job: &JobRef,
+        mut status: JobStatus,
+        content: Option<&Content>,
+    ) -> proto::GetMessageResponse {
+        if !is_publisher(caller, &status) {
+            caller.audit.set_request(&[audit::labelled("id", &job.id)]);
+        }
+        if lacks_error(&status) {
+            status.last_error = content.and_then(|it| dead_letter_attribute(it, "error")).map(Into::into);
+        }
+        let is_visible = |queue: &QueueName| {
+            queue.without_dead_letter_suffix() == Some(job.queue.as_str()) || caller.can_see(queue)
+        };
+        let dead_letter =
+            status.location.take().filter(|(queue, _)| *queue != job.queue && is_visible(queue));
+        let (dead_letter_queue, dead_letter_sequence) =
+            dead_letter.map(|(queue, sequence)| (queue.to_string(), sequence.0)).unwrap_or_default();
+        proto::GetMessageResponse {
+            status: Some(status_to_proto(status, self.broker.clock())),
+            dead_letter_queue,
+            dead_letter_sequence,
+            ..proto::GetMessageResponse::default()
+        }
+    }
+
+    /// Waits until the job finishes, or differs from a `version` other than 0. If there is no room to wait, also
+    /// returns how long the caller should pause.
+    async fn await_status(
+        &self,
+        caller: &Caller,
+        job: &JobRef,
+        wait: Duration,
+        version: u64,
+    ) -> Result<(JobStatus, Option<Duration>), Status> {
         let deadline = Instant::now() + wait.into();
         let permits = (wait > Duration(0)).then(|| self.waiting_calls.admit(caller));
-        let wait_for = if request.version == 0 { WaitFor::Outcome } else { WaitFor::AnyChange };
+        let wait_for = if version == 0 { WaitFor::Outcome } else { WaitFor::AnyChange };
         let mut wait_for = matches!(permits, Some(Some(_))).then_some(wait_for);
         loop {
             let (status, changed) = self.broker.job(job.clone(), wait_for).await?;
-            let is_finished = status.is_finished();
-            let status = status_to_proto(status, self.broker.clock());
-            let is_answer = is_finished || request.version != 0 && request.version != status.version;
+            let is_answer = status.is_finished()
+                || version != 0 && version != status_to_proto(status.clone(), self.broker.clock()).version;
             let Some(changed) = changed.filter(|_| !is_answer) else {
                 let has_no_room = !is_answer && matches!(permits, Some(None));
-                let retry_after = has_no_room.then(|| wire::duration(RETRY_AFTER));
-                return Ok(proto::GetMessageResponse { status: Some(status), retry_after });
+                return Ok((status, has_no_room.then_some(RETRY_AFTER)));
             };
             if timeout_at(deadline, changed).await.is_err() || Instant::now() >= deadline {
                 wait_for = None;
@@ -105,12 +202,25 @@ impl Services {
         request: proto::CancelMessageRequest,
     ) -> Result<proto::CancelMessageResponse, Status> {
         let job = self.authorize_job(caller, &request.queue, request.id)?;
-        let (cancellation, status) = self.broker.cancel_job(job).await?;
+        // A cancel takes effect even if its caller hangs up, so it is audited until it is known to be harmless.
+        if job.only_if_published_by.is_none() {
+            caller.audit.set_request(&[audit::labelled("id", &job.id)]);
+        }
+        let reply = self.broker.cancel_job(job).await.map_err(Status::from);
+        let is_harmless = match &reply {
+            Ok((_, status)) => is_publisher(caller, status),
+            Err(error) => error.code() == Code::NotFound,
+        };
+        if is_harmless {
+            caller.audit.set_request(&[]);
+        }
+        let (cancellation, status) = reply?;
         let result = match cancellation {
             Cancellation::Cancelled => proto::CancelResult::Cancelled,
             Cancellation::Requested => proto::CancelResult::Requested,
             Cancellation::TooLate => proto::CancelResult::TooLate,
         };
+        caller.audit.set_result(result.as_str_name().trim_start_matches("CANCEL_RESULT_"));
         Ok(proto::CancelMessageResponse {
             result: result.into(),
             status: Some(status_to_proto(status, self.broker.clock())),
@@ -147,12 +257,43 @@ impl Services {
     }
 }
 
+fn is_publisher(caller: &Caller, status: &JobStatus) -> bool {
+    status.publisher == digest::of_publisher(&caller.identity.name)
+}
+
+/// Whether a dead job has no error text. The text expires with the outcome, but the dead letter has a copy.
+fn lacks_error(status: &JobStatus) -> bool {
+    matches!(status.state, JobState::Finished { kind: OutcomeKind::DeadLettered, .. })
+        && status.last_error.as_deref().is_none_or(str::is_empty)
+}
+
+/// The server's attributes include the name and address of a worker, which a mere publisher may not see.
+fn visible_message(caller: &Caller, job: &JobRef, content: &Content) -> Option<proto::Message> {
+    let mut message = proto::Message::decode(content.message()).ok()?;
+    if !caller.can_manage(&job.queue) {
+        message.attributes.retain(|key, _| !is_server_attribute(key));
+    }
+    Some(message)
+}
+
 fn status_to_proto(status: JobStatus, clock: &ClockView) -> proto::MessageStatus {
-    let JobStatus { id, state, sequence, published_at, started_at, attempts, last_error, progress, result } =
-        status;
+    let JobStatus {
+        id,
+        kind,
+        state,
+        sequence,
+        published_at,
+        started_at,
+        attempts,
+        last_error,
+        progress,
+        result,
+        ..
+    } = status;
     let time = |at| wire::timestamp(clock.wall(at));
     let mut status = proto::MessageStatus {
         id,
+        kind,
         sequence: sequence.0,
         published_at: Some(time(published_at)),
         started_at: started_at.map(time),

@@ -82,7 +82,7 @@ impl QueueService for Services {
         request: Request<proto::GetMessageRequest>,
     ) -> Result<Response<proto::GetMessageResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
-        services.describe_message(&caller, request.into_inner()).await.map(Response::new)
+        services.describe_message(&caller, request.into_inner()).await
     }
 
     async fn cancel_message(

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_broker::{
-    BrokerError, BrokerSettings, Handle, MessageMove, MessageState, PageRequest, PeekedMessage, QueueView,
-    SelectedMessage,
+    BrokerError, BrokerSettings, Handle, IfReplaced, MessageMove, MessageState, PageRequest, PeekedMessage,
+    QueueView, SelectedMessage,
 };
 use bbq_engine::{Footprint, TOMBSTONE_BYTES};
 use bbq_harness::workload::queues::name;
@@ -24,8 +24,6 @@ const DELAY_SLACK_MS: u64 = DELAY_MAX_MS / 1000;
 const EXPIRY_SLACK_MS: u64 = 200;
 /// When the server looks again at an expired message that was leased, or whose dead-letter queue was full.
 const EXPIRY_RETRY_MS: u64 = 1000;
-/// How long the server sets a successor aside while its predecessor runs.
-const SUCCESSOR_PAUSE_MS: u64 = 5000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Amount {
@@ -72,9 +70,7 @@ impl Books {
         if plan.settings.ordering == Ordering::Unordered {
             queue.lateness = paging::lateness_ms(broker);
         }
-        if broker.paging_threshold_bytes < BrokerSettings::default().paging_threshold_bytes {
-            queue.successor_lateness = SUCCESSOR_PAUSE_MS + paging::lateness_ms(broker);
-        }
+        queue.cancel_grace = broker.cancel_grace_ms;
         queue.is_short_of_memory = broker.state_bytes == STATE_BYTES_MIN
             || broker.tracked_bytes_max < BrokerSettings::default().tracked_bytes_max;
         Self {
@@ -112,7 +108,7 @@ impl Books {
         assert_eq!(sequence, queue.next_sequence, "{name} has not stored {job:?} with {envelope:?}");
         queue.deduplication_ids.extend(envelope.deduplication.map(|id| (id, (sequence, now))));
         if let Some(id) = envelope.id {
-            queue.take_id(id.hash, job, log);
+            queue.take_id(id.hash, now, log);
         }
         queue.incoming = queue.incoming.plus(Amount::of([content.size().into()]));
         let is_ordered = queue.settings.ordering != Ordering::Unordered;
@@ -122,6 +118,7 @@ impl Books {
         entry.ready = (ready_at, if ready_at > now { ready_at + slack } else { now });
         entry.expires = entry.expires.into_iter().chain(envelope.time_to_live.map(|it| now + it.0)).min();
         log.note("published", format_args!("{name} {sequence}: {job:?}, {envelope:?}"));
+        queue.inherit_place(sequence, log);
     }
 
     /// Whether the queue has reason to refuse a publish of `amount`.
@@ -176,14 +173,14 @@ impl Books {
         let now = log.now;
         log.note("promoted", format_args!("{name} {sequence}"));
         let promoted = handle.promote_messages(name.clone(), vec![Sequence(sequence)]).await.unwrap();
-        let may_be_paused = self.queue.awaits_predecessor(&self.queue.entries[&sequence]);
-        let Entry { ready, .. } = self.queue.entry(sequence);
-        let expected = u64::from(now < ready.0)..=u64::from(now < ready.1 || may_be_paused);
+        let entry = self.queue.entry(sequence);
+        let ready = entry.ready;
+        let expected = u64::from(now < ready.0)..=u64::from(now < ready.1);
         assert!(expected.contains(&promoted), "{promoted} of {name} {sequence} promoted, ready at {ready:?}");
-        *ready = (ready.0.min(now), ready.1.min(now));
+        entry.promote(now);
     }
 
-    /// Moves the dead letters back, as far as they fit and no other message has their id.
+    /// Moves the dead letters back, as far as they fit and their ids still refer to them.
     pub async fn redrive(&mut self, handle: &Handle, log: &mut Log) {
         if self.dead_letters.entries.is_empty() {
             return;
@@ -194,6 +191,7 @@ impl Books {
             message: message.clone(),
             sub_queue: *sub_queue,
             to: name.clone(),
+            if_replaced: IfReplaced::Skip,
         });
         let moved = handle.move_messages(self.dead_letters.name.clone(), moves.collect()).await.unwrap();
         log.note("redrives", format_args!("{name}: {moved:?}"));
@@ -205,21 +203,30 @@ impl Books {
         for (&sequence, PeekedMessage { message, sub_queue, .. }) in dead_letters.iter().take(handled) {
             let Entry { job, size, .. } = self.dead_letters.entries[&sequence];
             let id = message.content.envelope().and_then(|envelope| envelope.id).map(|id| id.hash);
-            let (must_stay, may_stay) =
-                id.map_or((false, false), |id| self.queue.supersedes(id, job, log.now));
-            if stayed.contains_key(&sequence) {
-                assert!(
-                    may_stay,
-                    "{job:?} was not redriven, although {name} has no newer message with its id"
-                );
+            let owner = id.map(|id| self.queue.owners[&id]);
+            let location = Some((self.dead_letters.name.clone(), Sequence(sequence)));
+            let is_superseded = owner.is_some_and(|owner| self.queue.location(owner) != location);
+            assert_eq!(
+                stayed.contains_key(&sequence),
+                is_superseded,
+                "whether {job:?} stays, whose id refers to {name} {owner:?}"
+            );
+            if owner.is_some_and(|owner| self.queue.is_past_retention(owner, log.now)) {
+                log.count(if is_superseded {
+                    "superseded after the retention"
+                } else {
+                    "redriven after the retention"
+                });
+            }
+            if is_superseded {
                 log.count("superseded");
                 continue;
             }
-            assert!(!must_stay, "{job:?} was redriven, although {name} has another message with its id");
             self.dead_letters.remove(sequence, OutcomeKind::Moved, (log.now, log.now));
-            if let Some(id) = id {
+            if let Some((id, owner)) = id.zip(owner) {
                 log.count("redriven with an id");
-                self.queue.take_id(id, job, log);
+                let published_at = self.queue.named[&owner].published_at;
+                self.queue.take_id(id, published_at, log);
             }
             let ready = (log.now, log.now + self.queue.settings.delay.0 + DELAY_SLACK_MS);
             let entry = self.queue.append(job, &message.content, sub_queue.priority().number(), log.now);
@@ -318,6 +325,8 @@ impl Books {
             };
             assert!(entry.job.is_in(&message.content), "{name} {sequence} has another job's body");
             assert_eq!(number("attempts"), u64::from(entry.attempts), "the attempts of {name} {sequence}");
+            let ending = self.queue.endings.get_mut(&number("sequence")).expect("the message has left");
+            ending.dead_letter = Some((name.clone(), Sequence(sequence)));
             let mut entry = Entry::new(entry.job, message.content.size());
             entry.priority = sub_queue.priority().number();
             target.entries.insert(sequence, entry);
@@ -331,6 +340,9 @@ impl Books {
         target.next_sequence = new.end;
         let departed = target.audit(handle, &view, &BTreeSet::new(), log).await;
         assert!(departed.is_empty(), "dead letters have died in {name}");
+        for ending in self.queue.endings.values_mut() {
+            ending.dead_letter.take_if(|(_, sequence)| !target.entries.contains_key(&sequence.0));
+        }
     }
 }
 
@@ -343,6 +355,7 @@ impl Model {
     fn append(&mut self, job: Job, content: &Content, priority: u8, now: u64) -> &mut Entry {
         let mut entry = Entry::new(job, content.size());
         entry.id = content.envelope().and_then(|envelope| envelope.id).map(|id| id.hash);
+        entry.predecessor = entry.id.and_then(|id| self.running(id));
         entry.group = self.group_of(content.envelope().and_then(|envelope| envelope.key).map(|key| key.0[1]));
         if self.settings.ordering == Ordering::Unordered {
             (entry.priority, entry.fairness_key) = (priority, content.fairness_key().map(|key| key.0.get()));
@@ -412,7 +425,8 @@ impl Model {
                         log.count("expired beside pages");
                     }
                     self.dropped.expired += 1;
-                    self.remove(sequence, OutcomeKind::Expired, since_audit);
+                    let gone = self.remove(sequence, OutcomeKind::Expired, since_audit);
+                    self.resolve_owner(handle, sequence, &gone, now).await;
                 } else {
                     let may_drop = entry.lease.is_none() && self.settings.overflow == Overflow::DropOldest;
                     assert!(may_drop, "{name} {sequence} is lost: {entry:?}");
@@ -422,7 +436,9 @@ impl Model {
                     }
                     self.dropped.overflow += 1;
                     overdue.remove(&sequence);
-                    dropped.push(self.remove(sequence, OutcomeKind::Overflow, since_audit));
+                    let gone = self.remove(sequence, OutcomeKind::Overflow, since_audit);
+                    self.resolve_owner(handle, sequence, &gone, now).await;
+                    dropped.push(gone);
                 }
             }
         }
@@ -430,6 +446,7 @@ impl Model {
         overdue.retain(|sequence, _| !self.entries.contains_key(sequence));
         self.check_limits(amount, &dropped, &departed, &overdue, delivered, now);
         self.entries.values_mut().for_each(|entry| entry.is_new = false);
+        self.waited_before.clear();
         (self.incoming, self.has_pages) = (Amount::default(), view.footprint.pages > 0);
         departed
     }

@@ -1,6 +1,9 @@
 //! The rules for message ids and deduplication ids, and the calls that ask about an id.
 //!
 //! - Every status, outcome and answer to a cancellation agrees with what the model has seen happen.
+//! - An id refers to one message, its *owner*: the newest, or the running one if the newest is removed before it.
+//! - An owner is known until its retention ends, and beyond that while its dead letter exists. Only the dead letter
+//!   of an owner is redriven.
 //! - Two messages of one id never hold leases at once, which [`Model::deliver`] checks.
 //! - A REPLACE is always stored, and removes only older messages. From then on the `books` account for it, so it is
 //!   delivered unless it is replaced in turn, cancelled, expired, dropped, deleted or purged.
@@ -10,11 +13,13 @@
 use bbq_broker::{
     BrokerError, Cancellation, Changed, Handle, JobRef, JobState, JobStatus, LogKey, PageRequest, WaitFor,
 };
-use bbq_types::{AckResult, Envelope, IdClaim, IdHash, OutcomeKind, Receipt, Timestamp};
+use bbq_types::{
+    AckResult, Duration, Envelope, IdClaim, IdHash, Ordering, OutcomeKind, QueueName, QueueSettings, Receipt,
+    Sequence, Timestamp,
+};
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::model::{Entry, Model};
-use super::plan::Job;
 use super::{Log, START_MS};
 
 pub fn text_of(id: IdHash) -> String {
@@ -29,9 +34,8 @@ fn time_of(at: Timestamp) -> u64 {
 #[derive(Clone, Copy, Debug)]
 pub struct Named {
     id: IdHash,
-    job: Job,
     /// A redrive keeps it.
-    published_at: u64,
+    pub published_at: u64,
 }
 
 /// How a message has left its queue.
@@ -42,6 +46,10 @@ pub struct Ending {
     pub at: (u64, u64),
     /// Including one that was running.
     pub attempts: u32,
+    /// See [`Entry::started_at`].
+    pub started_at: Option<u64>,
+    /// Where its dead letter is, as long as that exists.
+    pub dead_letter: Option<(QueueName, Sequence)>,
     pub result: AckResult,
     pub was_leased: bool,
     /// It had expired in a DROP_OLDEST queue, so either rule may have removed it.
@@ -49,9 +57,8 @@ pub struct Ending {
 }
 
 impl Ending {
-    /// A purge does not visit the messages that were never delivered. They get no time and are not listed, and are
-    /// forgotten by a checkpoint.
-    fn may_lack_time(&self) -> bool {
+    /// A purge lists only the messages that the server tracks, which it need not do before their first delivery.
+    fn may_be_unlisted(&self) -> bool {
         self.kind == OutcomeKind::Purged && !self.was_leased
     }
 
@@ -77,8 +84,8 @@ pub struct Watch {
 }
 
 impl Model {
-    fn newest(&self, id: IdHash) -> Option<u64> {
-        self.named.iter().rev().find(|(_, named)| named.id == id).map(|(&sequence, _)| sequence)
+    pub fn owner(&self, id: IdHash) -> Option<u64> {
+        self.owners.get(&id).copied()
     }
 
     /// The message that has a lease under `id`.
@@ -91,10 +98,16 @@ impl Model {
         entry.is_waiting() && entry.id.is_some_and(|id| self.running(id).is_some())
     }
 
-    /// The newest message with `id`, if it keeps others out.
-    fn unfinished(&self, id: IdHash) -> Option<u64> {
-        let is_unfinished = |it: &Entry| !it.is_dead && it.withdrawn_as != Some(OutcomeKind::Cancelled);
-        self.newest(id).filter(|sequence| self.entries.get(sequence).is_some_and(is_unfinished))
+    /// The owner of `id`, if it keeps others out.
+    pub fn unfinished(&self, id: IdHash) -> Option<u64> {
+        let is_unfinished = |it: &Entry| !it.is_dead && it.withdrawn_as.is_none();
+        self.owner(id).filter(|sequence| self.entries.get(sequence).is_some_and(is_unfinished))
+    }
+
+    /// Whether a `period` that began at `since` has not ended, under the current settings or any earlier ones.
+    fn is_within(&self, period: fn(&QueueSettings) -> Duration, since: u64, now: u64) -> bool {
+        now < since + period(&self.settings).0
+            && self.past_settings.iter().all(|(until, settings)| *until < since + period(settings).0)
     }
 
     /// The message of which one with `envelope` is a duplicate.
@@ -103,12 +116,14 @@ impl Model {
         kept.or_else(|| {
             let &(sequence, at) = self.deduplication_ids.get(&envelope.deduplication?)?;
             let is_taken = self.endings.get(&sequence).is_none_or(Ending::keeps_deduplication_id);
-            (is_taken && now < at + self.settings.deduplication_window.0).then_some(sequence)
+            (is_taken && self.is_within(|it| it.deduplication_window, at, now)).then_some(sequence)
         })
     }
 
     /// Gives `id` to the message that is appended next, and enters what that does to the older ones.
-    pub fn take_id(&mut self, id: IdHash, job: Job, log: &mut Log) {
+    pub fn take_id(&mut self, id: IdHash, published_at: u64, log: &mut Log) {
+        let waiting = self.waiting(id).map(|sequence| (sequence, self.entries[&sequence].clone()));
+        self.waited_before.entry(id).or_insert(waiting);
         if self.remove_if_waiting(id, OutcomeKind::Replaced, log.now) {
             log.count("replaced while waiting");
         }
@@ -116,58 +131,108 @@ impl Model {
             log.note("replaced while running", format_args!("{} {running}", self.name));
             self.entry(running).withdrawn_as.get_or_insert(OutcomeKind::Replaced);
         }
-        let published_at = self.first_published_at(job).unwrap_or(log.now);
-        self.named.insert(self.next_sequence, Named { id, job, published_at });
+        self.named.insert(self.next_sequence, Named { id, published_at });
+        self.owners.insert(id, self.next_sequence);
     }
 
-    fn first_published_at(&self, job: Job) -> Option<u64> {
-        self.named.values().find(|named| named.job == job).map(|named| named.published_at)
+    /// Gives a message that has just been published the place of the one that it replaces, if both are ready and
+    /// have the same priority and fairness key.
+    pub fn inherit_place(&mut self, sequence: u64, log: &mut Log) {
+        let now = log.now;
+        let new = &self.entries[&sequence];
+        let Some((replaced, old)) = new.id.and_then(|id| self.waited_before.get(&id)?.clone()) else {
+            return;
+        };
+        let is_alike = (old.priority, old.fairness_key) == (new.priority, new.fairness_key);
+        if self.settings.ordering != Ordering::Unordered || !is_alike || now < old.ready.0.max(new.ready.0) {
+            return;
+        }
+        // The old one's backoff may not be over, its turn may have come too early, or it had no known place.
+        let may_go_last = now < old.ready.1 || self.awaits_predecessor(&old) || old.is_suspect();
+        let new = self.entry(sequence);
+        if may_go_last {
+            new.kept_place = Some((old.place().0, now));
+            return;
+        }
+        new.kept_place = Some(old.place());
+        new.replaced = old.replaced;
+        new.replaced.push(replaced);
+        log.note("places inherited", format_args!("{} {sequence} from {replaced}", self.name));
+    }
+
+    fn waiting(&self, id: IdHash) -> Option<u64> {
+        self.owner(id).filter(|it| self.entries.get(it).is_some_and(Entry::is_waiting))
     }
 
     fn remove_if_waiting(&mut self, id: IdHash, kind: OutcomeKind, now: u64) -> bool {
-        let waiting = self.newest(id).filter(|it| self.entries.get(it).is_some_and(Entry::is_waiting));
-        waiting.map(|sequence| self.remove(sequence, kind, (now, now))).is_some()
+        self.waiting(id).map(|sequence| self.remove(sequence, kind, (now, now))).is_some()
     }
 
-    /// Whether the server must know a message, and whether it may.
-    fn is_retained(&self, sequence: u64, now: u64) -> (bool, bool) {
-        let Some(ending) = self.endings.get(&sequence) else { return (true, true) };
-        let retention = self.settings.outcome_retention.0;
-        (now < ending.at.0 + retention, now < ending.at.1 + retention || ending.may_lack_time())
+    /// An audit has found that the message `sequence` is `gone`. If it has expired, and its predecessor has only just
+    /// ended, either may have left last and so own the id. Asks the server which.
+    pub async fn resolve_owner(&mut self, handle: &Handle, sequence: u64, gone: &Entry, now: u64) {
+        let Some((id, predecessor)) = gone.id.zip(gone.predecessor) else { return };
+        let has_just_ended = self.endings.get(&predecessor).is_some_and(|it| it.at.1 == now);
+        if has_just_ended && gone.has_expired(now) && self.owner(id) == Some(sequence) {
+            let (status, _) = handle.job(self.job_ref(id), None).await.unwrap();
+            let owner = status.sequence.0;
+            assert!(owner == sequence || owner == predecessor, "{} {sequence} has {status:?}", self.name);
+            self.owners.insert(id, owner);
+        }
     }
 
-    /// Whether a redrive must leave the dead letter of `job` where it is, and whether it may.
-    pub fn supersedes(&self, id: IdHash, job: Job, now: u64) -> (bool, bool) {
-        let Some(newest) = self.newest(id) else { return (false, false) };
-        if self.unfinished(id).is_some() {
+    /// Whether an outcome is certainly within its retention, and whether it may be.
+    fn is_retained(&self, ending: &Ending, now: u64) -> (bool, bool) {
+        let is_within = |since| self.is_within(|it| it.outcome_retention, since, now);
+        (is_within(ending.at.0), is_within(ending.at.1))
+    }
+
+    /// Where a message or its dead letter is.
+    pub fn location(&self, sequence: u64) -> Option<(QueueName, Sequence)> {
+        match self.endings.get(&sequence) {
+            Some(ending) => ending.dead_letter.clone(),
+            None => Some((self.name.clone(), Sequence(sequence))),
+        }
+    }
+
+    /// Whether the server must know the `owner` of an id, and whether it may.
+    fn is_known(&self, owner: u64, log: &mut Log) -> (bool, bool) {
+        let Some(ending) = self.endings.get(&owner) else { return (true, true) };
+        let (must_know, may_know) = self.is_retained(ending, log.now);
+        if ending.dead_letter.is_some() {
+            if !may_know {
+                log.count("dead letters read after the retention");
+            }
             return (true, true);
         }
-        let (must_know, may_know) = self.is_retained(newest, now);
-        let named = self.named[&newest];
-        let published_at = self.first_published_at(job).expect("a dead letter was published");
-        (
-            must_know && named.published_at > published_at,
-            may_know && named.published_at >= published_at && named.job != job,
-        )
+        if !may_know && log.now < ending.at.0 + self.settings.outcome_retention.0 {
+            log.count("outcomes forgotten before a raise");
+        }
+        (must_know, may_know)
+    }
+
+    /// Whether a message has left, and its retention has certainly ended.
+    pub fn is_past_retention(&self, sequence: u64, now: u64) -> bool {
+        self.endings.get(&sequence).is_some_and(|ending| !self.is_retained(ending, now).1)
     }
 
     fn job_ref(&self, id: IdHash) -> JobRef {
         JobRef { queue: self.name.clone(), id: text_of(id), hash: id, only_if_published_by: None }
     }
 
-    /// Checks whether the server knows `id`, and returns its newest message with the answer if it does.
+    /// Checks whether the server knows `id`, and returns its owner with the answer if it does.
     fn check_known<T>(&self, id: IdHash, answer: Result<T, BrokerError>, log: &mut Log) -> Option<(u64, T)> {
         let which = format!("{} {}", self.name, text_of(id));
-        let newest = self.newest(id);
-        let (must_know, may_know) = newest.map_or((false, false), |it| self.is_retained(it, log.now));
+        let owner = self.owner(id);
+        let (must_know, may_know) = owner.map_or((false, false), |it| self.is_known(it, log));
         match answer {
             Ok(answer) => {
-                assert!(may_know, "{which} is known, although its message {newest:?} should be forgotten");
-                newest.map(|newest| (newest, answer))
+                assert!(may_know, "{which} is known, although its message {owner:?} should be forgotten");
+                owner.map(|owner| (owner, answer))
             }
             Err(BrokerError::NoMessageWithId { .. }) => {
-                assert!(!must_know, "{which} is unknown, although it has the message {newest:?}");
-                log.count(if newest.is_some() { "outcomes forgotten" } else { "unknown ids" });
+                assert!(!must_know, "{which} is unknown, although it has the message {owner:?}");
+                log.count(if owner.is_some() { "outcomes forgotten" } else { "unknown ids" });
                 None
             }
             Err(error) => panic!("asking for {which} failed: {error:?}"),
@@ -175,10 +240,7 @@ impl Model {
     }
 
     fn check_status(&self, sequence: u64, status: &JobStatus, now: u64) {
-        let id = self.named[&sequence].id;
-        // A message that runs in place of its id's newest one shows that one's time.
-        let dated = self.newest(id).filter(|_| self.entries.contains_key(&sequence)).unwrap_or(sequence);
-        let published_at = self.named[&dated].published_at;
+        let Named { id, published_at } = self.named[&sequence];
         let which = format!("{} {sequence} has {status:?}", self.name);
         let identity = (status.sequence.0, &status.id, time_of(status.published_at));
         assert_eq!(identity, (sequence, &text_of(id), published_at), "{which}");
@@ -189,8 +251,9 @@ impl Model {
             };
             let is_either = matches!(kind, OutcomeKind::Expired | OutcomeKind::Overflow);
             let agrees = (kind == ending.kind || is_either && ending.is_expired_or_dropped)
-                && at.map_or(ending.may_lack_time(), |at| (ending.at.0..=ending.at.1).contains(&time_of(at)))
+                && at.is_some_and(|at| (ending.at.0..=ending.at.1).contains(&time_of(at)))
                 && (status.attempts, &status.result) == (ending.attempts, &ending.result)
+                && status.started_at.map(time_of) == ending.started_at
                 && status.progress.is_empty();
             return assert!(agrees, "{which}, but its outcome is {ending:?}");
         };
@@ -209,24 +272,28 @@ impl Model {
         };
         let agrees = has_state
             && status.attempts == entry.attempts + u32::from(entry.lease.is_some())
-            && status.started_at.map(time_of) == entry.lease.map(|lease| lease.granted)
+            && status.started_at.map(time_of) == entry.started_at()
             && status.progress == entry.progress.map_or(Vec::new(), |it| it.to_be_bytes().to_vec())
             && status.result == AckResult::None;
         assert!(agrees, "{which}, but is {entry:?}");
     }
 
-    /// The message that a status describes: the `newest` with `id`, unless that is gone and an older one runs.
-    fn described(&self, id: IdHash, newest: u64) -> u64 {
-        self.running(id).filter(|_| !self.entries.contains_key(&newest)).unwrap_or(newest)
+    /// Checks the status that the server gives for `id`.
+    fn check_owner_status(&self, id: IdHash, status: &JobStatus, log: &mut Log) {
+        let owner = self.owners[&id];
+        self.check_status(owner, status, log.now);
+        assert_eq!(status.location, self.location(owner), "the location of {} {owner}", self.name);
+        if self.named.range(owner + 1..).any(|(_, named)| named.id == id) {
+            log.count("returned ids read");
+        }
     }
 
     /// Asks for the status of `id`.
     pub async fn get(&mut self, handle: &Handle, id: IdHash, wait_for: Option<WaitFor>, log: &mut Log) {
         let answer = handle.job(self.job_ref(id), wait_for).await;
-        let Some((newest, (status, changed))) = self.check_known(id, answer, log) else { return };
-        let sequence = self.described(id, newest);
+        let Some((sequence, (status, changed))) = self.check_known(id, answer, log) else { return };
         log.note("statuses", format_args!("{} {sequence}: {:?}", self.name, status.state));
-        self.check_status(sequence, &status, log.now);
+        self.check_owner_status(id, &status, log);
         if matches!(status.result, AckResult::Kept(_)) {
             log.count("results read");
         }
@@ -260,21 +327,27 @@ impl Model {
             log.count("refused for memory");
             return None;
         }
-        let (newest, (answer, status)) = self.check_known(id, answer, log)?;
+        let (owner, (answer, mut status)) = self.check_known(id, answer, log)?;
         self.remove_if_waiting(id, OutcomeKind::Cancelled, log.now);
         let running = self.running(id);
-        let is_cancelled = self.endings.get(&newest).is_some_and(|it| it.kind == OutcomeKind::Cancelled);
+        let is_cancelled = self.endings.get(&owner).is_some_and(|it| it.kind == OutcomeKind::Cancelled);
         let (what, expected) = match running {
             Some(running) => {
-                self.entry(running).withdrawn_as = Some(OutcomeKind::Cancelled);
+                let deadline = log.now + self.cancel_grace;
+                let entry = self.entry(running);
+                entry.withdrawn_as = Some(OutcomeKind::Cancelled);
+                entry.cancel_deadline.get_or_insert(deadline);
                 ("cancelled while running", Cancellation::Requested)
             }
             None if is_cancelled => ("cancelled", Cancellation::Cancelled),
             None => ("cancelled too late", Cancellation::TooLate),
         };
-        log.note(what, format_args!("{} {newest}, running: {running:?}", self.name));
-        assert_eq!(answer, expected, "the answer to the cancellation of {} {newest}", self.name);
-        self.check_status(self.described(id, newest), &status, log.now);
+        log.note(what, format_args!("{} {owner}, running: {running:?}", self.name));
+        assert_eq!(answer, expected, "the answer to the cancellation of {} {owner}", self.name);
+        // If the id has just returned to the running message, this one answer still has the successor's time.
+        assert_eq!(time_of(status.published_at), self.named[&owner].published_at, "{status:?}");
+        status.published_at = Timestamp(START_MS + self.named[&self.owners[&id]].published_at);
+        self.check_owner_status(id, &status, log);
         running
     }
 
@@ -315,7 +388,7 @@ impl Model {
             let JobState::Finished { at: Some(at), .. } = status.state else {
                 panic!("{name} lists {status:?}")
             };
-            let ending = self.endings.get(&sequence).filter(|_| self.is_retained(sequence, log.now).1);
+            let ending = self.endings.get(&sequence).filter(|it| self.is_retained(it, log.now).1);
             let Some(ending) = ending else { panic!("{name} lists {status:?}, which has no outcome") };
             // A list leaves the results out.
             if matches!(ending.result, AckResult::Kept(_)) && status.result == AckResult::None {
@@ -327,7 +400,7 @@ impl Model {
         }
         assert!(keys.is_sorted_by(|a, b| a > b), "{name} lists its outcomes out of order: {keys:?}");
         for (&sequence, ending) in self.endings.iter().filter(|(it, _)| self.named.contains_key(it)) {
-            let is_due = self.is_retained(sequence, log.now).0 && !ending.may_lack_time();
+            let is_due = self.is_retained(ending, log.now).0 && !ending.may_be_unlisted();
             let is_listed = keys.iter().any(|&(_, listed)| listed == sequence);
             assert!(is_listed || !is_due, "{name} does not list the outcome of {sequence}: {ending:?}");
         }

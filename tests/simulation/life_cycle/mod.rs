@@ -24,6 +24,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bbq_harness::workload::Tally;
 use bbq_harness::{env_number, scaled};
+use bbq_types::FairnessKey;
 use plan::{Kind, Plan};
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
@@ -45,6 +46,7 @@ const EXPECTED: &[&str] = &[
     "beyond the look-ahead",
     "blocked schedules paused",
     "bursts",
+    "cancel deadlines reached",
     "cancellations told",
     "cancelled",
     "cancelled too late",
@@ -55,6 +57,7 @@ const EXPECTED: &[&str] = &[
     "crashed as a suspect",
     "crashed with others",
     "dead letters",
+    "dead letters read after the retention",
     "dead letters waiting",
     "deleted",
     "delivered at most once",
@@ -73,6 +76,7 @@ const EXPECTED: &[&str] = &[
     "held by the limit on leases",
     "held by the rate limit",
     "ids beside pages",
+    "inherited places compared",
     "kept",
     "keys beside pages",
     "keys served beside others",
@@ -83,7 +87,9 @@ const EXPECTED: &[&str] = &[
     "missed times fired once",
     "orders compared",
     "outcomes forgotten",
+    "outcomes forgotten before a raise",
     "outcomes listed",
+    "places inherited",
     "probes",
     "progress read",
     "promoted",
@@ -100,6 +106,7 @@ const EXPECTED: &[&str] = &[
     "restored",
     "results read",
     "resumed",
+    "returned ids read",
     "revoked",
     "snoozed",
     "spared",
@@ -211,6 +218,41 @@ fn a_heavy_key_does_not_delay_the_others() {
         assert!(log.run(&Plan::with_heavy_key(&mut SmallRng::seed_from_u64(seed)), seed));
     }
     assert_eq!(log.tally.missing(&["keys served beside others"]), None);
+}
+
+#[test]
+fn a_job_that_is_replaced_for_ever_still_runs() {
+    let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
+    let runs = env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS).div_ceil(20);
+    for seed in first..first + runs {
+        let key = seed.is_multiple_of(2).then(|| FairnessKey::from(4_u128));
+        let mut log = Log::default();
+        assert!(log.run(&Plan::with_hot_job(&mut SmallRng::seed_from_u64(seed), key), seed));
+        assert_eq!(log.tally.missing(&["run while replaced for ever"]), None, "seed {seed}");
+    }
+}
+
+/// In random plans, a redrive rarely finds a dead letter with an id after its retention.
+#[test]
+fn a_dead_letter_keeps_its_id_after_the_retention() {
+    const EVENTS: &[&str] = &[
+        "dead letters read after the retention",
+        "redriven after the retention",
+        "superseded after the retention",
+    ];
+    let mut log = Log::default();
+    let has_all = (1..=20).any(|seed| {
+        assert!(log.run(&Plan::with_old_dead_letters(), seed));
+        log.tally.missing(EVENTS).is_none()
+    });
+    assert!(has_all, "{}", log.tally);
+}
+
+#[test]
+fn a_due_time_ends_the_backoff_of_an_unfinished_run() {
+    let mut log = Log::default();
+    assert!(log.run(&Plan::with_skipping_schedule(), 1));
+    assert_eq!(log.tally.missing(&["backoffs ended by a schedule"]), None);
 }
 
 /// In this plan, poison without a backoff asks for every delivery that the rate limit allows, and the read-ahead

@@ -138,6 +138,12 @@ pub struct Entry {
     pub id: Option<IdHash>,
     /// If it was cancelled or replaced during its lease: its outcome unless it is acked.
     pub withdrawn_as: Option<OutcomeKind>,
+    /// If it was cancelled during its lease: when that ends at the latest.
+    pub cancel_deadline: Option<u64>,
+    /// The message with its id that was leased when it arrived.
+    pub predecessor: Option<u64>,
+    /// The messages that have certainly had its place before it, oldest first.
+    pub replaced: Vec<u64>,
     /// The latest progress of its running attempt.
     pub progress: Option<u64>,
     pub size: u64,
@@ -159,10 +165,12 @@ pub struct Entry {
     pub is_new: bool,
     /// The leases that have ended and used no attempt.
     uncounted: u32,
-    /// If it was given back, the latest time at which it had become ready before. It keeps that place.
-    kept_place: Option<u64>,
+    /// Its [`Self::place`] if it was given back, or has replaced a ready message.
+    pub kept_place: Option<(u64, u64)>,
     /// When it last failed or its consumer crashed.
     failed_at: Option<u64>,
+    /// When the attempt began that ended at `failed_at`.
+    failure_started_at: u64,
     receipt: Option<Receipt>,
     lapsed: Option<Lapsed>,
     /// The consumers that crashed while they held it, since one survived it.
@@ -178,6 +186,9 @@ impl Entry {
             job,
             id: None,
             withdrawn_as: None,
+            cancel_deadline: None,
+            predecessor: None,
+            replaced: Vec::new(),
             progress: None,
             size: size.into(),
             priority: 0,
@@ -193,6 +204,7 @@ impl Entry {
             uncounted: 0,
             kept_place: None,
             failed_at: None,
+            failure_started_at: 0,
             receipt: None,
             lapsed: None,
             crashes: 0,
@@ -202,7 +214,23 @@ impl Entry {
 
     /// The earliest and the latest time that may count for its place among the ready messages.
     pub fn place(&self) -> (u64, u64) {
-        self.kept_place.map_or(self.ready, |latest| (0, latest))
+        self.kept_place.unwrap_or(self.ready)
+    }
+
+    /// When its running attempt began or, if it is dead, its last failed one.
+    pub fn started_at(&self) -> Option<u64> {
+        let failed = (self.is_dead && self.failed_at.is_some()).then_some(self.failure_started_at);
+        self.lease.map(|lease| lease.granted).or(failed)
+    }
+
+    /// When its lease ends, unless a call comes first.
+    fn lease_end(&self) -> Option<u64> {
+        self.lease.map(|lease| lease.deadline.min(self.cancel_deadline.unwrap_or(u64::MAX)))
+    }
+
+    /// Ends its delay or backoff, if it has one.
+    pub fn promote(&mut self, now: u64) {
+        self.ready = (self.ready.0.min(now), self.ready.1.min(now));
     }
 
     pub fn was_leased(&self) -> bool {
@@ -229,6 +257,8 @@ impl Entry {
 pub struct Model {
     pub name: QueueName,
     pub settings: QueueSettings,
+    /// The earlier settings, each with the time at which it was replaced.
+    pub past_settings: Vec<(u64, QueueSettings)>,
     /// By sequence.
     pub entries: BTreeMap<u64, Entry>,
     pub next_sequence: u64,
@@ -242,13 +272,17 @@ pub struct Model {
     pub deduplication_ids: BTreeMap<IdHash, (u64, u64)>,
     /// All messages that ever had an id, by sequence.
     pub named: BTreeMap<u64, Named>,
+    /// The message that each id refers to, even if the server has forgotten it.
+    pub owners: BTreeMap<IdHash, u64>,
+    /// For each id of the current publish, the message that waited under it before the call.
+    pub waited_before: BTreeMap<IdHash, Option<(u64, Entry)>>,
     /// All messages that have left, by sequence.
     pub endings: BTreeMap<u64, Ending>,
     pub watches: Vec<Watch>,
     /// The time of the last audit.
     pub audited_at: u64,
-    /// How long after the end of its predecessor a successor may become ready, because it was paged out.
-    pub successor_lateness: u64,
+    /// How long a lease may last after its message was first cancelled.
+    pub cancel_grace: u64,
     /// Whether the server may lack the memory to remove a message from the middle of a backlog.
     pub is_short_of_memory: bool,
     /// How late a delay may end, because its message was paged out.
@@ -272,6 +306,7 @@ impl Model {
             circuit: settings.circuit_breaker.map(Circuit::new),
             name,
             settings,
+            past_settings: Vec::new(),
             entries: BTreeMap::new(),
             next_sequence: 1,
             dead_letters: BTreeSet::new(),
@@ -279,10 +314,12 @@ impl Model {
             incoming: Amount::default(),
             deduplication_ids: BTreeMap::new(),
             named: BTreeMap::new(),
+            owners: BTreeMap::new(),
+            waited_before: BTreeMap::new(),
             endings: BTreeMap::new(),
             watches: Vec::new(),
             audited_at: 0,
-            successor_lateness: 0,
+            cancel_grace: 0,
             is_short_of_memory: false,
             lateness: 0,
             has_pages: false,
@@ -293,7 +330,7 @@ impl Model {
         }
     }
 
-    /// Replaces the settings. Only those of flow control may differ.
+    /// Replaces the settings. Only those of flow control and the retention of ids may differ.
     pub fn update(&mut self, settings: QueueSettings, now: u64) {
         if settings.rate_limit != self.settings.rate_limit {
             self.rate = settings.rate_limit.map(|limit| RateHistory::new(limit, Some(now)));
@@ -304,7 +341,7 @@ impl Model {
         if let Some(circuit) = self.circuit.as_mut().filter(|_| self.settings.paused && !settings.paused) {
             circuit.resume(now);
         }
-        self.settings = settings;
+        self.past_settings.push((now, std::mem::replace(&mut self.settings, settings)));
     }
 
     /// The ordering group of a message with this ordering key.
@@ -403,8 +440,7 @@ impl Model {
 
     /// The next time at which a lease or a delay ends, or flow control allows a delivery.
     pub fn next_deadline(&self, now: u64) -> Option<u64> {
-        let deadlines =
-            self.entries.values().map(|entry| entry.lease.map_or(entry.ready.1, |it| it.deadline));
+        let deadlines = self.entries.values().map(|entry| entry.lease_end().unwrap_or(entry.ready.1));
         let throttles = self
             .rate
             .iter()
@@ -420,15 +456,21 @@ impl Model {
     pub fn advance(&mut self, log: &mut Log) {
         let now = log.now;
         loop {
-            let first = self.leases().min_by_key(|(_, lease)| lease.deadline);
-            let Some((sequence, lease)) = first.filter(|(_, lease)| lease.deadline <= now) else { break };
+            let ends = self.entries.iter().filter_map(|(&sequence, it)| Some((it.lease_end()?, sequence)));
+            let Some((_, sequence)) = ends.min().filter(|&(at, _)| at <= now) else { break };
+            let entry = &self.entries[&sequence];
+            let lease = entry.lease.expect("the message is leased");
+            let is_cut_off = entry.cancel_deadline.is_some_and(|at| at <= now);
+            if is_cut_off {
+                log.count("cancel deadlines reached");
+            }
             let end = match lease.at_deadline {
-                _ if self.is_of_old_stream(&lease) && now < self.grace_end => {
+                _ if self.is_of_old_stream(&lease) && now < self.grace_end && !is_cut_off => {
                     self.entry(sequence).lease = Some(Lease { deadline: self.grace_end, ..lease });
                     continue;
                 }
                 _ if self.is_of_old_stream(&lease) => End::Unclaimed,
-                End::Expired if self.timeout(lease.granted) <= now => End::TimedOut,
+                End::Expired if is_cut_off || self.timeout(lease.granted) <= now => End::TimedOut,
                 end => end,
             };
             self.end(sequence, end, log);
@@ -517,6 +559,7 @@ impl Model {
         entry.lapsed = can_be_restored.then_some(Lapsed { lease, attempts, uncounted, crashes });
         if is_counted || end == End::Crash {
             entry.failed_at = Some(now);
+            entry.failure_started_at = lease.granted;
         }
         if is_counted && !is_excused {
             entry.attempts += 1;
@@ -535,7 +578,7 @@ impl Model {
             End::Nack(Retry::After(_) | Retry::Snooze(_) | Retry::Backoff) | End::Expired | End::TimedOut => {
                 None
             }
-            _ => Some(entry.place().1.min(lease.granted)),
+            _ => Some((0, entry.place().1.min(lease.granted))),
         };
         let lateness = if longest > 0 { self.lateness } else { 0 };
         (entry.waits_since, entry.ready) = (now, (now + shortest, now + longest + lateness));
@@ -583,6 +626,8 @@ impl Model {
             kind: if entry.is_dead && kind == OutcomeKind::Purged { OutcomeKind::Discarded } else { kind },
             at,
             attempts: entry.attempts + u32::from(entry.lease.is_some()),
+            started_at: entry.started_at(),
+            dead_letter: None,
             result: AckResult::None,
             was_leased: entry.was_leased(),
             is_expired_or_dropped: matches!(kind, OutcomeKind::Expired | OutcomeKind::Overflow)
@@ -590,10 +635,18 @@ impl Model {
                 && self.settings.overflow == Overflow::DropOldest,
         };
         self.endings.insert(sequence, ending);
-        if entry.withdrawn_as.is_some() {
-            for successor in self.entries.values_mut().filter(|it| it.id == entry.id && it.ready.0 <= at.1) {
-                successor.ready.1 = successor.ready.1.max(at.1 + self.successor_lateness);
-            }
+        // A successor whose turn has come meanwhile goes to the end. The model does not know whether it has.
+        for successor in self.entries.values_mut().filter(|it| it.predecessor == Some(sequence)) {
+            successor.ready.1 = successor.ready.1.max(at.1);
+            successor.kept_place = successor.kept_place.map(|(earliest, _)| (earliest, at.1));
+        }
+        // A successor that leaves first gives the id back, unless it lives on as a dead letter.
+        if let Some(id) = entry.id
+            && self.owner(id) == Some(sequence)
+            && kind != OutcomeKind::DeadLettered
+            && let Some(running) = self.running(id)
+        {
+            self.owners.insert(id, running);
         }
         entry
     }
@@ -821,7 +874,9 @@ impl Model {
         if self.is_at_most_once() && !holder.is_stream {
             log.count("delivered at most once");
             self.entry(sequence).attempts += 1;
-            return self.remove(sequence, OutcomeKind::Acked, (now, now));
+            let entry = self.remove(sequence, OutcomeKind::Acked, (now, now));
+            self.endings.entry(sequence).and_modify(|ending| ending.started_at = Some(now));
+            return entry;
         }
         let lease = self.new_lease(holder, now, now);
         let deadline = delivery.lease_expires_at.map(|at| at.0 - START_MS);

@@ -4,6 +4,8 @@
 //! - Within a priority, messages without a fairness key are served in the order in which they became ready. One
 //!   that was given back, by a consumer or after a crash, keeps its place at the front. With paging, the order
 //!   holds only roughly.
+//! - A message that replaces a ready one takes over its place, and the count of those that have overtaken it. So a
+//!   job that is replaced for ever still runs.
 //! - A heavy fairness key does not delay the other messages of its priority.
 //!
 //! Messages that became ready in the same millisecond may go in any order, and so may those that one call or timer
@@ -38,6 +40,11 @@ impl Order {
         if queue.settings.ordering != Ordering::Unordered {
             return;
         }
+        for (&sequence, entry) in &queue.entries {
+            if let Some(displacement) = entry.replaced.last().and_then(|old| self.displaced.remove(old)) {
+                self.displaced.insert(sequence, displacement);
+            }
+        }
         if self.had_pages || queue.has_pages {
             for &sequence in queue.entries.keys() {
                 self.displaced.entry(sequence).or_default();
@@ -54,6 +61,9 @@ impl Order {
                     continue;
                 }
                 log.count("orders compared");
+                if !entry.replaced.is_empty() || !passed.replaced.is_empty() {
+                    log.count("inherited places compared");
+                }
                 if entry.place().0 <= passed.place().1 {
                     continue;
                 }

@@ -8,8 +8,8 @@ use bbq_engine::TRACKED_BYTES;
 use bbq_harness::workload::queues::name;
 use bbq_store::StoreOptions;
 use bbq_types::{
-    CircuitBreaker, Content, DeliveryMode, Durability, Duration, Envelope, FairnessKey, Ordering, Overflow,
-    QueueName, QueueSettings, RateLimit, RetryBackoff, SettingsField,
+    CircuitBreaker, Content, DeliveryMode, Durability, Duration, Envelope, FairnessKey, IdClaim, MessageId,
+    Ordering, Overflow, PublisherId, QueueName, QueueSettings, RateLimit, RetryBackoff, SettingsField,
 };
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
@@ -109,7 +109,7 @@ pub struct Plan {
     pub sink: Option<QueuePlan>,
     pub broker: BrokerSettings,
     pub store: StoreOptions,
-    /// The envelope of the jobs of a heavy key, which the first queue gets before any others.
+    /// The envelope of the jobs of a backlog, which the first queue gets before any others.
     pub flood: Option<Envelope>,
     /// How long jobs are published and faults injected.
     pub storm: u64,
@@ -122,6 +122,8 @@ pub struct Plan {
     pub mix: Vec<(Kind, u32)>,
     /// How many different message ids the jobs have.
     pub ids: u128,
+    /// The time between two replacements of the *hot job*, which has [`first_id`] in the first queue.
+    pub replace_gap: Option<u64>,
 }
 
 impl Plan {
@@ -161,6 +163,7 @@ impl Plan {
             fault_gap: Some(pick(rng, &[1500, 4000, 10_000])),
             mix: kinds.map(|kind| (kind, pick(rng, &[0, 4, 12]))).into(),
             ids: 0,
+            replace_gap: None,
         };
         let plan = Self { broker: paging::draw(rng, plan.broker), ..plan };
         if rng.random_ratio(1, 3) { plan.with_tiny_limits(rng) } else { plan }
@@ -169,10 +172,11 @@ impl Plan {
     /// Gives half of the jobs one of a few ids, and most queues an `outcome_retention` that ends during the run.
     pub fn with_ids(mut self, rng: &mut SmallRng) -> Self {
         for QueuePlan { settings, .. } in &mut self.queues {
-            settings.outcome_retention =
-                Duration(pick(rng, &[1000, 4000, 15_000, settings.outcome_retention.0]));
+            settings.outcome_retention = draw_retention(rng);
         }
-        Self { ids: pick(rng, &[2, 4, 12]), ..self }
+        let ids = pick(rng, &[2, 4, 12]);
+        self.broker.cancel_grace_ms = pick(rng, &[50, 500, 4000, self.broker.cancel_grace_ms]);
+        Self { ids, replace_gap: rng.random_ratio(1, 3).then_some(700), ..self }
     }
 
     /// Lowers some of the server's limits so far that a few messages reach them.
@@ -233,6 +237,7 @@ impl Plan {
             fault_gap: None,
             mix: vec![(Kind::Killer, percent)],
             ids: 0,
+            replace_gap: None,
         }
     }
 
@@ -255,6 +260,39 @@ impl Plan {
         Self { flood: Some(flood), publish_gap: 4000, fault_gap: Some(1500), ..plan }
     }
 
+    /// Two workers stay about ten seconds behind, while the hot job is replaced ten times a second.
+    pub fn with_hot_job(rng: &mut SmallRng, fairness_key: Option<FairnessKey>) -> Self {
+        let mut plan = Self::with_killers(0, 18_000);
+        plan.workers = vec![WorkerOptions { concurrency: 1, credit: 1, ..plan.workers[0] }; 2];
+        plan.broker = paging::draw(rng, plan.broker);
+        let flood = Envelope { fairness_key, ..Envelope::default() };
+        Self { flood: Some(flood), publish_gap: 4000, replace_gap: Some(100), ..plan }
+    }
+
+    /// Most jobs are rejected, and their dead letters outlive their outcomes. Faults and redrives are frequent.
+    pub fn with_old_dead_letters() -> Self {
+        let mut plan = Self::with_killers(0, 30_000);
+        plan.queues[0].settings.outcome_retention = Duration(1000);
+        plan.store.checkpoint_interval_ms = 1000;
+        Self { mix: vec![(Kind::Hopeless, 70)], publish_gap: 1500, fault_gap: Some(1500), ids: 8, ..plan }
+    }
+
+    /// A schedule skips unfinished runs, and the backoff is five times its period.
+    pub fn with_skipping_schedule() -> Self {
+        let mut plan = Self::with_killers(0, 30_000);
+        let backoff = Duration(5000);
+        plan.queues[0].settings.retry_backoff =
+            Some(RetryBackoff { initial: backoff, multiplier_thousandths: 1000, max: backoff });
+        let schedule = SchedulePlan {
+            queue: plan.queues[0].name.clone(),
+            period: 1000,
+            missed: MissedPolicy::FireOnce,
+            missed_after: 10_000,
+            envelope: Envelope { id: Some(first_id(IdClaim::Keep)), ..Envelope::default() },
+        };
+        Self { schedules: vec![schedule], publish_gap: 4000, ..plan }
+    }
+
     pub fn draw_kind(&self, rng: &mut SmallRng) -> Kind {
         let drawn = rng.random_range(0..100);
         let mut sum = 0;
@@ -268,6 +306,15 @@ impl Plan {
 
 pub fn pick<T: Copy>(rng: &mut SmallRng, choices: &[T]) -> T {
     choices[rng.random_range(0..choices.len())]
+}
+
+pub fn first_id(claim: IdClaim) -> MessageId {
+    MessageId { hash: 0_u128.into(), publisher: PublisherId::default(), claim }
+}
+
+/// A time for which ids are kept. Most end during a run.
+pub fn draw_retention(rng: &mut SmallRng) -> Duration {
+    Duration(pick(rng, &[1000, 4000, 15_000, QueueSettings::default().outcome_retention.0]))
 }
 
 /// One of three keys, or none.

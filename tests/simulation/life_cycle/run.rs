@@ -31,7 +31,9 @@ use tokio::time::Instant;
 use super::books::{Amount, Books};
 use super::model::{Answer, Entry, Holder, Memory, Share};
 use super::order::Order;
-use super::plan::{DELAY_MAX_MS, Job, Kind, Plan, QueuePlan, draw_fairness_key, draw_setting, pick};
+use super::plan::{
+    DELAY_MAX_MS, Job, Kind, Plan, QueuePlan, draw_fairness_key, draw_retention, draw_setting, first_id, pick,
+};
 use super::schedules::Schedule;
 use super::workers::{Action, Connection, Outcome, Source, Style, Worker, run_job};
 use super::{Log, START_MS};
@@ -50,6 +52,8 @@ const BAD_JOB_MS: u64 = 180_000;
 const DELIVERIES_PER_JOB: u64 = 30;
 /// The size of [`Plan::flood`]: several times what one key may be served in a row.
 const FLOOD_JOBS: usize = 100;
+/// After this many replacements in one place, a job counts as replaced for ever.
+const MANY_REPLACEMENTS: usize = 20;
 /// The longest time between two calls that ask about ids.
 const ASK_GAP_MS: u64 = 800;
 /// How many rounds of the scheduler the server may take for what follows from one call or timer.
@@ -78,6 +82,7 @@ struct Run<'a> {
     publish_at: u64,
     fault_at: u64,
     ask_at: u64,
+    replace_at: u64,
     /// The worker that must have heard of a cancellation by the next observation.
     to_be_told: Option<usize>,
     /// Where the server writes the hash of its state after each entry, which also makes it check the engine's
@@ -144,6 +149,7 @@ pub fn run(plan: &Plan, seed: u64, log: &mut Log) {
             publish_at: 0,
             fault_at: plan.fault_gap.unwrap_or(u64::MAX),
             ask_at: if plan.ids > 0 { 0 } else { u64::MAX },
+            replace_at: plan.replace_gap.unwrap_or(u64::MAX),
             to_be_told: None,
             hashes_file: NamedTempFile::new().unwrap(),
             hashes: StateHashes::default(),
@@ -249,7 +255,10 @@ impl Run<'_> {
     async fn create_schedules(&mut self, handle: &Handle) {
         self.create_sink(handle).await;
         for plan in &self.plan.schedules {
-            let job = Job { id: self.new_id(), kind: pick(&mut self.rng, &[Kind::Healthy, Kind::Flaky]) };
+            let drawn = pick(&mut self.rng, &[Kind::Healthy, Kind::Flaky]);
+            // Only a run that fails is still unfinished at the next time.
+            let kind = if plan.envelope.id.is_some() { Kind::Flaky } else { drawn };
+            let job = Job { id: self.new_id(), kind };
             self.schedules.push(Schedule::create(handle, plan.clone(), job, self.log.now).await);
         }
     }
@@ -311,6 +320,9 @@ impl Run<'_> {
             } else if self.publish_at <= now {
                 self.publish_at = now + self.rng.random_range(0..self.plan.publish_gap);
                 self.publish(handle, None).await;
+            } else if let Some(gap) = self.plan.replace_gap.filter(|_| self.replace_at <= now) {
+                self.replace_at = now + gap;
+                self.replace_hot_job(handle).await;
             } else if self.ask_at <= now {
                 self.ask_at = now + self.rng.random_range(0..ASK_GAP_MS);
                 self.ask(handle).await;
@@ -324,7 +336,7 @@ impl Run<'_> {
             } else {
                 let deadlines = self.books.iter().filter_map(|books| books.queue.next_deadline(now));
                 let deadlines = deadlines.chain(self.schedules.iter().filter_map(|it| it.next_deadline(now)));
-                let own = [self.publish_at, self.fault_at, self.ask_at, now + BAD_JOB_MS];
+                let own = [self.publish_at, self.fault_at, self.ask_at, self.replace_at, now + BAD_JOB_MS];
                 let next = deadlines.chain(own).chain(first.map(|(_, (at, _))| at)).min().unwrap();
                 self.wait(next - now).await;
                 continue;
@@ -417,6 +429,10 @@ impl Run<'_> {
                 if entry.lease.is_some() {
                     self.workers[*index].buffer(delivery.receipt, &entry, now + holder.lease_duration / 3);
                 }
+                // In the calm, nothing is replaced any more.
+                if self.calm.is_none() && entry.replaced.len() >= MANY_REPLACEMENTS {
+                    self.log.count("run while replaced for ever");
+                }
                 delivered.push((delivery.message.sequence.0, entry));
             }
             assert_eq!(books.circuit, model.circuit_state(now), "the circuit of {}", model.name);
@@ -481,7 +497,7 @@ impl Run<'_> {
         let allowance = BAD_JOB_MS + times.chain(throttles).sum::<u64>();
         self.calm = Some(Calm { all_ready: now, allowance });
         (self.publish_at, self.fault_at) = (u64::MAX, u64::MAX);
-        self.ask_at = u64::MAX;
+        (self.ask_at, self.replace_at) = (u64::MAX, u64::MAX);
         self.outages.fill(0);
         self.workers.iter_mut().for_each(|worker| worker.end_hangs(now));
         for schedule in self.schedules.iter_mut().filter(|schedule| !schedule.is_paused()) {
@@ -794,6 +810,21 @@ impl Run<'_> {
         model.update(settings, self.log.now);
     }
 
+    /// Draws the `outcome_retention` anew, and the `deduplication_window` if the queue has one.
+    async fn update_retention(&mut self, handle: &Handle, queue: usize) {
+        let model = &mut self.books[queue].queue;
+        let mut settings = model.settings.clone();
+        settings.outcome_retention = draw_retention(&mut self.rng);
+        if settings.deduplication_window > Duration(0) {
+            settings.deduplication_window = Duration(pick(&mut self.rng, &[1000, 60_000]));
+        }
+        let periods = (settings.outcome_retention, settings.deduplication_window);
+        self.log.note("retention updates", format_args!("{}: {periods:?}", model.name));
+        let fields = vec![SettingsField::OutcomeRetention, SettingsField::DeduplicationWindow];
+        handle.update(model.name.clone(), Patch::new(fields, settings.clone())).await.unwrap();
+        model.update(settings, self.log.now);
+    }
+
     /// Purges or deletes [`Plan::sink`], or creates it again.
     async fn change_sink(&mut self, handle: &Handle) {
         let Some(books) = &mut self.sink else {
@@ -849,6 +880,7 @@ impl Run<'_> {
                     |worker: &Worker| worker.connection.as_ref().is_some_and(|it| Some(it.holder) == holder);
                 self.to_be_told = self.workers.iter().position(is_holder);
             }
+            3 if self.rng.random_ratio(1, 3) => self.update_retention(handle, queue).await,
             _ => {
                 let receipts: Vec<_> = self.workers[index].tasks.iter().map(|task| task.receipt).collect();
                 if !receipts.is_empty() && self.rng.random() {
@@ -935,6 +967,18 @@ impl Run<'_> {
         let jobs = (0..FLOOD_JOBS).map(|_| Job { id: self.new_id(), kind: Kind::Healthy });
         let jobs: Vec<_> = jobs.map(|job| (job, job.content(&envelope, 0))).collect();
         assert!(self.submit(handle, Some(0), &jobs, None).await, "the queue accepts the flood");
+    }
+
+    /// Replaces the hot job. With a [`Plan::flood`], it shares that lane, and another job keeps the backlog standing.
+    async fn replace_hot_job(&mut self, handle: &Handle) {
+        let flood = self.plan.flood;
+        let hot = Envelope { id: Some(first_id(IdClaim::ReplaceOwn)), ..flood.unwrap_or_default() };
+        let mut jobs = Vec::new();
+        for envelope in flood.into_iter().chain([hot]) {
+            let job = Job { id: self.new_id(), kind: Kind::Healthy };
+            jobs.push((job, job.content(&envelope, 0)));
+        }
+        self.submit(handle, Some(0), &jobs, None).await;
     }
 
     /// Publishes `jobs` to a queue or, with `None`, to the topic.

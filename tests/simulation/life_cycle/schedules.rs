@@ -3,6 +3,9 @@
 //! Every time of a schedule that is not paused fires once, is counted as skipped, or waits while the schedule
 //! shows a problem. The model does not predict when a blocked schedule tries again; it takes that from the
 //! messages. A queue has at most one schedule. Times are in milliseconds since the start of the run.
+//!
+//! A schedule whose message has an id skips the times at which its last run is unfinished. The model knows that only
+//! in plans without faults, where no timer ends a run.
 
 use bbq_broker::{Handle, MissedPolicy, RunMode, ScheduleSpec};
 use bbq_types::{Content, Duration, ScheduleName, Sequence, StoredMessage};
@@ -130,6 +133,7 @@ impl Schedule {
         }
         self.checked_at = Some(now);
         if let Some(books) = &mut books {
+            self.skip_if_unfinished(books, log);
             let end = handle.show(self.plan.queue.clone()).await.unwrap().record.next_sequence.0;
             for sequence in (books.queue.next_sequence..end).map(Sequence) {
                 let stored =
@@ -170,6 +174,20 @@ impl Schedule {
             !shown.problem.is_empty(),
             "schedule {name} has not fired for {overdue}, and does not say why"
         );
+    }
+
+    /// Skips a time that is due while the last run is unfinished, which ends the backoff of that run.
+    fn skip_if_unfinished(&mut self, books: &mut Books, log: &mut Log) {
+        let now = log.now;
+        let id = self.plan.envelope.id.filter(|_| self.next.is_some_and(|next| next <= now));
+        let Some(run) = id.and_then(|id| books.queue.unfinished(id.hash)) else { return };
+        self.skip_until(now + 1, log);
+        let entry = books.queue.entry(run);
+        // The job of a schedule never snoozes.
+        if entry.is_waiting() && entry.was_leased() && now < entry.ready.1 {
+            log.note("backoffs ended by a schedule", format_args!("{} {run}", self.name));
+            entry.promote(now);
+        }
     }
 
     fn may_refuse(&self, books: Option<&Books>) -> bool {

@@ -145,3 +145,18 @@ async fn a_wait_survives_a_restart() {
     client.cancel_message("q", "a").await.unwrap();
     assert_eq!(waiting.await.unwrap().state(), JobState::Cancelled);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_kind_outlives_the_message_which_can_be_inspected_until_its_ack() {
+    let (_server, client) = start_with(&[]).await;
+    client.publish("q", Message::new("body").id("a").kind("mail")).await.unwrap();
+    let message = client.inspect_message("q", "a").await.unwrap().message.unwrap();
+    assert_eq!((&message.body[..], message.kind.as_str()), (&b"body"[..], "mail"));
+
+    let (_worker, mut started) = start_worker(&client);
+    let job = within("the start", started.recv()).await.unwrap();
+    assert_eq!(job.kind(), "mail");
+    job.ack().await.unwrap();
+    let details = client.inspect_message("q", "a").await.unwrap();
+    assert_eq!((details.status.kind.as_str(), details.message), ("mail", None));
+}

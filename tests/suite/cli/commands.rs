@@ -207,7 +207,7 @@ async fn unacked_messages_are_requeued_when_the_subscriber_exits() {
         assert_eq!(leases.len(), 2);
         for lease in leases {
             assert_eq!((&lease["consumer_name"], &lease["transport"]), (&json!("holder"), &json!(transport)));
-            assert_eq!(lease["kind"], "stream");
+            assert_eq!(lease["via"], "stream");
             assert!(lease["peer"].as_str().unwrap().starts_with("127.0.0.1:"), "{lease}");
             assert!(lease["leased_at"].is_string() && lease["expires_at"].is_string(), "{lease}");
         }
@@ -241,7 +241,7 @@ async fn receipts_settle_from_another_process() {
     assert_eq!((before.len(), after.len()), (1, 1));
     let expires = |leases: &[Value]| leases[0]["expires_at"].as_str().unwrap().to_owned();
     assert!(expires(&after) > expires(&before), "{after:?}");
-    assert_eq!((&after[0]["kind"], &after[0]["sequence"]), (&json!("receive"), &json!(3)));
+    assert_eq!((&after[0]["via"], &after[0]["sequence"]), (&json!("receive"), &json!(3)));
     server.until_counts("q", 1, 1).await;
 }
 

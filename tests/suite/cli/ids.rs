@@ -107,3 +107,35 @@ async fn a_redrive_says_that_a_newer_message_has_the_id() {
     let redrive = run(&server, "redrive q").await;
     assert!(redrive.stderr.contains("a newer or unfinished message has the same id"), "{redrive:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kind_is_shown_from_the_schedule_to_the_outcome() {
+    let server = server_with_queue().await;
+    run(&server, "schedule create s --cron @yearly --queue q --kind report").await.ok();
+    assert_eq!(json(&server, "schedule update s --id a").await["kind"], "report");
+    run(&server, "schedule run s").await.ok();
+    assert_eq!(json(&server, "peek q").await["kind"], "report");
+    let delivery = json(&server, "receive q --max 1 --wait 20s").await;
+    let lease = json(&server, "leases q").await;
+    assert_eq!((&lease["kind"], &lease["id"]), (&json!("report"), &json!("a")));
+    server.run(&["ack", "q", delivery["receipt"].as_str().unwrap()]).await.ok();
+    assert_eq!(json(&server, "outcomes q").await["kind"], "report");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_dead_jobs_of_one_kind_are_read_and_retried() {
+    let server = server_with_queue().await;
+    for kind in ["mail", "resize"] {
+        run(&server, &format!("publish q arguments --kind {kind} --id {kind}-1")).await.ok();
+        fail(&server, "broken", &["--dead-letter"]).await;
+    }
+    server.until_counts("q.dead", 2, 0).await;
+    let group = json(&server, "failures q --kind resize").await;
+    assert_eq!((&group["dead"], &group["examples"][0]["id"]), (&json!(1), &json!("resize-1")));
+    let shown = json(&server, "message show q resize-1 --body").await;
+    assert_eq!((&shown["kind"], &shown["body"]), (&json!("resize"), &json!("arguments")));
+    assert_eq!(json(&server, "failures q --kind resize --retry").await["redriven"], 1);
+    let worker = server.run(&["subscribe", "q", "--count", "1", "--exec", "echo $BBQ_KIND"]).await;
+    assert_eq!(worker.ok(), "resize\n");
+    assert_eq!(json(&server, "message show q resize-1 --wait --body").await["body"], Value::Null);
+}

@@ -211,3 +211,31 @@ async fn strangers_write_a_bounded_number_of_lines_whatever_the_outcome_and_the_
     assert_eq!([count("DeleteQueue") + left_out, count("CreateQueue")], [CALLS, 1]);
     assert!(count("DeleteQueue") <= 10 * (started.elapsed().as_secs() + 1), "{}", audited.text());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reading_or_cancelling_a_job_is_recorded_only_if_another_token_has_published_it() {
+    let mut audited = Audited::start().await;
+    let admin = audited.server.client().await;
+    admin.create_queue("jobs", proto::QueueSettings::default()).await.unwrap();
+    let grant =
+        proto::Grant { permission: proto::Permission::Manage.into(), queue_pattern: "jobs".to_owned() };
+    let (_, secret) = admin.create_token("operator", vec![grant], None).await.unwrap();
+    let operator =
+        Client::connect_lazily(&audited.server.profile_of(Some(&*secret), Transport::Http2)).unwrap();
+    for (client, id) in [(&admin, "own"), (&operator, "foreign")] {
+        audited.server.run(&["publish", "jobs", "x", "--id", id]).await.ok();
+        client.get_message("jobs", id).await.unwrap();
+        client.cancel_message("jobs", id).await.unwrap();
+        client.cancel_message("jobs", "unknown").await.unwrap_err();
+    }
+    assert!(audited.server.stop().await.success());
+
+    let lines = audited.lines();
+    let on_jobs = lines.iter().filter(|line| line["call"].as_str().unwrap().ends_with("Message"));
+    let found: Vec<_> = on_jobs.map(|line| json!([line["token"], line["call"], line["detail"]])).collect();
+    let expected = [
+        json!(["operator", "GetMessage", "id foreign"]),
+        json!(["operator", "CancelMessage", "id foreign; CANCELLED"]),
+    ];
+    assert_eq!(found, expected);
+}

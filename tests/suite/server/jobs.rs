@@ -229,7 +229,13 @@ async fn a_schedule_with_an_id_skips_its_times_while_a_run_is_unfinished() {
         .unwrap()
         .into_inner();
     assert_eq!((now.duplicate, now.sequence), (true, 1));
-    ack(&raw, receipt, Vec::new()).await;
+
+    // The next due time ends the backoff.
+    let delay = Some(prost_types::Duration { seconds: 3600, nanos: 0 });
+    let nack =
+        proto::NackRequest { queue: "q".to_owned(), receipts: vec![receipt], delay, ..Default::default() };
+    raw.queues.clone().nack(nack).await.unwrap();
+    ack(&raw, receive(&raw).await, Vec::new()).await;
     eventually("the next run", async || Some(schedule().await).filter(|it| it.fired == 2)).await;
 }
 
@@ -259,4 +265,52 @@ async fn ids_and_outcomes_survive_a_snapshot_a_change_of_leader_and_a_backup() {
     Cli::new(&restore).run().await.ok();
     let restored = Setup::at(&data).start().await;
     assert_known(&Raw::connect(&restored).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_publisher_reads_its_dead_letter_without_the_address_of_the_worker() {
+    let (server, admin) = start().await;
+    let secret = server.run(&["token", "create", "owner", "--grant", "publish:q"]).await.ok();
+    let owner = Raw::with_token(&server, secret.trim()).await;
+    let message = Message { body: "order 7".into(), kind: "invoice".to_owned(), ..with_id("x") };
+    publish(&owner, message.clone()).await.unwrap();
+    let request = proto::GetMessageRequest { include_message: true, ..get_request("x") };
+    assert_eq!(ask(owner.clone(), get_request("x")).await.unwrap().message, None);
+    assert_eq!(ask(owner.clone(), request.clone()).await.unwrap().message, Some(message.clone()));
+
+    server.run(&["nack", "q", &receive(&admin).await, "--dead-letter", "--reason", "broken"]).await.ok();
+    server.until_counts("q.dead", 1, 0).await;
+    let dead = ask(owner, request.clone()).await.unwrap();
+    assert_eq!((dead.dead_letter_queue.as_str(), dead.dead_letter_sequence), ("q.dead", 1));
+    assert_eq!(dead.message, Some(message));
+    assert!(
+        ask(admin, request).await.unwrap().message.unwrap().attributes.contains_key("bbq-dead-letter-peer")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_budget_or_a_quota_evicts_the_oldest_outcomes_and_no_more() {
+    for (setting, remedy) in [
+        ("quotas.outcome_bytes=1048576", "quotas.outcome_bytes"),
+        ("quotas.namespaces={'*'={bytes=1048576}}", "quota of bytes"),
+    ] {
+        let server =
+            Setup::new().args(&["--set", setting, "--set", "store.checkpoint_interval_ms=100"]).start().await;
+        server.run(&["queue", "create", "q"]).await.ok();
+        let raw = Raw::connect(&server).await;
+        let mut finished_at = Vec::new();
+        for number in 0..100 {
+            publish(&raw, with_id(&number.to_string())).await.unwrap();
+            ack(&raw, receive(&raw).await, vec![number; 16_000]).await;
+            finished_at.push(get(&raw, &number.to_string()).await.unwrap().finished_at);
+        }
+        // 64 fit. Outcomes from one millisecond go together.
+        eventually("the eviction", async || get(&raw, "35").await.err()).await;
+        for number in (36..100_u8).filter(|&number| finished_at[usize::from(number)] != finished_at[35]) {
+            assert!(get(&raw, &number.to_string()).await.unwrap().result == vec![number; 16_000]);
+        }
+        let has_warned =
+            || server.log().lines().any(|line| line.contains("evicting outcomes") && line.contains(remedy));
+        eventually("the warning", async || has_warned().then_some(())).await;
+    }
 }

@@ -12,7 +12,7 @@ from .client import DEADLINE, AsyncClient
 from .delivery import AsyncDelivery, Delivery
 from .errors import *  # noqa: F403
 from .errors import __all__ as _errors
-from .jobs import Cancellation, JobState, MessageStatus
+from .jobs import Cancellation, JobState, MessageDetails, MessageStatus
 from .message import Message, Nack, Published, Routes
 from .profile import Profile
 from .publisher import AsyncPublisher
@@ -32,6 +32,7 @@ __all__ = [
     "Handler",
     "JobState",
     "Message",
+    "MessageDetails",
     "MessageStatus",
     "Middleware",
     "Nack",

@@ -361,5 +361,5 @@ class _HandlerDelivery(Delivery):
 
 
 def _warn(job: AsyncDelivery, event: str, why: str, error: BaseException | None = None) -> None:
-    line = "%s: message %d %s at attempt %d: %s"
-    _log.warning(line, job.queue, job.sequence, event, job.attempt, why, error=error)
+    line = "%s: %s %s at attempt %d: %s"
+    _log.warning(line, job.queue, job._label, event, job.attempt, why, error=error)

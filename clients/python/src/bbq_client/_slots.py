@@ -155,8 +155,8 @@ class Slots:
         if acked is None:
             return None
         if self._is_grace_over:
-            line = "%s: at-most-once message %d is lost, because the grace period ended before it could start"
-            _log.warning(line, acked.queue, acked.sequence)
+            line = "%s: at-most-once %s is lost, because the grace period ended before it could start"
+            _log.warning(line, acked.queue, acked._label)
             return None
         self._running.add(acked)
         return acked
@@ -247,4 +247,4 @@ class Slots:
         self.on_change()
 
     def describe_running(self) -> str:
-        return ", ".join(f"message {job.sequence} of {job.queue}" for job in list(self._running))
+        return ", ".join(f"{job._label} of {job.queue}" for job in list(self._running))

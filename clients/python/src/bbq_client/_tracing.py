@@ -106,10 +106,13 @@ def send(destination: str, messages: Sequence[proto.Message], *, batch: bool = F
     if not _is_enabled():
         return NO_SPAN
     existing = [_creation_context(message.attributes) for message in messages]
+    attributes = _attributes("send", "send", destination, len(messages) if batch else None)
+    if not batch and len(messages) == 1 and messages[0].kind:
+        attributes["messaging.bbq.message.kind"] = messages[0].kind
     span = _tracer.start_span(
         f"send {destination}",
         kind=trace.SpanKind.PRODUCER if None in existing else trace.SpanKind.CLIENT,
-        attributes=_attributes("send", "send", destination, len(messages) if batch else None),
+        attributes=attributes,
         links=[trace.Link(created) for created in existing if created],
     )
     sending = Span(trace.set_span_in_context(span))
@@ -185,6 +188,8 @@ def _message_span(delivery: Received, kind: str, name: str, span_kind: trace.Spa
     parent = None if trace.get_current_span().get_span_context().is_valid else propagate.extract(sent)
     attributes = _attributes(kind, name, delivery.queue)
     attributes["messaging.message.id"] = str(delivery.sequence)
+    if delivery.kind:
+        attributes["messaging.bbq.message.kind"] = delivery.kind
     span = _tracer.start_span(
         f"{name} {delivery.queue}", parent, span_kind, attributes, [trace.Link(created)] if created else None
     )

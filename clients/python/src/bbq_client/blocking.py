@@ -28,7 +28,7 @@ from ._threads import LoopThread, inherited_error
 from .client import BYTES_MAX, DEADLINE, AsyncClient
 from .delivery import Delivery
 from .errors import Closed, LoopStopped, ReceiptError
-from .jobs import Cancellation, MessageStatus
+from .jobs import Cancellation, MessageDetails, MessageStatus
 from .message import Message, Nack, Published, Routes, Seconds, routes, to_wire
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline, closed_error
@@ -276,6 +276,10 @@ class Client:
         """Returns the status of the newest message with this id. Raises MessageNotFound."""
         return self._run(self._client.get_message(queue, id))
 
+    def inspect_message(self, queue: str, id: str) -> MessageDetails:
+        """Like `get_message`, but also returns the message itself while it exists."""
+        return self._run(self._client.inspect_message(queue, id))
+
     def wait_for_message(self, queue: str, id: str, timeout: Seconds | None = None) -> MessageStatus:
         """Waits until the message has finished, in whatever way, and returns its status.
 
@@ -353,17 +357,19 @@ class Client:
         """Publishes a schedule's message now, even if it is paused. Raises NotFound."""
         return self._run(self._client.run_schedule(name))
 
-    def list_failures(self, queue: str, *, group_id: str = "", search: str = "") -> list[proto.FailureGroup]:
+    def list_failures(
+        self, queue: str, *, group_id: str = "", search: str = "", kind: str = ""
+    ) -> list[proto.FailureGroup]:
         """Returns a queue's waiting retries and dead letters, grouped by error, largest group first."""
-        return self._run(self._client.list_failures(queue, group_id=group_id, search=search))
+        return self._run(self._client.list_failures(queue, group_id=group_id, search=search, kind=kind))
 
-    def retry_failures(self, queue: str, *, group_id: str = "", search: str = "") -> int:
+    def retry_failures(self, queue: str, *, group_id: str = "", search: str = "", kind: str = "") -> int:
         """Ends the backoff of failed messages and moves dead letters back. Returns their number."""
-        return self._run(self._client.retry_failures(queue, group_id=group_id, search=search))
+        return self._run(self._client.retry_failures(queue, group_id=group_id, search=search, kind=kind))
 
-    def delete_failures(self, queue: str, *, group_id: str = "", search: str = "") -> int:
-        """Deletes failed messages, not atomically, and returns their number. Needs `group_id` or `search`."""
-        return self._run(self._client.delete_failures(queue, group_id=group_id, search=search))
+    def delete_failures(self, queue: str, *, group_id: str = "", search: str = "", kind: str = "") -> int:
+        """Deletes failed messages, not atomically, and returns their number. Needs at least one filter."""
+        return self._run(self._client.delete_failures(queue, group_id=group_id, search=search, kind=kind))
 
     def list_consumers(self, queue: str = "") -> list[proto.Consumer]:
         """Returns the connected consumers of `queue`, including idle ones. By default those of all queues."""

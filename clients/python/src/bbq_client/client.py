@@ -29,7 +29,7 @@ from ._stub import QueueStub
 from ._threads import Bridge
 from .delivery import AsyncDelivery, Settler
 from .errors import AlreadyExists, Closed, ReceiptError
-from .jobs import Cancellation, MessageStatus
+from .jobs import Cancellation, MessageDetails, MessageStatus
 from .message import Message, Nack, Published, Routes, Seconds, all_to_wire, duration, routes, to_wire
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline
@@ -274,8 +274,9 @@ class AsyncClient:
 
         If the message has an id, what the handler returns is its result; see `AsyncDelivery.set_result`.
         `cancel_message` raises CancelledError in an async handler, and a thread sees it in `is_cancelled`.
-        The lease is renewed until the handler ends. If it raises, the message is cancelled and nothing is
-        logged. If it returns, the message has succeeded.
+        The lease is renewed until the handler ends, for up to the server's `broker.cancel_grace_ms`.
+        If the handler raises, the message is cancelled and nothing is logged. If it returns, the message has
+        succeeded.
 
         Unless `max_in_flight` is set, the server sends fast jobs ahead, about 15 ms of work. It recalls
         those that wait too long for a slot, without counting an attempt.
@@ -357,6 +358,11 @@ class AsyncClient:
         token name that published the message needs the grant `publish`, and any other `manage`.
         """
         return jobs.status_of((await self.call(proto.GetMessageRequest(queue=queue, id=id))).status)
+
+    async def inspect_message(self, queue: str, id: str) -> MessageDetails:
+        """Like `get_message`, but also returns the message itself while it exists."""
+        request = proto.GetMessageRequest(queue=queue, id=id, include_message=True)
+        return jobs.details_of(await self.call(request))
 
     async def wait_for_message(self, queue: str, id: str, timeout: Seconds | None = None) -> MessageStatus:
         """Waits until the message has finished, in whatever way, and returns its status.
@@ -478,28 +484,33 @@ class AsyncClient:
         return Published(response.sequence, response.duplicate)
 
     async def list_failures(
-        self, queue: str, *, group_id: str = "", search: str = ""
+        self, queue: str, *, group_id: str = "", search: str = "", kind: str = ""
     ) -> list[proto.FailureGroup]:
         """Returns a queue's waiting retries and dead letters, grouped by error, largest group first.
 
         `group_id` selects one group, and `search` the messages whose error or body contains that text.
+        `kind` selects the messages of exactly that kind.
         """
-        selected = proto.FailureFilter(group_id=group_id, search=search)
+        selected = proto.FailureFilter(group_id=group_id, search=search, kind=kind)
         pages = await self._all_pages(proto.ListFailuresRequest(queue=queue, filter=selected))
         return _merge_groups([group for page in pages for group in page.groups])
 
-    async def retry_failures(self, queue: str, *, group_id: str = "", search: str = "") -> int:
+    async def retry_failures(
+        self, queue: str, *, group_id: str = "", search: str = "", kind: str = ""
+    ) -> int:
         """Ends the backoff of failed messages and moves dead letters back. Returns their number.
 
         See `list_failures`. It is not atomic: after an error, such as QUEUE_FULL, some may have been retried.
         """
-        selected = proto.FailureFilter(group_id=group_id, search=search)
+        selected = proto.FailureFilter(group_id=group_id, search=search, kind=kind)
         pages = await self._all_pages(proto.RetryFailuresRequest(queue=queue, filter=selected))
         return sum(page.promoted + page.redriven for page in pages)
 
-    async def delete_failures(self, queue: str, *, group_id: str = "", search: str = "") -> int:
-        """Deletes failed messages, not atomically, and returns their number. Needs `group_id` or `search`."""
-        selected = proto.FailureFilter(group_id=group_id, search=search)
+    async def delete_failures(
+        self, queue: str, *, group_id: str = "", search: str = "", kind: str = ""
+    ) -> int:
+        """Deletes failed messages, not atomically, and returns their number. Needs at least one filter."""
+        selected = proto.FailureFilter(group_id=group_id, search=search, kind=kind)
         pages = await self._all_pages(proto.DeleteFailuresRequest(queue=queue, filter=selected))
         return sum(page.deleted for page in pages)
 

@@ -84,8 +84,9 @@ class AsyncDelivery(Received):
     Attributes:
         is_settled: Whether an ack or nack has been started on this object.
         is_lost: Whether work on the message should stop, because another consumer may get it.
-        is_cancelled: Whether `cancel_message` has asked to stop. The lease goes on: an ack still counts, and
-            any nack ends the message as cancelled. After `receive`, `extend` and `report_progress` update it.
+        is_cancelled: Whether `cancel_message` has asked to stop. The lease goes on for up to the server's
+            `broker.cancel_grace_ms`: an ack still counts, and any nack ends the message as cancelled.
+            After `receive`, `extend` and `report_progress` update it.
     """
 
     # The defaults are in the class, because a worker creates many deliveries and changes little in each.
@@ -167,11 +168,11 @@ class AsyncDelivery(Received):
         try:
             encoded = b"" if value is None else encode_value(value)
         except Exception as error:
-            line = "%s: the result of message %d cannot be encoded, and is not kept"
-            return _log.warning(line, self.queue, self.sequence, error=error)
+            line = "%s: the result of %s cannot be encoded, and is not kept"
+            return _log.warning(line, self.queue, self._label, error=error)
         if len(encoded) > RESULT_BYTES_MAX:
-            line = "%s: the result of message %d has %d bytes, and is not kept; the limit is %d"
-            _log.warning(line, self.queue, self.sequence, len(encoded), RESULT_BYTES_MAX)
+            line = "%s: the result of %s has %d bytes, and is not kept; the limit is %d"
+            _log.warning(line, self.queue, self._label, len(encoded), RESULT_BYTES_MAX)
         # One byte too many makes the server record that the result was dropped.
         self._result = encoded[: RESULT_BYTES_MAX + 1]
 
@@ -206,8 +207,8 @@ class AsyncDelivery(Received):
 
     def _drop_late_result(self, value: object) -> None:
         if self.id and self.receipt and value is not None and value is not self._confirmations:
-            line = "%s: the result of message %d is not kept; call set_result before you settle the message"
-            _log.warning(line, self.queue, self.sequence)
+            line = "%s: the result of %s is not kept; call set_result before you settle the message"
+            _log.warning(line, self.queue, self._label)
 
     def _check_process(self) -> None:
         if self._settler.stub.process.is_inherited:
@@ -294,8 +295,8 @@ class AsyncDelivery(Received):
             self._settle_later(None)
             await asyncio.wait([resolved])
         if self._error is not None:
-            line = "%s: at-most-once message %d is skipped, because its ack failed: %s"
-            _log.warning(line, self.queue, self.sequence, self._error)
+            line = "%s: at-most-once %s is skipped, because its ack failed: %s"
+            _log.warning(line, self.queue, self._label, self._error)
             return None
         for field in ("receipt", "ack_first", "lease_expires_at"):
             self._wire.ClearField(field)
@@ -354,7 +355,7 @@ class AsyncDelivery(Received):
 
 def _log_unsettled(delivery: Received, error: BaseException) -> None:
     _log.warning(
-        "%s: cannot settle message %d, so it may be redelivered: %s", delivery.queue, delivery.sequence, error
+        "%s: cannot settle %s, so it may be redelivered: %s", delivery.queue, delivery._label, error
     )
 
 

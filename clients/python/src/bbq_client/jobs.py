@@ -13,7 +13,7 @@ from typing import Any, Literal, TypeVar, cast, overload
 from . import _json, proto
 from ._stub import QueueStub
 from .errors import DeadlineExceeded
-from .message import Seconds, duration, parse_json, seconds
+from .message import Message, Seconds, duration, from_wire, parse_json, seconds
 
 Value = TypeVar("Value")
 
@@ -45,7 +45,8 @@ class MessageStatus:
     """The state of a message with an id or, once it has finished, its outcome. Times are in UTC.
 
     Attributes:
-        state: "succeeded" and the later values of `JobState` are final. Only `list_outcomes` has "replaced".
+        kind: The type of the job, as the publisher named it. Empty if none.
+        state: "succeeded" and the later values of `JobState` are final.
         finished: Whether the state is final. A redrive or a new message can use the id again.
         sequence: The message's number in its queue. A redrive or a replacement changes it.
         ready_at: When a scheduled or retrying message becomes ready.
@@ -60,6 +61,7 @@ class MessageStatus:
     """
 
     id: str
+    kind: str
     state: JobState
     finished: bool
     sequence: int
@@ -100,12 +102,29 @@ class Cancellation:
     status: MessageStatus
 
 
+@dataclass(frozen=True, slots=True)
+class MessageDetails:
+    """The answer of `inspect_message`.
+
+    Attributes:
+        message: The message while it exists: in its queue, or as a dead letter. Its body is `bytes`.
+        dead_letter_queue: Where its dead letter is. Empty if there is none, or the caller may not see it.
+        dead_letter_sequence: The dead letter's number in `dead_letter_queue`; 0 if that is empty.
+    """
+
+    status: MessageStatus
+    message: Message | None
+    dead_letter_queue: str
+    dead_letter_sequence: int
+
+
 def status_of(wire: proto.MessageStatus) -> MessageStatus:
     def time(name: Any) -> datetime | None:
         return getattr(wire, name).ToDatetime(timezone.utc) if wire.HasField(name) else None
 
     return MessageStatus(
         id=wire.id,
+        kind=wire.kind,
         state=cast(JobState, _name(proto.JobState, wire.state)),
         finished=_is_finished(wire),
         sequence=wire.sequence,
@@ -121,6 +140,11 @@ def status_of(wire: proto.MessageStatus) -> MessageStatus:
         cancel_requested=wire.cancel_requested,
         drop_reason=wire.drop_reason,
     )
+
+
+def details_of(wire: proto.GetMessageResponse) -> MessageDetails:
+    message = from_wire(wire.message) if wire.HasField("message") else None
+    return MessageDetails(status_of(wire.status), message, wire.dead_letter_queue, wire.dead_letter_sequence)
 
 
 def cancellation_of(wire: proto.CancelMessageResponse) -> Cancellation:

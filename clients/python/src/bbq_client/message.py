@@ -73,6 +73,7 @@ class MessageOptions(TypedDict, total=False):
     id: str
     replace: bool
     deliver_at: datetime | None
+    kind: str
 
 
 @dataclass(slots=True)
@@ -95,6 +96,8 @@ class Message:
             which gets no further attempt. Needs an `id`.
         deliver_at: When the message becomes deliverable, instead of `delay`: a datetime with a time zone, at
             most 10 years ahead. A time in the past means now.
+        kind: The type of the job, such as "send_invoice", for a queue that carries several. It is shown in
+            lists, logs and spans. At most 128 bytes, without control characters.
     """
 
     body: bytes | str
@@ -108,6 +111,7 @@ class Message:
     id: str = ""
     replace: bool = False
     deliver_at: datetime | None = None
+    kind: str = ""
 
     @classmethod
     def json(cls, value: object, **options: Unpack[MessageOptions]) -> Message:
@@ -142,11 +146,30 @@ def to_wire(given: Message | bytes | str) -> proto.Message:
             deduplication_id=given.deduplication_id,
             fairness_key=given.fairness_key,
             id=given.id,
+            kind=given.kind,
             if_exists=proto.IF_EXISTS_REPLACE if given.replace else None,
             deliver_at=_timestamp(given.deliver_at),
         )
     except (ValueError, TypeError, OverflowError) as error:
         raise InvalidArgument(f"the message cannot be encoded: {error}; nothing was stored") from error
+
+
+def from_wire(wire: proto.Message) -> Message:
+    """The inverse of `to_wire`. The body is always `bytes`."""
+    return Message(
+        body=wire.body,
+        attributes=dict(wire.attributes),
+        ordering_key=wire.ordering_key,
+        priority=wire.priority,
+        delay=seconds(wire.delay) if wire.HasField("delay") else None,
+        time_to_live=seconds(wire.time_to_live) if wire.HasField("time_to_live") else None,
+        deduplication_id=wire.deduplication_id,
+        fairness_key=wire.fairness_key,
+        id=wire.id,
+        kind=wire.kind,
+        replace=wire.if_exists == proto.IF_EXISTS_REPLACE,
+        deliver_at=wire.deliver_at.ToDatetime(timezone.utc) if wire.HasField("deliver_at") else None,
+    )
 
 
 def _check(message: object) -> None:
@@ -165,6 +188,7 @@ def _check(message: object) -> None:
     _check_type("deduplication_id", message.deduplication_id, str)
     _check_type("fairness_key", message.fairness_key, str)
     _check_type("id", message.id, str)
+    _check_type("kind", message.kind, str)
     _check_type("replace", message.replace, bool)
 
 
@@ -295,6 +319,11 @@ class Received:
         return self._wire.message.id
 
     @property
+    def kind(self) -> str:
+        """The type of the job, as the publisher named it; empty if none."""
+        return self._wire.message.kind
+
+    @property
     def attributes(self) -> dict[str, str]:
         """A copy of the metadata that the publisher set, as in `job.attributes["template"]`; may be empty."""
         return dict(self._wire.message.attributes)
@@ -346,5 +375,10 @@ class Received:
             return None
         return self._wire.lease_expires_at.ToDatetime(timezone.utc)
 
+    @property
+    def _label(self) -> str:
+        """Names the message in a log line."""
+        return f"message {self.sequence} [{self.kind}]" if self.kind else f"message {self.sequence}"
+
     def __repr__(self) -> str:
-        return f"<message {self.sequence} of {self.queue}, attempt {self.attempt}: {self.body[:40]!r}>"
+        return f"<{self._label} of {self.queue}, attempt {self.attempt}: {self.body[:40]!r}>"

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use bbq_engine::{Engine, Queue};
 use bbq_store::{IdSet, IdUsages};
 use bbq_types::{
-    Command, DEFAULT_QUOTA_KEY, IdKind, NamespaceQuota, NamespaceQuotas, QueueId, QueueName, RowKind,
-    ScheduleName, TopicCommand, TopicName,
+    Command, DEFAULT_QUOTA_KEY, NamespaceQuota, NamespaceQuotas, QueueId, QueueName, RowKind, ScheduleName,
+    TopicCommand, TopicName,
 };
 
 use super::account::Account;
@@ -54,11 +54,8 @@ impl Item {
         match self {
             Self::Queue(id) => {
                 let queue = engine.queue(*id)?;
-                let sets = IdSet { queue: *id, kind: IdKind::Message }..=IdSet {
-                    queue: *id,
-                    kind: IdKind::Deduplication,
-                };
-                let id_bytes = id_usages.range(sets).map(|(_, usage)| usage.bytes).sum();
+                let [first, .., last] = IdSet::of_queue(*id);
+                let id_bytes = id_usages.range(first..=last).map(|(_, usage)| usage.bytes).sum();
                 Some((queue.record().name.namespace(), Account::of_queue(queue) + Account::of_ids(id_bytes)))
             }
             Self::Topic(name) => Some((name.namespace(), stored(engine.topic(name)?.memory_bytes()))),

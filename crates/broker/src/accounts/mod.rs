@@ -19,7 +19,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bbq_engine::{BLOCKED_BYTES, Engine, Queue, TOMBSTONE_BYTES, TRACKED_BYTES, queue_bytes};
 use bbq_store::IdUsages;
-use bbq_types::{NamespaceQuotas, QueueId, QueueRecord, Reloadable, RowKind, remaining_queue_share};
+use bbq_types::{
+    NamespaceQuota, NamespaceQuotas, QueueId, QueueRecord, Reloadable, RowKind, remaining_queue_share,
+};
 
 pub(crate) use self::account::{Account, Demand};
 use self::books::Books;
@@ -226,10 +228,9 @@ impl Accounts {
         disk.has_room(&self.account_of(queue), 0, Growth::Processing)
     }
 
-    /// Whether the namespace of `queue` is within a sixteenth of its share of the disk.
-    pub(crate) fn is_short_of_disk(&self, queue: QueueId, disk: Disk) -> bool {
-        let account = self.account_of(queue);
-        !disk.has_room(&account, disk.held_by(&account) / 16, Growth::Publish)
+    /// The key and the quota of the account that `queue` counts in. `None` if the queue does not exist.
+    pub(crate) fn quota_of(&self, queue: QueueId) -> Option<(&str, NamespaceQuota)> {
+        self.books.queue(queue).map(|(_, key)| (key, self.books.quota(key)))
     }
 
     /// Whether the disk has room for a nack in `queue` that adds `bytes` of error texts.

@@ -90,6 +90,8 @@ pub enum BlockedReason {
     },
     /// The message is not ready before `until`.
     Delayed { until: Timestamp, cause: DelayCause },
+    /// An older message with its id is leased.
+    Successor,
     /// The message is suspected of crashing consumers, and every consumer with credit holds such a message.
     Suspect {
         sequence: Sequence,
@@ -163,8 +165,6 @@ pub enum DelayCause {
     Own,
     /// The queue has this `delay`.
     Queue(Duration),
-    /// An older message with its id is still leased.
-    Predecessor,
     /// A consumer snoozed it, and no attempt has counted.
     Snooze,
     /// It waits for a retry, after this many counted attempts of at most `attempts_max` (0 for no limit). With
@@ -306,10 +306,9 @@ impl Explainer<'_> {
                 let is_disconnected = matches!(lease.lease_owner, LeaseOwner::Stream(_)) && !is_connected;
                 BlockedReason::Leased { lease: lease.clone(), attempt: attempts, is_disconnected }
             }
+            DeliveryStatus::Successor => BlockedReason::Successor,
             &DeliveryStatus::Delayed { until } => {
-                let cause = if state.awaits_predecessor() {
-                    DelayCause::Predecessor
-                } else if state.is_retry() {
+                let cause = if state.is_retry() {
                     let settings = self.queue.settings();
                     let has_breaker = settings.circuit_breaker.is_some();
                     DelayCause::Retry { attempts, attempts_max: settings.max_attempts, has_breaker }
@@ -506,6 +505,7 @@ fn oldest_lease(queue: &Queue) -> Option<(Sequence, Lease)> {
 fn next_due(queue: &Queue) -> Option<Sequence> {
     let delays = queue.tracked().take(TRACKED_SCAN_MAX).filter_map(|(&sequence, it)| match it.status {
         DeliveryStatus::Delayed { until } => Some((until, sequence)),
+        DeliveryStatus::Successor => Some((Timestamp(u64::MAX), sequence)),
         _ => None,
     });
     delays.min().map(|(_, sequence)| sequence)

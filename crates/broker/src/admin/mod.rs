@@ -180,7 +180,10 @@ pub(crate) fn move_messages(
     let mut full = None;
     let mut moved_ids = BTreeSet::new();
     let mut superseded = 0;
-    for MessageMove { message, sub_queue, to: target } in messages {
+    let source = queue;
+    for planned in messages {
+        let keys = jobs::MoveKeys::of(state, &planned);
+        let MessageMove { message, sub_queue, to: target, .. } = planned;
         let sequence = message.sequence;
         let size = message.content.size();
         if !state.engine().queue(queue).is_some_and(|queue| still_exists(queue, sub_queue, sequence)) {
@@ -194,12 +197,12 @@ pub(crate) fn move_messages(
         };
         let queue = state.queue_by_name(&target)?;
         let id = queue.record().id;
-        let is_repeated = jobs::key_after_move(&message, queue).is_some_and(|key| moved_ids.contains(&key));
-        if is_repeated || jobs::is_superseded(&message, queue, found) {
+        if keys
+            .is_some_and(|keys| !keys.allow(source, sequence, queue, found) || !moved_ids.insert(keys.target))
+        {
             superseded += 1;
             continue;
         }
-        moved_ids.extend(jobs::key_after_move(&message, queue));
         let content = content_for_move(&message, IdClaim::Keep, Attributes::new());
         if let Err(limit) = incoming.entry(id).or_default().try_add(queue, content.size()) {
             full = Some(BrokerError::RedriveTargetFull(target, limit));

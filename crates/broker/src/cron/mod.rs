@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, Command, Content, Duration, EngineRecord, FoundIds, IdKey, QueueName, RowChange, RowKey,
-    RowKind, ScheduleName, Timestamp, WallTime,
+    Attributes, Command, Content, DelayCause, Duration, EngineRecord, FoundIds, IdKey, QueueName, RowChange,
+    RowKey, RowKind, ScheduleName, Timestamp, WallTime,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -292,6 +292,7 @@ fn visit(
             count_times("fired", 1);
         } else {
             why_skipped = "came while its last run was unfinished";
+            end_backoff(state, batch, found);
         }
     }
     let (next_run, passed) = advance(&timetable, due, cutoff);
@@ -300,6 +301,18 @@ fn visit(
     schedule.next_run = next_run;
     save(index, state, batch, name, &schedule, next_run);
     skipped
+}
+
+/// Makes the unfinished run ready if it waits for a retry. A backoff can grow far beyond the schedule's period.
+fn end_backoff(state: &mut State, batch: &mut Batch, found: &FoundIds) {
+    for (&IdKey { queue, .. }, record) in found {
+        let sequence = record.holder.sequence;
+        let cause =
+            state.engine().queue(queue).and_then(|queue| queue.delivery_state(sequence)?.delay_cause());
+        if cause == Some(DelayCause::Retry) {
+            state.apply(batch, Command::Promote { queue, sequences: vec![sequence] });
+        }
+    }
 }
 
 /// Counts and logs `skipped` times from the schedule's `next_run` on, for the reason `why`.

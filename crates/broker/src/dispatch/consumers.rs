@@ -65,6 +65,9 @@ struct Session {
     /// Whether a stream has ended with work in progress since the worker last opened one. The streams of a crashed
     /// worker end one after the other, and the last must not appear to have been the only busy one.
     has_lost_busy_stream: bool,
+    /// When the worker let a lease expire by not renewing, if it has shown no sign of life since. It cannot report the
+    /// handler that has lost that lease, and starts no other.
+    stalled_since: Option<Timestamp>,
 }
 
 /// All connected consumers.
@@ -103,6 +106,7 @@ impl Consumers {
             let session = self.sessions.entry(session).or_default();
             session.streams.insert(consumer.queue, id);
             session.has_lost_busy_stream = false;
+            session.stalled_since = None;
         }
         self.by_id.insert(id, consumer);
     }
@@ -146,15 +150,29 @@ impl Consumers {
         let session = self.consumer(id).and_then(|consumer| self.sessions.get(&consumer.identity.session?));
         session.is_some_and(|session| {
             session.has_lost_busy_stream
+                || session.stalled_since.is_some()
                 || self.slot(id).is_some_and(|slot| slot.busy_slots() > 0)
                 || session.streams.values().any(|&other| other != id && self.is_busy(other))
         })
     }
 
+    /// See [`Session::stalled_since`].
+    pub(super) fn stalled_since(&self, id: LeaseOwnerId) -> Option<Timestamp> {
+        self.sessions.get(&self.consumer(id)?.identity.session?)?.stalled_since
+    }
+
+    pub(super) fn on_stall(&mut self, id: LeaseOwnerId, now: Timestamp) {
+        if let Some(session) = self.consumer(id).and_then(|consumer| consumer.identity.session) {
+            self.sessions.entry(session).and_modify(|session| _ = session.stalled_since.get_or_insert(now));
+        }
+    }
+
+    pub(super) fn end_stall(&mut self, session: SessionId) {
+        self.sessions.entry(session).and_modify(|session| session.stalled_since = None);
+    }
+
     fn is_busy(&self, id: LeaseOwnerId) -> bool {
-        // A stalled worker cannot report the handlers that have lost their leases.
-        self.progress(id).is_some_and(Progress::is_stalled)
-            || self.slot(id).is_some_and(|slot| slot.held.messages > 0 || slot.busy_slots() > 0)
+        self.slot(id).is_some_and(|slot| slot.held.messages > 0 || slot.busy_slots() > 0)
     }
 
     /// Whether the expiry of a stream's lease can be the fault of the worker, rather than of that message.

@@ -63,6 +63,7 @@ pub(crate) fn apply(
     let id = queue.record().id;
     let default_duration = queue.settings().default_lease();
     let stream = state.consumers().stream_of_session(id, heartbeat.session);
+    state.consumers_mut().end_stall(heartbeat.session);
     let mut result = HeartbeatResult::default();
 
     let mut first_index = 0;

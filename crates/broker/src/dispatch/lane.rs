@@ -118,7 +118,7 @@ impl Sources<'_> {
     /// The position that a message has until it is tracked or blocked.
     pub(super) fn position_of_untracked(&self, message: &StoredMessage) -> Position {
         let ready_at = message.published_at.after(self.queue.settings().delay).min(self.now);
-        Position { ready_at, sequence: message.sequence }
+        Position::new(ready_at, message.sequence)
     }
 }
 

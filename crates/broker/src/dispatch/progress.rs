@@ -30,8 +30,6 @@ pub(super) struct Progress {
     last_sent: ResponseNumber,
     /// When the leases of the latest renewal end.
     renewed_until: Timestamp,
-    /// Whether the worker has lost leases by a stall, and has sent no heartbeat since.
-    is_stalled: bool,
 }
 
 impl Progress {
@@ -43,7 +41,6 @@ impl Progress {
 
     /// Returns `false` if a later heartbeat has overtaken this one.
     pub(super) fn on_heartbeat(&mut self, number: u64) -> bool {
-        self.is_stalled = false;
         self.last_heartbeat = self.last_heartbeat.max(number);
         number == self.last_heartbeat
     }
@@ -54,14 +51,6 @@ impl Progress {
 
     pub(super) fn has_stopped_renewing(&self, now: Timestamp) -> bool {
         self.renewed_until <= now
-    }
-
-    pub(super) fn on_stall(&mut self) {
-        self.is_stalled = true;
-    }
-
-    pub(super) fn is_stalled(&self) -> bool {
-        self.is_stalled
     }
 
     /// The time from which leases may be in transit to a worker that has `last_response`. `None` if none is.

@@ -44,13 +44,20 @@ struct Departure {
     disconnect: Disconnect,
     /// Whether the worker is known to have been running more than one message.
     ran_several: bool,
+    /// When the worker was found stalled, if it was before this.
+    stalled_since: Option<Timestamp>,
 }
 
 impl Departure {
     /// Call this while the consumer is still registered.
     fn new(state: &State, lease_owner: LeaseOwnerId, disconnect: Disconnect) -> Self {
         let ran_several = disconnect != Disconnect::Server && state.consumers().has_other_work(lease_owner);
-        Self { lease_owner, disconnect, ran_several }
+        Self {
+            lease_owner,
+            disconnect,
+            ran_several,
+            stalled_since: state.consumers().stalled_since(lease_owner),
+        }
     }
 
     /// Releases or detaches one chunk of the leases. Returns whether more may remain.
@@ -67,6 +74,10 @@ impl Departure {
             Disconnect::Silent => (crash, LEASE_MAX),
             Disconnect::Server => (StreamEnd::Server, Duration(state.settings().session_grace_ms)),
         };
+        // A stalled worker has started none of the messages that it has got since.
+        let got_all_since =
+            |at| state.engine().stream_leases(queue, lease_owner).all(|(_, it)| it.granted_at >= at);
+        let end = if self.stalled_since.is_some_and(got_all_since) { StreamEnd::Unstarted } else { end };
         let limit = CHUNK_MESSAGES;
         if state.engine().is_session_owner(queue, lease_owner) {
             let outcome = state.apply(batch, Command::Detach { queue, lease_owner, end, wait, limit });
@@ -351,33 +362,35 @@ fn detach_stalled(state: &mut State, batch: &mut Batch) -> bool {
             continue;
         };
         let leases = state.engine().stream_leases(queue, stream).inspect(|_| examined += 1);
-        let deadlines: Vec<_> = leases.map(|(_, lease)| lease.deadline).collect();
-        let is_expiring = deadlines.iter().any(|&deadline| deadline <= batch.now);
-        let next_deadline = deadlines.into_iter().filter(|&deadline| deadline > batch.now).min();
-        if is_expiring && is_stalled(state, queue, stream, batch.now) {
-            state.consumers_mut().progress_mut(stream).into_iter().for_each(Progress::on_stall);
+        let (expiring, others): (Vec<_>, Vec<_>) =
+            leases.map(|(_, lease)| lease).partition(|lease| lease.deadline <= batch.now);
+        let next_deadline = others.iter().map(|lease| lease.deadline).min();
+        // A worker that still renews has only given up this message, and a timeout can come before the first renewal.
+        let has_stalled =
+            state.consumers().progress(stream).is_some_and(|it| it.has_stopped_renewing(batch.now))
+                && expiring.iter().any(|lease| lease.granted_at.after(lease.duration) <= lease.deadline);
+        let consumers = state.consumers();
+        let is_crash = match consumers.progress(stream) {
+            // Any of its jobs may have frozen the worker.
+            Some(_) if !consumers.holds_prefetched(stream) => {
+                has_stalled
+                    && (consumers.has_other_work(stream) || state.engine().may_run_several(queue, stream))
+            }
+            // It may hold hundreds of prefetched messages that it never started.
+            _ => !expiring.is_empty(),
+        };
+        if is_crash {
             if Departure::new(state, stream, Disconnect::Silent).release_chunk(state, batch) {
                 state.consumers_mut().stall_timers.set(stream, batch.now);
             }
         } else if let Some(deadline) = next_deadline.filter(|_| state.consumers().can_stall(stream)) {
             state.consumers_mut().stall_timers.set(stream, deadline);
         }
+        if has_stalled {
+            state.consumers_mut().on_stall(stream, batch.now);
+        }
     }
     state.consumers().stall_timers.next_deadline().is_none_or(|at| at > batch.now)
-}
-
-/// Whether a lease that expires now is no evidence against its message. `stream` must have had a stall timer.
-fn is_stalled(state: &State, queue: QueueId, stream: LeaseOwnerId, now: Timestamp) -> bool {
-    let consumers = state.consumers();
-    match consumers.progress(stream) {
-        // Any of its jobs may have frozen the worker. One that still renews has only given up this message.
-        Some(progress) if !consumers.holds_prefetched(stream) => {
-            progress.has_stopped_renewing(now)
-                && (consumers.has_other_work(stream) || state.engine().may_run_several(queue, stream))
-        }
-        // It may hold hundreds of prefetched messages that it never started.
-        _ => true,
-    }
 }
 
 /// Schedules a consumer again after its transport has taken some deliveries.

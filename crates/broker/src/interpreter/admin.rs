@@ -75,7 +75,7 @@ impl Script {
             let is_selected = labels.is_empty() || labels.contains(&label.as_str());
             let Some(to) = dead_letter_source(&message.content).filter(|_| is_selected) else { continue };
             let target = self.handle().show(to.clone()).await?.record;
-            let moves = vec![MessageMove { message, sub_queue, to }];
+            let moves = vec![MessageMove { message, sub_queue, to, if_replaced: crate::IfReplaced::Skip }];
             if self.handle().move_messages(queue.parse().unwrap(), moves).await?.messages == 1 {
                 self.names.add_message(
                     Place { queue: target.id, sequence: target.next_sequence },

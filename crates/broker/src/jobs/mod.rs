@@ -1,10 +1,11 @@
-//! Messages with an id: asking about them, cancelling them, and the disk space of their outcomes.
+//! Messages with an id: asking about them, cancelling them, and which of them may be replaced or redriven.
 //!
 //! A call that names ids runs once `faults` has looked them up, and has paged their messages in. It gets their records
 //! as [`FoundIds`], which are current only until the next command.
 //!
 //! Invariant: only its publisher, or a caller who may manage the queue, reads, replaces or cancels a message.
 
+pub(crate) mod budget;
 pub(crate) mod reports;
 pub(crate) mod status;
 pub(crate) mod watchers;
@@ -12,8 +13,8 @@ pub(crate) mod watchers;
 use bbq_engine::{Cancelled, Outcome, Queue, TOMBSTONE_BYTES};
 use bbq_store::{LogKey, Reader};
 use bbq_types::{
-    Command, Content, Duration, FoundIds, IdClaim, IdHash, IdKey, IdKind, IdRecord, MessageOutcome,
-    OutcomeKind, PublisherId, QueueName, Receipt, Sequence, StoredMessage, TakenIds,
+    AckResult, Command, Content, Duration, FoundIds, IdClaim, IdHash, IdKey, IdKind, IdRecord, Location,
+    MessageOutcome, OutcomeKind, PublisherId, QueueId, QueueName, Receipt, Sequence, TakenIds, Timestamp,
 };
 
 use self::status::{JobState, JobStatus};
@@ -22,12 +23,9 @@ use crate::accounts::Pool;
 use crate::batch::{Batch, Outgoing, prepare_response};
 use crate::dispatch::delivery::StreamEvent;
 use crate::error::BrokerError;
-use crate::maintenance::attributes::dead_letter_attribute;
+use crate::maintenance::attributes::dead_letter_source;
 use crate::state::State;
-use crate::types::{Page, PageRequest, Reply};
-
-/// While disk space is short, each eviction takes this fraction of the time that a queue's outcomes span.
-const EVICTION_DIVISOR: u64 = 8;
+use crate::types::{IfReplaced, MessageMove, Page, PageRequest, Reply};
 
 /// Names a message by its id, and says who asks.
 #[derive(Clone, Debug)]
@@ -71,18 +69,39 @@ impl JobRef {
         if self.only_if_published_by.is_some_and(|caller| caller != record.publisher) {
             return Err(BrokerError::NotPublisher { queue: self.queue.clone(), id: self.id.clone() });
         }
+        if record
+            .outcome
+            .as_ref()
+            .is_some_and(|it| it.result_position.is_some() && it.result == AckResult::None)
+        {
+            // The result is damaged, and has not been repaired yet.
+            return Err(BrokerError::ReadFailed);
+        }
         Ok(record)
     }
 }
 
-/// Whether the index still vouches for a record. Each node removes expired ones in its own time.
-pub(crate) fn is_retained(queue: &Queue, kind: IdKind, record: &IdRecord, batch: &Batch) -> bool {
-    let since = match kind {
-        IdKind::Message => record.outcome.as_ref().map(|outcome| outcome.at),
-        IdKind::Deduplication => Some(record.published_at),
-    };
-    record.holder.sequence < queue.next_sequence()
-        && since.is_none_or(|since| queue.record().id_expires_at(kind, since) > batch.now)
+/// Where the message of a record in `queue` is now, also as a dead letter. It must not be paged.
+fn locate<'a>(state: &'a State, queue: QueueId, record: &IdRecord) -> Option<(&'a Queue, Location)> {
+    let location = record.location(queue)?;
+    state.engine().queue(location.queue).filter(|queue| queue.contains(location.holder)).zip(Some(location))
+}
+
+/// What the replicated state still vouches for of a record. Each node removes the rest in its own time. The record's
+/// message must not be paged.
+pub(crate) fn retained(state: &State, batch: &Batch, key: IdKey, mut record: IdRecord) -> Option<IdRecord> {
+    let queue = state.engine().queue(key.queue).filter(|it| record.holder.sequence < it.next_sequence())?;
+    let is_recent = |since| queue.record().id_expires_at(key.kind, since) > batch.now;
+    if key.kind == IdKind::Deduplication {
+        return is_recent(record.published_at).then_some(record);
+    }
+    match &mut record.outcome {
+        Some(outcome) if is_recent(outcome.at) => return Some(record),
+        // Only a dead letter can keep the record now, and that has the error text itself.
+        Some(outcome) => outcome.error = None,
+        None => {}
+    }
+    locate(state, key.queue, &record).map(|_| record)
 }
 
 /// The ids among `found` that a new message has to reckon with.
@@ -131,37 +150,59 @@ fn check_room_to_remove(state: &State, queue: &Queue, record: &IdRecord) -> Resu
     room.map_err(|share| BrokerError::TooManyDeleted { queue: name.clone(), deleted, share })
 }
 
-/// The key of the id that `message` would have in `target`.
-pub(crate) fn key_after_move(message: &StoredMessage, target: &Queue) -> Option<IdKey> {
-    Some(message_key(target, message.content.envelope()?.id?.hash))
+/// The ids that decide whether a message may move.
+pub(crate) struct MoveKeys {
+    /// Its id in the target.
+    pub(crate) target: IdKey,
+    /// The id of a dead letter in the queue where it has died, unless that has been deleted since.
+    pub(crate) source: Option<IdKey>,
+    /// For a message without a `source`, its publish time. It must not follow a newer one in the target.
+    published_at: Option<Timestamp>,
 }
 
-/// Whether `message` must not move to `target`, because that has an unfinished or a newer message with its id.
-pub(crate) fn is_superseded(message: &StoredMessage, target: &Queue, found: &FoundIds) -> bool {
-    key_after_move(message, target).and_then(|key| found.get(&key)).is_some_and(|record| {
-        // Within one millisecond, the sequence that the dead letter had decides.
-        let sequence = dead_letter_attribute(&message.content, "sequence").and_then(|text| text.parse().ok());
-        let published = (message.first_published_at(), Sequence(sequence.unwrap_or(u64::MAX)));
-        (record.published_at, record.holder.sequence) > published
-            || record.outcome.is_none() && target.is_unfinished(record.holder)
-    })
-}
-
-fn status_of(
-    state: &State,
-    batch: &Batch,
-    job: &JobRef,
-    mut record: IdRecord,
-) -> Result<JobStatus, BrokerError> {
-    let queue = state.queue_by_name(&job.queue)?;
-    // An id has not finished while an older message with it is running.
-    let has_ended = record.outcome.is_some() || !queue.contains(record.holder);
-    if let Some(running) = state.engine().withdrawn_message(queue.record().id, job.hash).filter(|_| has_ended)
-    {
-        (record.holder.sequence, record.outcome) = (running, None);
+impl MoveKeys {
+    /// `None` if the message has no id.
+    pub(crate) fn of(
+        state: &State,
+        MessageMove { message, to, if_replaced, .. }: &MessageMove,
+    ) -> Option<Self> {
+        let id = message.content.envelope()?.id?;
+        let is_linked = id.claim == IdClaim::DeadLetter && *if_replaced == IfReplaced::Skip;
+        let source = dead_letter_source(&message.content).filter(|_| is_linked);
+        let source = source.and_then(|name| state.engine().queue_by_name(&name));
+        let source = source.filter(|queue| queue.record().created_at <= message.published_at);
+        Some(Self {
+            target: message_key(state.engine().queue_by_name(to)?, id.hash),
+            source: source.map(|queue| message_key(queue, id.hash)),
+            published_at: (source.is_none() && *if_replaced == IfReplaced::Skip)
+                .then(|| message.first_published_at()),
+        })
     }
-    let progress = state.watchers().progress(queue.record().id, record.holder.sequence).cloned();
-    Ok(JobStatus { progress: progress.unwrap_or_default(), ..JobStatus::new(queue, record, batch.now) })
+
+    /// Whether the message `sequence` of queue `from` may move to `target`: its id must still refer to it, and be free
+    /// in the target.
+    pub(crate) fn allow(&self, from: QueueId, sequence: Sequence, target: &Queue, found: &FoundIds) -> bool {
+        let refers_to_message = |key: IdKey| {
+            let location = found.get(&key).and_then(|record| record.location(key.queue));
+            location.is_some_and(|it| it.queue == from && it.holder.sequence == sequence)
+        };
+        let is_taken = |record: &IdRecord| {
+            record.outcome.is_none() && target.is_unfinished(record.holder)
+                || self.published_at.is_some_and(|at| at < record.published_at)
+        };
+        self.source.is_none_or(refers_to_message) && !found.get(&self.target).is_some_and(is_taken)
+    }
+}
+
+fn status_of(state: &State, batch: &Batch, job: &JobRef, record: IdRecord) -> Result<JobStatus, BrokerError> {
+    let queue = state.queue_by_name(&job.queue)?;
+    let id = queue.record().id;
+    Ok(JobStatus {
+        progress: state.watchers().progress(id, record.holder.sequence).cloned().unwrap_or_default(),
+        location: locate(state, id, &record)
+            .map(|(queue, it)| (queue.record().name.clone(), it.holder.sequence)),
+        ..JobStatus::new(queue, record, batch.now)
+    })
 }
 
 /// Returns the status of a message and, if it is unfinished, a way to wait for what `wait_for` names.
@@ -195,14 +236,19 @@ pub(crate) fn cancel(
     }
     let outcome =
         MessageOutcome::new(OutcomeKind::Cancelled, queue.delivery_state(record.holder.sequence), batch.now);
+    let grace = Duration(state.settings().cancel_grace_ms);
     let Outcome::Cancelled(Cancelled { was_waiting, leased }) =
-        state.apply(batch, Command::Cancel { queue: id, id: job.hash, holder })
+        state.apply(batch, Command::Cancel { queue: id, id: job.hash, holder, grace })
     else {
         unreachable!("a cancellation always has a result")
     };
     if was_waiting {
         metrics::counter!("bbq_messages_deleted_total").increment(1);
-        record.outcome = Some(outcome);
+        match leased {
+            // The id has returned to the running message, whose own record has not been read.
+            Some(running) => record.holder.sequence = running,
+            None => record.outcome = Some(outcome),
+        }
     }
     let notice = leased.and_then(|sequence| {
         let delivery_state = state.engine().queue(id)?.delivery_state(sequence)?;
@@ -253,28 +299,4 @@ pub(crate) fn list_outcomes(
         _ = reply.send(page);
     };
     Outgoing::Read(Box::new(|reader| drop(reader.spawn_blocking(read))))
-}
-
-/// Gives up the oldest outcomes of the namespaces that are about to run out of disk space. Deduplication ids stay.
-///
-/// An eviction is replicated and final. In a cluster it therefore needs a majority of the voters to report a
-/// shortage, and `quorum_free_max` decides in place of the leader's own disk.
-pub(crate) fn evict_outcomes_if_needed(state: &mut State, batch: &mut Batch, quorum_free_max: Option<u64>) {
-    let usages = std::sync::Arc::clone(state.store().id_usages());
-    let mut disk = state.disk();
-    match quorum_free_max {
-        Some(free) => disk.headroom = free.saturating_sub(disk.reserve),
-        None if state.check_disk_space().is_err() => disk.headroom = 0,
-        None => {}
-    }
-    for (set, usage) in usages.iter().filter(|(set, _)| set.kind == IdKind::Message) {
-        let Some((queue, oldest)) = state.engine().queue(set.queue).zip(usage.oldest) else { continue };
-        // Each eviction waits until the checkpoints have carried out the last one.
-        let may_evict = oldest >= queue.record().outcomes_from;
-        if may_evict && state.accounts().is_short_of_disk(set.queue, disk) {
-            let before = oldest.after(Duration(batch.now.since(oldest).0 / EVICTION_DIVISOR + 1));
-            metrics::counter!("bbq_outcome_evictions_total").increment(1);
-            state.apply(batch, Command::EvictOutcomes { queue: set.queue, before });
-        }
-    }
 }

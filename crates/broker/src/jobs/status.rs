@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bbq_engine::Queue;
 use bbq_types::{
-    AckResult, DelayCause, DeliveryState, DeliveryStatus, IdRecord, MessageOutcome, OutcomeKind, Sequence,
-    Timestamp,
+    AckResult, DelayCause, DeliveryState, DeliveryStatus, IdRecord, MessageOutcome, OutcomeKind, PublisherId,
+    QueueName, Sequence, Timestamp,
 };
 use bytes::Bytes;
 
@@ -23,7 +23,7 @@ pub enum JobState {
     Retrying {
         until: Option<Timestamp>,
     },
-    /// `at` is `None` if a purge has removed the message while it was untracked.
+    /// `at` is `None` while a message that has died without a failed attempt waits for its move.
     Finished {
         kind: OutcomeKind,
         at: Option<Timestamp>,
@@ -34,6 +34,10 @@ pub enum JobState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobStatus {
     pub id: String,
+    pub kind: String,
+    pub publisher: PublisherId,
+    /// The queue and sequence of the message, or of its dead letter. `None` if neither exists, and in a list.
+    pub location: Option<(QueueName, Sequence)>,
     pub state: JobState,
     pub sequence: Sequence,
     pub published_at: Timestamp,
@@ -50,11 +54,16 @@ impl JobStatus {
         matches!(self.state, JobState::Finished { .. })
     }
 
-    /// The status by the record alone. Without an outcome, the message counts as purged.
-    pub(crate) fn of_record(IdRecord { text, published_at, holder, outcome, .. }: IdRecord) -> Self {
+    /// The status by the record alone. Without an outcome, the message counts as ready.
+    pub(crate) fn of_record(
+        IdRecord { text, kind, publisher, published_at, holder, outcome, .. }: IdRecord,
+    ) -> Self {
         let status = Self {
             id: text,
-            state: JobState::Finished { kind: OutcomeKind::Purged, at: None },
+            kind,
+            publisher,
+            location: None,
+            state: JobState::Ready,
             sequence: holder.sequence,
             published_at,
             started_at: None,
@@ -63,7 +72,7 @@ impl JobStatus {
             progress: Bytes::new(),
             result: AckResult::None,
         };
-        let Some(MessageOutcome { kind, at, attempts, ran_for, error, result }) = outcome else {
+        let Some(MessageOutcome { kind, at, attempts, ran_for, error, result, .. }) = outcome else {
             return status;
         };
         Self {
@@ -79,7 +88,7 @@ impl JobStatus {
     /// The status of a message that is not paged, without its progress.
     pub(crate) fn new(queue: &Queue, record: IdRecord, now: Timestamp) -> Self {
         let sequence = record.holder.sequence;
-        if record.outcome.is_some() || !queue.contains(record.holder) {
+        if record.outcome.is_some() {
             return Self::of_record(record);
         }
         let Some(tracked) = queue.delivery_state(sequence) else {
@@ -88,11 +97,11 @@ impl JobStatus {
                 .map_or(JobState::Ready, |until| JobState::Scheduled { until });
             return Self { state, ..Self::of_record(record) };
         };
-        let MessageOutcome { attempts, error, .. } =
+        let MessageOutcome { attempts, error, ran_for, .. } =
             MessageOutcome::new(OutcomeKind::Moved, Some(tracked), now);
         Self {
             state: state_of(tracked),
-            started_at: tracked.lease().map(|lease| lease.granted_at),
+            started_at: ran_for.map(|ran_for| Timestamp(now.0.saturating_sub(ran_for.0))),
             attempts,
             last_error: error,
             ..Self::of_record(record)
@@ -108,12 +117,14 @@ fn state_of(tracked: &DeliveryState) -> JobState {
             kind: OutcomeKind::DeadLettered,
             at: tracked.last_failure().map(|failure| failure.at),
         },
-        DeliveryStatus::Delayed { .. } if tracked.awaits_predecessor() => JobState::Ready,
         DeliveryStatus::Delayed { until } if tracked.delay_cause() == Some(DelayCause::Retry) => {
             JobState::Retrying { until: Some(until) }
         }
         DeliveryStatus::Delayed { until } => JobState::Scheduled { until },
         DeliveryStatus::Ready if tracked.is_retry() => JobState::Retrying { until: None },
-        DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted => JobState::Ready,
+        DeliveryStatus::Ready
+        | DeliveryStatus::Successor
+        | DeliveryStatus::Blocked
+        | DeliveryStatus::Deleted => JobState::Ready,
     }
 }

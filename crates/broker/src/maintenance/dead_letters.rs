@@ -516,9 +516,12 @@ impl<'a> MoveBuilder<'a> {
         let sequence = message.sequence;
         let size = message.content.size();
         let growth = |content: &Content| u64::from(content.size().saturating_sub(size));
-        let mut content = content_for_move(message, IdClaim::None, self.attributes(message, usize::MAX));
+        let id = message.content.envelope().and_then(|envelope| envelope.id);
+        let claim =
+            if id.is_some_and(|id| id.claim.takes_id()) { IdClaim::DeadLetter } else { IdClaim::None };
+        let mut content = content_for_move(message, claim, self.attributes(message, usize::MAX));
         if growth(&content) > self.quota_free {
-            content = content_for_move(message, IdClaim::None, self.attributes(message, SHORT_TEXT_BYTES));
+            content = content_for_move(message, claim, self.attributes(message, SHORT_TEXT_BYTES));
         }
         self.quota_free = self.quota_free.saturating_sub(growth(&content));
         let priority =
@@ -550,8 +553,8 @@ impl<'a> MoveBuilder<'a> {
             ("attempts", delivery_state.map_or(0, DeliveryState::counted_attempts).to_string()),
             ("sequence", sequence.to_string()),
         ];
-        let failure =
-            delivery_state.and_then(DeliveryState::last_failure).map(|Failure { error, consumer, at }| {
+        let failure = delivery_state.and_then(DeliveryState::last_failure).map(
+            |Failure { error, consumer, at, .. }| {
                 let at = std::time::Duration::from_millis(self.clock_offset.wall(*at).0);
                 [
                     ("error", fit(error)),
@@ -559,7 +562,8 @@ impl<'a> MoveBuilder<'a> {
                     ("peer", consumer.peer.clone()),
                     ("failed-at", prost_types::Timestamp::from(std::time::UNIX_EPOCH + at).to_string()),
                 ]
-            });
+            },
+        );
         let failure = failure.into_iter().flatten().filter(|(_, value)| !value.is_empty());
         let attributes = attributes.into_iter().chain(failure);
         attributes.map(|(key, value)| (format!("{ATTRIBUTE_PREFIX}{key}"), value)).collect()

@@ -1,6 +1,6 @@
 //! Messages with an id: keeping, replacing and cancelling them, and their outcomes.
 
-use crate::interpreter::{check, check_unpaged};
+use crate::interpreter::check;
 
 #[test]
 fn an_id_is_taken_until_its_message_has_finished() {
@@ -57,7 +57,7 @@ fn a_replacement_needs_no_room_in_a_full_queue() {
 
 #[test]
 fn one_successor_waits_until_the_running_message_has_ended() {
-    check_unpaged(
+    check(
         "queue q
          publish q a*x
          receive q   -> a#1
@@ -75,19 +75,110 @@ fn one_successor_waits_until_the_running_message_has_ended() {
 }
 
 #[test]
-fn a_successor_that_was_paged_out_follows_after_its_pause() {
+fn a_replacement_keeps_the_exact_place_of_a_ready_message() {
     check(
         "queue q
-         publish q a*x
-         receive q -> a#1
-         publish q b**x
-         receive q -> none
+         publish q a b*x c
+         advance 1s
+         publish q d e**x
          restart   -> ?
+         advance 1s
+         publish q f g**x
+         lease q 9 -> a#1 g#1 c#1 d#1 f#1",
+    );
+}
+
+#[test]
+fn a_replacement_with_a_delay_or_another_priority_goes_to_the_end() {
+    check(
+        "queue q
+         publish q a*x b*y c!1 d
+         advance 1s
+         publish q e~1s**x f!1**y
+         advance 1s
+         lease q 9 -> c#1 f#1 d#1 e#1",
+    );
+}
+
+#[test]
+fn a_cancelled_lease_ends_at_its_deadline_however_it_is_extended() {
+    check(
+        "queue q 600s
+         publish q a*x
+         receive q  -> a#1
+         cancel q x -> requested
+         advance 20s
+         cancel q x -> requested
+         publish q b*x
+         extend 600s a#1
+         restart    -> ?
          advance 9s
-         receive q -> none
+         receive q  -> none
+         advance 1s
+         receive q  -> b#1
+         outcomes q -> a:cancelled",
+    );
+}
+
+#[test]
+fn an_id_returns_to_the_running_message_however_its_successor_is_removed() {
+    check(
+        "queue q 600s retention:5s
+         publish q a*x b*y c*z
+         receive q 3 -> a#1 b#1 c#1
+         publish q d**x e^1s**y f**z
+         restart     -> ?
+         remove q d  -> 1 gone
+         advance 1s
+         purge q     -> 1 gone
+         advance 60s
+         complete a#1 1
+         complete b#1 2
+         complete c#1 3
+         restart     -> ?
+         job q x     -> a acked 1
+         job q y     -> b acked 2
+         job q z     -> c acked 3",
+    );
+}
+
+#[test]
+fn after_the_retention_a_redrive_still_moves_only_the_newest_version() {
+    check(
+        "queue d
+         queue q dead:d retention:5s
+         publish q a*x b*y c*z
+         receive q 3 -> a#1 b#1 c#1
+         nack dead a#1 b#1 c#1
+         publish q e*x f*y
+         receive q 2 -> e#1 f#1
+         nack dead e#1
+         ack f#1
+         advance 60s
+         restart     -> ?
+         advance 60s
+         job q x     -> e deadlettered
+         job q z     -> c deadlettered
+         ready d     -> a' b' c' e'
+         remove d c' -> 1 gone
+         job q z     -> unknown
+         redrive d   -> e''",
+    );
+}
+
+#[test]
+fn a_longer_retention_brings_no_expired_id_back() {
+    check(
+        "queue q retention:1s dedup:1s
+         publish q a=1*x b*y
+         receive q -> a#1
          ack a#1
-         advance 5s
-         lease q   -> b#1",
+         purge q   -> 1 gone
+         advance 1s
+         update q retention:600s dedup:600s
+         job q x   -> unknown
+         job q y   -> unknown
+         publish q c=1",
     );
 }
 
@@ -160,8 +251,8 @@ fn an_id_has_not_finished_while_an_older_message_with_it_runs() {
          publish q b**x
          cancel q x -> requested
          job q x    -> a stopping
-         ack a#1
-         job q x    -> b cancelled
+         complete a#1 42
+         job q x    -> a acked 42
          outcomes q -> all of a:acked b:cancelled",
     );
 }
@@ -178,16 +269,16 @@ fn an_id_that_a_transaction_frees_counts_against_a_full_queue() {
 }
 
 #[test]
-fn a_publish_after_a_cancellation_is_stored_and_waits_even_if_the_id_was_forgotten() {
-    check_unpaged(
+fn a_publish_after_a_cancellation_is_stored_and_waits() {
+    check(
         "queue q 600s retention:1s
          publish q a*x
          receive q  -> a#1
          cancel q x -> requested
          publish q b*x
          cancel q x -> requested
-         advance 60s
-         job q x    -> unknown
+         advance 20s
+         job q x    -> a stopping
          publish q c*x
          receive q  -> none
          nack a#1

@@ -86,7 +86,12 @@ async fn below_the_reserve_only_calls_that_free_space_succeed() {
     let content = Content(Bytes::from_static(b"f"));
     let message =
         bbq_types::StoredMessage { sequence: Sequence(6), published_at: Default::default(), content };
-    let relocation = MessageMove { message, sub_queue: SubQueue::default(), to: dead.clone() };
+    let relocation = MessageMove {
+        message,
+        sub_queue: SubQueue::default(),
+        to: dead.clone(),
+        if_replaced: crate::IfReplaced::Skip,
+    };
     assert!(is_low(rig.handle.move_messages(queue.clone(), vec![relocation]).await));
     assert!(is_low(rig.handle.create("new".parse().unwrap(), QueueSettings::default()).await));
 

@@ -287,6 +287,29 @@ async fn a_frozen_worker_is_one_crash_for_all_its_queues() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_message_that_reaches_a_frozen_worker_uses_no_attempt() {
+    let settings = QueueSettings {
+        max_attempts: 1,
+        lease_duration: Some(Duration(LEASE_MS)),
+        ..QueueSettings::default()
+    };
+    let mut test = Test::new(settings.clone(), 1).await;
+    let mut images = test.worker(1, 2, busy(0)).await;
+    images.take(1).await;
+    test.queue = "reports".parse().unwrap();
+    test.rig.handle.create(test.queue.clone(), settings).await.unwrap();
+    let mut reports = test.worker(1, 2, busy(0)).await;
+    assert!(!images.was_recalled());
+    test.advance(LEASE_MS + 1).await;
+
+    test.rig.publish(&test.queue, &["report"]).await;
+    reports.take(1).await;
+    assert!(!reports.was_recalled());
+    test.advance(LEASE_MS + 1).await;
+    assert_eq!(test.depth().await.ready, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lease_that_a_renewing_worker_lets_expire_counts() {
     let test = Test::new(QueueSettings { max_attempts: 1, ..QueueSettings::default() }, 2).await;
     let mut worker = test.worker(1, 2, busy(0)).await;

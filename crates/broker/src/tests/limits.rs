@@ -130,8 +130,12 @@ async fn a_redrive_stops_at_the_limit_of_a_drop_oldest_queue() {
     rig.handle.create(dead.clone(), QueueSettings::default()).await.unwrap();
     rig.publish(&queue, &["a"; 5]).await;
     rig.publish(&dead, &["d"; 100]).await;
-    let to_move =
-        |PeekedMessage { message, sub_queue, .. }| MessageMove { message, sub_queue, to: queue.clone() };
+    let to_move = |PeekedMessage { message, sub_queue, .. }| MessageMove {
+        message,
+        sub_queue,
+        to: queue.clone(),
+        if_replaced: crate::IfReplaced::Skip,
+    };
     let moves = rig.peek_all(&dead).await.into_iter().map(to_move).collect();
     let MoveResult { messages, full, .. } = rig.handle.move_messages(dead.clone(), moves).await.unwrap();
     assert!(

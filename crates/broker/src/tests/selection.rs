@@ -23,7 +23,12 @@ async fn selecting_a_removed_message_does_not_remove_another_one() {
     assert_eq!(delete(vec![chosen()]).await, 0, "the message is already deleted");
     let target: QueueName = "elsewhere".parse().unwrap();
     rig.handle.create(target.clone(), QueueSettings::default()).await.unwrap();
-    let relocation = MessageMove { message: found.message.clone(), sub_queue: found.sub_queue, to: target };
+    let relocation = MessageMove {
+        message: found.message.clone(),
+        sub_queue: found.sub_queue,
+        to: target,
+        if_replaced: crate::IfReplaced::Skip,
+    };
     let moved = rig.handle.move_messages(queue.clone(), vec![relocation]).await.unwrap();
     assert_eq!(moved.messages, 0);
     let mut stream = rig.subscribe(&queue, 10).await;

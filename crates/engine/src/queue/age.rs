@@ -81,7 +81,7 @@ impl Queue {
         let mut oldest: Vec<_> = first_of_each_group.copied().collect();
         oldest.sort_unstable();
         oldest.dedup_by_key(|&mut (group, ..)| group);
-        oldest.into_iter().map(|(group, Position { ready_at, sequence }, sub_queue)| OldestWaiting {
+        oldest.into_iter().map(|(group, Position { ready_at, sequence, .. }, sub_queue)| OldestWaiting {
             sequence,
             sub_queue,
             is_ready: !matches!(group, AgeGroup::BySequence { is_ready: false, .. }),

@@ -378,7 +378,9 @@ impl Queue {
     pub(super) fn lane_entry(&self, sequence: Sequence, state: &DeliveryState) -> Option<LaneEntry> {
         match &state.status {
             DeliveryStatus::Leased(lease) => lease.fairness_key.map(LaneEntry::Leased),
-            DeliveryStatus::Delayed { .. } => Some(LaneEntry::Delayed(Lane::of(state))),
+            DeliveryStatus::Delayed { .. } | DeliveryStatus::Successor => {
+                Some(LaneEntry::Delayed(Lane::of(state)))
+            }
             // A FIFO queue has one order, whatever has happened to its messages.
             DeliveryStatus::Ready if self.is_fifo() => {
                 let lane = Lane { priority: Priority::default(), kind: LaneKind::Common };

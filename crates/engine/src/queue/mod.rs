@@ -25,7 +25,7 @@ use age::AgeKey;
 pub use age::OldestWaiting;
 use bbq_types::{
     Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Lane, LaneKind, OrderingKey,
-    Priority, QueueRecord, QueueSettings, Sequence, SubQueue, SubQueueRecord, Timestamp,
+    PayloadPosition, Priority, QueueRecord, QueueSettings, Sequence, SubQueue, SubQueueRecord, Timestamp,
 };
 pub(super) use delay::QUEUE_DELAY_TIMER;
 pub use flow_control::{Throttle, ThrottleCause};
@@ -89,7 +89,7 @@ impl TrackedSet {
     fn of(state: &DeliveryState) -> Self {
         match state.status {
             DeliveryStatus::Ready => Self::Requeued,
-            DeliveryStatus::Delayed { .. } => Self::Delayed,
+            DeliveryStatus::Delayed { .. } | DeliveryStatus::Successor => Self::Delayed,
             DeliveryStatus::Leased(_) => Self::Leased,
             DeliveryStatus::Dead { .. } => Self::Dead,
             DeliveryStatus::Blocked | DeliveryStatus::Deleted => {
@@ -228,6 +228,11 @@ impl Queue {
     /// Records that a new message has an id.
     pub(super) fn record_id(&mut self, sequence: Sequence) {
         self.record.ids_end = sequence.next();
+    }
+
+    /// Takes the position for a result or an error text of a message that ends at `now`.
+    pub(super) fn allocate_payload(&mut self, now: Timestamp) -> PayloadPosition {
+        self.record.next_payload.allocate(now)
     }
 
     pub(super) fn evict_outcomes(&mut self, before: Timestamp) {
@@ -390,6 +395,11 @@ impl Queue {
 
     pub(super) fn set_settings(&mut self, settings: QueueSettings, now: Timestamp) {
         self.adapt_flow_control(&settings, now);
+        // Nodes remove expired ids at different times, so a longer retention must bring none back.
+        let window_start =
+            Timestamp(now.0.saturating_sub(self.settings().deduplication_window.0.saturating_sub(1)));
+        self.record.deduplication_from = self.record.deduplication_from.max(window_start);
+        self.record.outcomes_from = self.record.outcomes_kept_since(now);
         let old = std::mem::replace(&mut self.record.settings, settings);
         if old.max_in_flight_per_key != self.settings().max_in_flight_per_key {
             self.apply_new_key_limit();
@@ -436,7 +446,10 @@ impl Queue {
 
     fn indexed(&self, sequence: Sequence, state: &DeliveryState) -> Indexed {
         let due = match state.status {
-            DeliveryStatus::Delayed { .. } if self.is_ordered() => Some(Timestamp(0)),
+            DeliveryStatus::Delayed { .. } | DeliveryStatus::Successor if self.is_ordered() => {
+                Some(Timestamp(0))
+            }
+            DeliveryStatus::Successor => Some(Timestamp(u64::MAX)),
             DeliveryStatus::Delayed { until } => Some(until),
             _ => None,
         };

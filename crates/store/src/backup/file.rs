@@ -19,8 +19,7 @@ use std::io::{self, Read};
 use bbq_types::{LogId, WallTime};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::FORMAT;
-use crate::encoding::{Input, Malformed, put_bytes, to_u64, to_usize};
+use crate::encoding::{FORMAT, Input, Malformed, put_bytes, to_u64, to_usize};
 
 const MAGIC: [u8; 8] = *b"BBQBACK\0";
 pub(super) const HEADER_BYTES: usize = 48;
@@ -339,7 +338,7 @@ mod tests {
     fn file_matches_golden_bytes_and_round_trips() {
         let (file, _) = sample();
         let header = [
-            b"BBQBACK\0\0\0\0\x0f".to_vec(),
+            b"BBQBACK\0\0\0\0\x10".to_vec(),
             vec![0, 0, 0, 0, 0, 0, 1, 2],
             vec![0, 0, 0, 0, 0, 0, 0, 1],
             vec![0, 0, 0, 0, 0, 0, 3, 4],
@@ -359,7 +358,7 @@ mod tests {
     }
 
     /// The checksum of the whole sample.
-    const GOLDEN_CRC: &str = "d42e6b7c";
+    const GOLDEN_CRC: &str = "caa5b1b0";
 
     #[test]
     fn truncation_is_reported_with_its_offset() {

@@ -14,13 +14,17 @@ use bbq_types::{LogId, Sequence, SubQueue, SubQueueId, WallTime};
 
 use super::file::{BLOCK_HEADER_BYTES, BackupHeader, Block, BlockBuilder, Decoder, Encoder, HEADER_BYTES};
 use super::restore::{advance_epoch, insert_block};
+use crate::check;
 use crate::encoding::chunk;
 use crate::encoding::rows::Seed;
-use crate::env::{Env, KvStore, OsEnv, Row, RowChange, Spool};
+use crate::env::disk::OsEnv;
+use crate::env::{Env, KvStore, Row, RowChange, Spool};
+use crate::error::ReadError;
 use crate::state::blob_writer::BlobWriter;
 use crate::state::reader::Reader;
-use crate::state::{SharedStateDb, StateDb, checksums, recovery};
-use crate::{ReadError, Snapshot, check};
+use crate::state::shared::SharedStateDb;
+use crate::state::snapshot::Snapshot;
+use crate::state::{StateDb, checksums, recovery};
 
 /// Which checksums `repair_checksums` recomputes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,33 +6,28 @@
 //! none of their rows is removed, and it skips the rows added since it started. A slow reader therefore
 //! blocks neither checkpoints nor publishers.
 
-mod file;
+pub(crate) mod file;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzzing;
-mod restore;
+pub(crate) mod restore;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::sync::{Arc, Weak};
 
-use bbq_types::{QueueId, Sequence, WallTime};
+use bbq_types::{QueueId, Sequence, SubQueue, WallTime};
 use bytes::Bytes;
-pub(crate) use file::BackupHeader;
-use file::{BlockBuilder, Encoder, PAYLOAD_BYTES_TARGET};
-pub use restore::{
-    BackupInfo, RestoreError, backup_cluster_id, epochs_to_skip, install_snapshot, restore,
-    restore_keeping_tokens, restore_with_env, stage_snapshot, verify,
-};
 use tokio::sync::oneshot;
 
+use self::file::{BackupHeader, BlockBuilder, Encoder, PAYLOAD_BYTES_TARGET};
+use crate::blobs;
 use crate::encoding::rows::PageKey;
 use crate::encoding::{Malformed, chunk, to_u64};
 use crate::env::Spool;
 use crate::env::tree::Tree;
-use crate::error::catch_panic;
+use crate::error::{ReadError, catch_panic};
 use crate::event::DamageReporter;
 use crate::state::{StateDb, chunk_key, corrupt, invalid_key, pages};
-use crate::{ReadError, blobs};
 
 /// Pins data against removal until the last clone is dropped.
 pub type PinGuard = Arc<()>;
@@ -64,8 +59,8 @@ pub struct Backup {
     spool: Box<dyn Spool>,
     spooled_bytes: u64,
     encoder: Encoder,
-    /// Each queue's next sequence when the backup started. Chunks at or after it are newer and are skipped.
-    next_sequences: BTreeMap<QueueId, Sequence>,
+    /// Each queue's next sequence and payload position when the backup started. Chunks from there on are newer and are skipped.
+    next_sequences: BTreeMap<QueueId, [Sequence; 2]>,
     /// The pages that had a record when the backup started, and are not copied yet.
     pages: VecDeque<PageKey>,
     stage: BackupStage,
@@ -100,7 +95,7 @@ impl Backup {
         state: &Arc<StateDb>,
         damage: DamageReporter,
         header: BackupHeader,
-        messages_bytes: u64,
+        chunk_bytes: u64,
         pin: PinGuard,
     ) -> Result<Self, ReadError> {
         let spool_error =
@@ -131,14 +126,17 @@ impl Backup {
         }
         let spooled_bytes = spool.stream_position().map_err(spool_error)?;
         spool.seek(SeekFrom::Start(0)).map_err(spool_error)?;
-        let next_sequences: BTreeMap<_, _> =
-            state.queue_records()?.into_iter().map(|record| (record.id, record.next_sequence)).collect();
+        let next_sequences: BTreeMap<_, _> = state
+            .queue_records()?
+            .into_iter()
+            .map(|record| (record.id, [record.next_sequence, record.end_of(SubQueue::PAYLOADS)]))
+            .collect();
         let mut pages = VecDeque::new();
         for key in state.page_records.iter().keys() {
             let key = PageKey::decode(&key?).map_err(invalid_key)?;
             pages.extend(next_sequences.contains_key(&key.queue).then_some(key));
         }
-        let total_bytes = spooled_bytes + messages_bytes;
+        let total_bytes = spooled_bytes + chunk_bytes;
         Ok(Self {
             state: Arc::downgrade(state),
             damage,
@@ -249,7 +247,11 @@ impl Backup {
             for row in tree.range(begin..) {
                 let (key, value) = row?;
                 let chunk = chunk_key(&key)?;
-                if self.next_sequences.get(&chunk.sub_queue.queue).is_none_or(|&next| chunk.first >= next) {
+                let is_newer = |&[message, payload]: &[Sequence; 2]| {
+                    chunk.first
+                        >= if chunk.sub_queue.sub_queue == SubQueue::PAYLOADS { payload } else { message }
+                };
+                if self.next_sequences.get(&chunk.sub_queue.queue).is_none_or(is_newer) {
                     // The rest of this sub-queue is newer than the backup, or its queue was deleted.
                     from = next_sub_queue_key(&key);
                     break;

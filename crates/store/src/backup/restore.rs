@@ -19,15 +19,17 @@ use sled::transaction::TransactionError;
 
 use super::file::{Block, DecodeError, Decoder};
 use crate::directory::{self, Directory};
-use crate::encoding::opaque_row;
 use crate::encoding::rows::{self, ChunkKey, PageKey};
-use crate::env::tree;
-use crate::env::{Disk, Env, OsEnv};
-use crate::error::Context as _;
+use crate::encoding::{FORMAT, opaque_row};
+use crate::env::disk::{Disk, OsEnv};
+use crate::env::{Env, tree};
+use crate::error::{Context as _, OpenError, ReadError};
+use crate::journal::raft_state::init_raft_state;
+use crate::options::StoreOptions;
 use crate::state::blob_writer::BlobWriter;
 use crate::state::checksums::Checksums;
 use crate::state::{BYTES_PER_FLUSH, StateDb};
-use crate::{FORMAT, OpenError, ReadError, StoreOptions, blobs, journal};
+use crate::{blobs, journal};
 
 /// A restore advances the epoch (the counter of restarts and leader changes) by this much. Lease receipts
 /// contain the epoch, so the receipts that the original server issued after the backup are not valid on the
@@ -247,7 +249,7 @@ pub fn stage_snapshot(
         let source = Source { reader: snapshot, name: Path::new("the snapshot"), on_block: &mut check_space };
         let info = load_backup(&staged_db, &state, source, Purpose::Snapshot, options)?;
         drop(staged_db);
-        journal::create_after(&*disk, &journal, info.applied, options.segment_bytes)?;
+        journal::recovery::create_after(&*disk, &journal, info.applied, options.segment_bytes)?;
         Ok(info)
     };
     // The next attempt removes what this one cannot.
@@ -264,7 +266,7 @@ pub fn install_snapshot(root: &Path, cluster_config: &[u8]) -> Result<(), OpenEr
     let disk: Arc<dyn Disk> = Arc::new(OsEnv);
     let _lock = directory::lock(&*disk, root)?;
     let [journal, ..] = directory::staging_paths(root);
-    journal::init_raft_state(&disk, (&root.join("journal"), &journal), cluster_config)?;
+    init_raft_state(&disk, (&root.join("journal"), &journal), cluster_config)?;
     directory::install_staged(&*disk, root)
 }
 
@@ -358,7 +360,7 @@ fn build_directory(
     let info = with_file(file, progress, |source| load_backup(&state, temporary, source, purpose, options))?;
     let skipped = advance_epoch(&state, epochs_to_skip() - EPOCH_SKIP).and_then(|_| state.persist());
     skipped.map_err(|error| RestoreError::Write { directory: temporary.to_owned(), error })?;
-    journal::create_after(&OsEnv, &journal, info.applied, options.segment_bytes)?;
+    journal::recovery::create_after(&OsEnv, &journal, info.applied, options.segment_bytes)?;
     drop(state);
     directory::sync(&OsEnv, temporary)?;
     Ok(info)
@@ -373,7 +375,7 @@ pub fn restore_with_env(env: &Env, file: &Path, options: &StoreOptions) -> Resul
     let info = with_file(file, &mut |_, _| {}, |source| {
         load_backup(&state, &env.journal, source, Purpose::Restore, options)
     })?;
-    journal::create_after(&*env.disk, &env.journal, info.applied, options.segment_bytes)?;
+    journal::recovery::create_after(&*env.disk, &env.journal, info.applied, options.segment_bytes)?;
     Ok(info)
 }
 

@@ -8,7 +8,7 @@
 //! - The `meta` tree holds the highest file number in use. It also has a row for each file, so that startup
 //!   detects missing files.
 
-mod format;
+pub(crate) mod format;
 pub(crate) mod redundancy;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,15 +17,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bbq_types::{Sequence, StoredMessage};
-pub(crate) use format::{Pointer, encode_index};
 use sled::IVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::ReadError;
+use self::format::Pointer;
 use crate::encoding::{Malformed, to_u64, to_usize};
-use crate::env::Disk;
+use crate::env::disk::Disk;
 use crate::env::tree::Tree;
-use crate::error::is_media_error;
+use crate::error::{ReadError, is_media_error};
 
 /// The unit in which a disk fails to read.
 const SECTOR_BYTES: usize = 4096;

@@ -4,150 +4,29 @@
 //! Takes the directory lock and leaves the journal unchanged. Opening sled does modify its files (it writes a
 //! snapshot and truncates what it considers a torn tail), so check a copy to preserve evidence of corruption.
 
+mod report;
 mod rows;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bbq_types::LogId;
-use bytes::Bytes;
 
+use self::report::{ADVICE_AUTOMATIC, ADVICE_BAD_INDEX, CheckProgress, advice_unless_files_are_cut};
+pub use self::report::{Finding, Findings, Report};
 use crate::directory::{self, Directory};
-use crate::env::OsEnv;
-use crate::error::{Context, catch_panic};
+use crate::env::disk::OsEnv;
+use crate::error::{Context, OpenError, ReadError, catch_panic};
+use crate::journal;
+use crate::journal::free::is_free_segment;
+use crate::journal::inspect::JournalScan;
 use crate::journal::raft_state::{RaftState, is_raft_state_file};
-use crate::journal::{self, JournalScan};
+use crate::journal::replay::ReplayEntry;
+use crate::journal::saved_tails::{TORN_PREFIX, TRUNCATED_PREFIX};
+use crate::options::StoreOptions;
+use crate::state::snapshot::Snapshot;
 use crate::state::{StateDb, recovery};
-use crate::{BadCopy, OpenError, ReadError, ReplayEntry, Snapshot, StoreOptions};
-
-/// Maximum number of findings that `Findings` stores. Further ones are only counted.
-const FINDINGS_MAX: usize = 1000;
-
-const ADVICE_MEND: &str = "the server rewrites it from the other copy when it next starts";
-const ADVICE_BAD_VALUE: &str = "start the server, which repairs this from parity or from its peers. Messages that \
-    it cannot repair become dead letters without a body";
-const ADVICE_BAD_INDEX: &str = "start the server, which replaces that file";
-const ADVICE_AUTOMATIC: &str = "the server cleans this up when it next starts";
-
-/// One problem found by [`check`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
-    pub file: PathBuf,
-    /// Where in the file, such as "byte 4096".
-    pub location: String,
-    pub problem: String,
-    /// The remedy. Empty for lost data, whose remedy depends on whether other nodes have it.
-    pub advice: &'static str,
-}
-
-/// A bounded list of findings.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Findings {
-    /// The first 1,000 findings.
-    pub items: Vec<Finding>,
-    /// The total number, including those not in `items`.
-    pub count: u64,
-}
-
-/// The result of checking a data directory: its contents and its problems.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
-    /// The last entry covered by the checkpoint.
-    pub applied: LogId,
-    /// The last entry of the journal.
-    pub last: LogId,
-    /// See [`Snapshot::config_index`](crate::Snapshot::config_index).
-    pub config_index: u64,
-    /// A cluster node's encoded configuration, which only the Raft layer can compare with `config_index`.
-    pub cluster_config: Option<Bytes>,
-    /// Queues in the checkpoint.
-    pub queues: u64,
-    /// Live messages in the checkpoint.
-    pub messages: u64,
-    /// Chunks in the checkpoint, including those without live messages.
-    pub chunks: u64,
-    /// Entries in the journal.
-    pub entries: u64,
-    /// Loss or corruption of confirmed data.
-    pub damage: Findings,
-    /// Harmless leftovers, usually from a crash.
-    pub leftovers: Findings,
-}
-
-impl Findings {
-    fn add(&mut self, finding: Finding) {
-        self.count += 1;
-        if self.items.len() < FINDINGS_MAX {
-            self.items.push(finding);
-        }
-    }
-}
-
-impl Report {
-    /// Records `error` as damage if it reports corruption, and returns it otherwise.
-    fn record_error(&mut self, error: OpenError) -> Result<(), OpenError> {
-        match error {
-            OpenError::Corrupt { file, offset, reason } => {
-                self.add_damage(&file, format!("byte {offset}"), reason);
-            }
-            OpenError::State { directory, reason } => {
-                self.add_damage(&directory, "the state database".to_owned(), reason);
-            }
-            OpenError::Io { ref path, error: ref cause, .. } if error.is_damage() => {
-                self.add_damage(path, "the file".to_owned(), cause.to_string());
-            }
-            OpenError::Locked { .. }
-            | OpenError::ForeignDirectory { .. }
-            | OpenError::NotADataDirectory { .. }
-            | OpenError::UnsupportedFormat { .. }
-            | OpenError::Io { .. }
-            | OpenError::Memory { .. }
-            | OpenError::Options { .. } => return Err(error),
-        }
-        Ok(())
-    }
-
-    /// Adds damage found outside the store, for example in a certificate.
-    pub fn add(&mut self, finding: Finding) {
-        self.damage.add(finding);
-    }
-
-    /// Adds a bad copy of a [`MirroredFile`](crate::MirroredFile). Nothing is lost, and a power loss can
-    /// cause it, so it is not damage.
-    pub fn add_bad_copy(&mut self, copy: &BadCopy) {
-        self.add_leftover(&copy.file, "the file".to_owned(), copy.problem, ADVICE_MEND);
-    }
-
-    fn add_damage(&mut self, file: &Path, location: String, problem: impl Into<String>) {
-        self.damage.add(Finding { file: file.to_owned(), location, problem: problem.into(), advice: "" });
-    }
-
-    fn add_leftover(
-        &mut self,
-        file: &Path,
-        location: String,
-        problem: impl Into<String>,
-        advice: &'static str,
-    ) {
-        self.leftovers.add(Finding { file: file.to_owned(), location, problem: problem.into(), advice });
-    }
-}
-
-/// Counts the bytes read and reports them to a callback.
-struct CheckProgress<'a> {
-    read_bytes: u64,
-    total_bytes: u64,
-    callback: &'a mut dyn FnMut(u64, u64),
-}
-
-impl CheckProgress<'_> {
-    fn add(&mut self, bytes: u64) {
-        // Only an estimate: files are preallocated, and some rows are read twice.
-        self.read_bytes = (self.read_bytes + bytes).min(self.total_bytes);
-        (self.callback)(self.read_bytes, self.total_bytes);
-    }
-}
 
 /// The reason why `path` is not a data directory, if there is one.
 pub(crate) fn data_directory_problem(path: &Path) -> Option<&'static str> {
@@ -254,11 +133,6 @@ pub fn check_and_replay(
     Ok(report)
 }
 
-/// A missing or truncated blob file keeps the server from starting, so its damage gets the general advice.
-fn advice_unless_files_are_cut(state: &StateDb, advice: &'static str) -> &'static str {
-    if state.blobs.verify_lengths(&state.meta).is_ok() { advice } else { "" }
-}
-
 /// Verifies the index of each blob file. The values were verified along with their rows.
 fn check_blob_files(state: &StateDb, report: &mut Report) -> Result<(), ReadError> {
     let newest = state.last_blob_file()?;
@@ -316,7 +190,7 @@ fn check_journal(
     progress: &mut CheckProgress<'_>,
 ) -> Result<(), OpenError> {
     check_other_files(directory, report)?;
-    let scan = match journal::verify(directory, applied) {
+    let scan = match journal::inspect::verify(directory, applied) {
         Ok(scan) => scan,
         Err(error) => return report.record_error(error),
     };
@@ -385,14 +259,14 @@ fn check_other_files(directory: &Path, report: &mut Report) -> Result<(), OpenEr
     for entry in fs::read_dir(directory).context("list", directory)? {
         let path = entry.context("list", directory)?.path();
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        if name.starts_with(journal::TRUNCATED_PREFIX) {
+        if name.starts_with(TRUNCATED_PREFIX) {
             report.add_leftover(
                 &path,
                 "the file".to_owned(),
                 "entries that a new leader replaced",
                 ADVICE_REMOVE,
             );
-        } else if name.starts_with(journal::TORN_PREFIX) {
+        } else if name.starts_with(TORN_PREFIX) {
             report.add_leftover(
                 &path,
                 "the file".to_owned(),
@@ -400,7 +274,7 @@ fn check_other_files(directory: &Path, report: &mut Report) -> Result<(), OpenEr
                 ADVICE_REMOVE,
             );
         } else if path.extension().is_none_or(|extension| extension != "seg")
-            && !journal::is_free_segment(&path)
+            && !is_free_segment(&path)
             && !is_raft_state_file(&path)
         {
             report.add_leftover(&path, "the file".to_owned(), "not a journal file", ADVICE_REMOVE);

@@ -6,12 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::blobs::{self, Pointer};
+use crate::blobs;
+use crate::blobs::format::Pointer;
 use crate::encoding::to_u64;
+use crate::error::ReadError;
 use crate::event::DamageReporter;
+use crate::options::StoreOptions;
 use crate::state::StateDb;
 use crate::state::blob_writer::BlobWriter;
-use crate::{ReadError, StoreOptions};
 
 /// The maximum number of files that one step examines. This bounds how long garbage collection can delay a
 /// checkpoint.

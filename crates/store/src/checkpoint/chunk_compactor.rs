@@ -14,17 +14,17 @@ use std::collections::BTreeSet;
 
 use sled::IVec;
 
-use super::plan::SubQueueBounds;
-use crate::blobs::Pointer;
+use crate::blobs::format::Pointer;
 use crate::encoding::record::DeliveryStates;
 use crate::encoding::rows::ChunkKey;
 use crate::encoding::{chunk, to_u64};
 use crate::env::tree::Tree;
+use crate::error::ReadError;
 use crate::event::DamageReporter;
+use crate::options::StoreOptions;
 use crate::state::blob_writer::BlobWriter;
 use crate::state::paged::Bitmaps;
-use crate::state::{StateDb, chunk_info, chunk_key, corrupt};
-use crate::{ReadError, StoreOptions};
+use crate::state::{StateDb, SubQueueBounds, chunk_info, chunk_key, corrupt};
 
 /// The maximum number of chunks that one step examines. This bounds how long compaction can delay a
 /// checkpoint.

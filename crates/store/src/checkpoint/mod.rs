@@ -11,51 +11,23 @@ mod blob_gc;
 mod chunk_compactor;
 mod page_bodies;
 mod plan;
-mod worker;
+pub(crate) mod request;
+pub(crate) mod worker;
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use bbq_types::{DirtyRecords, EngineRecord, LogId};
-pub(crate) use plan::SubQueueBounds;
 use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender, unbounded_channel};
-use worker::CheckpointWorker;
-pub(crate) use worker::SegmentRecycler;
 
+use self::request::{CheckpointJob, CheckpointRequest};
+use self::worker::{CheckpointWorker, SegmentRecycler};
 use crate::backup::BackupRequest;
-use crate::journal::Progress;
-use crate::memtable::Memtable;
-use crate::repair::Replacement;
+use crate::event::StoreEvent;
+use crate::journal::progress::Progress;
+use crate::options::StoreOptions;
+use crate::state::StateDb;
+use crate::state::shared::SharedStateDb;
 use crate::state::sweep::Sweep;
-use crate::state::{SharedStateDb, StateDb};
-use crate::{MemoryUse, ReadError, StoreEvent, StoreOptions};
-
-/// The input of one checkpoint.
-pub(crate) struct CheckpointJob {
-    pub(crate) applied: LogId,
-    /// The number of journal truncations when the memtable was frozen. A later truncation cancels the
-    /// checkpoint.
-    pub(crate) truncations: u64,
-    pub(crate) engine: EngineRecord,
-    /// The index of the last configuration entry since the previous checkpoint, if there is one.
-    pub(crate) config_index: Option<u64>,
-    pub(crate) memory_use: Option<MemoryUse>,
-    pub(crate) memtable: Arc<Memtable>,
-    /// A backup to start once this checkpoint is durable.
-    pub(crate) backup: Option<BackupRequest>,
-    pub(crate) dirty: DirtyRecords,
-}
-
-/// A request to the checkpoint thread.
-pub(crate) enum CheckpointRequest {
-    Checkpoint(Box<CheckpointJob>),
-    /// Reload the last checkpoint.
-    RollBack,
-    /// Start a backup of the last checkpoint.
-    BackUp(BackupRequest),
-    /// Replace a damaged value.
-    Replace(Replacement),
-}
 
 /// Handle to the checkpoint thread. Dropping it waits for a running checkpoint to finish.
 #[derive(Debug)]
@@ -111,26 +83,5 @@ impl Drop for Checkpointer {
         if let Some(thread) = self.thread.take() {
             _ = thread.join();
         }
-    }
-}
-
-/// Why the checkpoint thread stops.
-enum CheckpointError {
-    /// The journal failed or was closed. The journal thread reports its own failures.
-    Journal,
-    Failed(String),
-    /// Stored data that the thread needs does not verify.
-    Damaged(String),
-}
-
-impl From<ReadError> for CheckpointError {
-    fn from(error: ReadError) -> Self {
-        if error.is_damage() { Self::Damaged(error.to_string()) } else { Self::Failed(error.to_string()) }
-    }
-}
-
-impl From<sled::Error> for CheckpointError {
-    fn from(error: sled::Error) -> Self {
-        ReadError::from(error).into()
     }
 }

@@ -13,9 +13,11 @@ use bbq_types::{PageEntry, PageRecord, Sequence, StoredMessage, SubQueueId};
 
 use crate::encoding::rows::PageKey;
 use crate::encoding::{page_bodies, to_u64};
-use crate::memtable::{Memtable, MemtableLookup};
+use crate::error::ReadError;
+use crate::memtable::Memtable;
+use crate::memtable::sub_queue::MemtableLookup;
 use crate::state::blob_writer::BlobWriter;
-use crate::{ReadError, Reader};
+use crate::state::reader::Reader;
 
 /// Larger messages are not copied, because a chunk holds few of them.
 const MESSAGE_BYTES_MAX: u32 = 1024;

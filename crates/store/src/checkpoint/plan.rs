@@ -9,23 +9,28 @@ use std::collections::BTreeMap;
 
 use bbq_types::{
     DeliveryStatus, DirtyRecords, EngineRecord, LogId, Producer, ProducerName, QueueRecord, Sequence,
-    StoredMessage, SubQueue, SubQueueId,
+    StoredMessage, SubQueueId,
 };
 
-use super::{CheckpointError, page_bodies};
+use super::page_bodies;
+use super::request::CheckpointError;
 use crate::encoding::chunk::{self, ChunkBuilder};
 use crate::encoding::record::DeliveryStates;
 use crate::encoding::rows::{self, ChunkKey, PageKey};
 use crate::encoding::{bitmap, opaque_row, page, producer, to_u64, topic};
 use crate::env::tree::{TransactionResult, TransactionalTree};
-use crate::memtable::{Delta, Memtable, PageChanges, SequenceRange, SubQueueChanges};
+use crate::error::ReadError;
+use crate::memory_use::MemoryUse;
+use crate::memtable::Memtable;
+use crate::memtable::pages::PageChanges;
+use crate::memtable::sub_queue::{Delta, SequenceRange, SubQueueChanges};
 use crate::state::blob_writer::BlobWriter;
 use crate::state::commit::{self, RowWrites, Writes, put_record};
 use crate::state::leases::{self, without_lease};
 use crate::state::paged::Bitmaps;
+use crate::state::reader::Reader;
 use crate::state::sweep::{self, Sweep};
-use crate::state::{ChunkInfo, REMOVALS_PER_FLUSH, StateDb, chunk_info};
-use crate::{MemoryUse, ReadError, Reader};
+use crate::state::{ChunkInfo, REMOVALS_PER_FLUSH, StateDb, SubQueueBounds, chunk_info};
 
 /// The writes of a checkpoint's transaction.
 #[derive(Debug, Default)]
@@ -305,22 +310,6 @@ impl RecordSplitter<'_> {
 /// If a purged range spans more sequences than this, a background sweep removes its chunks. The checkpoint
 /// itself handles shorter ranges.
 const SWEEP_THRESHOLD: u64 = 16 << 10;
-
-/// The cursor of a sub-queue and the next sequence of its queue.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SubQueueBounds {
-    pub(crate) cursor: Sequence,
-    pub(crate) next: Sequence,
-}
-
-impl SubQueueBounds {
-    /// Every message of a delayed sub-queue has a delivery state, so its cursor is always at the end.
-    pub(crate) fn of(record: &QueueRecord, sub_queue: SubQueue) -> Self {
-        let next = record.next_sequence;
-        let cursor = record.sub_queues.get(sub_queue.priority()).cursor;
-        Self { cursor: if sub_queue.is_delayed() { next } else { cursor }, next }
-    }
-}
 
 /// Chunks to update, keyed by their first sequence.
 type ChunksBySequence = BTreeMap<Sequence, ChunkInfo>;

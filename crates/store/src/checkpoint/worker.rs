@@ -19,22 +19,33 @@ use tokio::time::Instant;
 use super::blob_gc::BlobGc;
 use super::chunk_compactor::ChunkCompactor;
 use super::plan::{self, Plan};
-use super::{CheckpointError, CheckpointJob, CheckpointRequest};
-use crate::backup::{Backup, BackupHeader, BackupRequest, PinGuard};
+use super::request::{CheckpointError, CheckpointJob, CheckpointRequest};
+use crate::backup::file::BackupHeader;
+use crate::backup::{Backup, BackupRequest, PinGuard};
 use crate::encoding::rows::{self, PageKey};
 use crate::encoding::{to_u64, to_usize};
-use crate::env::{Disk, yield_point};
+use crate::env::disk::Disk;
+use crate::env::yield_point;
 use crate::error::{catch_panic, with_advice};
+use crate::event::StoreEvent;
+use crate::ids::expiry::Expiry;
 use crate::ids::hashes::MergeCursors;
-use crate::ids::tables::{IdUsages, load_usages};
+use crate::ids::sets::IdUsages;
+use crate::ids::tables::load_usages;
 use crate::ids::writer::IdWriter;
-use crate::journal::{self, FreeSegments, Journal, PanicGuard, Progress};
-use crate::memtable::{Memtable, SubQueueChanges};
-use crate::repair::Replacement;
+use crate::journal::Journal;
+use crate::journal::free::FreeSegments;
+use crate::journal::progress::{PanicGuard, Progress};
+use crate::journal::segment::list_purgeable;
+use crate::memtable::Memtable;
+use crate::memtable::sub_queue::SubQueueChanges;
+use crate::options::StoreOptions;
+use crate::repair::replacement::Replacement;
 use crate::state::blob_writer::BlobWriter;
+use crate::state::reader::Reader;
+use crate::state::shared::SharedStateDb;
 use crate::state::sweep::{self, Sweep};
-use crate::state::{SharedStateDb, StateDb, compaction, pages, recovery};
-use crate::{Reader, StoreEvent, StoreOptions};
+use crate::state::{StateDb, SubQueueBounds, compaction, pages, recovery};
 
 /// Poll interval while maintenance is waiting for a backup to finish.
 const PINNED_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -224,7 +235,9 @@ impl CheckpointWorker {
         self.pins.add(&data_pin, journal_pin.as_ref(), applied.index);
         let damage = &self.shared.damage;
         let header = BackupHeader { created_at, applied, cluster_id };
-        let begin = || Backup::begin(&self.state, damage.clone(), header, messages_bytes, data_pin);
+        let chunk_bytes =
+            messages_bytes + self.id_usages.values().map(|usage| usage.outcome_bytes).sum::<u64>();
+        let begin = || Backup::begin(&self.state, damage.clone(), header, chunk_bytes, data_pin);
         // If the requester is gone, the backup is dropped and releases its pin.
         let _ = reply.send(catch_panic(begin).inspect_err(|error| damage.report(error)));
         Ok(())
@@ -375,8 +388,9 @@ impl CheckpointWorker {
         plan.sweeps.clone_from(&sweeps);
         let state = Arc::clone(&self.state);
         let shared = Arc::clone(&self.shared);
-        let mut id_writer = IdWriter::new(&state, &shared.id_filter, &self.options);
-        catch_panic(|| id_writer.write(&memtable.ids, &self.id_usages))?;
+        let mut id_writer = IdWriter::new(&state, &memtable.ids, &shared.id_filter, &self.options);
+        let payload_writer = BlobWriter::new(&state, &self.options).counting(&shared.checkpoint_steps);
+        catch_panic(|| id_writer.write(payload_writer, &self.id_usages))?;
         self.state.flush()?;
         self.yield_point().await;
         plan::commit(&self.state, applied, engine, &plan, self.options.transaction_rows_max())?;
@@ -389,7 +403,8 @@ impl CheckpointWorker {
         self.dead_pages.append(&mut plan.dead_pages);
         self.yield_point().await;
         let changed_queues = dirty.keys().chain(&memtable.deleted_queues).copied();
-        catch_panic(|| id_writer.remove_expired(changed_queues, &mut self.id_usages, engine.now))?;
+        let expiry = Expiry { now: engine.now, has_backup: self.pins.has_backup() };
+        catch_panic(|| id_writer.remove_expired(changed_queues, &mut self.id_usages, expiry))?;
         catch_panic(|| id_writer.finish(&self.id_usages, &mut self.merge_cursors))?;
         self.yield_point().await;
         self.purge_journal(applied.index)?;
@@ -435,16 +450,9 @@ impl CheckpointWorker {
             }
             let old = old_record
                 .as_ref()
-                .map_or(plan::SubQueueBounds::default(), |old| plan::SubQueueBounds::of(old, sub_queue));
+                .map_or(SubQueueBounds::default(), |old| SubQueueBounds::of(old, sub_queue));
             plan::pack_new_messages(packer, plan, id, changes, old.next)?;
-            plan::merge_changes(
-                &self.state,
-                plan,
-                id,
-                changes,
-                old,
-                plan::SubQueueBounds::of(record, sub_queue),
-            )?;
+            plan::merge_changes(&self.state, plan, id, changes, old, SubQueueBounds::of(record, sub_queue))?;
         }
         Ok(())
     }
@@ -507,7 +515,7 @@ impl SegmentRecycler {
         let disk = &*self.disk;
         let retained =
             if self.progress.is_replicated() { options.retained_segments(disk, &self.directory) } else { 0 };
-        journal::list_purgeable(disk, &self.directory, (applied, retained), self.progress.newest_segment())
+        list_purgeable(disk, &self.directory, (applied, retained), self.progress.newest_segment())
             .and_then(|segments| {
                 self.free.add(disk, &segments, options.segment_bytes, self.max_free_segments(options))
             })

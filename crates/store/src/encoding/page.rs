@@ -62,17 +62,19 @@ mod tests {
     use super::*;
 
     const ID: PageId = PageId(6);
-    const ENTRIES: [u8; 42] = [
+    const ENTRIES: [u8; 43] = [
         1, 1, b'n', 0, 0, 0, 1, 0, 2, // one consumer, one reference to it, two entries
         0xac, 2, 0, 0, 0, 0, 3, 25, 0, 0, 0, 0, // ready
-        5, 0, 0, 1, 0, 1, 1, 1, b'e', 60, 0, 0, 0, 0, 3, 25, 0, 0, 0, 1, 70, // delayed, with a history
+        5, 0, 0, 1, 0, 1, 1, 1, b'e', 59, 60, 0, 0, 0, 0, 3, 25, 0, 0, 0, 1,
+        70, // delayed, with a history
     ];
-    const SUMMARY: [u8; 12] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12];
+    const SUMMARY: [u8; 15] = [1, 2, 3, 4, 5, 13, 6, 7, 8, 9, 9, 10, 11, 11, 12];
 
     fn entries() -> Vec<PageEntry> {
         let ready = DeliveryState::unleased(3, SubQueue::delayed(Priority::MAX), DeliveryStatus::Ready);
         let consumer = Arc::new(Consumer { name: "n".into(), ..Consumer::default() });
-        let last_failure = Some(Failure { error: "e".into(), consumer, at: Timestamp(60) });
+        let last_failure =
+            Some(Failure { error: "e".into(), consumer, started_at: Timestamp(59), at: Timestamp(60) });
         let history = History { is_retry: true, last_failure, ..History::default() };
         let status = DeliveryStatus::Delayed { until: Timestamp(70) };
         let retry = DeliveryState { status, history: history.into_shared(), ..ready.clone() };
@@ -88,10 +90,10 @@ mod tests {
             first: Sequence(2),
             last: Sequence(3),
             first_ready: Sequence(4),
-            last_ready: Position { ready_at: Timestamp(5), sequence: Sequence(6) },
+            last_ready: Position { ready_at: Timestamp(5), rank: Sequence(13), sequence: Sequence(6) },
             next_due: Timestamp(7),
-            first_position: Position { ready_at: Timestamp(8), sequence: Sequence(9) },
-            last_position: Position { ready_at: Timestamp(10), sequence: Sequence(11) },
+            first_position: Position::new(Timestamp(8), Sequence(9)),
+            last_position: Position::new(Timestamp(10), Sequence(11)),
             last_due: Timestamp(12),
         }
     }
@@ -165,9 +167,14 @@ mod tests {
         let history = History {
             crashes: u8::MAX,
             is_retry: true,
-            last_failure: Some(Failure { error: "e".repeat(1024).into(), consumer, at: late }),
+            last_failure: Some(Failure {
+                error: "e".repeat(1024).into(),
+                consumer,
+                started_at: late,
+                at: late,
+            }),
             lapsed: Some(LapsedLease { lease, was_counted: true, crashes_before: u8::MAX }),
-            awaits_predecessor: false,
+            inherited_rank: Some(Sequence(u64::MAX)),
             withdrawal: None,
         };
         let plain = DeliveryState {

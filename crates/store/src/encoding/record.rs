@@ -190,14 +190,19 @@ mod tests {
         let history = History {
             crashes: 2,
             is_retry: true,
-            last_failure: Some(Failure { error: "e".into(), consumer: consumer("b"), at: Timestamp(10) }),
+            last_failure: Some(Failure {
+                error: "e".into(),
+                consumer: consumer("b"),
+                started_at: Timestamp(9),
+                at: Timestamp(10),
+            }),
             lapsed: Some(LapsedLease { lease: lapsed, was_counted: true, crashes_before: 3 }),
             withdrawal: Some(Box::new(bbq_types::Withdrawal {
                 id: bbq_types::IdHash([9; 16]),
-                is_cancelled: true,
-                successor: Some(Sequence(11)),
+                cancel_deadline: Some(Timestamp(12)),
+                successor: Some(bbq_types::IdHolder { sequence: Sequence(11), ..Default::default() }),
             })),
-            awaits_predecessor: false,
+            inherited_rank: Some(Sequence(13)),
         };
         let leased = delivery_state(2, Some(lease(&consumer("a"))));
         let states = DeliveryStates::from([(
@@ -208,9 +213,9 @@ mod tests {
         let golden: [&[u8]; 6] = [
             &[0, 1, 3, 1, b'a', 0, 0, 0, 1, b'b', 0, 0, 0, 1, b'c', 0, 0, 0],
             &[3, 0, 1, 2, 1],
-            &[0, 2, 1, 1, 2, 1, 1, 1, b'e', 10],   // up to the last failure
-            &[1, 0, 4, 5, 6, 7, 8, 2, 0, 0, 1, 3], // the lapsed lease
-            &[&[1][..], &[9; 16], &[1, 1, 11, 0]].concat(), // the withdrawal
+            &[0, 2, 1, 1, 2, 1, 1, 1, b'e', 9, 10], // up to the last failure
+            &[1, 0, 4, 5, 6, 7, 8, 2, 0, 0, 1, 3],  // the lapsed lease
+            &[&[1][..], &[9; 16], &[1, 12, 1, 11, 0, 0, 0, 0, 1, 13]].concat(), // the withdrawal, the rank
             &[2, 3, 0, 0, 0, 0, 2, 0, 4, 5, 6, 7, 8, 0, 0, 0],
         ];
         assert_eq!(pieces[0][8..], golden.concat());

@@ -12,8 +12,8 @@ use super::{Input, Malformed, derived};
 /// | queue u32 | sub-queue u8 | first sequence u64 |
 /// ```
 ///
-/// The sub-queue byte is the priority (0 to 9), plus 16 for a delayed [`SubQueue`]. Within a sub-queue, key
-/// order is publish order.
+/// The sub-queue byte is the priority (0 to 9), plus 16 for a delayed [`SubQueue`], or 32 for results and error
+/// texts. Within a sub-queue, key order is publish order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ChunkKey {
     pub(crate) sub_queue: SubQueueId,
@@ -49,7 +49,10 @@ impl ChunkKey {
     pub(crate) fn decode(key: &[u8]) -> Result<Self, Malformed> {
         let mut input = Input::new(key);
         let queue = QueueId(input.u32()?);
-        let sub_queue = SubQueue::new(input.u8()?).ok_or(Malformed("unknown sub-queue in a key"))?;
+        let sub_queue = match input.u8()? {
+            number if number == SubQueue::PAYLOADS.number() => SubQueue::PAYLOADS,
+            number => SubQueue::new(number).ok_or(Malformed("unknown sub-queue in a key"))?,
+        };
         Ok(Self { sub_queue: SubQueueId { queue, sub_queue }, first: Sequence(input.u64()?) })
     }
 }
@@ -237,10 +240,11 @@ mod tests {
             clock_offset: ClockOffset(-2),
             sessions_until: Timestamp(7),
             retained_bytes_max: Some(8),
+            outcome_bytes_max: Some(10),
             next_page: PageId(9),
         };
         let bytes = encode_state(applied, engine);
-        assert_eq!(bytes, [1, 0x83, 4, 4, 9, 5, 6, 3, 7, 1, 8]);
+        assert_eq!(bytes, [1, 0x83, 4, 4, 9, 5, 6, 3, 7, 1, 8, 1, 10]);
         assert_eq!(decode_state(&bytes), Ok((applied, engine)));
         (0..bytes.len()).for_each(|cut| assert!(decode_state(&bytes[..cut]).is_err()));
     }
@@ -269,6 +273,8 @@ mod tests {
             dead_letter_log: [(Sequence(1), Sequence(2))].into_iter().collect(),
             origin: QueueOrigin::Server,
             outcomes_from: Timestamp(9),
+            deduplication_from: Timestamp(19),
+            next_payload: bbq_types::PayloadPosition(20),
             delayed_runs: [
                 DelayedRun { first: Sequence(3), published_at: Timestamp(100), messages: 2 },
                 DelayedRun { first: Sequence(5), published_at: Timestamp(110), messages: 1 },
@@ -295,7 +301,7 @@ mod tests {
             &[1, 0, 0].repeat(8),               // priorities 1 to 8
             &[8, 0, 0, 6],                      // priority 9, high-water mark
             &[3, 5, 0xac, 2, 1, 1, 1, 1],       // up to the origin
-            &[9],                               // outcomes from
+            &[9, 19, 20],                       // up to the next payload
             &[2, 3, 100, 2, 2, 10, 1],          // delayed runs
             &[1, 1, b'n', 10],                  // quota namespace, arrival time
             &[11, 1, 12, 13, 18, 1, 14, 1, 15, 1, 16, 17], // circuit

@@ -9,9 +9,10 @@ use sled::transaction::TransactionError;
 use super::blocks::{BlockMap, MapSize, Prefix, size_key};
 use crate::encoding::{Malformed, derived, to_u64};
 use crate::env::tree;
+use crate::error::ReadError;
+use crate::options::StoreOptions;
 use crate::state::StateDb;
 use crate::state::commit::RowWrites;
-use crate::{ReadError, StoreOptions};
 
 /// The most rows in one transaction. sled keeps a copy of a page for each, and blocks readers meanwhile.
 const ROWS_MAX: usize = 512;
@@ -56,6 +57,7 @@ impl<'a> BlockBatch<'a> {
         while let Some((&first, _)) = updates.first_key_value() {
             let mut block = map.block_for(first)?;
             let old_entries = to_u64(block.entries.len());
+            let old_weight = map.weight_of(&block.entries);
             if !block.merge(&mut updates, &mut apply)? {
                 continue;
             }
@@ -66,6 +68,7 @@ impl<'a> BlockBatch<'a> {
             let size = MapSize {
                 bytes: (old.bytes + to_u64(bytes)).saturating_sub(to_u64(block.stored_bytes)),
                 entries: (old.entries + to_u64(block.entries.len())).saturating_sub(old_entries),
+                weight: old.weight.saturating_add(map.weight_of(&block.entries)).saturating_sub(old_weight),
             };
             self.sizes.insert(map.prefix, size);
             self.bytes += bytes;

@@ -22,9 +22,9 @@ use std::ops::Bound;
 use lz4_flex::block;
 use serde::{Deserialize, Serialize};
 
-use crate::ReadError;
 use crate::encoding::{Input, Malformed, derived, put_bytes};
 use crate::env::tree::Tree;
+use crate::error::ReadError;
 use crate::state::commit::RowWrites;
 
 /// The keys and values of a block, in ascending order.
@@ -45,6 +45,8 @@ pub(super) struct BlockMap<'a> {
     pub(super) prefix: Prefix,
     /// The size of the entries above which a block is split.
     pub(super) block_bytes: usize,
+    /// What an entry's value adds to [`MapSize::weight`].
+    pub(super) weigh: fn(&[u8]) -> u64,
 }
 
 /// An empty map has no row for its size.
@@ -53,6 +55,7 @@ pub(crate) struct MapSize {
     /// The length of the keys and values of its blocks.
     pub(super) bytes: u64,
     pub(super) entries: u64,
+    pub(super) weight: u64,
 }
 
 pub(super) fn size_key(prefix: Prefix) -> Vec<u8> {
@@ -107,7 +110,7 @@ fn encode(entries: &[(u128, Vec<u8>)]) -> Vec<u8> {
         bytes.extend_from_slice(&key.to_be_bytes());
         put_bytes(&mut bytes, value);
     }
-    let length = u16::try_from(bytes.len()).expect("a block has a few KiB, and an entry less than 20");
+    let length = u16::try_from(bytes.len()).expect("a block has a few KiB, and an entry less than one");
     [&length.to_be_bytes()[..], &block::compress(&bytes)].concat()
 }
 
@@ -118,6 +121,10 @@ fn entry_bytes((_, value): &(u128, Vec<u8>)) -> usize {
 impl BlockMap<'_> {
     fn row_key(self, bound: u128) -> Vec<u8> {
         [&self.prefix[..], &bound.to_be_bytes()].concat()
+    }
+
+    pub(super) fn weight_of(self, entries: &Entries) -> u64 {
+        entries.iter().map(|(_, value)| (self.weigh)(value)).fold(0, u64::saturating_add)
     }
 
     pub(super) fn size(self) -> Result<MapSize, ReadError> {
@@ -153,7 +160,7 @@ impl BlockMap<'_> {
         })
     }
 
-    /// The entries from `key` on, read block by block. Only for the writer: a concurrent split can show one twice.
+    /// The entries from `key` on, read block by block. A concurrent split can show one twice.
     pub(super) fn entries_from(self, key: u128) -> impl Iterator<Item = Result<(u128, Vec<u8>), ReadError>> {
         self.blocks(key, Bound::Unbounded).flat_map(move |block| {
             let (entries, error) = match block {

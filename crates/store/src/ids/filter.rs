@@ -13,8 +13,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bbq_types::IdKey;
 
 use super::hashes;
-use crate::ReadError;
 use crate::encoding::{to_u64, to_usize};
+use crate::error::ReadError;
 use crate::state::StateDb;
 
 /// The first byte of a key selects its shard.

@@ -1,4 +1,4 @@
-//! The map from the hash of an id to the sequence of its newest message, for all queues together.
+//! The map from the hash of an id to the sequence of its record, for all queues together.
 //!
 //! Hashes are random, so in a single map each new id would rewrite a block. This is therefore a log-structured
 //! merge-tree with rolling merges (O'Neil et al., *The Log-Structured Merge-Tree*, section 2). New entries go into
@@ -10,16 +10,18 @@
 
 use std::collections::BTreeMap;
 
-use bbq_types::{IdKey, Sequence};
+use bbq_types::{IdKey, IdRecord, Sequence};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::batch::BlockBatch;
 use super::blocks::{BlockMap, damaged};
-use super::tables::HASHES;
-use crate::ReadError;
 use crate::encoding::{derived, to_usize};
+use crate::error::ReadError;
 use crate::state::StateDb;
+
+/// The first byte of the prefix of each level.
+pub(super) const HASHES: u8 = 1;
 
 const LAST_LEVEL: u8 = 3;
 const LEVEL_RATIO: u64 = 8;
@@ -33,9 +35,24 @@ pub(super) const ENTRY_BYTES: u64 = 24;
 /// Of two entries for a key the greater one holds, in whatever order they meet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct HashEntry {
+    /// The newest message that has had the id.
     pub(super) sequence: Sequence,
+    /// The older message that has got the id back from it.
+    pub(super) reclaimed_by: Option<Sequence>,
     /// Whether the id's messages up to `sequence` have been removed.
     pub(super) is_tombstone: bool,
+}
+
+impl HashEntry {
+    /// The entry that leads to `record`.
+    pub(super) fn of(record: &IdRecord) -> Self {
+        let own = record.holder.sequence;
+        Self {
+            sequence: record.reclaimed_from.unwrap_or(own),
+            reclaimed_by: record.reclaimed_from.map(|_| own),
+            is_tombstone: false,
+        }
+    }
 }
 
 /// For each level but the last, the key at which its next merge starts. The entries after it have waited longest, so
@@ -50,7 +67,7 @@ pub(super) fn key_of(IdKey { queue, kind, hash }: IdKey) -> u128 {
 
 fn level(state: &StateDb, number: u8) -> BlockMap<'_> {
     // Small blocks make a lookup cheap, because sled reads up to 16 of them as one page.
-    BlockMap { tree: &state.ids, prefix: [HASHES, 0, 0, 0, 0, number], block_bytes: 2048 }
+    BlockMap { tree: &state.ids, prefix: [HASHES, 0, 0, 0, 0, number], block_bytes: 2048, weigh: |_| 0 }
 }
 
 fn levels(state: &StateDb) -> impl Iterator<Item = BlockMap<'_>> {
@@ -63,7 +80,7 @@ pub(super) fn find(state: &StateDb, id: IdKey) -> Result<Option<Sequence>, ReadE
         let Some(value) = level.get(key_of(id))? else { continue };
         let entry: HashEntry = derived::decode(&value).map_err(damaged)?;
         if !entry.is_tombstone {
-            return Ok((Some(entry) > tombstone).then_some(entry.sequence));
+            return Ok((Some(entry) > tombstone).then(|| entry.reclaimed_by.unwrap_or(entry.sequence)));
         }
         // A newer message can have taken the id before the older one expired.
         tombstone = tombstone.max(Some(entry));
@@ -84,12 +101,14 @@ pub(super) fn keys_starting_with(state: &StateDb, byte: u8) -> impl Iterator<Ite
     })
 }
 
-/// Adds entries to level 0.
+/// Adds entries to level 0. A key may occur several times.
 pub(super) fn insert(
     batch: &mut BlockBatch<'_>,
-    entries: BTreeMap<u128, HashEntry>,
+    mut entries: Vec<(u128, HashEntry)>,
 ) -> Result<(), ReadError> {
-    insert_into(batch, 0, entries)
+    // The map keeps the last entry of a key.
+    entries.sort_unstable();
+    insert_into(batch, 0, entries.into_iter().collect())
 }
 
 fn insert_into(
@@ -146,6 +165,13 @@ mod tests {
     fn keys_and_entries_match_golden_bytes() {
         let key = key_of(IdKey { queue: QueueId(258), kind: IdKind::Deduplication, hash: 1.into() });
         assert_eq!(key, 0x5a23_bb90_10ff_bee6_b4a4_dd3e_b267_617d);
-        assert_eq!(derived::encode(&HashEntry { sequence: Sequence(4), is_tombstone: true }), [4, 1]);
+        assert_eq!(
+            derived::encode(&HashEntry {
+                sequence: Sequence(4),
+                reclaimed_by: Some(Sequence(3)),
+                is_tombstone: true
+            }),
+            [4, 1, 3, 1]
+        );
     }
 }

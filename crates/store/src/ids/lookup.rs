@@ -9,11 +9,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
 
-use bbq_types::{AckResult, IdKey, IdKind, IdRecord, MessageOutcome, QueueId};
+use bbq_types::{IdKey, IdKind, IdRecord, MessageOutcome, OutcomeKind, QueueId, Sequence};
 
 use super::changes::{IdChanges, all_of};
-use super::tables::{self, IdSet, LogKey};
-use crate::ReadError;
+use super::payloads::PayloadReader;
+use super::sets::{IdSet, LogKey};
+use super::{hashes, payloads, tables};
+use crate::error::ReadError;
+use crate::event::DamageReporter;
 use crate::state::StateDb;
 
 /// A list of the memtables that are flushed from some moment on. The store holds only its end, so a link lives as
@@ -41,7 +44,9 @@ pub struct IdLookups {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IdQuery {
     pub key: IdKey,
-    pub detail: IdDetail,
+    detail: IdDetail,
+    /// The message that the id refers to, if a memtable knows that but does not have its record.
+    sequence: Option<Sequence>,
 }
 
 /// How much of a record the caller needs.
@@ -49,17 +54,30 @@ pub struct IdQuery {
 pub enum IdDetail {
     /// The outcome may lack its result and error text. One call can name 10,000 ids, whose results take 160 MiB.
     Summary,
+    /// The outcome lacks them only while they await a repair.
     Full,
 }
 
 impl IdQuery {
-    pub(crate) fn read(self, state: &StateDb) -> Result<Option<IdRecord>, ReadError> {
-        let mut record = tables::find(state, self.key)?;
-        if self.detail == IdDetail::Summary
+    #[must_use]
+    pub fn new(key: IdKey, detail: IdDetail) -> Self {
+        Self { key, detail, sequence: None }
+    }
+
+    pub(crate) fn read(
+        self,
+        state: &StateDb,
+        damage: &DamageReporter,
+    ) -> Result<Option<IdRecord>, ReadError> {
+        let sequence = self.sequence.map_or_else(|| hashes::find(state, self.key), |it| Ok(Some(it)))?;
+        let Some(sequence) = sequence else { return Ok(None) };
+        let mut record = tables::find(state, self.key, sequence)?;
+        if self.detail == IdDetail::Full
             && let Some(IdRecord { outcome: Some(outcome), .. }) = &mut record
         {
-            outcome.result = AckResult::None;
-            outcome.error = None;
+            let payloads = PayloadReader { state, damage, queue: self.key.queue };
+            payloads.load_error(outcome)?;
+            payloads.load_result(outcome)?;
         }
         Ok(record)
     }
@@ -68,11 +86,11 @@ impl IdQuery {
 /// The answer for one id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IdLookup {
-    /// The record of the newest message with the id. It may have expired.
-    Found(IdRecord),
+    /// The record that the id refers to. It may have expired.
+    Found(Box<IdRecord>),
     Missing,
-    /// Only the disk can tell; see [`Reader::find_ids`](crate::Reader::find_ids).
-    Cold,
+    /// Only the disk can tell. Pass this query to [`Reader::find_ids`](crate::Reader::find_ids).
+    Cold(IdQuery),
 }
 
 impl IdLookups {
@@ -95,14 +113,22 @@ impl IdLookups {
         let key = query.key;
         let flushed = std::iter::successors(self.flushed.0.get(), |(_, next)| next.0.get());
         let mut layers = flushed.map(|(changes, _)| &**changes).chain(memtables);
-        let record = match (layers.clone().filter_map(|layer| layer.find(key)).last(), self.read.get(&query))
-        {
+        let sequence = layers.clone().filter_map(|layer| layer.holders.get(&key)).last().copied();
+        let hot = layers.clone().find_map(|layer| layer.records.get(&(key.into(), sequence?)));
+        let query = IdQuery { sequence, ..query };
+        let record = match (hot.map(Box::as_ref), self.read.get(&query)) {
             (Some(record), _) | (None, Some(Some(record))) => record,
-            (None, None) if may_be_on_disk() => return IdLookup::Cold,
+            (None, None) if sequence.is_some() || may_be_on_disk() => return IdLookup::Cold(query),
             (None, _) => return IdLookup::Missing,
         };
-        let outcome = layers.find_map(|layer| layer.outcomes.get(&(key.queue, record.holder.sequence)));
-        IdLookup::Found(IdRecord { outcome: outcome.or(record.outcome.as_ref()).cloned(), ..record.clone() })
+        // The disk can be ahead of its payloads, so a memtable's outcome holds. Only a purged range does not, because it
+        // also covers the messages that had been deleted before.
+        let outcome = layers.find_map(|layer| layer.outcome_of(key.queue, record.holder));
+        let outcome = outcome.filter(|it| it.kind != OutcomeKind::Purged || record.outcome.is_none());
+        IdLookup::Found(Box::new(IdRecord {
+            outcome: outcome.or_else(|| record.outcome.clone()),
+            ..record.clone()
+        }))
     }
 }
 
@@ -134,7 +160,7 @@ impl OutcomeSearch {
         Self { set, before, count, hot: hot.collect() }
     }
 
-    pub(crate) fn read(mut self, state: &StateDb) -> Result<OutcomePage, ReadError> {
+    pub(crate) fn read(mut self, state: &StateDb, damage: &DamageReporter) -> Result<OutcomePage, ReadError> {
         let logged = self.set.log(state).last_before(self.before.0, self.count)?;
         let mut keys: Vec<_> =
             logged.into_iter().map(|(key, _)| LogKey(key)).chain(self.hot.keys().copied()).collect();
@@ -147,11 +173,16 @@ impl OutcomeSearch {
             let record =
                 record.flatten().map_or_else(|| self.set.record(state, key.sequence()), |it| Ok(Some(it)))?;
             let Some(mut record) = record else { continue };
-            let Some(mut outcome) = outcome.or(record.outcome.take()) else { continue };
-            if let AckResult::Kept(_) = outcome.result {
-                outcome.result = AckResult::None;
+            match (outcome, &mut record.outcome) {
+                (Some(hot), stored) => {
+                    *stored = Some(MessageOutcome { error: hot.error.clone(), ..payloads::strip(&hot) });
+                }
+                (None, Some(stored)) => {
+                    PayloadReader { state, damage, queue: self.set.queue }.load_error(stored)?;
+                }
+                (None, None) => continue,
             }
-            records.push(IdRecord { outcome: Some(outcome), ..record });
+            records.push(record);
         }
         Ok((records, keys.last().copied().filter(|_| keys.len() == self.count)))
     }

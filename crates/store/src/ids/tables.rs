@@ -1,10 +1,11 @@
-//! The tree `ids`. It has two [`BlockMap`]s for each queue and kind of id, and the levels of [`hashes`].
+//! The tree `ids`. It has three [`BlockMap`]s for each queue and kind of id, and the levels of [`hashes`].
 //!
 //! ```text
 //! table       prefix                        key                                 value
 //! hashes      | 1 | 0 u32 | level u8 |      hash, mixed with queue and kind     HashEntry
 //! records     | 2 | queue u32 | kind u8 |   sequence                            IdRecord
-//! log         | 3 | queue u32 | kind u8 |   time u56 | sequence u64 | tag u8    nothing, or the end of a purged range
+//! log         | 3 | queue u32 | kind u8 |   time u56 | sequence u64 | tag u8    LogEntry
+//! purges      | 4 | queue u32 | kind u8 |   priority u64 | last sequence u64    PurgedRange
 //! ```
 //!
 //! The *log* lists the records in the order in which they expire: a deduplication id by its publish time, and a
@@ -13,75 +14,35 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bbq_types::{IdKey, IdKind, IdRecord, Priority, QueueId, Sequence, Timestamp};
+use bbq_types::{IdKey, IdKind, IdRecord, Priority, PurgedRange, QueueId, Sequence, Timestamp};
+use serde::{Deserialize, Serialize};
 
 use super::blocks::{self, BlockMap, MapSize, Prefix, SIZES, damaged};
-use super::hashes::{self, HashEntry};
-use crate::ReadError;
+use super::hashes::{self, HASHES, HashEntry};
+use super::sets::{IdSet, IdUsage, IdUsages, LogKey};
 use crate::encoding::{Malformed, derived, to_u64};
+use crate::error::ReadError;
 use crate::state::StateDb;
 
-pub(super) const HASHES: u8 = 1;
 const RECORDS: u8 = 2;
 const LOG: u8 = 3;
+const PURGES: u8 = 4;
 
-/// The ids of one kind in one queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct IdSet {
-    pub queue: QueueId,
-    pub kind: IdKind,
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct LogEntry {
+    /// What its outcomes count against the budget.
+    pub(super) outcome_bytes: u64,
+    /// The exclusive end of a purged range.
+    pub(super) purged_until: Option<Sequence>,
 }
 
-impl From<IdKey> for IdSet {
-    fn from(IdKey { queue, kind, .. }: IdKey) -> Self {
-        Self { queue, kind }
-    }
+fn outcome_bytes_of(log_entry: &[u8]) -> u64 {
+    derived::decode(log_entry).map_or(0, |entry: LogEntry| entry.outcome_bytes)
 }
 
-/// The size and age of an [`IdSet`] on disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct IdUsage {
-    /// The size of its rows. sled takes about twice as much.
-    pub bytes: u64,
-    /// The number of records.
-    pub ids: u64,
-    /// The time of the oldest outcome, or of the oldest deduplication id.
-    pub oldest: Option<Timestamp>,
-    /// When a checkpoint next has something to remove.
-    pub expires_at: Option<Timestamp>,
-}
-
-/// The sets that have rows.
-pub type IdUsages = BTreeMap<IdSet, IdUsage>;
-
-/// A position in the order of outcomes. Its text form is a page token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LogKey(pub u128);
-
-impl LogKey {
-    /// After every outcome.
-    pub const END: Self = Self(u128::MAX);
-
-    pub(super) fn new(at: Timestamp, sequence: Sequence) -> Self {
-        Self(u128::from(at.0) << 72 | u128::from(sequence.0) << 8)
-    }
-
-    pub(super) fn of_purge(at: Timestamp, from: Sequence, priority: Priority) -> Self {
-        Self(Self::new(at, from).0 | u128::from(priority.number() + 1))
-    }
-
-    pub(super) fn time(self) -> Timestamp {
-        Timestamp(bbq_types::split_u128(self.0 >> 72)[1])
-    }
-
-    pub(super) fn sequence(self) -> Sequence {
-        Sequence(bbq_types::split_u128(self.0 >> 8)[1])
-    }
-
-    /// `None` if the key stands for a single record.
-    pub(super) fn purged_priority(self) -> Option<Priority> {
-        Priority::new(self.0.to_le_bytes()[0].checked_sub(1)?.into())
-    }
+/// The key in `purges` of a range that ends before `until`.
+pub(super) fn purge_key(priority: Priority, until: Sequence) -> u128 {
+    u128::from(priority.number()) << 64 | u128::from(until.0.saturating_sub(1))
 }
 
 impl IdSet {
@@ -95,11 +56,25 @@ impl IdSet {
     }
 
     pub(super) fn records(self, state: &StateDb) -> BlockMap<'_> {
-        BlockMap { tree: &state.ids, prefix: self.prefix(RECORDS), block_bytes: 4096 }
+        BlockMap { tree: &state.ids, prefix: self.prefix(RECORDS), block_bytes: 4096, weigh: |_| 0 }
     }
 
     pub(super) fn log(self, state: &StateDb) -> BlockMap<'_> {
-        BlockMap { tree: &state.ids, prefix: self.prefix(LOG), block_bytes: 4096 }
+        BlockMap { tree: &state.ids, prefix: self.prefix(LOG), block_bytes: 4096, weigh: outcome_bytes_of }
+    }
+
+    pub(super) fn purges(self, state: &StateDb) -> BlockMap<'_> {
+        BlockMap { prefix: self.prefix(PURGES), ..self.records(state) }
+    }
+
+    /// The key in `hashes` of one of the set's records. `None` if they are never looked up.
+    pub(super) fn hash_key(self, record: &IdRecord) -> Option<u128> {
+        let Self { queue, kind } = self;
+        (kind != IdKind::DeadLetter).then(|| hashes::key_of(IdKey { queue, kind, hash: record.hash }))
+    }
+
+    pub(super) fn oldest(self, state: &StateDb) -> Result<Option<LogKey>, ReadError> {
+        Ok(self.log(state).entries_from(0).next().transpose()?.map(|(key, _)| LogKey(key)))
     }
 
     pub(super) fn record(self, state: &StateDb, sequence: Sequence) -> Result<Option<IdRecord>, ReadError> {
@@ -110,25 +85,49 @@ impl IdSet {
     /// `None` if the set has no rows.
     pub(super) fn usage(self, state: &StateDb) -> Result<Option<IdUsage>, ReadError> {
         let records = self.records(state).size()?;
-        let bytes = records.bytes + records.entries * hashes::ENTRY_BYTES + self.log(state).size()?.bytes;
+        let log = self.log(state).size()?;
+        let bytes = records.bytes + records.entries * hashes::ENTRY_BYTES + log.bytes;
         if bytes == 0 {
             return Ok(None);
         }
-        let oldest = self.log(state).entries_from(0).next().transpose()?.map(|(key, _)| LogKey(key).time());
+        let oldest = self.oldest(state)?;
         let expires_at = match state.queue(self.queue)? {
-            Some(queue) => oldest.map(|oldest| queue.id_expires_at(self.kind, oldest)),
+            Some(queue) => oldest.map(|oldest| queue.id_expires_at(self.kind, oldest.time())),
             // Rows that were written ahead of a new queue's first checkpoint are not those of a deleted queue.
             None => (self.queue < state.applied()?.1.next_queue).then_some(Timestamp(0)),
         };
-        Ok(Some(IdUsage { bytes, ids: records.entries, oldest, expires_at }))
+        Ok(Some(IdUsage { bytes, ids: records.entries, outcome_bytes: log.weight, oldest, expires_at }))
     }
 }
 
-/// The record of the newest message with an id.
-pub(crate) fn find(state: &StateDb, key: IdKey) -> Result<Option<IdRecord>, ReadError> {
-    let Some(sequence) = hashes::find(state, key)? else { return Ok(None) };
-    let record = IdSet::from(key).record(state, sequence)?;
-    Ok(record.filter(|record| record.hash == key.hash))
+/// The record of the message `sequence`, if that has the id `key`. A purged message gets its outcome.
+pub(super) fn find(state: &StateDb, key: IdKey, sequence: Sequence) -> Result<Option<IdRecord>, ReadError> {
+    let set = IdSet::from(key);
+    let Some(mut record) = set.record(state, sequence)?.filter(|record| record.hash == key.hash) else {
+        return Ok(None);
+    };
+    let from = purge_key(record.holder.sub_queue.priority(), sequence.next());
+    if record.outcome.is_none()
+        && key.kind == IdKind::Message
+        && let Some(entry) = set.purges(state).entries_from(from).next()
+    {
+        record.outcome =
+            derived::decode::<PurgedRange>(&entry?.1).map_err(damaged)?.outcome_of(record.holder);
+    }
+    Ok(Some(record))
+}
+
+/// Reads the usages of `sets` again.
+pub(super) fn refresh_usages(
+    state: &StateDb,
+    usages: &mut IdUsages,
+    sets: impl IntoIterator<Item = IdSet>,
+) -> Result<(), ReadError> {
+    for set in sets {
+        usages.remove(&set);
+        usages.extend(set.usage(state)?.map(|usage| (set, usage)));
+    }
+    Ok(())
 }
 
 pub(crate) fn load_usages(state: &StateDb) -> Result<IdUsages, ReadError> {
@@ -137,9 +136,7 @@ pub(crate) fn load_usages(state: &StateDb) -> Result<IdUsages, ReadError> {
         sets.insert(prefix_in_size_key(&key?).and_then(IdSet::from_prefix).map_err(damaged)?);
     }
     let mut usages = IdUsages::new();
-    for set in sets {
-        usages.extend(set.usage(state)?.map(|usage| (set, usage)));
-    }
+    refresh_usages(state, &mut usages, sets)?;
     Ok(usages)
 }
 
@@ -153,15 +150,17 @@ pub(crate) fn check_row(key: &[u8], value: &[u8]) -> Result<(Prefix, MapSize), M
         return Ok((prefix_in_size_key(key)?, derived::decode(value)?));
     }
     let (prefix, _, entries) = blocks::decode(key, value)?;
+    let mut weight = 0_u64;
     for (_, value) in &entries {
         match prefix[0] {
             HASHES => _ = derived::decode::<HashEntry>(value)?,
             RECORDS => _ = derived::decode::<IdRecord>(value)?,
-            LOG => _ = derived::decode::<Option<Sequence>>(value)?,
+            LOG => weight = weight.saturating_add(derived::decode::<LogEntry>(value)?.outcome_bytes),
+            PURGES => _ = derived::decode::<PurgedRange>(value)?,
             _ => return Err(Malformed("unknown table")),
         }
     }
-    Ok((prefix, MapSize { bytes: to_u64(key.len() + value.len()), entries: to_u64(entries.len()) }))
+    Ok((prefix, MapSize { bytes: to_u64(key.len() + value.len()), entries: to_u64(entries.len()), weight }))
 }
 
 /// Reads every row, and fails if one is malformed, or if a map's blocks don't add up to its size.
@@ -177,6 +176,7 @@ pub(crate) fn verify(state: &StateDb) -> Result<(), ReadError> {
         } else {
             total.bytes += size.bytes;
             total.entries += size.entries;
+            total.weight = total.weight.saturating_add(size.weight);
         }
     }
     let owner = match counted.into_iter().find(|(prefix, size)| recorded.get(prefix) != Some(size)) {
@@ -190,7 +190,8 @@ pub(crate) fn verify(state: &StateDb) -> Result<(), ReadError> {
 #[cfg(test)]
 mod tests {
     use bbq_types::{
-        AckResult, Duration, IdHash, IdHolder, MessageOutcome, OutcomeKind, PublisherId, SubQueue,
+        AckResult, Duration, IdHash, IdHolder, Location, MessageOutcome, OutcomeKind, PayloadPosition,
+        PublisherId, SubQueue,
     };
 
     use super::*;
@@ -205,23 +206,48 @@ mod tests {
             (key.time(), key.sequence(), key.purged_priority()),
             (Timestamp(1), Sequence(2), Some(Priority::MAX))
         );
+        let holder = IdHolder {
+            sequence: Sequence(4),
+            size: 5,
+            sub_queue: SubQueue::default(),
+            stored_at: Timestamp(9),
+            fairness_key: Some(10.into()),
+        };
         let outcome = MessageOutcome {
             kind: OutcomeKind::Acked,
             at: Timestamp(6),
             attempts: 7,
             ran_for: Some(Duration(8)),
-            error: Some("e".into()),
-            result: AckResult::Kept("r".into()),
+            error: None,
+            error_position: Some(PayloadPosition(11)),
+            result: AckResult::None,
+            result_position: Some(PayloadPosition(12)),
+            dead_letter: Some(Box::new(Location { queue: QueueId(13), holder })),
         };
         let record = IdRecord {
             hash: IdHash([1; 16]),
             text: "i".to_owned(),
             publisher: PublisherId([2; 8]),
             published_at: Timestamp(3),
-            holder: IdHolder { sequence: Sequence(4), size: 5, sub_queue: SubQueue::default() },
+            holder,
+            kind: "k".to_owned(),
+            reclaimed_from: Some(Sequence(14)),
             outcome: Some(outcome),
         };
-        let rest = [3, 4, 5, 0, 1, 0, 6, 7, 1, 8, 1, 1, b'e', 1, 1, b'r'];
-        assert_eq!(derived::encode(&record), [&[1; 16][..], b"\x01i", &[2; 8], &rest].concat());
+        let rest =
+            [3, 4, 5, 0, 9, 1, 10, 1, 14, 1, 0, 6, 7, 1, 8, 0, 1, 11, 0, 1, 12, 1, 13, 4, 5, 0, 9, 1, 10];
+        assert_eq!(derived::encode(&record), [&[1; 16][..], b"\x01i\x01k", &[2; 8], &rest].concat());
+        assert_eq!(
+            derived::encode(&LogEntry { outcome_bytes: 2, purged_until: Some(Sequence(3)) }),
+            [2, 1, 3]
+        );
+        let range = PurgedRange {
+            priority: Priority::MAX,
+            sequences: Sequence(1)..Sequence(4),
+            messages: 2,
+            at: Timestamp(5),
+        };
+        assert_eq!(derived::encode(&range), [9, 1, 4, 2, 5]);
+        assert_eq!(purge_key(range.priority, range.sequences.end), 9 << 64 | 3);
     }
 }

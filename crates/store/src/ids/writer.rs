@@ -1,272 +1,206 @@
-//! Writes the index on the checkpoint thread, and removes what has expired.
+//! Writes the changes of a memtable to the index, on the checkpoint thread.
 //!
 //! The index is written after the checkpoint's entries have been committed, but ahead of its transaction, in batches.
-//! A crash in between is harmless: the journal is replayed before anything is looked up, and writing a change twice
-//! gives the same rows.
-//!
-//! Invariant: a hash is removed before its record, and a record before its log entry, so a crash leaks none.
+//! A crash in between is harmless: the journal is replayed before anything is looked up, writing a change twice gives
+//! the same rows, and the recovery removes the chunks of payloads that were written ahead.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
-use bbq_types::{
-    AckResult, IdKey, IdKind, IdRecord, MessageOutcome, QueueId, QueueRecord, Sequence, SubQueue, Timestamp,
-};
+use bbq_types::{IdKind, IdRecord, MessageOutcome, OUTCOME_OVERHEAD_BYTES, PurgedRange, QueueId, Sequence};
 
 use super::batch::BlockBatch;
 use super::blocks::damaged;
 use super::changes::{IdChanges, all_of};
+use super::expiry::Expiry;
 use super::filter::IdFilter;
 use super::hashes::{self, HashEntry, MergeCursors};
-use super::tables::{IdSet, IdUsages, LogKey};
-use crate::encoding::{Malformed, derived, to_u64};
+use super::payloads;
+use super::sets::{IdSet, IdUsages, LogKey};
+use super::tables::{LogEntry, purge_key, refresh_usages};
+use crate::encoding::{derived, to_u64};
+use crate::error::ReadError;
+use crate::options::StoreOptions;
 use crate::state::StateDb;
-use crate::{ReadError, StoreOptions};
+use crate::state::blob_writer::BlobWriter;
 
-/// A checkpoint removes up to this many expired ids, and as many more as it has added.
-const REMOVALS_MIN: usize = 20_000;
 /// For each id that a checkpoint adds, it may read this many keys to rebuild the filter. That takes about as long as
 /// the lookup that the filter saves.
 const FILTER_KEYS_PER_ID: u64 = 200;
+/// The most records that are read to count the ids of a purged range.
+const PURGE_SAMPLE_RECORDS: usize = 20_000;
 
 pub(crate) struct IdWriter<'a> {
     state: &'a StateDb,
+    changes: &'a IdChanges,
     filter: &'a IdFilter,
     filter_bytes_max: u64,
     batch: BlockBatch<'a>,
     /// The sets whose usage is out of date.
     changed: BTreeSet<IdSet>,
-    added: usize,
 }
 
 /// The changes to one record.
 #[derive(Default)]
 struct RecordUpdate<'a> {
     new: Option<&'a IdRecord>,
+    reclaimed_from: Option<Sequence>,
     outcome: Option<&'a MessageOutcome>,
 }
 
-/// The entries that one checkpoint removes from a set.
-struct Removals {
-    set: IdSet,
-    /// Each key of `hashes` with the sequence of its record.
-    ids: Vec<(u128, Sequence)>,
-    /// `None` removes an entry. A purged range that is only partly removed gets a new one.
-    log: BTreeMap<u128, Option<Vec<u8>>>,
-    /// How many more entries may be read.
-    budget: usize,
-}
-
-impl Removals {
-    fn add(&mut self, record: &IdRecord) {
-        self.ids.push((hash_key(self.set, record), record.holder.sequence));
-    }
-
-    /// Finds the ids that have expired at `now`.
-    fn find_expired(
-        &mut self,
-        state: &StateDb,
-        queue: &QueueRecord,
-        now: Timestamp,
-    ) -> Result<(), ReadError> {
-        let mut sequences = BTreeMap::new();
-        for entry in self.set.log(state).entries_from(0) {
-            let (key, value) = entry?;
-            let key = LogKey(key);
-            if queue.id_expires_at(self.set.kind, key.time()) > now || self.budget == 0 {
-                break;
-            }
-            self.log.insert(key.0, None);
-            self.budget -= 1;
-            match derived::decode(&value).map_err(damaged)? {
-                None => _ = sequences.insert(key.sequence().0.into(), ()),
-                Some(until) => self.find_purged(state, key, until)?,
-            }
-        }
-        while let Some((&first, ())) = sequences.first_key_value() {
-            // This only reads, because the block is not written back.
-            self.set.records(state).block_for(first)?.merge(&mut sequences, &mut |_, stored, ()| {
-                stored.map(derived::decode).transpose()?.inspect(|record| self.add(record));
-                Ok(None)
-            })?;
-        }
-        Ok(())
-    }
-
-    /// Finds the records of the purged range at `key`, and logs the rest that exceeds the budget.
-    fn find_purged(&mut self, state: &StateDb, key: LogKey, until: Sequence) -> Result<(), ReadError> {
-        let priority = key.purged_priority().ok_or(Malformed("a purge has no priority")).map_err(damaged)?;
-        for entry in self.set.records(state).entries_from(key.sequence().0.into()) {
-            let record: IdRecord = derived::decode(&entry?.1).map_err(damaged)?;
-            let sequence = record.holder.sequence;
-            if sequence >= until {
-                break;
-            }
-            if self.budget == 0 {
-                let rest = LogKey::of_purge(key.time(), sequence, priority);
-                self.log.insert(rest.0, Some(derived::encode(&Some(until))));
-                break;
-            }
-            self.budget -= 1;
-            if record.outcome.is_none() && record.holder.sub_queue == SubQueue::of(priority) {
-                self.add(&record);
-            }
-        }
-        Ok(())
-    }
-
-    /// Finds the entries of a deleted queue.
-    fn find_all(&mut self, state: &StateDb) -> Result<(), ReadError> {
-        for entry in self.set.records(state).entries_from(0).take(self.budget) {
-            self.add(&derived::decode(&entry?.1).map_err(damaged)?);
-        }
-        for entry in self.set.log(state).entries_from(0).take(self.budget) {
-            self.log.insert(entry?.0, None);
-        }
-        self.budget -= self.ids.len().max(self.log.len());
-        Ok(())
-    }
-}
-
-fn hash_key(IdSet { queue, kind }: IdSet, record: &IdRecord) -> u128 {
-    hashes::key_of(IdKey { queue, kind, hash: record.hash })
-}
-
-fn both_sets(queue: QueueId) -> [IdSet; 2] {
-    [IdKind::Message, IdKind::Deduplication].map(|kind| IdSet { queue, kind })
-}
-
 impl<'a> IdWriter<'a> {
-    pub(crate) fn new(state: &'a StateDb, filter: &'a IdFilter, options: &StoreOptions) -> Self {
+    pub(crate) fn new(
+        state: &'a StateDb,
+        changes: &'a IdChanges,
+        filter: &'a IdFilter,
+        options: &StoreOptions,
+    ) -> Self {
         Self {
             state,
+            changes,
             filter,
             filter_bytes_max: options.id_filter_bytes_max(),
             batch: BlockBatch::new(state, options),
             changed: BTreeSet::new(),
-            added: 0,
         }
     }
 
-    /// Writes the changes of a memtable. `usages` are those of the previous checkpoint.
-    pub(crate) fn write(&mut self, changes: &IdChanges, usages: &IdUsages) -> Result<(), ReadError> {
-        let queues =
-            changes.outcomes.keys().map(|&(queue, _)| queue).chain(changes.purges.iter().map(|it| it.0));
-        let stored = queues
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .flat_map(both_sets)
-            .filter(|it| usages.contains_key(it));
-        let sets: BTreeSet<_> = changes.records.keys().map(|&(set, _)| set).chain(stored).collect();
-        sets.iter().try_for_each(|&set| self.write_set(set, changes))?;
-        self.changed.extend(sets);
-        self.added += changes.records.len();
-        // The records ascend, so an id's newest message comes last.
-        let mut entries = BTreeMap::new();
-        for (&(set, sequence), record) in &changes.records {
-            let key = hash_key(set, record);
-            self.filter.insert(key);
-            entries.insert(key, HashEntry { sequence, is_tombstone: false });
+    /// Writes the changes. `usages` are those of the previous checkpoint. The payloads get their own blob files, so
+    /// that their expiry frees whole files beside any backlog.
+    pub(crate) fn write(&mut self, mut blobs: BlobWriter<'_>, usages: &IdUsages) -> Result<(), ReadError> {
+        let IdChanges { records, outcomes, purges, .. } = self.changes;
+        let queues: BTreeSet<_> =
+            outcomes.keys().map(|(queue, _)| queue).chain(purges.keys()).copied().collect();
+        let stored = queues.into_iter().flat_map(IdSet::of_queue).filter(|set| usages.contains_key(set));
+        let sets: BTreeSet<_> = records.keys().map(|&(set, _)| set).chain(stored).collect();
+        let mut hashes = Vec::with_capacity(records.len());
+        for &set in &sets {
+            self.write_records(set, &mut hashes, &mut blobs)?;
         }
-        hashes::insert(&mut self.batch, entries)?;
+        blobs.flush()?;
+        hashes.iter().for_each(|&(key, _)| self.filter.insert(key));
+        hashes::insert(&mut self.batch, hashes)?;
+        self.batch.commit()?;
+        for &set in sets.iter().filter(|set| set.kind != IdKind::Deduplication) {
+            self.write_purges(set)?;
+        }
+        self.changed = sets;
         self.batch.commit()
     }
 
-    fn write_set(&mut self, set: IdSet, changes: &IdChanges) -> Result<(), ReadError> {
-        let mut records = BTreeMap::<u128, RecordUpdate<'_>>::new();
-        let mut log = BTreeMap::new();
-        let log_entry =
-            |key: LogKey, purged_until: Option<Sequence>| (key.0, Some(derived::encode(&purged_until)));
-        for (&(_, sequence), record) in changes.records.range(all_of(set)) {
-            records.entry(sequence.0.into()).or_default().new = Some(record);
-            if set.kind == IdKind::Deduplication {
-                log.extend([log_entry(LogKey::new(record.published_at, sequence), None)]);
-            }
+    fn updates_of(&self, set: IdSet) -> BTreeMap<u128, RecordUpdate<'a>> {
+        let mut updates = BTreeMap::<u128, RecordUpdate<'_>>::new();
+        for (&(_, sequence), record) in self.changes.records.range(all_of(set)) {
+            updates.entry(sequence.0.into()).or_default().new = Some(record);
         }
-        for (&(_, sequence), outcome) in changes.outcomes.range(all_of(set.queue)) {
-            records.entry(sequence.0.into()).or_default().outcome = Some(outcome);
+        for (&(_, sequence), &from) in self.changes.reclaimed.range(all_of(set)) {
+            updates.entry(sequence.0.into()).or_default().reclaimed_from = Some(from);
         }
-        let purges = changes.purges.iter().filter(|it| it.0 == set.queue && set.kind == IdKind::Message);
-        log.extend(purges.map(|&(_, key, until)| log_entry(key, Some(until))));
+        for (&(_, sequence), outcome) in self.changes.outcomes.range(all_of(set.queue)) {
+            updates.entry(sequence.0.into()).or_default().outcome = Some(outcome);
+        }
+        updates
+    }
 
-        self.batch.update(set.records(self.state), records, |_, stored, RecordUpdate { new, outcome }| {
+    /// Writes the records of a set with their log entries and payloads, and collects their `hashes`.
+    fn write_records(
+        &mut self,
+        set: IdSet,
+        hashes: &mut Vec<(u128, HashEntry)>,
+        blobs: &mut BlobWriter<'_>,
+    ) -> Result<(), ReadError> {
+        let mut log = BTreeMap::new();
+        let mut new_payloads = Vec::new();
+        self.batch.update(set.records(self.state), self.updates_of(set), |_, stored, update| {
+            let RecordUpdate { new, reclaimed_from, outcome } = update;
             let mut record = match (new, stored) {
                 (Some(new), _) => new.clone(),
                 (None, Some(stored)) => derived::decode(stored)?,
                 // The message has no id of this kind.
                 (None, None) => return Ok(None),
             };
-            record.outcome = outcome.cloned();
-            match (&mut record.outcome, set.kind) {
-                (None, _) => {}
-                (Some(outcome), IdKind::Message) => {
-                    log.extend([log_entry(LogKey::new(outcome.at, record.holder.sequence), None)]);
-                }
-                (Some(outcome), IdKind::Deduplication) => {
-                    outcome.error = None;
-                    outcome.result = AckResult::None;
-                }
+            record.reclaimed_from = reclaimed_from.or(record.reclaimed_from);
+            record.outcome = outcome.map(payloads::strip);
+            if new.is_some() || reclaimed_from.is_some() {
+                hashes.extend(set.hash_key(&record).map(|key| (key, HashEntry::of(&record))));
+            }
+
+            let mut entry = LogEntry::default();
+            if let Some(outcome) = outcome.filter(|_| set.kind == IdKind::Message) {
+                let payload_bytes: usize = payloads::of(outcome).map(|(_, bytes)| bytes.len()).sum();
+                entry.outcome_bytes =
+                    OUTCOME_OVERHEAD_BYTES + to_u64(record.text.len() + record.kind.len() + payload_bytes);
+                new_payloads.extend(payloads::of(outcome));
+            }
+            let retained_since = match set.kind {
+                IdKind::Deduplication => new.map(|record| record.published_at),
+                IdKind::Message | IdKind::DeadLetter => outcome.map(|outcome| outcome.at),
+            };
+            if let Some(since) = retained_since {
+                log.insert(LogKey::new(since, record.holder.sequence).0, Some(derived::encode(&entry)));
             }
             Ok(Some(derived::encode(&record)))
         })?;
-        self.batch.replace(set.log(self.state), log)
+        self.batch.replace(set.log(self.state), log)?;
+        payloads::write(blobs, set.queue, new_payloads)
     }
 
-    /// Removes a bounded number of the ids that have expired at `now`, and brings `usages` up to date. Call it after
-    /// the checkpoint's transaction, with the queues whose rows that has changed or deleted.
+    fn write_purges(&mut self, set: IdSet) -> Result<(), ReadError> {
+        let Some(ranges) = self.changes.purges.get(&set.queue) else { return Ok(()) };
+        let mut log = BTreeMap::new();
+        let mut purges = BTreeMap::new();
+        for range in ranges {
+            let mut entry = LogEntry { outcome_bytes: 0, purged_until: Some(range.sequences.end) };
+            if set.kind == IdKind::Message {
+                entry.outcome_bytes = self.count_ids(set, range)? * OUTCOME_OVERHEAD_BYTES;
+                purges.insert(purge_key(range.priority, range.sequences.end), Some(derived::encode(range)));
+            }
+            log.insert(
+                LogKey::of_purge(range.at, range.sequences.start, range.priority).0,
+                Some(derived::encode(&entry)),
+            );
+        }
+        self.batch.replace(set.log(self.state), log)?;
+        self.batch.replace(set.purges(self.state), purges)
+    }
+
+    /// How many messages of a purged range have an id. For a long range, it extrapolates from the first records.
+    fn count_ids(&self, set: IdSet, range: &PurgedRange) -> Result<u64, ReadError> {
+        let Range { start, end } = range.sequences;
+        let mut ids = 0_u64;
+        for (read, entry) in set.records(self.state).entries_from(start.0.into()).enumerate() {
+            let IdRecord { holder, outcome, .. } = derived::decode(&entry?.1).map_err(damaged)?;
+            if holder.sequence >= end {
+                break;
+            }
+            if read == PURGE_SAMPLE_RECORDS {
+                let estimate = ids.saturating_mul(end.0 - start.0) / (holder.sequence.0 - start.0);
+                return Ok(estimate.min(range.messages).min(set.records(self.state).size()?.entries));
+            }
+            ids += u64::from(outcome.is_none() && range.outcome_of(holder).is_some());
+        }
+        Ok(ids)
+    }
+
+    /// Brings `usages` up to date, and removes a bounded number of expired ids. Call it after the checkpoint's
+    /// transaction, with the queues whose rows that has changed or deleted.
     pub(crate) fn remove_expired(
         &mut self,
         changed_queues: impl Iterator<Item = QueueId>,
         usages: &mut IdUsages,
-        now: Timestamp,
+        expiry: Expiry,
     ) -> Result<(), ReadError> {
-        self.changed.extend(changed_queues.flat_map(both_sets).filter(|set| usages.contains_key(set)));
-        self.refresh(usages)?;
-        let due =
-            usages.iter().filter_map(|(&set, usage)| Some((usage.expires_at.filter(|&at| at <= now)?, set)));
-        let mut budget = REMOVALS_MIN + self.added;
-        let mut found = Vec::new();
-        for (_, set) in due.collect::<BTreeSet<_>>() {
-            let mut removals = Removals { set, ids: Vec::new(), log: BTreeMap::new(), budget };
-            match self.state.queue(set.queue)? {
-                Some(queue) => removals.find_expired(self.state, &queue, now)?,
-                None => removals.find_all(self.state)?,
-            }
-            budget = removals.budget;
-            found.push(removals);
-            if budget == 0 {
-                break;
-            }
-        }
-
-        // Sorted, so that the tombstone of an id's newest message comes last.
-        let ids: BTreeSet<_> = found.iter().flat_map(|removals| &removals.ids).collect();
-        let tombstones =
-            ids.into_iter().map(|&(key, sequence)| (key, HashEntry { sequence, is_tombstone: true }));
-        hashes::insert(&mut self.batch, tombstones.collect())?;
-        for Removals { set, ids, log, .. } in found {
-            let records = ids.into_iter().map(|(_, sequence)| (sequence.0.into(), None));
-            self.batch.replace(set.records(self.state), records.collect())?;
-            self.batch.replace(set.log(self.state), log)?;
-            self.changed.insert(set);
-        }
-        self.batch.commit()?;
-        self.refresh(usages)
+        self.changed.extend(changed_queues.flat_map(IdSet::of_queue).filter(|set| usages.contains_key(set)));
+        refresh_usages(self.state, usages, std::mem::take(&mut self.changed))?;
+        expiry.run(&mut self.batch, usages, self.changes.records.len().max(self.changes.outcomes.len()))
     }
 
     /// Merges the levels of `hashes` and rebuilds parts of the filter, as far as this checkpoint has made that due.
     pub(crate) fn finish(mut self, usages: &IdUsages, cursors: &mut MergeCursors) -> Result<(), ReadError> {
         hashes::merge(&mut self.batch, cursors, usages.values().map(|usage| usage.ids).sum())?;
-        if self.added == 0 {
-            return Ok(());
+        match to_u64(self.changes.records.len()) {
+            0 => Ok(()),
+            added => self.filter.rebuild(self.state, self.filter_bytes_max, FILTER_KEYS_PER_ID * added),
         }
-        self.filter.rebuild(self.state, self.filter_bytes_max, FILTER_KEYS_PER_ID * to_u64(self.added))
-    }
-
-    fn refresh(&mut self, usages: &mut IdUsages) -> Result<(), ReadError> {
-        for set in std::mem::take(&mut self.changed) {
-            usages.remove(&set);
-            usages.extend(set.usage(self.state)?.map(|usage| (set, usage)));
-        }
-        Ok(())
     }
 }

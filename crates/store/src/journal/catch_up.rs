@@ -12,8 +12,7 @@ use bytes::Bytes;
 
 use super::JournalReader;
 use super::replay::Position;
-use crate::OpenError;
-use crate::error::Context as _;
+use crate::error::{Context as _, OpenError};
 
 /// The number of positions that a reader remembers. Each batch adds two.
 const POSITIONS_MAX: usize = 256;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::env::Disk;
+use crate::env::disk::Disk;
 
 const EXTENSION: &str = "free";
 /// How long an unused free file is kept. A journal that needs new segments less often than this gains

@@ -8,7 +8,7 @@ use std::fs;
 use bbq_types::LogId;
 
 use super::{scan, segment};
-use crate::env::OsEnv;
+use crate::env::disk::OsEnv;
 
 /// Writes a segment with the length-prefixed `payloads`, XORs one byte with `flip`, and scans it. `position`
 /// selects the byte, in 256ths of the file.

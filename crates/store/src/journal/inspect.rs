@@ -8,10 +8,10 @@ use std::sync::Arc;
 use bbq_types::LogId;
 
 use super::raft_state::{self, RaftState};
-use super::{Replay, scan, segment};
-use crate::OpenError;
-use crate::env::OsEnv;
-use crate::error::Context;
+use super::replay::Replay;
+use super::{scan, segment};
+use crate::env::disk::OsEnv;
+use crate::error::{Context, OpenError};
 
 /// A summary of the journal in a stopped server's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,10 +11,9 @@ use std::path::Path;
 
 use bbq_types::LogId;
 
-use crate::OpenError;
 use crate::encoding::Input;
-use crate::env::{Disk, DiskFile};
-use crate::error::{Context, is_media_error};
+use crate::env::disk::{Disk, DiskFile};
+use crate::error::{Context, OpenError, is_media_error};
 use crate::mirrored::remove_if_exists;
 
 pub(super) const MARK_FILE: &str = "mark";

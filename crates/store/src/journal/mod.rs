@@ -6,18 +6,20 @@
 //!
 //! Invariant: indexes are consecutive and terms never decrease.
 
-mod catch_up;
-mod free;
+pub(crate) mod catch_up;
+pub(crate) mod free;
 #[cfg(feature = "fuzzing")]
 pub(super) mod fuzzing;
-mod inspect;
+pub(crate) mod inspect;
 mod mark;
+pub(crate) mod progress;
 pub(super) mod raft_state;
-mod recovery;
-mod replay;
+pub(crate) mod recovery;
+pub(crate) mod replay;
+pub(crate) mod saved_tails;
 mod scan;
-mod scrub;
-mod segment;
+pub(crate) mod scrub;
+pub(crate) mod segment;
 mod tail;
 mod writer;
 
@@ -28,25 +30,20 @@ use std::thread::JoinHandle;
 
 use bbq_types::LogId;
 use bytes::Bytes;
-pub use catch_up::{CatchUpReader, EntryBatch};
-pub(crate) use free::{FreeSegments, is_free_segment};
-pub use inspect::JournalSummary;
-pub(crate) use inspect::{JournalScan, summarize, verify};
-use mark::MarkUpdate;
-use raft_state::MarkSender;
-pub(crate) use raft_state::init_raft_state;
-pub use raft_state::{ClusterConfigFile, Vote, VoteFile};
-pub(crate) use recovery::{OpenedJournal, TORN_PREFIX, TRUNCATED_PREFIX, create_after, open};
-pub use replay::{Records, Replay, ReplayEntry};
-pub(crate) use scrub::scrub;
-pub(crate) use segment::list_purgeable;
 use tokio::sync::mpsc::UnboundedSender;
-use writer::WriterCommand;
-pub(crate) use writer::{PanicGuard, Progress};
 
+use self::free::FreeSegments;
+use self::mark::MarkUpdate;
+use self::progress::Progress;
+use self::raft_state::{ClusterConfigFile, MarkSender, VoteFile};
+use self::replay::{Records, Replay};
+use self::saved_tails::TornTail;
+use self::writer::WriterCommand;
+use crate::encoding::entry::EntryBuilder;
 use crate::encoding::to_u64;
-use crate::env::Disk;
-use crate::{EntryBuilder, NotifyOn, StoreEvent};
+use crate::env::disk::Disk;
+use crate::error::OpenError;
+use crate::event::{NotifyOn, StoreEvent};
 
 /// The handle for appending entries and tracking their durability. Only `read` and `replay` block.
 ///
@@ -125,23 +122,6 @@ impl JournalReader {
     pub fn open_vote_file(&self) -> io::Result<VoteFile> {
         VoteFile::open(&self.disk, &self.directory, self.mark.clone())
     }
-}
-
-/// An incomplete write after the last complete entry, removed when the journal was opened.
-///
-/// If a power loss caused the torn tail, it holds no confirmed entry. If disk corruption caused it, the
-/// entries in it are lost.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TornTail {
-    pub file: PathBuf,
-    /// Its offset in `file`.
-    pub offset: u64,
-    /// Its length.
-    pub bytes: u64,
-    /// The index of the last complete entry.
-    pub last_index: u64,
-    /// The file that holds a copy of it.
-    pub saved_to: PathBuf,
 }
 
 impl Journal {
@@ -270,7 +250,7 @@ impl Journal {
     ///
     /// # Errors
     /// If a segment is damaged or cannot be read.
-    pub fn term_starts(&self) -> Result<Vec<LogId>, crate::OpenError> {
+    pub fn term_starts(&self) -> Result<Vec<LogId>, OpenError> {
         let JournalReader { disk, directory, .. } = &self.reader;
         let read = || replay::term_starts(disk, directory, self.durable, self.last);
         // A running checkpoint may purge a segment during the read.

@@ -17,9 +17,9 @@ use super::scan::Scan;
 use super::segment;
 use super::writer::WriterCommand;
 use crate::encoding::Input;
-use crate::env::Disk;
-use crate::error::Context;
-use crate::{BadCopy, MirroredFile, OpenError};
+use crate::env::disk::Disk;
+use crate::error::{Context, OpenError};
+use crate::mirrored::{BadCopy, MirroredFile};
 
 const VOTE_FILE: &str = "vote";
 pub(crate) const CONFIG_FILE: &str = "config";

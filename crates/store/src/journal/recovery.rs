@@ -5,31 +5,27 @@
 //! its replacement is durable, and no tail is erased before the doubt that it raises is durable in the mark,
 //! so a crash here is safe too.
 
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bbq_types::LogId;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
+use super::free::{FreeSegments, is_free_segment};
 use super::mark::{MARK_FILE, Mark, MarkFile};
-use super::raft_state::RaftState;
+use super::progress::Progress;
+use super::raft_state::{self, RaftState};
+use super::replay::Replay;
+use super::saved_tails::save_torn_tail;
 use super::segment::{self, SegmentKind, SegmentName};
-use super::{
-    FreeSegments, Journal, JournalReader, Progress, Replay, TornTail, is_free_segment, raft_state, scan,
-    writer,
-};
-use crate::env::{Disk, Threads};
-use crate::error::Context;
+use super::{Journal, JournalReader, scan, writer};
+use crate::env::Threads;
+use crate::env::disk::Disk;
+use crate::error::{Context, OpenError};
+use crate::event::StoreEvent;
+use crate::options::StoreOptions;
 use crate::space::segment_size;
-use crate::{OpenError, StoreEvent, StoreOptions};
-
-/// The prefix of the files that keep torn tails.
-pub(crate) const TORN_PREFIX: &str = "torn-";
-/// The prefix of the files that keep truncated entries.
-pub(crate) const TRUNCATED_PREFIX: &str = "truncated-";
-/// How many files with each of these prefixes are retained. The oldest are deleted first.
-pub(super) const SAVED_TAILS_MAX: usize = 8;
 
 pub(crate) struct OpenedJournal {
     pub(crate) journal: Journal,
@@ -168,37 +164,4 @@ pub(crate) fn create_after(
     let header = segment::SegmentHeader::new(name, applied.term, disk.salt());
     segment::create(disk, directory, header, segment_bytes).context("create", &name.path(directory))?;
     disk.sync_directory(directory).context("fsync directory", directory)
-}
-
-/// Deletes the oldest files whose names start with `prefix`, to make room for one more.
-pub(super) fn remove_old_copies(disk: &dyn Disk, directory: &Path, prefix: &str) -> io::Result<()> {
-    let mut copies = disk.list(directory)?;
-    copies.retain(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix)));
-    copies.sort_unstable();
-    copies
-        .iter()
-        .take((copies.len() + 1).saturating_sub(SAVED_TAILS_MAX))
-        .try_for_each(|path| disk.remove(path))
-}
-
-/// Copies a torn tail to a `torn-*.bin` file for diagnosis.
-fn save_torn_tail(
-    disk: &dyn Disk,
-    directory: &Path,
-    torn: &scan::TornRange,
-    last_index: u64,
-) -> Result<TornTail, OpenError> {
-    remove_old_copies(disk, directory, TORN_PREFIX).context("remove old files from", directory)?;
-    // A torn tail is no longer than one batch.
-    let mut tail = vec![0; torn.until - torn.from];
-    let reader = disk.reader(&torn.path, segment::position(torn.from));
-    reader.and_then(|mut reader| reader.read_exact(&mut tail)).context("read", &torn.path)?;
-    let copy_path = directory.join(format!("{TORN_PREFIX}{:020}.bin", last_index + 1));
-    disk.write(&copy_path, &tail).context("write", &copy_path)?;
-    // Make the copy durable before the original is truncated.
-    disk.open(&copy_path).and_then(|file| file.sync_all()).context("fsync", &copy_path)?;
-    disk.sync_directory(directory).context("fsync directory", directory)?;
-    let offset = segment::position(torn.from);
-    let bytes = segment::position(torn.until - torn.from);
-    Ok(TornTail { file: torn.path.clone(), offset, bytes, last_index, saved_to: copy_path })
 }

@@ -14,10 +14,9 @@ use bytes::Bytes;
 
 use super::scan::Segment;
 use super::segment;
-use crate::OpenError;
 use crate::encoding::{entry, to_u64};
-use crate::env::Disk;
-use crate::error::Context as _;
+use crate::env::disk::Disk;
+use crate::error::{Context as _, OpenError};
 
 /// The size of the read buffer, and so the most that is read beyond the last record that is needed.
 const BUFFER_BYTES: usize = 64 << 10;

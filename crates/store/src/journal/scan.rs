@@ -12,10 +12,9 @@ use bbq_types::LogId;
 
 use super::segment;
 use super::tail::{Finding, Tail};
-use crate::OpenError;
 use crate::encoding::to_u64;
-use crate::env::Disk;
-use crate::error::Context;
+use crate::env::disk::Disk;
+use crate::error::{Context, OpenError};
 
 /// A segment that holds part of the valid journal.
 #[derive(Clone, Debug)]

@@ -7,12 +7,13 @@
 use std::io::{BufReader, Read as _};
 use std::path::Path;
 
-use super::Progress;
+use super::progress::Progress;
 use super::segment::{self, SegmentHeader, SegmentName};
 use crate::encoding::to_u64;
-use crate::env::{Disk as _, OsEnv};
+use crate::env::Disk as _;
+use crate::env::disk::OsEnv;
 use crate::error::Context as _;
-use crate::scrub::{Pacer, ScrubError, evict};
+use crate::scrub::pacer::{Pacer, ScrubError, evict};
 
 /// `checkpoint_index` returns the last entry that the checkpoint covers when it is called.
 pub(crate) fn scrub(

@@ -15,9 +15,10 @@ use std::path::{Path, PathBuf};
 
 use bbq_types::LogId;
 
-pub(super) use crate::encoding::entry::RECORD_HEADER_BYTES;
 use crate::encoding::{Input, to_usize};
-use crate::env::{Disk, DiskFile, SequentialWriter};
+use crate::env::disk::{Disk, DiskFile, SequentialWriter};
+
+pub(super) use crate::encoding::entry::RECORD_HEADER_BYTES;
 
 /// Bytes before the first record.
 pub(super) const HEADER_BYTES: usize = 60;

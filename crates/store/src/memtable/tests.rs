@@ -1,6 +1,7 @@
-use bbq_types::{Attempt, DeliveryStatus, Epoch};
+use bbq_types::{Attempt, DeliveryState, DeliveryStatus, Epoch};
 use bytes::Bytes;
 
+use super::sub_queue::MESSAGE_COST;
 use super::*;
 
 const QUEUE: QueueId = QueueId(1);

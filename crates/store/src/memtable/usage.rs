@@ -13,11 +13,13 @@ use bbq_types::{
     SubQueueId,
 };
 
-use super::{DELTA_COST, Memtable, memory_cost};
+use super::sub_queue::{SubQueueChanges, memory_cost};
 use crate::encoding::chunk::VALUE_BYTES_MAX;
 use crate::encoding::rows::ChunkKey;
 use crate::encoding::{bitmap, to_u64};
 
+/// A conservative estimate of the memory that a `Delta` uses.
+pub(super) const DELTA_COST: u64 = 200;
 /// The memory of one row of the checkpoint's transaction.
 const ROW_COST: u64 = 1280;
 /// The memory of a changed sub-queue: the first nodes of its maps, and the row of its queue.
@@ -73,6 +75,18 @@ impl Add for Usage {
     }
 }
 
+/// The size of what a memtable holds now.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LiveContents {
+    pub(super) bytes: u64,
+    /// The part of `bytes` that is messages.
+    pub(super) message_bytes: u64,
+    /// The part of `bytes` that is outcomes.
+    pub(super) outcome_bytes: u64,
+    pub(super) deltas: u64,
+    pub(super) sub_queues: u64,
+}
+
 /// The counters that [`Usage`] needs besides the memtable's contents.
 #[derive(Debug, Default)]
 pub(super) struct Overhead {
@@ -100,6 +114,88 @@ pub(super) struct Overhead {
 }
 
 impl Overhead {
+    /// Takes the part that the next memtable inherits.
+    pub(super) fn take_inherited(&mut self) -> Self {
+        Self { last_paged: std::mem::take(&mut self.last_paged), ..Self::default() }
+    }
+
+    /// Accounts for a change that is about to be applied to the sub-queues in `changed`.
+    pub(super) fn record(&mut self, change: &Change, changed: &BTreeMap<SubQueueId, SubQueueChanges>) {
+        let was_published_here = |sub_queue: SubQueueId, sequence: Sequence| {
+            changed.get(&sub_queue).and_then(|it| it.first_published).is_some_and(|first| first <= sequence)
+        };
+        match change {
+            Change::Stored { messages, sub_queues, .. } => {
+                for content in messages {
+                    let cost = memory_cost(content);
+                    self.published_bytes += cost;
+                    if content.0.len() < Content::SHARED_BUFFER_BYTES_MAX {
+                        self.shared_bytes += cost;
+                    }
+                }
+                self.unsettled += to_u64(messages.len());
+                self.delayed += to_u64(sub_queues.iter().filter(|(_, it)| it.is_delayed()).count());
+            }
+            Change::Tracked { queue, sequence, delivery_state } => {
+                self.text_bytes += to_u64(new_text_bytes(delivery_state));
+                let sub_queue = SubQueueId::new(*queue, delivery_state.sub_queue);
+                if !was_published_here(sub_queue, *sequence) {
+                    self.record_row(sub_queue, *sequence, delivery_state.size);
+                } else if delivery_state.sub_queue.is_delayed()
+                    && changed.get(&sub_queue).is_some_and(|changes| changes.deltas.is_empty())
+                {
+                    self.waiting_bytes += DELAYED_SUB_QUEUE_COST;
+                }
+            }
+            Change::Settled { queue, sub_queue, sequence } => {
+                if was_published_here(SubQueueId::new(*queue, *sub_queue), *sequence) {
+                    self.unsettled = self.unsettled.saturating_sub(1);
+                } else {
+                    self.record_row(SubQueueId::new(*queue, *sub_queue), *sequence, 0);
+                }
+            }
+            Change::PagedOut { queue, page, entries } => {
+                let sub_queue = SubQueueId::new(*queue, page.sub_queue);
+                for PageEntry { sequence, state } in entries.iter() {
+                    if !was_published_here(sub_queue, *sequence) {
+                        self.record_row(sub_queue, *sequence, state.size);
+                    }
+                }
+                self.waiting_bytes += PAGE_COST;
+                self.record_page(*queue, page);
+                self.new_pages += 1;
+            }
+            Change::PageUpdated { queue, page } => self.record_page(*queue, page),
+            Change::Deleted { queue } => {
+                SubQueue::all().for_each(|it| _ = self.last_paged.remove(&SubQueueId::new(*queue, it)));
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn usage(&self, live: LiveContents) -> Usage {
+        let Self { published_bytes, shared_bytes, unsettled, delayed, text_bytes, chunks, .. } = self;
+        let pinned_bytes = (published_bytes.saturating_sub(live.message_bytes))
+            .min(*shared_bytes)
+            .min(unsettled * to_u64(Content::SHARED_BUFFER_BYTES_MAX));
+        let deltas = live.deltas.saturating_sub(*delayed);
+        let sub_queue_bytes = live.sub_queues * SUB_QUEUE_COST + self.waiting_bytes;
+        let bitmap_bytes = to_u64(self.bitmaps.len()) * BITMAP_COST;
+        Usage {
+            publish_bytes: live.bytes - deltas * DELTA_COST - live.outcome_bytes
+                + pinned_bytes
+                + sub_queue_bytes,
+            delivery_bytes: deltas * DELTA_COST
+                + live.outcome_bytes
+                + text_bytes
+                + to_u64(chunks.len()) * ROW_COST
+                + bitmap_bytes,
+            bitmap_bytes,
+            deltas,
+            new_pages: self.new_pages,
+        }
+    }
+
     /// Accounts for the row that a change to a message of an older layer rewrites.
     fn record_row(&mut self, sub_queue: SubQueueId, sequence: Sequence, size: u32) {
         if self.last_paged.get(&sub_queue).is_some_and(|&last| sequence <= last) {
@@ -130,93 +226,5 @@ fn new_text_bytes(state: &DeliveryState) -> usize {
         DeliveryStatus::Leased(_) => 0,
         DeliveryStatus::Dead { reason } => error + reason.len(),
         _ => error,
-    }
-}
-
-impl Memtable {
-    /// Replaces the memtable with an empty one, and returns it.
-    pub(crate) fn freeze(&mut self) -> Self {
-        let mut frozen = std::mem::take(self);
-        self.overhead.last_paged = std::mem::take(&mut frozen.overhead.last_paged);
-        frozen
-    }
-
-    /// Accounts for a change that is about to be applied.
-    pub(super) fn record_overhead(&mut self, change: &Change) {
-        let Self { sub_queues: changed, overhead, .. } = self;
-        let was_published_here = |sub_queue: SubQueueId, sequence: Sequence| {
-            changed.get(&sub_queue).and_then(|it| it.first_published).is_some_and(|first| first <= sequence)
-        };
-        match change {
-            Change::Stored { messages, sub_queues, .. } => {
-                for content in messages {
-                    let cost = memory_cost(content);
-                    overhead.published_bytes += cost;
-                    if content.0.len() < Content::SHARED_BUFFER_BYTES_MAX {
-                        overhead.shared_bytes += cost;
-                    }
-                }
-                overhead.unsettled += to_u64(messages.len());
-                overhead.delayed += to_u64(sub_queues.iter().filter(|(_, it)| it.is_delayed()).count());
-            }
-            Change::Tracked { queue, sequence, delivery_state } => {
-                overhead.text_bytes += to_u64(new_text_bytes(delivery_state));
-                let sub_queue = SubQueueId::new(*queue, delivery_state.sub_queue);
-                if !was_published_here(sub_queue, *sequence) {
-                    overhead.record_row(sub_queue, *sequence, delivery_state.size);
-                } else if delivery_state.sub_queue.is_delayed()
-                    && changed.get(&sub_queue).is_some_and(|changes| changes.deltas.is_empty())
-                {
-                    overhead.waiting_bytes += DELAYED_SUB_QUEUE_COST;
-                }
-            }
-            Change::Settled { queue, sub_queue, sequence } => {
-                if was_published_here(SubQueueId::new(*queue, *sub_queue), *sequence) {
-                    overhead.unsettled = overhead.unsettled.saturating_sub(1);
-                } else {
-                    overhead.record_row(SubQueueId::new(*queue, *sub_queue), *sequence, 0);
-                }
-            }
-            Change::PagedOut { queue, page, entries } => {
-                let sub_queue = SubQueueId::new(*queue, page.sub_queue);
-                for PageEntry { sequence, state } in entries.iter() {
-                    if !was_published_here(sub_queue, *sequence) {
-                        overhead.record_row(sub_queue, *sequence, state.size);
-                    }
-                }
-                overhead.waiting_bytes += PAGE_COST;
-                overhead.record_page(*queue, page);
-                overhead.new_pages += 1;
-            }
-            Change::PageUpdated { queue, page } => overhead.record_page(*queue, page),
-            Change::Deleted { queue } => {
-                SubQueue::all().for_each(|it| _ = overhead.last_paged.remove(&SubQueueId::new(*queue, it)));
-            }
-            _ => {}
-        }
-    }
-
-    pub(crate) fn usage(&self) -> Usage {
-        let Overhead { published_bytes, shared_bytes, unsettled, delayed, text_bytes, chunks, .. } =
-            &self.overhead;
-        let pinned_bytes = (published_bytes.saturating_sub(self.bytes))
-            .min(*shared_bytes)
-            .min(unsettled * to_u64(Content::SHARED_BUFFER_BYTES_MAX));
-        let deltas = self.delta_count.saturating_sub(*delayed);
-        let sub_queue_bytes = to_u64(self.sub_queues.len()) * SUB_QUEUE_COST + self.overhead.waiting_bytes;
-        let bitmap_bytes = to_u64(self.overhead.bitmaps.len()) * BITMAP_COST;
-        Usage {
-            publish_bytes: self.bytes() - deltas * DELTA_COST - self.ids.outcome_bytes
-                + pinned_bytes
-                + sub_queue_bytes,
-            delivery_bytes: deltas * DELTA_COST
-                + self.ids.outcome_bytes
-                + text_bytes
-                + to_u64(chunks.len()) * ROW_COST
-                + bitmap_bytes,
-            bitmap_bytes,
-            deltas,
-            new_pages: self.overhead.new_pages,
-        }
     }
 }

@@ -18,10 +18,12 @@ use std::sync::{Arc, Weak};
 
 use bbq_os::platform;
 
-use super::{Pacer, ScrubError, evict};
+use super::pacer::{Pacer, ScrubError, evict};
 use crate::encoding::to_u64;
 use crate::error::Context as _;
-use crate::state::{SharedStateDb, StateDb, verify_sled_files};
+use crate::state::StateDb;
+use crate::state::database::verify_sled_files;
+use crate::state::shared::SharedStateDb;
 
 const HEADER_BYTES: u64 = 20;
 /// No message starts within this many bytes of a segment's end.

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{ScrubError, evict};
+use super::pacer::{ScrubError, evict};
 use crate::error::Context as _;
-use crate::{BadCopy, MirroredFile};
+use crate::mirrored::{BadCopy, MirroredFile};
 
 /// No larger file is read to find out whether it is a mirrored file.
 const MIRRORED_BYTES_MAX: u64 = 16 << 20;

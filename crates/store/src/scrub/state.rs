@@ -6,13 +6,14 @@ use std::ops::Bound;
 
 use sled::IVec;
 
-use super::{Pacer, STEP_BYTES, ScrubError, evict};
-use crate::ReadError;
-use crate::blobs::{self, Pointer};
+use super::pacer::{Pacer, STEP_BYTES, ScrubError, evict};
+use crate::blobs;
+use crate::blobs::format::Pointer;
 use crate::encoding::rows::PageKey;
 use crate::encoding::{chunk, to_u64};
-use crate::error::catch_panic;
-use crate::state::{SharedStateDb, StateDb, chunk_key, corrupt, invalid_key, pages};
+use crate::error::{ReadError, catch_panic};
+use crate::state::shared::SharedStateDb;
+use crate::state::{StateDb, chunk_key, corrupt, invalid_key, pages};
 
 /// The bytes charged to the rate per row beyond its size, because small rows cost mostly processor time.
 const ROW_OVERHEAD_BYTES: u64 = 100;

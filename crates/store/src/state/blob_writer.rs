@@ -6,11 +6,13 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{BYTES_PER_FLUSH, StateDb, invalid_key};
-use crate::blobs::{self, Pointer, redundancy};
+use crate::blobs::format::{Pointer, encode_index};
+use crate::blobs::{self, redundancy};
 use crate::encoding::chunk::VALUE_BYTES_MAX;
 use crate::encoding::rows::{ChunkKey, Seed};
 use crate::encoding::to_u64;
-use crate::{ReadError, StoreOptions};
+use crate::error::ReadError;
+use crate::options::StoreOptions;
 
 /// The minimum size of a value that goes into a blob file. Smaller values stay inline, because a pointer
 /// would save little.
@@ -150,7 +152,7 @@ impl<'a> BlobWriter<'a> {
     fn write_file(&self) -> Result<WrittenFile, ReadError> {
         let file = self.state.last_blob_file()? + 1;
         let large_rows = self.rows.iter().filter(|(_, value)| matches!(value, RowValue::Large { .. }));
-        let index = blobs::encode_index(file, large_rows.map(|(key, _)| &key[..]), self.values.len());
+        let index = encode_index(file, large_rows.map(|(key, _)| &key[..]), self.values.len());
         let later_half = self.rows.iter().find_map(|(_, row)| match row {
             RowValue::Large { value, redundancy } if value.start + value.end > self.values.len() => {
                 Some(redundancy.start)

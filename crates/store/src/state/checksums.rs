@@ -18,10 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bbq_types::{QueueId, QueueRecord};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{StateDb, invalid_key, leases};
-use crate::ReadError;
+use super::{LEASES_TREE, StateDb, invalid_key};
 use crate::encoding::{Input, put_bytes, rows};
 use crate::env::tree::{TransactionResult, TransactionalTree};
+use crate::error::ReadError;
 
 const SUM_KEY: &[u8] = b"sum";
 /// The exclusive upper bound of the keys that start with `SUM_KEY`.
@@ -54,7 +54,7 @@ impl Checksums {
             self.metadata = self.metadata.wrapping_add(delta);
             return;
         };
-        if matches!(tree, RECORDS_TREE | leases::TREE | "page_records" | "paged" | "paged_in") {
+        if matches!(tree, RECORDS_TREE | LEASES_TREE | "page_records" | "paged" | "paged_in") {
             let sum = self.records.entry(queue).or_default();
             *sum = sum.wrapping_add(delta);
             return;
@@ -128,7 +128,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord]) -> Result<(), Read
     }
     let per_queue_trees = [
         (RECORDS_TREE, &state.records),
-        (leases::TREE, &state.acquired),
+        (LEASES_TREE, &state.acquired),
         ("page_records", &state.page_records),
         ("paged", &state.paged),
         ("paged_in", &state.paged_in),

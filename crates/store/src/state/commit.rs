@@ -19,13 +19,13 @@
 use sled::transaction::TransactionError;
 
 use super::checksums::Checksums;
-use super::{BYTES_PER_FLUSH, REMOVALS_PER_FLUSH, StateDb, leases};
-use crate::ReadError;
+use super::{BYTES_PER_FLUSH, LEASES_TREE, REMOVALS_PER_FLUSH, StateDb};
 use crate::encoding::chunk::VALUE_BYTES_MAX;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::ChunkKey;
 use crate::encoding::{Input, Malformed, put_bytes, read_flag};
 use crate::env::tree::{self, TransactionResult, TransactionalTree};
+use crate::error::ReadError;
 
 /// The trees that a checkpoint writes rows to. `queues` follows those of its messages, because deleting a
 /// queue's row also deletes the checksums of its other rows. The redo log refers to a tree by its index.
@@ -39,7 +39,7 @@ const TREES: [&str; 11] = [
     "page_records",
     "paged",
     "paged_in",
-    leases::TREE,
+    LEASES_TREE,
     "queues",
 ];
 const MARKER_KEY: &[u8] = b"redo";
@@ -267,7 +267,7 @@ mod tests {
     use super::*;
     use crate::StoreOptions;
     use crate::directory::Directory;
-    use crate::env::OsEnv;
+    use crate::env::disk::OsEnv;
     use crate::state::checksums;
 
     const ROWS: usize = 3 * BATCH_ROWS;

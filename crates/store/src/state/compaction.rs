@@ -19,12 +19,15 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{BYTES_PER_FLUSH, SharedStateDb, StateDb, database, recovery};
+use super::shared::SharedStateDb;
+use super::{BYTES_PER_FLUSH, StateDb, database, recovery};
 use crate::directory::{self, Directory, compaction_paths, rename};
 use crate::encoding::{page, to_u64};
-use crate::error::{Context, catch_panic};
+use crate::error::{Context, OpenError, ReadError, catch_panic};
+use crate::event::Compacted;
 use crate::ids::tables::load_usages;
-use crate::{Compacted, OpenError, ReadError, StoreOptions, space};
+use crate::options::StoreOptions;
+use crate::space;
 
 /// How many times larger than its live rows the file must be before it is compacted.
 const GARBAGE_RATIO: u64 = 4;

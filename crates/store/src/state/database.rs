@@ -21,10 +21,10 @@ use sled::Db;
 
 use crate::directory::{self, Directory};
 use crate::encoding::to_u64;
-use crate::env::Disk;
+use crate::env::disk::Disk;
 use crate::env::tree::Tree;
-use crate::error::{Context, catch_panic};
-use crate::{OpenError, ReadError, StoreOptions};
+use crate::error::{Context, OpenError, ReadError, catch_panic};
+use crate::options::StoreOptions;
 
 /// How many times `open_with_retry` polls for sled's file lock, which sled releases only shortly after it is
 /// closed.

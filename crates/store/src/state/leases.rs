@@ -16,13 +16,11 @@ use std::collections::BTreeMap;
 use bbq_types::{DeliveryState, DeliveryStatus, QueueId, Sequence, SubQueueId};
 
 use super::commit::{RowWrites, put_record};
-use super::{StateDb, chunk_key, corrupt, read_delivery_record};
-use crate::ReadError;
+use super::{LEASES_TREE, StateDb, chunk_key, corrupt, read_delivery_record};
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::{Malformed, bitmap};
-use crate::memtable::Delta;
-
-pub(crate) const TREE: &str = "acquired";
+use crate::error::ReadError;
+use crate::memtable::sub_queue::Delta;
 
 /// Returns the writes that save a sub-queue's new and extended leases, and remove those that have ended.
 pub(crate) fn plan_writes(
@@ -34,7 +32,7 @@ pub(crate) fn plan_writes(
     let mut deltas = deltas.iter().peekable();
     while let Some(&(&first, _)) = deltas.peek() {
         let key = bitmap::key(id, first);
-        let (mut leases, pieces) = read_delivery_record(TREE, &state.acquired, key)?;
+        let (mut leases, pieces) = read_delivery_record(LEASES_TREE, &state.acquired, key)?;
         let mut has_changed = false;
         while let Some((&sequence, delta)) =
             deltas.next_if(|&(&sequence, _)| bitmap::key(id, sequence) == key)
@@ -82,7 +80,7 @@ pub(super) fn load(
         if !queue_exists(queue) {
             continue;
         }
-        let damaged = |malformed| corrupt(TREE, key, malformed);
+        let damaged = |malformed| corrupt(LEASES_TREE, key, malformed);
         let mut leases = DeliveryStates::new();
         record::decode(&value, key, &mut leases).map_err(damaged)?;
         for (sequence, leased) in leases {

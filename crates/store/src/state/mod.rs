@@ -1,6 +1,6 @@
 //! The state database: the last checkpoint, stored in sled trees and blob files.
 //!
-//! `StateDb` opens the trees and offers typed lookups. These modules document their rows:
+//! `StateDb` holds the trees and offers typed lookups. These modules document their rows:
 //!
 //! ```text
 //! tree                        layout
@@ -26,38 +26,37 @@ pub(crate) mod blob_writer;
 pub(crate) mod checksums;
 pub(crate) mod commit;
 pub(crate) mod compaction;
-mod database;
+pub(crate) mod database;
 pub(crate) mod leases;
+mod open;
 pub(crate) mod paged;
 pub(crate) mod pages;
 pub(crate) mod reader;
 pub(crate) mod recovery;
+pub(crate) mod shared;
+pub(crate) mod snapshot;
 pub(crate) mod sweep;
 
 use std::fs::{self, File};
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
+use std::sync::Arc;
 
-use bbq_types::{EngineRecord, LogId, QueueId, QueueRecord, Sequence, SubQueueId};
-use database::Database;
-pub(crate) use database::verify_sled_files;
+use bbq_types::{EngineRecord, LogId, QueueId, QueueRecord, Sequence, SubQueue, SubQueueId};
 use sled::IVec;
 
-use crate::blobs::{self, BlobFiles, Pointer};
+use self::database::Database;
+use crate::blobs::format::Pointer;
+use crate::blobs::{self, BlobFiles};
 use crate::directory::Directory;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey, PageKey};
 use crate::encoding::{Input, Malformed, chunk};
 use crate::env::tree::{TransactionResult, TransactionalTree, Tree};
-use crate::env::{Env, KvStore, OsEnv, Spool, Threads};
-use crate::error::catch_panic;
+use crate::env::{KvStore, Spool, Threads};
+use crate::error::{OpenError, ReadError};
 use crate::event::DamageReporter;
-use crate::ids::filter::IdFilter;
-use crate::{OpenError, ReadError, StoreOptions};
 
 /// The maximum number of bytes to write between two calls of `StateDb::flush`. sled itself writes several
 /// times as much, and can deadlock if seven of its segments are in flight; see `database.rs`.
@@ -65,6 +64,9 @@ pub(crate) const BYTES_PER_FLUSH: usize = 4 << 20;
 /// The maximum number of rows to remove between two calls of `StateDb::flush`. The limit is low because sled
 /// rewrites the neighbours of each removed chunk.
 pub(crate) const REMOVALS_PER_FLUSH: usize = 256;
+
+/// The name of the tree that holds the [`leases`].
+const LEASES_TREE: &str = "acquired";
 
 /// The open trees and blob files.
 #[derive(Debug)]
@@ -121,94 +123,27 @@ impl ChunkInfo {
     }
 }
 
+/// The cursor of a sub-queue and the next sequence of its queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SubQueueBounds {
+    pub(crate) cursor: Sequence,
+    pub(crate) next: Sequence,
+}
+
+impl SubQueueBounds {
+    /// Every message of a delayed sub-queue has a delivery state, so its cursor is always at the end.
+    pub(crate) fn of(record: &QueueRecord, sub_queue: SubQueue) -> Self {
+        let next = record.end_of(sub_queue);
+        if sub_queue == SubQueue::PAYLOADS {
+            // They are needed until their whole chunk is removed.
+            return Self { cursor: Sequence(0), next };
+        }
+        let cursor = record.sub_queues.get(sub_queue.priority()).cursor;
+        Self { cursor: if sub_queue.is_delayed() { next } else { cursor }, next }
+    }
+}
+
 impl StateDb {
-    pub(crate) fn open(directory: Arc<Directory>, options: &StoreOptions) -> Result<Self, OpenError> {
-        let path = directory.state();
-        Self::open_at(directory, &path, options)
-    }
-
-    /// Opens the database in `path` instead of `state/`, with the directory's regular blob files.
-    pub(crate) fn open_at(
-        directory: Arc<Directory>,
-        path: &Path,
-        options: &StoreOptions,
-    ) -> Result<Self, OpenError> {
-        let blobs = directory.blobs();
-        Self::open_with_blobs(directory, (path, blobs), options)
-    }
-
-    /// Opens the database in `path` with the blob files in `blobs`.
-    pub(crate) fn open_with_blobs(
-        directory: Arc<Directory>,
-        (path, blobs): (&Path, PathBuf),
-        options: &StoreOptions,
-    ) -> Result<Self, OpenError> {
-        let blobs = BlobFiles::new(Arc::clone(&directory.disk), blobs);
-        let backend = Backend::Sled(Database::open(directory, path.to_owned(), options)?);
-        let state = Self::new(backend, blobs, Arc::new(OsEnv), path.to_owned())?;
-        if let Backend::Sled(database) = &state.backend {
-            database.sync_after_open()?;
-        }
-        Ok(state)
-    }
-
-    /// Opens the database of a custom environment.
-    pub(crate) fn with_env(env: &Env) -> Result<Self, OpenError> {
-        let backend = Backend::Custom(Arc::clone(&env.kv));
-        let blobs = BlobFiles::new(Arc::clone(&env.disk), env.blobs.clone());
-        Self::new(backend, blobs, Arc::clone(&env.threads), env.journal.clone())
-    }
-
-    /// Closes the database. Unlike dropping it, this reports a failed fsync.
-    pub(crate) fn close(self) -> Result<(), OpenError> {
-        match self.into_backend() {
-            Backend::Sled(mut database) => database.close(),
-            Backend::Custom(_) => Ok(()),
-        }
-    }
-
-    /// Drops the trees, which sled requires before it can close.
-    fn into_backend(self) -> Backend {
-        self.backend
-    }
-
-    fn new(
-        backend: Backend,
-        blobs: BlobFiles,
-        threads: Arc<dyn Threads>,
-        path: PathBuf,
-    ) -> Result<Self, OpenError> {
-        let tree = |name| match &backend {
-            Backend::Sled(database) => database.tree(name),
-            Backend::Custom(kv_store) => Ok(Tree::Custom(name, Arc::clone(kv_store))),
-        };
-        let state = Self {
-            meta: tree("meta")?,
-            queues: tree("queues")?,
-            chunks: tree("chunks")?,
-            records: tree("records")?,
-            acquired: tree(leases::TREE)?,
-            parts: tree("parts")?,
-            pages: tree("pages")?,
-            page_bodies: tree("page_bodies")?,
-            page_records: tree("page_records")?,
-            paged: tree("paged")?,
-            paged_in: tree("paged_in")?,
-            sweeps: tree("sweeps")?,
-            topics: tree("topics")?,
-            bindings: tree("bindings")?,
-            producers: tree("producers")?,
-            opaque_rows: tree("opaque_rows")?,
-            ids: tree("ids")?,
-            blobs,
-            threads,
-            path,
-            backend,
-        };
-        catch_panic(|| commit::recover(&state)).map_err(|error| state.open_error(&error))?;
-        Ok(state)
-    }
-
     /// The data directory, or `None` in a custom environment.
     pub(crate) fn directory(&self) -> Option<Arc<Directory>> {
         match &self.backend {
@@ -245,7 +180,7 @@ impl StateDb {
             ("queues", &self.queues),
             ("chunks", &self.chunks),
             ("records", &self.records),
-            (leases::TREE, &self.acquired),
+            (LEASES_TREE, &self.acquired),
             ("parts", &self.parts),
             ("page_bodies", &self.page_bodies),
             ("pages", &self.pages),
@@ -508,80 +443,4 @@ pub(crate) fn invalid_key(malformed: Malformed) -> ReadError {
 
 fn decode_queue_record(key: &[u8], row: &[u8]) -> Result<QueueRecord, ReadError> {
     rows::decode_queue(key, row).map_err(|error| ReadError::Damaged(format!("queues: {error}")))
-}
-
-/// How many times `SharedStateDb::replace` polls for readers to finish.
-const READER_POLLS: u32 = 100;
-const READER_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The readers' handle to the state database.
-///
-/// A reader holds the `Arc<StateDb>` only for the duration of one read, so compaction can close the database
-/// and swap in a new one.
-#[derive(Debug)]
-pub(crate) struct SharedStateDb {
-    /// The database, or an error if reopening it after a swap failed. That error is fatal for the store.
-    state: RwLock<Result<Arc<StateDb>, String>>,
-    pub(crate) threads: Arc<dyn Threads>,
-    pub(crate) damage: DamageReporter,
-    /// Counts the steps of the checkpoint thread, which tells a long checkpoint from a hung one.
-    pub(crate) checkpoint_steps: AtomicU64,
-    pub(crate) id_filter: IdFilter,
-    /// Keeps the directory locked during a swap, and after a failed one.
-    _directory: Option<Arc<Directory>>,
-}
-
-impl SharedStateDb {
-    pub(crate) fn new(state: Arc<StateDb>) -> Self {
-        let threads = Arc::clone(&state.threads);
-        let directory = state.directory();
-        Self {
-            state: RwLock::new(Ok(state)),
-            checkpoint_steps: AtomicU64::new(0),
-            id_filter: IdFilter::default(),
-            threads,
-            damage: DamageReporter::default(),
-            _directory: directory,
-        }
-    }
-
-    pub(crate) fn reporting_to(self, damage: DamageReporter) -> Self {
-        Self { damage, ..self }
-    }
-
-    /// Returns the database for one read. Blocks during a swap.
-    pub(crate) fn get(&self) -> Result<Arc<StateDb>, ReadError> {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        state.clone().map_err(ReadError::State)
-    }
-
-    /// Blocks new readers, waits for current ones and replaces the database with the result of `swap`.
-    /// Keeps the database unchanged if a reader does not finish in time.
-    pub(crate) fn replace(
-        &self,
-        state: Arc<StateDb>,
-        swap: impl FnOnce(StateDb) -> Result<StateDb, OpenError>,
-    ) -> Result<Arc<StateDb>, OpenError> {
-        let mut shared = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        *shared = Err("the swap to the compacted database was interrupted".to_owned());
-        let result = match wait_for_readers(state) {
-            Ok(state) => swap(state).map(Arc::new),
-            Err(state) => Ok(state),
-        };
-        // Store the error, because a reader may hit it before `StoreEvent::Failed` is handled.
-        *shared = result.as_ref().map(Arc::clone).map_err(ToString::to_string);
-        result
-    }
-}
-
-/// Waits until `state` is the only reference and unwraps it. On timeout, returns the `Arc` as the error.
-fn wait_for_readers(mut state: Arc<StateDb>) -> Result<StateDb, Arc<StateDb>> {
-    for _ in 0..READER_POLLS {
-        match Arc::try_unwrap(state) {
-            Ok(state) => return Ok(state),
-            Err(shared) => state = shared,
-        }
-        std::thread::sleep(READER_POLL_INTERVAL);
-    }
-    Err(state)
 }

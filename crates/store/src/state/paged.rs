@@ -16,10 +16,10 @@ use std::ops::RangeInclusive;
 use bbq_types::{Sequence, SubQueueId};
 
 use super::{StateDb, chunk_key, corrupt, read_delivery_record};
-use crate::ReadError;
 use crate::encoding::bitmap::{self, Bitmap};
 use crate::encoding::record::DeliveryStates;
 use crate::encoding::rows::ChunkKey;
+use crate::error::ReadError;
 
 /// Some bitmaps of one sub-queue.
 #[derive(Debug, Default)]

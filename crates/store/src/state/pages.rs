@@ -9,9 +9,9 @@ use bbq_types::{PageEntry, PageId, StoredMessage};
 use sled::IVec;
 
 use super::{REMOVALS_PER_FLUSH, StateDb, invalid_key};
-use crate::ReadError;
 use crate::encoding::rows::PageKey;
 use crate::encoding::{Malformed, page, page_bodies};
+use crate::error::ReadError;
 
 impl StateDb {
     /// The encoded page, or `None` if it is not stored.

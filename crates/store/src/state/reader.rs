@@ -7,18 +7,22 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use bbq_types::{Content, IdRecord, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueueId};
+use bbq_types::{
+    Content, IdRecord, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueueId, Timestamp,
+};
 use bytes::Bytes;
 use sled::IVec;
 use tokio::sync::oneshot;
 
-use super::{SharedStateDb, StateDb, chunk_info, corrupt, pages};
-use crate::ReadError;
+use super::shared::SharedStateDb;
+use super::{StateDb, chunk_info, corrupt, pages};
 use crate::encoding::Malformed;
 use crate::encoding::chunk::{self, ContentLocation, DecodedChunk, Slot};
 use crate::encoding::rows::{ChunkKey, PageKey};
-use crate::error::catch_panic;
+use crate::error::{ReadError, catch_panic};
+use crate::ids::expiry;
 use crate::ids::lookup::{IdQuery, OutcomePage, OutcomeSearch};
+use crate::ids::sets::{IdSet, IdUsage, IdUsages};
 
 /// Reads messages that are not in a memtable. Cheap to clone. Keeps the data directory locked while it
 /// exists. Damage that a read finds is also sent to the store's owner as a `StoreEvent::Damaged`.
@@ -113,14 +117,14 @@ impl Reader {
         self.read(|transaction| transaction.get_many(sub_queue, sequences))
     }
 
-    /// Reads the records of the newest messages with the given ids, for [`IdLookups::extend`](crate::IdLookups::extend).
+    /// Reads the records that the given ids refer to, for [`IdLookups::extend`](crate::IdLookups::extend).
     /// Fastest if `queries` ascends.
     ///
     /// # Errors
     /// Fails if the index is unreadable or corrupt.
     pub fn find_ids(&self, queries: Vec<IdQuery>) -> Result<Vec<(IdQuery, Option<IdRecord>)>, ReadError> {
         self.read(|ReadTransaction { state }| {
-            queries.into_iter().map(|query| Ok((query, query.read(state)?))).collect()
+            queries.into_iter().map(|query| Ok((query, query.read(state, &self.shared.damage)?))).collect()
         })
     }
 
@@ -129,7 +133,30 @@ impl Reader {
     /// # Errors
     /// Fails if the index is unreadable or corrupt.
     pub fn outcomes(&self, search: OutcomeSearch) -> Result<OutcomePage, ReadError> {
-        self.read(|ReadTransaction { state }| search.read(state))
+        self.read(|ReadTransaction { state }| search.read(state, &self.shared.damage))
+    }
+
+    /// A set's `usage` without the outcomes from before `since`, which have expired or been evicted but may not have been
+    /// removed yet. `None` if a checkpoint has removed some since `usage` was taken.
+    ///
+    /// # Errors
+    /// Fails if the index is unreadable or corrupt.
+    pub fn usage_since(
+        &self,
+        set: IdSet,
+        usage: IdUsage,
+        since: Timestamp,
+    ) -> Result<Option<IdUsage>, ReadError> {
+        self.read(|ReadTransaction { state }| expiry::usage_since(state, set, usage, since))
+    }
+
+    /// The earliest time such that the outcomes from before it, in the sets of `usages`, count at least `bytes`. An
+    /// earlier time if those are very many. `None` if a checkpoint has removed some since `usages` were taken.
+    ///
+    /// # Errors
+    /// Fails if the index is unreadable or corrupt.
+    pub fn eviction_cutoff(&self, usages: &IdUsages, bytes: u64) -> Result<Option<Timestamp>, ReadError> {
+        self.read(|ReadTransaction { state }| expiry::eviction_cutoff(state, usages, bytes))
     }
 
     /// Starts to fetch a page from the disk, so that the disk can work on several before they are read.

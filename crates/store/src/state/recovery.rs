@@ -9,56 +9,20 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use bbq_types::{
-    Binding, BindingKey, DeliveryState, EngineRecord, LogId, PageRecord, Producer, ProducerName, QueueId,
-    QueueRecord, RowKey, Sequence, SubQueue, SubQueueId, Timestamp, TopicName,
-};
-use bytes::Bytes;
+use bbq_types::{QueueId, QueueRecord, Sequence, SubQueue, SubQueueId};
 
+use super::snapshot::{Recovered, Snapshot};
 use super::sweep::{Sweep, load_sweeps};
 use super::{REMOVALS_PER_FLUSH, StateDb, checksums, chunk_info, chunk_key, corrupt, leases};
-use crate::ReadError;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
 use crate::encoding::{Malformed, opaque_row, page, producer, topic};
 use crate::env::tree::Tree;
-use crate::ids::tables::{self, IdUsages};
+use crate::error::ReadError;
+use crate::ids::tables;
 
 /// A larger index of ids would delay the start. The scrub and `bbq check` find damage in it.
 const IDS_VERIFIED_BYTES_MAX: u64 = 16 << 20;
-
-/// The state in a checkpoint, from which the engine is rebuilt.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Snapshot {
-    /// The last entry that it covers, or zero before the first checkpoint.
-    pub applied: LogId,
-    /// The index of the last entry up to `applied` that changed the cluster configuration (members, CA
-    /// or invitations), or 0. A stored configuration older than this has lost a change.
-    pub config_index: u64,
-    pub engine: EngineRecord,
-    /// All queues, by id.
-    pub queues: Vec<QueueRecord>,
-    /// The delivery states that are not in a page, ordered by queue and sequence.
-    pub tracked: Vec<(QueueId, Sequence, DeliveryState)>,
-    /// The records of all pages, by queue and id.
-    pub pages: Vec<(QueueId, PageRecord)>,
-    /// All topics, by name, with the time when each was created.
-    pub topics: Vec<(TopicName, Timestamp)>,
-    pub bindings: Vec<(BindingKey, Binding)>,
-    /// The producers whose request results are retained for retries.
-    pub producers: Vec<(ProducerName, Producer)>,
-    /// Access tokens, schedules and labels. The records in `queues` do not have their labels yet.
-    pub opaque_rows: Vec<(RowKey, Bytes)>,
-}
-
-/// A reloaded checkpoint, as delivered by `StoreEvent::RolledBack`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recovered {
-    pub snapshot: Snapshot,
-    /// For each sub-queue, the sequence after its last stored message; see `Store::cold_end`.
-    pub(crate) cold_ends: BTreeMap<SubQueueId, Sequence>,
-    pub(crate) id_usages: Arc<IdUsages>,
-}
 
 /// Loads the checkpoint and removes orphans. Also returns the pending sweeps.
 pub(crate) fn recover(state: &StateDb) -> Result<(Recovered, Vec<Sweep>), ReadError> {
@@ -139,8 +103,9 @@ fn remove_orphans(state: &StateDb, queues: &[QueueRecord]) -> Result<Vec<Sweep>,
         while let Some(row) = tree.range(from.clone()..).next() {
             let sub_queue = chunk_key(&row?.0)?.sub_queue;
             let queue = sub_queue.queue;
-            let next_sequence =
-                queues.binary_search_by_key(&queue, |record| record.id).map(|at| queues[at].next_sequence);
+            let next_sequence = queues
+                .binary_search_by_key(&queue, |record| record.id)
+                .map(|at| queues[at].end_of(sub_queue.sub_queue));
             let orphans_from = match next_sequence {
                 Ok(next) => Some(next),
                 Err(_) if sweeps.iter().any(|sweep| sweep.covers_whole_queue(queue)) => None,

@@ -13,9 +13,9 @@ use sled::transaction::TransactionError;
 
 use super::paged::Bitmaps;
 use super::{ChunkInfo, REMOVALS_PER_FLUSH, StateDb, chunk_info};
-use crate::ReadError;
 use crate::encoding::rows::{self, ChunkKey};
 use crate::env::tree;
+use crate::error::ReadError;
 
 /// The value of `Sweep::until` that stands for all sub-queues of a deleted queue.
 const WHOLE_QUEUE: Sequence = Sequence(u64::MAX);

@@ -18,7 +18,7 @@ use super::pages::settle;
 use super::scaled;
 use crate::check::{Report, check};
 use crate::directory::Directory;
-use crate::env::OsEnv;
+use crate::env::disk::OsEnv;
 use crate::env::tree::Tree;
 use crate::state::StateDb;
 use crate::{Lookup, open};

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use super::model::{Harness, expected, options};
 use super::scaled;
 use crate::directory::Directory;
-use crate::env::{FaultyDisk, Operation, OsEnv};
-use crate::state::{SharedStateDb, StateDb};
+use crate::env::disk::OsEnv;
+use crate::env::{FaultyDisk, Operation};
+use crate::state::StateDb;
+use crate::state::shared::SharedStateDb;
 use crate::store::open_with_disk;
 use crate::{OpenError, StoreEvent};
 

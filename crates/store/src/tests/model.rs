@@ -142,6 +142,7 @@ impl Model {
             | Command::Cancel { .. }
             | Command::AddResults { .. }
             | Command::EvictOutcomes { .. }
+            | Command::LimitOutcomes { .. }
             | Command::Prune { .. }
             | Command::LimitRetainedResults { .. }
             | Command::SetClock { .. }

@@ -17,7 +17,7 @@ use crate::check::check;
 use crate::directory::Directory;
 use crate::encoding::bitmap;
 use crate::encoding::rows::PageKey;
-use crate::env::OsEnv;
+use crate::env::disk::OsEnv;
 use crate::state::StateDb;
 use crate::{StoreEvent, open, restore};
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use bbq_types::Content;
 
 use super::model::Harness;
-use crate::blobs::Pointer;
+use crate::blobs::format::Pointer;
 use crate::check::check;
 use crate::{IfMissing, Replaced, ValueCopy, ValueRequest};
 
@@ -25,13 +25,13 @@ fn store_at(path: &Path, seed: u64, steps: u64, interval: u64) -> Harness {
 
 /// Whether the damage to a value also hits its redundancy.
 #[derive(Clone, Copy)]
-enum Redundancy {
+pub(super) enum Redundancy {
     Intact,
     Destroyed,
 }
 
 /// Zeroes the values of the blob files that `is_hit` selects by their position, and reports them as a scrub would.
-fn damage_values(harness: &Harness, redundancy: Redundancy, is_hit: impl Fn(usize) -> bool) {
+pub(super) fn damage_values(harness: &Harness, redundancy: Redundancy, is_hit: impl Fn(usize) -> bool) {
     let shared = &harness.store.shared;
     let state = shared.get().unwrap();
     let rows =
@@ -51,7 +51,11 @@ fn damage_values(harness: &Harness, redundancy: Redundancy, is_hit: impl Fn(usiz
 }
 
 /// Offers the copies of `peers`. Returns the result for each damaged value.
-fn repair_from(damaged: &Harness, peers: &[&Harness], if_missing: IfMissing) -> Vec<Option<Replaced>> {
+pub(super) fn repair_from(
+    damaged: &Harness,
+    peers: &[&Harness],
+    if_missing: IfMissing,
+) -> Vec<Option<Replaced>> {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let repair = damaged.store.value_repair();
     let replace = |request: &ValueRequest| {

@@ -10,7 +10,8 @@ use tokio::sync::mpsc::unbounded_channel;
 use super::lifecycle::create;
 use super::model::{Harness, options};
 use super::removal::store;
-use crate::scrub::{Pacer, Scrubber};
+use crate::scrub::Scrubber;
+use crate::scrub::pacer::Pacer;
 use crate::{MirroredFile, StoreEvent, StoreOptions, open};
 
 /// Runs one pass at full speed and returns its findings.

@@ -45,7 +45,7 @@ use tonic::body::Body;
 /// with every incompatible change to what they exchange, which includes the store's entries and snapshots.
 macro_rules! alpn {
     ($name:literal) => {
-        concat!($name, "/11").as_bytes()
+        concat!($name, "/12").as_bytes()
     };
 }
 

@@ -1823,7 +1823,12 @@ type Lease struct {
 	// When the lease expires unless it is extended.
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	// True if the lease was acquired with Receive, and so is not tied to a stream.
-	ViaReceive    bool `protobuf:"varint,8,opt,name=via_receive,json=viaReceive,proto3" json:"via_receive,omitempty"`
+	ViaReceive bool `protobuf:"varint,8,opt,name=via_receive,json=viaReceive,proto3" json:"via_receive,omitempty"`
+	// The `Message.id`. Also empty if the message was not read: a call reads only about 4 MiB of messages, and none
+	// while the server has too many reads in progress.
+	Id string `protobuf:"bytes,9,opt,name=id,proto3" json:"id,omitempty"`
+	// The `Message.kind`. Also empty if the message was not read.
+	Kind          string `protobuf:"bytes,10,opt,name=kind,proto3" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1912,6 +1917,20 @@ func (x *Lease) GetViaReceive() bool {
 		return x.ViaReceive
 	}
 	return false
+}
+
+func (x *Lease) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Lease) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
 }
 
 type ListConsumersRequest struct {
@@ -2174,7 +2193,9 @@ type FailureFilter struct {
 	GroupId string `protobuf:"bytes,1,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	// Matches only messages whose error, body or fairness key contains this text, ignoring the case of ASCII
 	// letters. At most 256 bytes.
-	Search        string `protobuf:"bytes,2,opt,name=search,proto3" json:"search,omitempty"`
+	Search string `protobuf:"bytes,2,opt,name=search,proto3" json:"search,omitempty"`
+	// Matches only messages with exactly this `Message.kind`.
+	Kind          string `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2219,6 +2240,13 @@ func (x *FailureFilter) GetGroupId() string {
 func (x *FailureFilter) GetSearch() string {
 	if x != nil {
 		return x.Search
+	}
+	return ""
+}
+
+func (x *FailureFilter) GetKind() string {
+	if x != nil {
+		return x.Kind
 	}
 	return ""
 }
@@ -2448,7 +2476,11 @@ type FailedMessage struct {
 	// When the backoff ends. Unset if it has ended, and for a dead letter.
 	RetryAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=retry_at,json=retryAt,proto3" json:"retry_at,omitempty"`
 	// The first 256 bytes of the body.
-	BodyPrefix    []byte `protobuf:"bytes,7,opt,name=body_prefix,json=bodyPrefix,proto3" json:"body_prefix,omitempty"`
+	BodyPrefix []byte `protobuf:"bytes,7,opt,name=body_prefix,json=bodyPrefix,proto3" json:"body_prefix,omitempty"`
+	// The `Message.id`.
+	Id string `protobuf:"bytes,8,opt,name=id,proto3" json:"id,omitempty"`
+	// The `Message.kind`.
+	Kind          string `protobuf:"bytes,9,opt,name=kind,proto3" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2530,6 +2562,20 @@ func (x *FailedMessage) GetBodyPrefix() []byte {
 		return x.BodyPrefix
 	}
 	return nil
+}
+
+func (x *FailedMessage) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *FailedMessage) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
 }
 
 type RetryFailuresRequest struct {
@@ -6242,7 +6288,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"c\n" +
 	"\x12ListLeasesResponse\x12%\n" +
 	"\x06leases\x18\x01 \x03(\v2\r.bbq.v1.LeaseR\x06leases\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa9\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xcd\x02\n" +
 	"\x05Lease\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\rR\aattempt\x12#\n" +
@@ -6253,7 +6299,10 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1f\n" +
 	"\vvia_receive\x18\b \x01(\bR\n" +
-	"viaReceive\"h\n" +
+	"viaReceive\x12\x0e\n" +
+	"\x02id\x18\t \x01(\tR\x02id\x12\x12\n" +
+	"\x04kind\x18\n" +
+	" \x01(\tR\x04kind\"h\n" +
 	"\x14ListConsumersRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
@@ -6275,10 +6324,11 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\fleased_bytes\x18\t \x01(\x04R\vleasedBytes\x12\x1c\n" +
 	"\tsequences\x18\n" +
 	" \x03(\x04R\tsequences\x12\x1c\n" +
-	"\tthrottled\x18\v \x01(\bR\tthrottled\"B\n" +
+	"\tthrottled\x18\v \x01(\bR\tthrottled\"V\n" +
 	"\rFailureFilter\x12\x19\n" +
 	"\bgroup_id\x18\x01 \x01(\tR\agroupId\x12\x16\n" +
-	"\x06search\x18\x02 \x01(\tR\x06search\"y\n" +
+	"\x06search\x18\x02 \x01(\tR\x06search\x12\x12\n" +
+	"\x04kind\x18\x03 \x01(\tR\x04kind\"y\n" +
 	"\x13ListFailuresRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12-\n" +
 	"\x06filter\x18\x02 \x01(\v2\x15.bbq.v1.FailureFilterR\x06filter\x12\x1d\n" +
@@ -6293,7 +6343,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\asummary\x18\x02 \x01(\tR\asummary\x12\x1a\n" +
 	"\bretrying\x18\x03 \x01(\x04R\bretrying\x12\x12\n" +
 	"\x04dead\x18\x04 \x01(\x04R\x04dead\x121\n" +
-	"\bexamples\x18\x05 \x03(\v2\x15.bbq.v1.FailedMessageR\bexamples\"\xf4\x01\n" +
+	"\bexamples\x18\x05 \x03(\v2\x15.bbq.v1.FailedMessageR\bexamples\"\x98\x02\n" +
 	"\rFailedMessage\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x12\n" +
@@ -6302,7 +6352,9 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\afailure\x18\x05 \x01(\v2\x0f.bbq.v1.FailureR\afailure\x125\n" +
 	"\bretry_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\aretryAt\x12\x1f\n" +
 	"\vbody_prefix\x18\a \x01(\fR\n" +
-	"bodyPrefix\"z\n" +
+	"bodyPrefix\x12\x0e\n" +
+	"\x02id\x18\b \x01(\tR\x02id\x12\x12\n" +
+	"\x04kind\x18\t \x01(\tR\x04kind\"z\n" +
 	"\x14RetryFailuresRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12-\n" +
 	"\x06filter\x18\x02 \x01(\v2\x15.bbq.v1.FailureFilterR\x06filter\x12\x1d\n" +

@@ -31,9 +31,10 @@ const (
 	IfExists_IF_EXISTS_UNSPECIFIED IfExists = 0
 	// The existing message stays. The new one is not stored, and its result says `duplicate`.
 	IfExists_IF_EXISTS_KEEP IfExists = 1
-	// The new message is stored at the end of the queue, and a waiting one is removed. A running one may finish,
-	// but gets no further attempt; the new one waits until then. Replacing the message of another token name needs
-	// the MANAGE permission.
+	// The new message is stored, and a waiting one is removed. A running one may finish, but gets no further attempt;
+	// the new one waits until then. In an UNORDERED queue, a message without a delay takes the place of a ready one with
+	// the same priority and fairness key. Otherwise it goes to the end. Replacing the message of another token name
+	// needs the MANAGE permission.
 	IfExists_IF_EXISTS_REPLACE IfExists = 2
 )
 
@@ -102,7 +103,8 @@ const (
 	JobState_JOB_STATE_EXPIRED JobState = 8
 	// Removed by a purge, a deletion, a move to another queue or DROP_OLDEST; see `MessageStatus.drop_reason`.
 	JobState_JOB_STATE_DROPPED JobState = 9
-	// A newer message with the same ID took its place. Only in ListOutcomes.
+	// A newer message with the same ID took its place. GetMessage reports this only if the newer message was removed
+	// while this one was running, and this one then failed.
 	JobState_JOB_STATE_REPLACED JobState = 10
 )
 
@@ -274,7 +276,10 @@ type Message struct {
 	IfExists IfExists `protobuf:"varint,10,opt,name=if_exists,json=ifExists,proto3,enum=bbq.v1.IfExists" json:"if_exists,omitempty"`
 	// When the message becomes ready, on the server's clock: at most 10 years ahead. A time in the past means no
 	// delay. Cannot be combined with `delay`, and otherwise follows its rules.
-	DeliverAt     *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=deliver_at,json=deliverAt,proto3" json:"deliver_at,omitempty"`
+	DeliverAt *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=deliver_at,json=deliverAt,proto3" json:"deliver_at,omitempty"`
+	// The type of the job, such as `send_invoice`, for a queue that carries several. At most 128 bytes, without control
+	// characters. Optional. It has no effect on delivery, and is shown in lists, failures, leases and outcomes.
+	Kind          string `protobuf:"bytes,12,opt,name=kind,proto3" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -386,6 +391,13 @@ func (x *Message) GetDeliverAt() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *Message) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
 // The state of a message with an ID or, once it has finished, its outcome.
 type MessageStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -399,9 +411,9 @@ type MessageStatus struct {
 	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
 	// When a SCHEDULED or RETRYING message becomes ready. Unset if it is ready already.
 	ReadyAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=ready_at,json=readyAt,proto3" json:"ready_at,omitempty"`
-	// When the running attempt began, or the one that ended the message. Otherwise unset, and for DEAD.
+	// When the running attempt began, or the one that ended the message. Otherwise unset.
 	StartedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
-	// When the message finished. Unset before that, and for a message that was purged before its first delivery.
+	// When the message finished. Unset before that.
 	FinishedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
 	// The number of attempts so far, including a running one.
 	Attempts uint32 `protobuf:"varint,8,opt,name=attempts,proto3" json:"attempts,omitempty"`
@@ -411,14 +423,17 @@ type MessageStatus struct {
 	Progress []byte `protobuf:"bytes,10,opt,name=progress,proto3" json:"progress,omitempty"`
 	// The result that came with the ack of a SUCCEEDED message. Empty if there was none.
 	Result []byte `protobuf:"bytes,11,opt,name=result,proto3" json:"result,omitempty"`
-	// True if the ack had a result that was not kept: it exceeded 16 KiB, or the server had no room for it.
+	// True if the ack had a result that was not kept: it exceeded 16 KiB, the server had no room for it, or disk
+	// damage has destroyed it.
 	ResultDropped bool `protobuf:"varint,12,opt,name=result_dropped,json=resultDropped,proto3" json:"result_dropped,omitempty"`
 	// True if the message is RUNNING, and its consumer has been asked to stop.
 	CancelRequested bool `protobuf:"varint,13,opt,name=cancel_requested,json=cancelRequested,proto3" json:"cancel_requested,omitempty"`
 	// For DROPPED: `purged`, `deleted`, `moved` or `overflow`.
 	DropReason string `protobuf:"bytes,14,opt,name=drop_reason,json=dropReason,proto3" json:"drop_reason,omitempty"`
 	// Changes whenever another field does. Never 0. See `GetMessageRequest.version`.
-	Version       uint64 `protobuf:"fixed64,15,opt,name=version,proto3" json:"version,omitempty"`
+	Version uint64 `protobuf:"fixed64,15,opt,name=version,proto3" json:"version,omitempty"`
+	// The `Message.kind`.
+	Kind          string `protobuf:"bytes,16,opt,name=kind,proto3" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -556,6 +571,13 @@ func (x *MessageStatus) GetVersion() uint64 {
 		return x.Version
 	}
 	return 0
+}
+
+func (x *MessageStatus) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
 }
 
 // A message that is leased to one consumer until it is settled (acked or nacked) or the lease ends.
@@ -749,7 +771,7 @@ var File_bbq_v1_message_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_message_proto_rawDesc = "" +
 	"\n" +
-	"\x14bbq/v1/message.proto\x12\x06bbq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x92\x04\n" +
+	"\x14bbq/v1/message.proto\x12\x06bbq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa6\x04\n" +
 	"\aMessage\x12\x12\n" +
 	"\x04body\x18\x01 \x01(\fR\x04body\x12?\n" +
 	"\n" +
@@ -766,10 +788,11 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\tif_exists\x18\n" +
 	" \x01(\x0e2\x10.bbq.v1.IfExistsR\bifExists\x129\n" +
 	"\n" +
-	"deliver_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\tdeliverAt\x1a=\n" +
+	"deliver_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\tdeliverAt\x12\x12\n" +
+	"\x04kind\x18\f \x01(\tR\x04kind\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\x04\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe1\x04\n" +
 	"\rMessageStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12&\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x10.bbq.v1.JobStateR\x05state\x12\x1a\n" +
@@ -790,7 +813,8 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\x10cancel_requested\x18\r \x01(\bR\x0fcancelRequested\x12\x1f\n" +
 	"\vdrop_reason\x18\x0e \x01(\tR\n" +
 	"dropReason\x12\x18\n" +
-	"\aversion\x18\x0f \x01(\x06R\aversion\"\xd0\x03\n" +
+	"\aversion\x18\x0f \x01(\x06R\aversion\x12\x12\n" +
+	"\x04kind\x18\x10 \x01(\tR\x04kind\"\xd0\x03\n" +
 	"\bDelivery\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x18\n" +

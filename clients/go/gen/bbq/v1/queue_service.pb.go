@@ -1746,9 +1746,11 @@ type GetMessageRequest struct {
 	// Unset, zero or negative returns immediately.
 	Wait *durationpb.Duration `protobuf:"bytes,3,opt,name=wait,proto3" json:"wait,omitempty"`
 	// If not 0, the wait also ends as soon as `MessageStatus.version` differs from this, for example by a progress.
-	Version       uint64 `protobuf:"fixed64,4,opt,name=version,proto3" json:"version,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Version uint64 `protobuf:"fixed64,4,opt,name=version,proto3" json:"version,omitempty"`
+	// Also returns the message itself. Default: false.
+	IncludeMessage bool `protobuf:"varint,5,opt,name=include_message,json=includeMessage,proto3" json:"include_message,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *GetMessageRequest) Reset() {
@@ -1809,15 +1811,29 @@ func (x *GetMessageRequest) GetVersion() uint64 {
 	return 0
 }
 
+func (x *GetMessageRequest) GetIncludeMessage() bool {
+	if x != nil {
+		return x.IncludeMessage
+	}
+	return false
+}
+
 type GetMessageResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The state or outcome.
 	Status *MessageStatus `protobuf:"bytes,1,opt,name=status,proto3" json:"status,omitempty"`
 	// Set if the call could not wait, because too many of the token or the connection (500) already do. Pause this
 	// long before the next call.
-	RetryAfter    *durationpb.Duration `protobuf:"bytes,2,opt,name=retry_after,json=retryAfter,proto3" json:"retry_after,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RetryAfter *durationpb.Duration `protobuf:"bytes,2,opt,name=retry_after,json=retryAfter,proto3" json:"retry_after,omitempty"`
+	// The message, with `include_message` and while it exists: in its queue, or as a dead letter. The attributes that
+	// the server has added are left out unless the caller may manage the queue.
+	Message *Message `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
+	// The queue that holds the dead letter of a DEAD message. Empty if there is none, or the caller may not see it.
+	DeadLetterQueue string `protobuf:"bytes,4,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
+	// The dead letter's sequence number in `dead_letter_queue`, for RedriveMessages. 0 if that is empty.
+	DeadLetterSequence uint64 `protobuf:"varint,5,opt,name=dead_letter_sequence,json=deadLetterSequence,proto3" json:"dead_letter_sequence,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *GetMessageResponse) Reset() {
@@ -1862,6 +1878,27 @@ func (x *GetMessageResponse) GetRetryAfter() *durationpb.Duration {
 		return x.RetryAfter
 	}
 	return nil
+}
+
+func (x *GetMessageResponse) GetMessage() *Message {
+	if x != nil {
+		return x.Message
+	}
+	return nil
+}
+
+func (x *GetMessageResponse) GetDeadLetterQueue() string {
+	if x != nil {
+		return x.DeadLetterQueue
+	}
+	return ""
+}
+
+func (x *GetMessageResponse) GetDeadLetterSequence() uint64 {
+	if x != nil {
+		return x.DeadLetterSequence
+	}
+	return 0
 }
 
 type CancelMessageRequest struct {
@@ -2110,16 +2147,20 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x10request_sequence\x18\x05 \x01(\x04R\x0frequestSequence\x12<\n" +
 	"\x1afirst_unconfirmed_sequence\x18\x06 \x01(\x04R\x18firstUnconfirmedSequence\"I\n" +
 	"\x10TransactResponse\x125\n" +
-	"\tpublishes\x18\x01 \x03(\v2\x17.bbq.v1.PublishResponseR\tpublishes\"\x82\x01\n" +
+	"\tpublishes\x18\x01 \x03(\v2\x17.bbq.v1.PublishResponseR\tpublishes\"\xab\x01\n" +
 	"\x11GetMessageRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12-\n" +
 	"\x04wait\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x04wait\x12\x18\n" +
-	"\aversion\x18\x04 \x01(\x06R\aversion\"\x7f\n" +
+	"\aversion\x18\x04 \x01(\x06R\aversion\x12'\n" +
+	"\x0finclude_message\x18\x05 \x01(\bR\x0eincludeMessage\"\x88\x02\n" +
 	"\x12GetMessageResponse\x12-\n" +
 	"\x06status\x18\x01 \x01(\v2\x15.bbq.v1.MessageStatusR\x06status\x12:\n" +
 	"\vretry_after\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\n" +
-	"retryAfter\"<\n" +
+	"retryAfter\x12)\n" +
+	"\amessage\x18\x03 \x01(\v2\x0f.bbq.v1.MessageR\amessage\x12*\n" +
+	"\x11dead_letter_queue\x18\x04 \x01(\tR\x0fdeadLetterQueue\x120\n" +
+	"\x14dead_letter_sequence\x18\x05 \x01(\x04R\x12deadLetterSequence\"<\n" +
 	"\x14CancelMessageRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\"t\n" +
@@ -2239,33 +2280,34 @@ var file_bbq_v1_queue_service_proto_depIdxs = []int32{
 	33, // 32: bbq.v1.GetMessageRequest.wait:type_name -> google.protobuf.Duration
 	36, // 33: bbq.v1.GetMessageResponse.status:type_name -> bbq.v1.MessageStatus
 	33, // 34: bbq.v1.GetMessageResponse.retry_after:type_name -> google.protobuf.Duration
-	1,  // 35: bbq.v1.CancelMessageResponse.result:type_name -> bbq.v1.CancelResult
-	36, // 36: bbq.v1.CancelMessageResponse.status:type_name -> bbq.v1.MessageStatus
-	2,  // 37: bbq.v1.QueueService.Publish:input_type -> bbq.v1.PublishRequest
-	7,  // 38: bbq.v1.QueueService.Subscribe:input_type -> bbq.v1.SubscribeRequest
-	13, // 39: bbq.v1.QueueService.Receive:input_type -> bbq.v1.ReceiveRequest
-	15, // 40: bbq.v1.QueueService.Ack:input_type -> bbq.v1.AckRequest
-	17, // 41: bbq.v1.QueueService.Nack:input_type -> bbq.v1.NackRequest
-	19, // 42: bbq.v1.QueueService.Extend:input_type -> bbq.v1.ExtendRequest
-	10, // 43: bbq.v1.QueueService.Heartbeat:input_type -> bbq.v1.HeartbeatRequest
-	21, // 44: bbq.v1.QueueService.Transact:input_type -> bbq.v1.TransactRequest
-	23, // 45: bbq.v1.QueueService.GetMessage:input_type -> bbq.v1.GetMessageRequest
-	25, // 46: bbq.v1.QueueService.CancelMessage:input_type -> bbq.v1.CancelMessageRequest
-	3,  // 47: bbq.v1.QueueService.Publish:output_type -> bbq.v1.PublishResponse
-	9,  // 48: bbq.v1.QueueService.Subscribe:output_type -> bbq.v1.SubscribeResponse
-	14, // 49: bbq.v1.QueueService.Receive:output_type -> bbq.v1.ReceiveResponse
-	16, // 50: bbq.v1.QueueService.Ack:output_type -> bbq.v1.AckResponse
-	18, // 51: bbq.v1.QueueService.Nack:output_type -> bbq.v1.NackResponse
-	20, // 52: bbq.v1.QueueService.Extend:output_type -> bbq.v1.ExtendResponse
-	12, // 53: bbq.v1.QueueService.Heartbeat:output_type -> bbq.v1.HeartbeatResponse
-	22, // 54: bbq.v1.QueueService.Transact:output_type -> bbq.v1.TransactResponse
-	24, // 55: bbq.v1.QueueService.GetMessage:output_type -> bbq.v1.GetMessageResponse
-	26, // 56: bbq.v1.QueueService.CancelMessage:output_type -> bbq.v1.CancelMessageResponse
-	47, // [47:57] is the sub-list for method output_type
-	37, // [37:47] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	32, // 35: bbq.v1.GetMessageResponse.message:type_name -> bbq.v1.Message
+	1,  // 36: bbq.v1.CancelMessageResponse.result:type_name -> bbq.v1.CancelResult
+	36, // 37: bbq.v1.CancelMessageResponse.status:type_name -> bbq.v1.MessageStatus
+	2,  // 38: bbq.v1.QueueService.Publish:input_type -> bbq.v1.PublishRequest
+	7,  // 39: bbq.v1.QueueService.Subscribe:input_type -> bbq.v1.SubscribeRequest
+	13, // 40: bbq.v1.QueueService.Receive:input_type -> bbq.v1.ReceiveRequest
+	15, // 41: bbq.v1.QueueService.Ack:input_type -> bbq.v1.AckRequest
+	17, // 42: bbq.v1.QueueService.Nack:input_type -> bbq.v1.NackRequest
+	19, // 43: bbq.v1.QueueService.Extend:input_type -> bbq.v1.ExtendRequest
+	10, // 44: bbq.v1.QueueService.Heartbeat:input_type -> bbq.v1.HeartbeatRequest
+	21, // 45: bbq.v1.QueueService.Transact:input_type -> bbq.v1.TransactRequest
+	23, // 46: bbq.v1.QueueService.GetMessage:input_type -> bbq.v1.GetMessageRequest
+	25, // 47: bbq.v1.QueueService.CancelMessage:input_type -> bbq.v1.CancelMessageRequest
+	3,  // 48: bbq.v1.QueueService.Publish:output_type -> bbq.v1.PublishResponse
+	9,  // 49: bbq.v1.QueueService.Subscribe:output_type -> bbq.v1.SubscribeResponse
+	14, // 50: bbq.v1.QueueService.Receive:output_type -> bbq.v1.ReceiveResponse
+	16, // 51: bbq.v1.QueueService.Ack:output_type -> bbq.v1.AckResponse
+	18, // 52: bbq.v1.QueueService.Nack:output_type -> bbq.v1.NackResponse
+	20, // 53: bbq.v1.QueueService.Extend:output_type -> bbq.v1.ExtendResponse
+	12, // 54: bbq.v1.QueueService.Heartbeat:output_type -> bbq.v1.HeartbeatResponse
+	22, // 55: bbq.v1.QueueService.Transact:output_type -> bbq.v1.TransactResponse
+	24, // 56: bbq.v1.QueueService.GetMessage:output_type -> bbq.v1.GetMessageResponse
+	26, // 57: bbq.v1.QueueService.CancelMessage:output_type -> bbq.v1.CancelMessageResponse
+	48, // [48:58] is the sub-list for method output_type
+	38, // [38:48] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_queue_service_proto_init() }

@@ -1,6 +1,7 @@
 """Enqueues Django's tasks as messages with an id, and reads their results from the server.
 
-The body is JSON: `task` (the dotted path), `args`, `kwargs`, `priority` and `run_after`.
+The body is JSON: `task` (the dotted path), `args`, `kwargs`, `priority` and `run_after`. The kind is the path
+too, but only for display, because it may be shortened.
 
 A result's id is its message's id: QUEUE-TASK-PRIORITY-RANDOM, in hex. Django allows fewer than 64 characters,
 so the queue and the task are digests of their names. An id often comes from a URL, and this way it can name
@@ -41,6 +42,8 @@ DEFAULT_OPTIONS: dict[str, Any] = {
     "RETRY_ON": ("django.db.OperationalError", "django.db.InterfaceError"),
     "TASK_MODULES": (),
 }
+# The server's limit.
+_KIND_BYTES_MAX = 128
 _RESULT_ID = re.compile(r"([0-9a-f]{12})-([0-9a-f]{12})-([0-9a-f]{2})-[0-9a-f]{32}")
 
 # The tasks that this process has declared, by the digest of their path.
@@ -176,7 +179,22 @@ def _message_for(result: Result) -> Message:
         "priority": int(task.priority),
         "run_after": run_after,
     }
-    return Message.json(body, priority=_bbq_priority(task.priority), id=result.id, deliver_at=run_after)
+    return Message.json(
+        body,
+        kind=_kind_for(task.module_path),
+        priority=_bbq_priority(task.priority),
+        id=result.id,
+        deliver_at=run_after,
+    )
+
+
+def _kind_for(path: str) -> str:
+    """A path that is too long keeps its end, behind a digest that tells it from others with that end."""
+    encoded = path.encode()
+    if len(encoded) <= _KIND_BYTES_MAX:
+        return path
+    prefix = f"{_digest(path)}..."
+    return prefix + encoded[len(prefix) - _KIND_BYTES_MAX :].decode(errors="ignore")
 
 
 def _bbq_priority(priority: int) -> int:

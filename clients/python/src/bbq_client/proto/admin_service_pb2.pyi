@@ -356,7 +356,7 @@ class ListLeasesResponse(_message.Message):
     def __init__(self, leases: _Optional[_Iterable[_Union[Lease, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class Lease(_message.Message):
-    __slots__ = ("sequence", "attempt", "consumer_name", "peer", "transport", "leased_at", "expires_at", "via_receive")
+    __slots__ = ("sequence", "attempt", "consumer_name", "peer", "transport", "leased_at", "expires_at", "via_receive", "id", "kind")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_NAME_FIELD_NUMBER: _ClassVar[int]
@@ -365,6 +365,8 @@ class Lease(_message.Message):
     LEASED_AT_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_AT_FIELD_NUMBER: _ClassVar[int]
     VIA_RECEIVE_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     attempt: int
     consumer_name: str
@@ -373,7 +375,9 @@ class Lease(_message.Message):
     leased_at: _timestamp_pb2.Timestamp
     expires_at: _timestamp_pb2.Timestamp
     via_receive: bool
-    def __init__(self, sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., leased_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: bool = ...) -> None: ...
+    id: str
+    kind: str
+    def __init__(self, sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., leased_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: bool = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class ListConsumersRequest(_message.Message):
     __slots__ = ("queue", "page_size", "page_token")
@@ -420,12 +424,14 @@ class Consumer(_message.Message):
     def __init__(self, queue: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., connected_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: bool = ..., max_in_flight: _Optional[int] = ..., leased: _Optional[int] = ..., leased_bytes: _Optional[int] = ..., sequences: _Optional[_Iterable[int]] = ..., throttled: bool = ...) -> None: ...
 
 class FailureFilter(_message.Message):
-    __slots__ = ("group_id", "search")
+    __slots__ = ("group_id", "search", "kind")
     GROUP_ID_FIELD_NUMBER: _ClassVar[int]
     SEARCH_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
     group_id: str
     search: str
-    def __init__(self, group_id: _Optional[str] = ..., search: _Optional[str] = ...) -> None: ...
+    kind: str
+    def __init__(self, group_id: _Optional[str] = ..., search: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class ListFailuresRequest(_message.Message):
     __slots__ = ("queue", "filter", "page_token")
@@ -462,7 +468,7 @@ class FailureGroup(_message.Message):
     def __init__(self, id: _Optional[str] = ..., summary: _Optional[str] = ..., retrying: _Optional[int] = ..., dead: _Optional[int] = ..., examples: _Optional[_Iterable[_Union[FailedMessage, _Mapping]]] = ...) -> None: ...
 
 class FailedMessage(_message.Message):
-    __slots__ = ("queue", "sequence", "dead", "attempts", "failure", "retry_at", "body_prefix")
+    __slots__ = ("queue", "sequence", "dead", "attempts", "failure", "retry_at", "body_prefix", "id", "kind")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     DEAD_FIELD_NUMBER: _ClassVar[int]
@@ -470,6 +476,8 @@ class FailedMessage(_message.Message):
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     RETRY_AT_FIELD_NUMBER: _ClassVar[int]
     BODY_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
     queue: str
     sequence: int
     dead: bool
@@ -477,7 +485,9 @@ class FailedMessage(_message.Message):
     failure: Failure
     retry_at: _timestamp_pb2.Timestamp
     body_prefix: bytes
-    def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ..., dead: bool = ..., attempts: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., retry_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., body_prefix: _Optional[bytes] = ...) -> None: ...
+    id: str
+    kind: str
+    def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ..., dead: bool = ..., attempts: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., retry_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., body_prefix: _Optional[bytes] = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class RetryFailuresRequest(_message.Message):
     __slots__ = ("queue", "filter", "page_token")

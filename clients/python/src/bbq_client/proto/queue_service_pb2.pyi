@@ -316,24 +316,32 @@ class TransactResponse(_message.Message):
     def __init__(self, publishes: _Optional[_Iterable[_Union[PublishResponse, _Mapping]]] = ...) -> None: ...
 
 class GetMessageRequest(_message.Message):
-    __slots__ = ("queue", "id", "wait", "version")
+    __slots__ = ("queue", "id", "wait", "version", "include_message")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     WAIT_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    INCLUDE_MESSAGE_FIELD_NUMBER: _ClassVar[int]
     queue: str
     id: str
     wait: _duration_pb2.Duration
     version: int
-    def __init__(self, queue: _Optional[str] = ..., id: _Optional[str] = ..., wait: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., version: _Optional[int] = ...) -> None: ...
+    include_message: bool
+    def __init__(self, queue: _Optional[str] = ..., id: _Optional[str] = ..., wait: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., version: _Optional[int] = ..., include_message: bool = ...) -> None: ...
 
 class GetMessageResponse(_message.Message):
-    __slots__ = ("status", "retry_after")
+    __slots__ = ("status", "retry_after", "message", "dead_letter_queue", "dead_letter_sequence")
     STATUS_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTER_QUEUE_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTER_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     status: _message_pb2.MessageStatus
     retry_after: _duration_pb2.Duration
-    def __init__(self, status: _Optional[_Union[_message_pb2.MessageStatus, _Mapping]] = ..., retry_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    message: _message_pb2.Message
+    dead_letter_queue: str
+    dead_letter_sequence: int
+    def __init__(self, status: _Optional[_Union[_message_pb2.MessageStatus, _Mapping]] = ..., retry_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., dead_letter_sequence: _Optional[int] = ...) -> None: ...
 
 class CancelMessageRequest(_message.Message):
     __slots__ = ("queue", "id")

@@ -128,8 +128,12 @@ async fn single_messages_can_be_explained_deleted_promoted_and_moved() {
         assert_eq!((first.unwrap() + second.unwrap(), promoted), (COUNT / 10, Ok(2)), "{place:?}");
 
         handle.create(other.clone(), QueueSettings::default()).await.unwrap();
-        let to_move =
-            |PeekedMessage { message, sub_queue, .. }| MessageMove { message, sub_queue, to: other.clone() };
+        let to_move = |PeekedMessage { message, sub_queue, .. }| MessageMove {
+            message,
+            sub_queue,
+            to: other.clone(),
+            if_replaced: crate::IfReplaced::Skip,
+        };
         let moves = paging.find(&queue, &[6, 1998]).await.into_iter().map(to_move).collect();
         assert_eq!(handle.move_messages(queue.clone(), moves).await.unwrap().messages, 2, "{place:?}");
         let is_left = |it| it % 10 > 0 && it != 6 && it != 1998;

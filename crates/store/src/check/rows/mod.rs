@@ -3,28 +3,27 @@
 //!
 //! Rows that an interrupted checkpoint left behind are reported as leftovers, not as damage.
 
+mod checker;
 mod pages;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use bbq_types::{
-    DeliveryState, DeliveryStatus, QueueId, QueueRecord, Sequence, SubQueue, SubQueueId, SubQueueRecord,
-    TopicName,
+    DeliveryState, DeliveryStatus, QueueRecord, Sequence, SubQueue, SubQueueId, SubQueueRecord, TopicName,
 };
 use bytes::Bytes;
-use sled::IVec;
 
-use super::{ADVICE_AUTOMATIC, ADVICE_BAD_VALUE, CheckProgress, Finding, Report};
-use crate::ReadError;
-use crate::blobs::Pointer;
+use self::checker::{RowChecker, chunk_location, hex};
+use super::report::{ADVICE_BAD_VALUE, CheckProgress, Report, advice_unless_files_are_cut};
+use crate::blobs::format::Pointer;
 use crate::encoding::chunk::{self, ContentLocation, Slot};
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey};
-use crate::encoding::{Malformed, opaque_row, producer, to_u64, topic};
-use crate::env::tree::Tree;
+use crate::encoding::{opaque_row, producer, to_u64, topic};
+use crate::error::ReadError;
 use crate::ids::tables;
-use crate::state::sweep::{Sweep, load_sweeps};
+use crate::state::sweep::load_sweeps;
 use crate::state::{StateDb, checksums};
 
 /// Checks all trees. Stops at the first sled error, because the rows after it are unreachable.
@@ -35,7 +34,7 @@ pub(super) fn check(
     progress: &mut CheckProgress<'_>,
 ) -> Result<(), ReadError> {
     let queues = BTreeMap::new();
-    let bad_value_advice = super::advice_unless_files_are_cut(state, ADVICE_BAD_VALUE);
+    let bad_value_advice = advice_unless_files_are_cut(state, ADVICE_BAD_VALUE);
     let mut checker = RowChecker {
         state,
         file,
@@ -56,17 +55,6 @@ pub(super) fn check(
     Ok(())
 }
 
-struct RowChecker<'a, 'b> {
-    state: &'a StateDb,
-    file: &'a Path,
-    report: &'a mut Report,
-    progress: &'a mut CheckProgress<'b>,
-    bad_value_advice: &'static str,
-    queues: BTreeMap<QueueId, QueueRecord>,
-    sweeps: Vec<Sweep>,
-    paged: BTreeMap<SubQueueId, pages::PagedTally>,
-}
-
 /// Running totals of one sub-queue's untracked messages, which are those without a delivery state.
 struct SubQueueTally {
     sub_queue: SubQueueId,
@@ -77,48 +65,6 @@ struct SubQueueTally {
 }
 
 impl RowChecker<'_, '_> {
-    fn add_damage(&mut self, location: String, problem: impl Into<String>) {
-        self.report.add_damage(self.file, location, problem);
-    }
-
-    /// Unwraps `decoded`, or reports the error as damage.
-    fn ok_or_report<T>(
-        &mut self,
-        location: impl FnOnce() -> String,
-        decoded: Result<T, Malformed>,
-    ) -> Option<T> {
-        decoded.map_err(|malformed| self.add_damage(location(), malformed.0)).ok()
-    }
-
-    fn count_row(&mut self, row: sled::Result<(IVec, IVec)>) -> Result<(IVec, IVec), ReadError> {
-        let (key, value) = row?;
-        self.progress.add(to_u64(key.len() + value.len()));
-        Ok((key, value))
-    }
-
-    /// Resolves a row that may be a pointer. Reports damage and returns `None` if its blob file is corrupt.
-    fn resolve_value(
-        &mut self,
-        key: &[u8],
-        row: IVec,
-        location: impl Fn() -> String,
-    ) -> Result<Option<IVec>, ReadError> {
-        self.progress.add(Pointer::decode(key, &row).map_or(0, |pointer| pointer.bytes.into()));
-        match self.state.resolve_value(key, row) {
-            Err(ReadError::BlobFile { file, offset, reason, .. }) => {
-                let location = format!("byte {offset}, {}", location());
-                self.report.add(Finding {
-                    file,
-                    location,
-                    problem: reason.to_owned(),
-                    advice: self.bad_value_advice,
-                });
-                Ok(None)
-            }
-            result => result,
-        }
-    }
-
     /// Checks the trees that hold no messages.
     fn check_metadata(&mut self) -> Result<(), ReadError> {
         (self.report.applied, _) = self.state.applied()?;
@@ -159,21 +105,6 @@ impl RowChecker<'_, '_> {
         Ok(())
     }
 
-    fn decode_tree<T>(
-        &mut self,
-        tree: &Tree,
-        name: &str,
-        decode: impl Fn(&[u8], &[u8]) -> Result<T, Malformed>,
-    ) -> Result<Vec<T>, ReadError> {
-        let mut decoded_rows = Vec::new();
-        for row in tree {
-            let (key, value) = self.count_row(row)?;
-            let location = || format!("tree {name}, key {}", hex(&key));
-            decoded_rows.extend(self.ok_or_report(location, decode(&key, &value)));
-        }
-        Ok(decoded_rows)
-    }
-
     /// Checks each chunk against its delivery record, and each sub-queue against its totals.
     fn check_chunks(&mut self) -> Result<(), ReadError> {
         let mut tallies: BTreeMap<SubQueueId, (u64, u64)> = BTreeMap::new();
@@ -192,7 +123,7 @@ impl RowChecker<'_, '_> {
                     u64::from(!self.sweeps.iter().any(|sweep| sweep.covers_whole_queue(key.sub_queue.queue)));
                 continue;
             };
-            if key.first >= queue.next_sequence {
+            if key.first >= queue.end_of(key.sub_queue.sub_queue) {
                 orphans += 1;
                 continue;
             }
@@ -212,7 +143,9 @@ impl RowChecker<'_, '_> {
                 self.add_damage(location(), "the chunk overlaps the previous chunk");
             }
             tally.end = decoded.slots.last().map_or(key.first, |slot| slot.sequence).next();
-            if !self.check_chunk(&queue, key, &decoded.slots, tally)? {
+            if key.sub_queue.sub_queue != SubQueue::PAYLOADS
+                && !self.check_chunk(&queue, key, &decoded.slots, tally)?
+            {
                 dead_chunks += 1;
             }
         }
@@ -384,25 +317,9 @@ impl RowChecker<'_, '_> {
             );
         }
     }
-
-    fn add_leftover(&mut self, count: u64, problem: &str) {
-        if count > 0 {
-            self.report.add_leftover(self.file, format!("{count} rows"), problem, ADVICE_AUTOMATIC);
-        }
-    }
 }
 
 fn finish_tally(tally: Option<SubQueueTally>, tallies: &mut BTreeMap<SubQueueId, (u64, u64)>) {
     tallies
         .extend(tally.map(|SubQueueTally { sub_queue, messages, bytes, .. }| (sub_queue, (messages, bytes))));
-}
-
-fn chunk_location(queue: &QueueRecord, key: ChunkKey) -> String {
-    let name = &queue.name;
-    let sub_queue = key.sub_queue.sub_queue.number();
-    format!("chunk of queue {name} (id {}, sub-queue {sub_queue}) at message {}", queue.id.0, key.first)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -3,42 +3,16 @@
 //! The messages that the bitmaps mark must be those in the live entries of the pages and in `paged_in`. The
 //! two sides are compared by a sum of hashes, so that the check needs no memory for each message.
 
-use bbq_types::{PageId, PageRecord, QueueRecord, Sequence, SubQueueId};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use bbq_types::{PageId, PageRecord, QueueRecord, SubQueueId};
 
-use super::{RowChecker, chunk_location, hex};
-use crate::ReadError;
+use super::checker::{PagedTally, RowChecker, chunk_location, hex};
 use crate::encoding::bitmap::Bitmap;
 use crate::encoding::chunk::Slot;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{ChunkKey, PageKey};
 use crate::encoding::{page, page_bodies, to_u64};
+use crate::error::ReadError;
 use crate::state::pages;
-
-/// Three counts of the paged messages of a sub-queue, which must agree.
-#[derive(Debug, Default)]
-pub(super) struct PagedTally {
-    /// The bits in its bitmaps.
-    marked: u64,
-    /// The messages in its chunks that have a bit.
-    stored: MessageSum,
-    /// The delivery states in its pages and in `paged_in`.
-    states: MessageSum,
-}
-
-/// The size and the hash of a set of messages.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct MessageSum {
-    count: u64,
-    hash: u64,
-}
-
-impl MessageSum {
-    fn add(&mut self, sequence: Sequence, size: u64) {
-        self.count += 1;
-        self.hash = self.hash.wrapping_add(xxh3_64_with_seed(&size.to_be_bytes(), sequence.0));
-    }
-}
 
 impl RowChecker<'_, '_> {
     /// Counts the messages of a chunk that have a bit. `states` is the chunk's delivery record.

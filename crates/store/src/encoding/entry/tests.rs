@@ -23,7 +23,13 @@ fn content(bytes: &'static [u8]) -> Content {
 
 /// Encoded as `1, 8, 2, 3`.
 fn holder() -> IdHolder {
-    IdHolder { sequence: Sequence(3), size: 2, sub_queue: SubQueue::default() }
+    IdHolder {
+        sequence: Sequence(3),
+        size: 2,
+        sub_queue: SubQueue::default(),
+        stored_at: Timestamp(8),
+        fairness_key: None,
+    }
 }
 
 fn lease_refs() -> Vec<LeaseRef> {
@@ -119,7 +125,7 @@ fn publish_commands() -> Vec<Golden> {
                 &[1, 0],
                 &[1, 7, 1],
                 &[9; 16],
-                &[3, 2, 0],
+                &[3, 2, 0, 8, 0],
             ]
             .concat(),
         ),
@@ -226,8 +232,8 @@ fn message_commands() -> Vec<Golden> {
         (Command::DeadLetterLost { queue, candidates: candidates() }, vec![32, 7, 1, 0xac, 2, 2, 9]),
         (Command::DeleteExpired { queue, candidates: candidates() }, vec![33, 7, 1, 0xac, 2, 2, 9]),
         (
-            Command::Cancel { queue, id: IdHash([9; 16]), holder: Some(holder()) },
-            [&[34, 7][..], &[9; 16], &[1, 3, 2, 0]].concat(),
+            Command::Cancel { queue, id: IdHash([9; 16]), holder: Some(holder()), grace: Duration(6) },
+            [&[34, 7][..], &[9; 16], &[1, 3, 2, 0, 8, 0, 6]].concat(),
         ),
         (
             Command::AddResults {
@@ -237,11 +243,12 @@ fn message_commands() -> Vec<Golden> {
             vec![35, 7, 2, 3, 1, 1, b'r', 4, 2],
         ),
         (Command::EvictOutcomes { queue, before: Timestamp(5) }, vec![36, 7, 5]),
+        (Command::LimitOutcomes { bytes: 5 }, vec![37, 5]),
         (Command::Move { queue, kind: MoveKind::Expired, messages: Vec::new() }, vec![30, 7, 3, 0]),
         (Command::PageOut { queue, sequences: vec![Sequence(2)] }, vec![27, 7, 1, 2]),
         (
             page_in(511),
-            [&[28, 7, 6, 0, 0, 1, 0xff, 3, 5][..], &[0, 0, 0, 0, 3, 0, 0, 0, 0, 0], &[0; 12]].concat(),
+            [&[28, 7, 6, 0, 0, 1, 0xff, 3, 5][..], &[0, 0, 0, 0, 3, 0, 0, 0, 0, 0], &[0; 15]].concat(),
         ),
         (Command::Move { queue, kind: MoveKind::Dead, messages: Vec::new() }, vec![30, 7, 0, 0]),
         (Command::Move { queue, kind: MoveKind::Ready, messages: Vec::new() }, vec![30, 7, 1, 0]),

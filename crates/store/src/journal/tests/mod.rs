@@ -10,10 +10,12 @@ use bbq_types::{Command, Timestamp};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use super::recovery::SAVED_TAILS_MAX;
-use super::segment::SegmentName;
+use super::recovery::{OpenedJournal, open};
+use super::saved_tails::SAVED_TAILS_MAX;
+use super::segment::{SegmentName, list_purgeable};
 use super::*;
-use crate::env::{FaultyDisk, Operation, OsEnv, Threads};
+use crate::env::disk::OsEnv;
+use crate::env::{FaultyDisk, Operation, Threads};
 use crate::{EntryBuilder, NotifyOn, OpenError, StoreOptions};
 
 const SEGMENT: u64 = 64 << 10;

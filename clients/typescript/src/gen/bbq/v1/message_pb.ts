@@ -12,7 +12,7 @@ import type { Message as Message$1 } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/message.proto.
  */
 export const file_bbq_v1_message: GenFile = /*@__PURE__*/
-  fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIpMDCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkSFAoMZmFpcm5lc3Nfa2V5GAggASgJEgoKAmlkGAkgASgJEiMKCWlmX2V4aXN0cxgKIAEoDjIQLmJicS52MS5JZkV4aXN0cxIuCgpkZWxpdmVyX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBoxCg9BdHRyaWJ1dGVzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASKvAwoNTWVzc2FnZVN0YXR1cxIKCgJpZBgBIAEoCRIfCgVzdGF0ZRgCIAEoDjIQLmJicS52MS5Kb2JTdGF0ZRIQCghzZXF1ZW5jZRgDIAEoBBIwCgxwdWJsaXNoZWRfYXQYBCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiwKCHJlYWR5X2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIuCgpzdGFydGVkX2F0GAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIvCgtmaW5pc2hlZF9hdBgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASEAoIYXR0ZW1wdHMYCCABKA0SEgoKbGFzdF9lcnJvchgJIAEoCRIQCghwcm9ncmVzcxgKIAEoDBIOCgZyZXN1bHQYCyABKAwSFgoOcmVzdWx0X2Ryb3BwZWQYDCABKAgSGAoQY2FuY2VsX3JlcXVlc3RlZBgNIAEoCBITCgtkcm9wX3JlYXNvbhgOIAEoCRIPCgd2ZXJzaW9uGA8gASgGItgCCghEZWxpdmVyeRIPCgdyZWNlaXB0GAEgASgJEhAKCHNlcXVlbmNlGAIgASgEEg8KB2F0dGVtcHQYAyABKA0SMAoMcHVibGlzaGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBI0ChBsZWFzZV9leHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIgCgdtZXNzYWdlGAYgASgLMg8uYmJxLnYxLk1lc3NhZ2USMgoPbGVhc2VfcmVtYWluaW5nGAcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDGxhc3RfYXR0ZW1wdBgIIAEoCBIxCg5sZWFzZV9kdXJhdGlvbhgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIRCglhY2tfZmlyc3QYCiABKAgiTwoOUmVjZWlwdEZhaWx1cmUSDwoHcmVjZWlwdBgBIAEoCRIsCgZyZWFzb24YAiABKA4yHC5iYnEudjEuUmVjZWlwdEZhaWx1cmVSZWFzb24qUAoISWZFeGlzdHMSGQoVSUZfRVhJU1RTX1VOU1BFQ0lGSUVEEAASEgoOSUZfRVhJU1RTX0tFRVAQARIVChFJRl9FWElTVFNfUkVQTEFDRRACKo4CCghKb2JTdGF0ZRIZChVKT0JfU1RBVEVfVU5TUEVDSUZJRUQQABIXChNKT0JfU1RBVEVfU0NIRURVTEVEEAESEwoPSk9CX1NUQVRFX1JFQURZEAISFQoRSk9CX1NUQVRFX1JVTk5JTkcQAxIWChJKT0JfU1RBVEVfUkVUUllJTkcQBBIXChNKT0JfU1RBVEVfU1VDQ0VFREVEEAUSEgoOSk9CX1NUQVRFX0RFQUQQBhIXChNKT0JfU1RBVEVfQ0FOQ0VMTEVEEAcSFQoRSk9CX1NUQVRFX0VYUElSRUQQCBIVChFKT0JfU1RBVEVfRFJPUFBFRBAJEhYKEkpPQl9TVEFURV9SRVBMQUNFRBAKKp4CChRSZWNlaXB0RmFpbHVyZVJlYXNvbhImCiJSRUNFSVBUX0ZBSUxVUkVfUkVBU09OX1VOU1BFQ0lGSUVEEAASJQohUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9TVVBFUlNFREVEEAESIgoeUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9FWFBJUkVEEAISHwobUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9HT05FEAMSIgoeUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9JTlZBTElEEAQSKAokUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9ERUFEX0xFVFRFUkVEEAUSJAogUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9USU1FRF9PVVQQBkI+CgZiYnEudjFCDE1lc3NhZ2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIqEDCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkSFAoMZmFpcm5lc3Nfa2V5GAggASgJEgoKAmlkGAkgASgJEiMKCWlmX2V4aXN0cxgKIAEoDjIQLmJicS52MS5JZkV4aXN0cxIuCgpkZWxpdmVyX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIMCgRraW5kGAwgASgJGjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBIr0DCg1NZXNzYWdlU3RhdHVzEgoKAmlkGAEgASgJEh8KBXN0YXRlGAIgASgOMhAuYmJxLnYxLkpvYlN0YXRlEhAKCHNlcXVlbmNlGAMgASgEEjAKDHB1Ymxpc2hlZF9hdBgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLAoIcmVhZHlfYXQYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi4KCnN0YXJ0ZWRfYXQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi8KC2ZpbmlzaGVkX2F0GAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIQCghhdHRlbXB0cxgIIAEoDRISCgpsYXN0X2Vycm9yGAkgASgJEhAKCHByb2dyZXNzGAogASgMEg4KBnJlc3VsdBgLIAEoDBIWCg5yZXN1bHRfZHJvcHBlZBgMIAEoCBIYChBjYW5jZWxfcmVxdWVzdGVkGA0gASgIEhMKC2Ryb3BfcmVhc29uGA4gASgJEg8KB3ZlcnNpb24YDyABKAYSDAoEa2luZBgQIAEoCSLYAgoIRGVsaXZlcnkSDwoHcmVjZWlwdBgBIAEoCRIQCghzZXF1ZW5jZRgCIAEoBBIPCgdhdHRlbXB0GAMgASgNEjAKDHB1Ymxpc2hlZF9hdBgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASNAoQbGVhc2VfZXhwaXJlc19hdBgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASIAoHbWVzc2FnZRgGIAEoCzIPLmJicS52MS5NZXNzYWdlEjIKD2xlYXNlX3JlbWFpbmluZxgHIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIUCgxsYXN0X2F0dGVtcHQYCCABKAgSMQoObGVhc2VfZHVyYXRpb24YCSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SEQoJYWNrX2ZpcnN0GAogASgIIk8KDlJlY2VpcHRGYWlsdXJlEg8KB3JlY2VpcHQYASABKAkSLAoGcmVhc29uGAIgASgOMhwuYmJxLnYxLlJlY2VpcHRGYWlsdXJlUmVhc29uKlAKCElmRXhpc3RzEhkKFUlGX0VYSVNUU19VTlNQRUNJRklFRBAAEhIKDklGX0VYSVNUU19LRUVQEAESFQoRSUZfRVhJU1RTX1JFUExBQ0UQAiqOAgoISm9iU3RhdGUSGQoVSk9CX1NUQVRFX1VOU1BFQ0lGSUVEEAASFwoTSk9CX1NUQVRFX1NDSEVEVUxFRBABEhMKD0pPQl9TVEFURV9SRUFEWRACEhUKEUpPQl9TVEFURV9SVU5OSU5HEAMSFgoSSk9CX1NUQVRFX1JFVFJZSU5HEAQSFwoTSk9CX1NUQVRFX1NVQ0NFRURFRBAFEhIKDkpPQl9TVEFURV9ERUFEEAYSFwoTSk9CX1NUQVRFX0NBTkNFTExFRBAHEhUKEUpPQl9TVEFURV9FWFBJUkVEEAgSFQoRSk9CX1NUQVRFX0RST1BQRUQQCRIWChJKT0JfU1RBVEVfUkVQTEFDRUQQCiqeAgoUUmVjZWlwdEZhaWx1cmVSZWFzb24SJgoiUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9VTlNQRUNJRklFRBAAEiUKIVJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fU1VQRVJTRURFRBABEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fRVhQSVJFRBACEh8KG1JFQ0VJUFRfRkFJTFVSRV9SRUFTT05fR09ORRADEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fSU5WQUxJRBAEEigKJFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fREVBRF9MRVRURVJFRBAFEiQKIFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fVElNRURfT1VUEAZCPgoGYmJxLnYxQgxNZXNzYWdlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * A message as a producer publishes it and a consumer receives it.
@@ -113,6 +113,14 @@ export type Message = Message$1<"bbq.v1.Message"> & {
    * @generated from field: google.protobuf.Timestamp deliver_at = 11;
    */
   deliverAt?: Timestamp | undefined;
+
+  /**
+   * The type of the job, such as `send_invoice`, for a queue that carries several. At most 128 bytes, without control
+   * characters. Optional. It has no effect on delivery, and is shown in lists, failures, leases and outcomes.
+   *
+   * @generated from field: string kind = 12;
+   */
+  kind: string;
 };
 
 /**
@@ -164,14 +172,14 @@ export type MessageStatus = Message$1<"bbq.v1.MessageStatus"> & {
   readyAt?: Timestamp | undefined;
 
   /**
-   * When the running attempt began, or the one that ended the message. Otherwise unset, and for DEAD.
+   * When the running attempt began, or the one that ended the message. Otherwise unset.
    *
    * @generated from field: google.protobuf.Timestamp started_at = 6;
    */
   startedAt?: Timestamp | undefined;
 
   /**
-   * When the message finished. Unset before that, and for a message that was purged before its first delivery.
+   * When the message finished. Unset before that.
    *
    * @generated from field: google.protobuf.Timestamp finished_at = 7;
    */
@@ -206,7 +214,8 @@ export type MessageStatus = Message$1<"bbq.v1.MessageStatus"> & {
   result: Uint8Array;
 
   /**
-   * True if the ack had a result that was not kept: it exceeded 16 KiB, or the server had no room for it.
+   * True if the ack had a result that was not kept: it exceeded 16 KiB, the server had no room for it, or disk
+   * damage has destroyed it.
    *
    * @generated from field: bool result_dropped = 12;
    */
@@ -232,6 +241,13 @@ export type MessageStatus = Message$1<"bbq.v1.MessageStatus"> & {
    * @generated from field: fixed64 version = 15;
    */
   version: bigint;
+
+  /**
+   * The `Message.kind`.
+   *
+   * @generated from field: string kind = 16;
+   */
+  kind: string;
 };
 
 /**
@@ -379,9 +395,10 @@ export enum IfExists {
   KEEP = 1,
 
   /**
-   * The new message is stored at the end of the queue, and a waiting one is removed. A running one may finish,
-   * but gets no further attempt; the new one waits until then. Replacing the message of another token name needs
-   * the MANAGE permission.
+   * The new message is stored, and a waiting one is removed. A running one may finish, but gets no further attempt;
+   * the new one waits until then. In an UNORDERED queue, a message without a delay takes the place of a ready one with
+   * the same priority and fairness key. Otherwise it goes to the end. Replacing the message of another token name
+   * needs the MANAGE permission.
    *
    * @generated from enum value: IF_EXISTS_REPLACE = 2;
    */
@@ -471,7 +488,8 @@ export enum JobState {
   DROPPED = 9,
 
   /**
-   * A newer message with the same ID took its place. Only in ListOutcomes.
+   * A newer message with the same ID took its place. GetMessage reports this only if the newer message was removed
+   * while this one was running, and this one then failed.
    *
    * @generated from enum value: JOB_STATE_REPLACED = 10;
    */

@@ -368,6 +368,11 @@ public final class Client implements AutoCloseable {
     return messageCalls(queue, id).get();
   }
 
+  /** Like {@link #getMessage}, but also returns the message itself while it exists. */
+  public MessageDetails inspectMessage(String queue, String id) {
+    return messageCalls(queue, id).inspect();
+  }
+
   /**
    * Waits until the message with this id has finished, successfully or not, and returns its outcome. The wait
    * survives lost connections and server restarts. Throws like {@link #getMessage}.

@@ -57,6 +57,16 @@ public final class Delivery {
     return wire.getMessage().getId();
   }
 
+  /** Returns the type of the job, or an empty string. */
+  public String kind() {
+    return wire.getMessage().getKind();
+  }
+
+  /** Names the message in a log line. */
+  String label() {
+    return "message " + sequence() + (kind().isEmpty() ? "" : " [" + kind() + "]") + " of " + queue();
+  }
+
   /** Returns a copy of the body. */
   public byte[] body() {
     return wire.getMessage().getBody().toByteArray();
@@ -297,7 +307,8 @@ public final class Delivery {
   }
 
   /**
-   * Whether {@link Client#cancelMessage} has asked for the work to stop. The lease goes on: an ack still
+   * Whether {@link Client#cancelMessage} has asked for the work to stop. The lease goes on for up to the
+   * server's {@code broker.cancel_grace_ms}, which is 30 s by default. During that time, an ack still
    * counts, and any nack ends the message as cancelled. A worker also interrupts the handler, once. A message
    * from {@code receive} learns of the request in {@link #extend}.
    */

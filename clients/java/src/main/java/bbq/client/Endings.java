@@ -204,8 +204,7 @@ final class Endings {
 
   /** Logs a warning about a delivery, with the stack trace of {@code error} unless that is null. */
   static void log(Delivery delivery, String what, Throwable error) {
-    String message = "attempt " + delivery.attempt() + " at message " + delivery.sequence() + " of "
-        + delivery.queue() + " " + what;
+    String message = "attempt " + delivery.attempt() + " at " + delivery.label() + " " + what;
     if (error == null) {
       Log.warn(message);
     } else {

@@ -17,7 +17,8 @@ public interface Handler {
    * The handler keeps its slot until it returns.
    *
    * <p>The thread is also interrupted by {@link Client#cancelMessage}; see
-   * {@link Delivery#isCancelRequested}. Then the lease goes on, and a failure ends the message as cancelled.
+   * {@link Delivery#isCancelRequested}. Then the lease goes on for up to the server's
+   * {@code broker.cancel_grace_ms}, and a failure ends the message as cancelled.
    * A handler that finishes its work anyway clears the interrupt flag and returns, and the message is acked.
    */
   void handle(Delivery job) throws Exception;

@@ -118,6 +118,14 @@ public final class Message {
     return new Message(wire.toBuilder().setIfExists(IfExists.IF_EXISTS_REPLACE).build());
   }
 
+  /**
+   * Sets the type of the job, such as {@code send_invoice}, for a queue that carries several. It is shown in
+   * lists, logs and spans. At most 128 bytes, without control characters.
+   */
+  public Message kind(String kind) {
+    return new Message(wire.toBuilder().setKind(kind).build());
+  }
+
   /** Returns a copy of the body. */
   public byte[] body() {
     return wire.getBody().toByteArray();
@@ -186,6 +194,11 @@ public final class Message {
   /** Returns the id, or an empty string. */
   public String id() {
     return wire.getId();
+  }
+
+  /** Returns the type of the job, or an empty string. */
+  public String kind() {
+    return wire.getKind();
   }
 
   /** Whether {@link #replace} is set. */

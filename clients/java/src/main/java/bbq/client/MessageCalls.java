@@ -43,6 +43,12 @@ final class MessageCalls {
     return new MessageStatus(poll(NO_VERSION, Duration.ZERO, Waits.deadline(timeout)).getStatus());
   }
 
+  MessageDetails inspect() {
+    GetMessageRequest request =
+        GetMessageRequest.newBuilder().setQueue(queue).setId(id).setIncludeMessage(true).build();
+    return MessageDetails.of(call(QueueServiceGrpc.getGetMessageMethod(), request, Waits.deadline(timeout)));
+  }
+
   Cancellation cancel() {
     CancelMessageRequest request = CancelMessageRequest.newBuilder().setQueue(queue).setId(id).build();
     return Cancellation.of(call(QueueServiceGrpc.getCancelMessageMethod(), request, Waits.deadline(timeout)));

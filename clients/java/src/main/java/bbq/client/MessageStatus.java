@@ -32,7 +32,7 @@ public final class MessageStatus {
     EXPIRED,
     /** Removed for the {@link MessageStatus#dropReason}. */
     DROPPED,
-    /** A newer message with the same id took its place. Only in {@link Client#listOutcomes}. */
+    /** A newer message with the same id took its place. */
     REPLACED,
     /** A state that is newer than this client. */
     UNKNOWN
@@ -47,6 +47,11 @@ public final class MessageStatus {
   /** Returns the id that the message was published with. */
   public String id() {
     return wire.getId();
+  }
+
+  /** Returns the type of the job, or an empty string. */
+  public String kind() {
+    return wire.getKind();
   }
 
   /** Returns the state. */
@@ -91,7 +96,7 @@ public final class MessageStatus {
     return wire.hasStartedAt() ? Optional.of(Times.instant(wire.getStartedAt())) : Optional.empty();
   }
 
-  /** When the message finished. Empty before that, and if it was purged before its first delivery. */
+  /** When the message finished. Empty before that. */
   public Optional<Instant> finishedAt() {
     return wire.hasFinishedAt() ? Optional.of(Times.instant(wire.getFinishedAt())) : Optional.empty();
   }

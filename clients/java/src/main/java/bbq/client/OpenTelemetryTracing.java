@@ -124,6 +124,8 @@ final class OpenTelemetryTracing extends Tracing {
     own.forEach(span::addLink);
     if (isBatch) {
       span.setAttribute("messaging.batch.message_count", messages.size());
+    } else if (messages.size() == 1) {
+      setMessageKind(span, messages.get(0).kind());
     }
     return begin(span, Context.current());
   }
@@ -187,6 +189,7 @@ final class OpenTelemetryTracing extends Tracing {
   private static Span deliverySpan(SpanKind kind, String operation, String name, Delivery delivery) {
     SpanBuilder span = span(kind, operation, name, delivery.queue())
         .setAttribute("messaging.message.id", Long.toString(delivery.sequence()));
+    setMessageKind(span, delivery.kind());
     SpanContext created = creationContext(delivery.attributes());
     if (created.isValid()) {
       span.addLink(created);
@@ -194,6 +197,12 @@ final class OpenTelemetryTracing extends Tracing {
     Context current = Context.current();
     boolean isWithin = io.opentelemetry.api.trace.Span.fromContext(current).getSpanContext().isValid();
     return begin(span, isWithin ? current : context(current, delivery.attributes()));
+  }
+
+  private static void setMessageKind(SpanBuilder span, String kind) {
+    if (!kind.isEmpty()) {
+      span.setAttribute("messaging.bbq.message.kind", kind);
+    }
   }
 
   private static SpanBuilder span(SpanKind kind, String operation, String name, String destination) {

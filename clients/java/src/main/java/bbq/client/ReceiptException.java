@@ -31,7 +31,8 @@ public final class ReceiptException extends BbqException {
       case RECEIPT_FAILURE_REASON_EXPIRED -> "its lease ended, and the message waits for its next delivery";
       case RECEIPT_FAILURE_REASON_GONE -> "the message has been acked, purged or dropped";
       case RECEIPT_FAILURE_REASON_DEAD_LETTERED -> "the message has become a dead letter";
-      case RECEIPT_FAILURE_REASON_TIMED_OUT -> "the queue's processing_timeout has passed";
+      case RECEIPT_FAILURE_REASON_TIMED_OUT ->
+          "the queue's processing_timeout or a cancellation's grace period has passed";
       case RECEIPT_FAILURE_REASON_INVALID -> "it is not a receipt of this queue";
       case RECEIPT_FAILURE_REASON_UNSPECIFIED, UNRECOGNIZED -> "the server gave no reason";
     };

@@ -141,7 +141,7 @@ final class Worker {
   }
 
   private static String describe(Collection<Attempt> running) {
-    return running.stream().map(one -> "message " + one.delivery.sequence() + " of " + one.delivery.queue())
+    return running.stream().map(one -> one.delivery.label())
         .collect(Collectors.joining(", "));
   }
 

@@ -72,6 +72,20 @@ class JobsTest {
   }
 
   @Test
+  void theKindOutlivesTheMessageWhichCanBeInspectedUntilItsAck() {
+    client.publish(queue, Message.of("body").id("a").kind("mail"));
+    Message message = client.inspectMessage(queue, "a").message().orElseThrow();
+    assertEquals(List.of("body", "mail"), List.of(message.text(), message.kind()));
+
+    Delivery job = client.receive(queue, 1, LONG).get(0);
+    assertEquals("mail", job.kind());
+    job.ack();
+    MessageDetails details = client.inspectMessage(queue, "a");
+    assertEquals("mail", details.status().kind());
+    assertEquals(Optional.empty(), details.message());
+  }
+
+  @Test
   void aWaitingMessageIsKeptReplacedOrCancelled() {
     Instant nextYear = Instant.now().plus(Duration.ofDays(365));
     Published first = client.publish(queue, job("a").delay(LONG).deliverAt(nextYear));

@@ -1,48 +1,39 @@
-//! Replaces a damaged value in a blob file while the store stays open: with its correction by parity, with what
-//! peers have of it or, as a last resort, with markers for the messages that are lost. A file whose index is damaged
-//! is replaced by a new one with the same values.
-//!
-//! Parts and pages are the same on every node. Chunks are not, because each node checkpoints at its own times and
-//! leaves out the messages that are settled by then. So a peer rebuilds a chunk from the messages that are still
-//! live on the damaged node.
+//! Describes what is needed of a damaged value, and builds and writes its replacement from the copies.
 //!
 //! Invariants:
 //! - A rebuilt chunk replaces the damaged one only if it has every message that is live in the last checkpoint,
 //!   or a marker of the same size. The replicated state therefore does not change.
 //! - During a backup, whose older state may need more of them, it keeps a marker for every other message too.
-//! - A marker is never offered to a peer as a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Weak;
 
-use bbq_types::{Content, QueueId, Sequence, StoredMessage};
+use bbq_types::{Content, PayloadPosition, QueueId, Sequence, StoredMessage, SubQueue};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc::WeakUnboundedSender;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
-use crate::blobs::{self, Pointer};
-use crate::checkpoint::{CheckpointRequest, SubQueueBounds};
+use crate::blobs;
+use crate::blobs::format::Pointer;
 use crate::encoding::chunk::{self, ChunkBuilder, ContentLocation};
 use crate::encoding::rows::{ChunkKey, PageKey};
 use crate::encoding::{Input, derived};
-use crate::error::catch_panic;
+use crate::error::ReadError;
 use crate::event::DamageReporter;
+use crate::options::StoreOptions;
 use crate::state::blob_writer::BlobWriter;
-use crate::state::{SharedStateDb, StateDb, chunk_info, chunk_key};
-use crate::{ReadError, StoreOptions};
+use crate::state::{StateDb, SubQueueBounds, chunk_info, chunk_key};
 
 /// Asks a peer for its copy of a damaged value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValueRequest {
     /// The key of the value's row.
-    key: Vec<u8>,
+    pub(super) key: Vec<u8>,
     /// For a chunk: its live messages before the cursor, in ascending order.
-    tracked: Vec<Sequence>,
+    pub(super) tracked: Vec<Sequence>,
     /// For a chunk: the start of its sequences from the cursor on.
-    untracked_from: Sequence,
+    pub(super) untracked_from: Sequence,
     /// For a chunk: one past its last sequence.
-    end: Sequence,
+    pub(super) end: Sequence,
     /// The name of the value's queue, for the log. Empty for an index.
     #[serde(skip)]
     pub queue: String,
@@ -52,14 +43,14 @@ pub struct ValueRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValueCopy {
     /// Encoded as in a blob file. At most 32 KiB, and empty if nothing of it is left.
-    value: Vec<u8>,
+    pub(super) value: Vec<u8>,
     /// For a chunk: the peer's cursor. It may have dropped messages before that.
-    cursor: Sequence,
+    pub(super) cursor: Sequence,
     /// Whether the peer's own data is damaged beyond correction. `value` then has only the intact messages.
     pub is_damaged: bool,
 }
 
-/// How [`ValueRepair::replace`] treats the messages that none of the copies has.
+/// How [`ValueRepair::replace`](crate::ValueRepair::replace) treats the messages that none of the copies has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IfMissing {
     /// It keeps the damaged value.
@@ -78,24 +69,14 @@ pub struct Replaced {
 /// Copies on their way to the checkpoint thread.
 #[derive(Debug)]
 pub(crate) struct Replacement {
-    key: Vec<u8>,
-    copies: Vec<ValueCopy>,
-    if_missing: IfMissing,
-    reply: oneshot::Sender<Replaced>,
-}
-
-/// Both ends of the repair of values. Cheap to clone. It doesn't keep the store open, and does nothing once that
-/// is closed.
-#[derive(Clone, Debug)]
-pub struct ValueRepair {
-    pub(crate) shared: Weak<SharedStateDb>,
-    pub(crate) checkpointer: WeakUnboundedSender<CheckpointRequest>,
-    /// The keys of the values that were found damaged.
-    pub(crate) bad_keys: watch::Sender<BTreeSet<Vec<u8>>>,
+    pub(super) key: Vec<u8>,
+    pub(super) copies: Vec<ValueCopy>,
+    pub(super) if_missing: IfMissing,
+    pub(super) reply: oneshot::Sender<Replaced>,
 }
 
 impl ValueRequest {
-    /// The postcard encoding, for [`ValueRepair::answer`] on a peer.
+    /// The postcard encoding, for [`ValueRepair::answer`](crate::ValueRepair::answer) on a peer.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         derived::encode(self)
@@ -107,95 +88,29 @@ impl ValueRequest {
         &self.key
     }
 
-    fn wants(&self, sequence: Sequence) -> bool {
+    /// Whether the value holds results and error texts, rather than messages.
+    #[must_use]
+    pub fn is_for_payloads(&self) -> bool {
+        self.key.len() == ChunkKey::BYTES
+            && ChunkKey::decode(&self.key).is_ok_and(|key| key.sub_queue.sub_queue == SubQueue::PAYLOADS)
+    }
+
+    pub(super) fn wants(&self, sequence: Sequence) -> bool {
         (self.untracked_from..self.end).contains(&sequence) || self.tracked.binary_search(&sequence).is_ok()
     }
 }
 
 impl ValueCopy {
-    /// Decodes the result of [`ValueRepair::answer`]. `None` if the peer has nothing to say yet.
+    /// Decodes the result of [`ValueRepair::answer`](crate::ValueRepair::answer). `None` if the peer has
+    /// nothing to say yet.
     #[must_use]
     pub fn decode(answer: &[u8]) -> Option<Self> {
         derived::decode(answer).ok().flatten()
     }
 }
 
-impl ValueRepair {
-    /// Waits until a value has been found damaged that is not among `known`.
-    pub async fn until_found(&self, known: &BTreeSet<Vec<u8>>) {
-        _ = self.bad_keys.subscribe().wait_for(|keys| !keys.is_subset(known)).await;
-    }
-
-    /// The values that are still damaged. Blocking.
-    ///
-    /// # Errors
-    /// If the store is closed, or the state database cannot be read.
-    pub fn requests(&self) -> Result<Vec<ValueRequest>, ReadError> {
-        let shared = self.shared.upgrade().ok_or_else(|| ReadError::State("it is closed".to_owned()))?;
-        let keys = self.bad_keys.borrow().clone();
-        let mut requests = Vec::new();
-        for key in keys {
-            let request = catch_panic(|| {
-                let state = shared.get()?;
-                let Some(file) = blobs::file_of_index_key(&key) else {
-                    return Ok(request_for(&state, &key)?.map(|(request, _)| request));
-                };
-                Ok::<_, ReadError>(
-                    has_bad_index(&state, file)?
-                        .then(|| ValueRequest { key: key.clone(), ..ValueRequest::default() }),
-                )
-            });
-            match request? {
-                None => self.forget(&key),
-                Some(request) => requests.push(request),
-            }
-        }
-        Ok(requests)
-    }
-
-    /// Lets the reads that wait for the value try again.
-    fn forget(&self, key: &[u8]) {
-        self.bad_keys.send_if_modified(|keys| keys.remove(key));
-    }
-
-    /// The value of `request` as corrected by its parity, if that is possible. Blocking.
-    #[must_use]
-    pub fn correct(&self, request: &ValueRequest) -> Option<ValueCopy> {
-        let state = self.shared.upgrade()?.get().ok()?;
-        let (_, pointer) = catch_panic(|| request_for(&state, &request.key)).ok()??;
-        let value = state.blobs.correct(&request.key, &pointer)?;
-        Some(ValueCopy { value, ..ValueCopy::default() })
-    }
-
-    /// Answers a peer's encoded [`ValueRequest`] from the last checkpoint. Blocking.
-    #[must_use]
-    pub fn answer(&self, request: &[u8]) -> Vec<u8> {
-        let copy = || {
-            let request: ValueRequest = derived::decode(request).ok()?;
-            let shared = self.shared.upgrade()?;
-            let copy = if request.key.len() == ChunkKey::BYTES { copy_chunk } else { copy_value };
-            catch_panic(|| copy(&shared, &request)).inspect_err(|error| shared.damage.report(error)).ok()?
-        };
-        derived::encode(&copy())
-    }
-
-    /// Durably replaces the value of `request` with what `copies` have. Returns `None` if they don't suffice, or
-    /// cannot be used now.
-    pub async fn replace(
-        &self,
-        request: &ValueRequest,
-        copies: Vec<ValueCopy>,
-        if_missing: IfMissing,
-    ) -> Option<Replaced> {
-        let (reply, result) = oneshot::channel();
-        let replacement = Replacement { key: request.key.clone(), copies, if_missing, reply };
-        self.checkpointer.upgrade()?.send(CheckpointRequest::Replace(replacement)).ok()?;
-        result.await.ok().inspect(|_| self.forget(&request.key))
-    }
-}
-
 /// Describes the part of the value at `key` that the last checkpoint needs. `None` if the value is intact or gone.
-fn request_for(state: &StateDb, key: &[u8]) -> Result<Option<(ValueRequest, Pointer)>, ReadError> {
+pub(super) fn request_for(state: &StateDb, key: &[u8]) -> Result<Option<(ValueRequest, Pointer)>, ReadError> {
     let Some(row) = state.tree_for_key(key).get(key)? else { return Ok(None) };
     let pointer = Pointer::decode(key, &row).filter(|pointer| is_damage(state.blobs.read(key, pointer)));
     // All keys of values begin with the queue's id.
@@ -213,7 +128,12 @@ fn request_for(state: &StateDb, key: &[u8]) -> Result<Option<(ValueRequest, Poin
         // A running checkpoint has written it ahead. A read will report it again.
         return Ok(None);
     }
-    let untracked_from = bounds.cursor.max(first);
+    let mut untracked_from = bounds.cursor.max(first);
+    if request.is_for_payloads() {
+        // Peers may have removed the expired ones.
+        let kept_from = PayloadPosition::first_at(queue.outcomes_kept_since(state.applied()?.1.now));
+        untracked_from = first.max(Sequence(kept_from.0));
+    }
     let paged = state.bitmaps(sub_queue, &chunk.sequences())?;
     let (states, _) = state.delivery_record(chunk.key)?;
     let live: BTreeSet<_> = states.into_keys().chain(paged.marked(chunk.sequences())).collect();
@@ -221,7 +141,7 @@ fn request_for(state: &StateDb, key: &[u8]) -> Result<Option<(ValueRequest, Poin
     Ok(Some((ValueRequest { tracked, untracked_from, end: chunk.last.next(), ..request }, pointer)))
 }
 
-fn has_bad_index(state: &StateDb, file: u64) -> Result<bool, ReadError> {
+pub(super) fn has_bad_index(state: &StateDb, file: u64) -> Result<bool, ReadError> {
     Ok(state.meta.contains_key(blobs::file_key(file))? && is_damage(state.blobs.read_index(file)))
 }
 
@@ -264,59 +184,8 @@ fn replace_file(
     Ok(is_empty)
 }
 
-/// Copies a part or a page. `None` if the last checkpoint doesn't have it.
-fn copy_value(shared: &SharedStateDb, request: &ValueRequest) -> Result<Option<ValueCopy>, ReadError> {
-    let state = shared.get()?;
-    let Some(row) = state.tree_for_key(&request.key).get(&request.key)? else { return Ok(None) };
-    let damaged = ValueCopy { is_damaged: true, ..ValueCopy::default() };
-    match state.resolve_or_correct(&request.key, row, &shared.damage) {
-        Err(error) if error.bad_value().is_some() => Ok(Some(damaged)),
-        Ok(Some(value)) if chunk::is_lost_part(&value) => Ok(Some(damaged)),
-        value => Ok(value?.map(|value| ValueCopy { value: value.to_vec(), ..ValueCopy::default() })),
-    }
-}
-
-/// Builds a chunk of the requested messages. `None` if the last checkpoint doesn't reach them yet.
-fn copy_chunk(shared: &SharedStateDb, request: &ValueRequest) -> Result<Option<ValueCopy>, ReadError> {
-    let state = shared.get()?;
-    let ChunkKey { sub_queue, first } = chunk_key(&request.key)?;
-    let bounds = || {
-        let queue = state.queue(sub_queue.queue)?;
-        Ok::<_, ReadError>(queue.map(|queue| SubQueueBounds::of(&queue, sub_queue.sub_queue)))
-    };
-    if bounds()?.is_none_or(|bounds| bounds.next < request.end) {
-        return Ok(None);
-    }
-    let from = state.chunk_at_or_before(sub_queue, first)?.map_or(first, |(key, _)| key.first);
-    let mut messages = Vec::new();
-    let mut is_damaged = false;
-    for row in state.chunks_between(sub_queue, from, request.end) {
-        let (key, row) = row?;
-        if chunk_info(key, &row)?.last < first {
-            continue;
-        }
-        match state.resolve_or_correct(&key.encode(), row, &shared.damage) {
-            Err(error) if error.bad_value().is_some() => is_damaged = true,
-            value => {
-                let Some(value) = value? else { continue };
-                // An inline value that does not decode is left for the scrub to report.
-                let Some(stored) = messages_of(&value, key.first) else { return Ok(None) };
-                messages.extend(stored.into_iter().filter(|message| request.wants(message.sequence)));
-            }
-        }
-        if messages.len() > chunk::MESSAGES_MAX {
-            return Ok(None);
-        }
-    }
-    is_damaged |= messages.extract_if(.., |message| message.content.is_lost()).count() > 0;
-    // Read this last, because a checkpoint may have dropped messages meanwhile.
-    let Some(SubQueueBounds { cursor, .. }) = bounds()? else { return Ok(None) };
-    let value = ChunkBuilder::build(first, &messages).unwrap_or_default();
-    Ok(Some(ValueCopy { value, cursor, is_damaged }))
-}
-
 /// The messages that a chunk holds inline. `None` if it is malformed.
-fn messages_of(value: &[u8], first: Sequence) -> Option<Vec<StoredMessage>> {
+pub(super) fn messages_of(value: &[u8], first: Sequence) -> Option<Vec<StoredMessage>> {
     let decoded = chunk::decode(value, first).ok()?;
     let messages = decoded.slots.iter().filter_map(|slot| {
         let ContentLocation::Inline(range) = &slot.location else { return None };
