@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bbq_harness::process::has_panicked;
 use bbq_harness::workload::Tally;
-use bbq_harness::{Setup, env_number, is_acceptance, scaled};
+use bbq_harness::{Setup, env_number, is_acceptance, jobs, scaled};
 use disk::Disk;
 use fault::{Bug, Call, Fault, FileKind};
 use fuser::Errno;
@@ -34,7 +34,8 @@ async fn confirmed_results_survive_power_cuts() {
     for seed in REGRESSION_SEEDS.into_iter().filter(|_| is_acceptance()) {
         Run::new(seed, Bug::None).rounds(2).await;
     }
-    let mut rounds = env_number("BBQ_POWERLOSS_ROUNDS").unwrap_or(scaled(3, ROUNDS_PER_RUN));
+    let total = env_number("BBQ_POWERLOSS_ROUNDS").unwrap_or(scaled(3, ROUNDS_PER_RUN));
+    let mut rounds = total;
     let seed = env_number("BBQ_POWERLOSS_SEED");
     let mut seed = seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let mut tally = Tally::default();
@@ -43,10 +44,12 @@ async fn confirmed_results_survive_power_cuts() {
         eprintln!("BBQ_POWERLOSS_SEED={seed} BBQ_POWERLOSS_ROUNDS={count}");
         let mut run = Run::new(seed, Bug::None);
         run.rounds(count).await;
+        run.jobs.add_to(&mut tally);
         run.rig.add_to(&mut tally);
         rounds -= count;
         seed += 1;
     }
+    jobs::assert_exercised(&tally, total);
 }
 
 /// A planted bug must be caught within this many runs.

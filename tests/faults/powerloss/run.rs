@@ -3,14 +3,16 @@
 //! Each round mounts the disk, starts a server under load, and replaces the disk by what survives the cut.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::{Pem, Profile, Transport, proto};
 use bbq_harness::history::{Event, VIOLATIONS};
+use bbq_harness::jobs::{JobWorkload, OUTCOME_BUDGET};
 use bbq_harness::process::has_panicked;
 use bbq_harness::server::READY_BANNER;
 use bbq_harness::waiting::{poll_until_some, while_progressing};
-use bbq_harness::{Process, Server, TIMEOUT, within};
+use bbq_harness::{Process, Server, Setup, TIMEOUT, within};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
@@ -32,6 +34,7 @@ pub struct Run {
     /// The delay of every sync.
     pub slow: Duration,
     pub rig: Rig,
+    pub jobs: Arc<JobWorkload>,
     at: PathBuf,
     disk: Option<Disk>,
     _directory: TempDir,
@@ -56,7 +59,16 @@ impl Run {
         let rig = Rig::new(&at.join("data"), directory.path());
         eprintln!("seed {seed}");
         let rng = StdRng::seed_from_u64(seed);
-        Self { rng, bug, slow: Duration::ZERO, rig, at, disk: Some(Disk::default()), _directory: directory }
+        Self {
+            rng,
+            bug,
+            slow: Duration::ZERO,
+            rig,
+            jobs: Arc::default(),
+            at,
+            disk: Some(Disk::default()),
+            _directory: directory,
+        }
     }
 
     /// Runs `rounds` power cuts, then checks the history.
@@ -71,7 +83,7 @@ impl Run {
             }
         }
         let mounted = self.mount();
-        self.rig.check(&mut self.rng).await;
+        self.check().await;
         // Keep unsynced data too: the server was killed, but the power stayed on.
         self.disk = Some(mounted.unmounted());
     }
@@ -93,13 +105,33 @@ impl Run {
         rig::end(tasks).await;
         self.rig.workload.history.record(Event::Down);
         self.rig.compare(&server.log());
-        self.rig.check(&mut self.rng).await;
+        self.check().await;
         drop(mounted);
+    }
+
+    /// Drains the queues and checks the histories of both workloads. The disk must be mounted.
+    async fn check(&mut self) {
+        self.rig.check(&mut self.rng).await;
+        let mut server = self.start().await;
+        self.jobs.check(&Profile { transport: Transport::Http2, ..inline_ca(server.profile()) }).await;
+        server.kill().await;
+        self.rig.compare(&server.log());
+    }
+
+    fn setup(&mut self) -> Setup {
+        self.rig.setup(&mut self.rng).args(&["--set", OUTCOME_BUDGET])
+    }
+
+    async fn start(&mut self) -> Server {
+        let setup = self.setup();
+        let mut process = setup.spawn();
+        wait_until_ready(&mut process).await;
+        setup.wait_until_ready(process).await
     }
 
     async fn under_load(&mut self) -> (Mounted, Server, JoinSet<()>) {
         let mounted = self.mount();
-        let server = self.rig.start(&mut self.rng).await;
+        let server = self.start().await;
         let profile = inline_ca(server.profile());
         self.rig.create_queues(&profile).await;
         (mounted, server, self.start_clients(&profile))
@@ -123,7 +155,7 @@ impl Run {
         } else {
             Duration::from_millis(self.rng.random_range(20..2000))
         };
-        let setup = self.rig.setup(&mut self.rng);
+        let setup = self.setup();
         let mut process = setup.spawn();
         let tasks = self.load_until_cut(&mounted, &mut process, cut_after).await;
         self.after_cut(mounted, &mut process, tasks).await;
@@ -177,7 +209,7 @@ impl Run {
         self.rig.compare(&log);
         if self.rng.random() {
             mounted.disk().faults.clear();
-            let mut again = self.rig.start(&mut self.rng).await;
+            let mut again = self.start().await;
             let tasks = self.start_clients(&inline_ca(again.profile()));
             tokio::time::sleep(Duration::from_millis(self.rng.random_range(50..500))).await;
             again.kill().await;
@@ -193,7 +225,7 @@ impl Run {
     pub async fn start_with_fault(&mut self, fault: Fault) -> bool {
         let mounted = self.mount();
         mounted.disk().faults.push(fault);
-        let mut process = self.rig.setup(&mut self.rng).spawn();
+        let mut process = self.setup().spawn();
         let is_up = process.stdout.prints(READY_BANNER).await;
         let triggered = mounted.disk().counters.faults > 0;
         if is_up {
@@ -218,7 +250,9 @@ impl Run {
     }
 
     fn start_clients(&mut self, profile: &Profile) -> JoinSet<()> {
-        rig::start_all(&self.rig.workload, profile, &mut self.rng)
+        let mut tasks = rig::start_all(&self.rig.workload, profile, &mut self.rng);
+        self.jobs.start(profile, self.rng.random(), &mut tasks);
+        tasks
     }
 
     /// Starts the load as soon as the server is up, and returns when the power is cut.

@@ -15,6 +15,7 @@ pub mod command;
 pub mod frames;
 pub mod history;
 pub mod issuer;
+pub mod jobs;
 pub mod memory;
 pub mod pages;
 pub mod ports;

@@ -24,6 +24,7 @@ use bbq_client::{Client, Profile, Transport};
 use bbq_harness::cluster::files;
 use bbq_harness::cluster::ledger::Ledger;
 use bbq_harness::history::Event;
+use bbq_harness::jobs::{JobWorkload, OUTCOME_BUDGET, assert_exercised};
 use bbq_harness::workload::{self, Remote, Workload};
 use bbq_harness::{env_number, scaled};
 use faults::{ClusterFault, Round};
@@ -33,6 +34,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use register::Register;
+use second_fault::SecondFault;
 use tokio::time::{Instant, sleep};
 
 use crate::rig;
@@ -68,6 +70,7 @@ async fn confirmed_results_hold_under_cluster_faults() {
     eprintln!("{} faults in {} s; {}", all.pauses.len(), started.elapsed().as_secs(), all.done);
     eprintln!("{} reads, none stale\n\n{}", all.reads, all.table());
     assert!(all.done.count("confirmed") > scaled(0, 100), "there was no load");
+    assert_exercised(&all.done, all.pauses.len() as u64);
 }
 
 #[derive(Default)]
@@ -117,7 +120,8 @@ fn settings(seed: u64) -> Vec<&'static str> {
     } else {
         ["store.segment_bytes=2097152", "store.journal_keep_bytes=134217728"]
     };
-    [&["store.checkpoint_interval_ms=200", "store.reserve_bytes=1048576"], &journal[..]].concat()
+    [&["store.checkpoint_interval_ms=200", "store.reserve_bytes=1048576", OUTCOME_BUDGET], &journal[..]]
+        .concat()
 }
 
 fn has_small_segments(seed: u64) -> bool {
@@ -147,6 +151,8 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
     let actor = || load.over(Remote::new(&profile, profile.transport, seed));
     workload::create_queues(&actor()).await.unwrap();
     let mut tasks = rig::start_all(&load, &profile, &mut rng);
+    let jobs = Arc::new(JobWorkload::default());
+    jobs.start(&profile, seed, &mut tasks);
     let readers = machines.indexes().map(|index| machines.profile_of(index)).collect();
     let register = Register::start(&machines.client(), readers, &mut tasks).await;
     Probe::create_queue(&machines.client()).await;
@@ -177,6 +183,9 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
         } else {
             None
         };
+        if matches!(second, Some(SecondFault::NearlyFullDisk(_))) {
+            jobs.allow_dropped_results();
+        }
         let role = if node == leader { "the leader" } else { "a follower" };
         eprintln!("{fault:?}: node index {node}, {role}; second fault: {second:?}");
         let started = Instant::now();
@@ -220,6 +229,8 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
     workload::drain(&actor()).await.unwrap();
     load.history.assert_holds_with_retries();
     all.done.add("outcomes compared", workload::read_outcomes(&actor()).await.assert_holds());
+    jobs.check(&profile).await;
+    jobs.add_to(&mut all.done);
     ledger.assert_holds(&machines).await;
     all.reads += register.assert_holds();
     all.done.add_events(&load.history.events());
