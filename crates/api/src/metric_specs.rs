@@ -213,6 +213,7 @@ sections! {
         Counter bbq_outcome_evictions_total()
             "Times that a queue's oldest outcomes were evicted before their `outcome_retention`, because they exceeded the \
              budget or a quota.";
+        Counter bbq_results_dropped_total() "Results that were not kept, because the disk was full or far behind.";
         Gauge bbq_outcome_bytes() "What the stored outcomes count against their budget. Only set on the leader.";
         Gauge bbq_outcome_budget_bytes() "The budget for outcomes; see `quotas.outcome_bytes`. Only set on the leader.";
         Counter bbq_messages_lost_total()

@@ -25,6 +25,7 @@ use super::events::BrokerEvent;
 use super::faults::{Call, PageFaults, ReadyCall};
 use super::inbox::{Request, SharedInbox};
 use super::jobs::budget::OutcomeBudget;
+use super::jobs::held_acks::HeldAcks;
 use super::jobs::reports;
 use super::maintenance::backup::Backups;
 use super::maintenance::dead_letters::{DeadLetters, ensure_default};
@@ -59,6 +60,7 @@ pub(crate) struct Coordinator {
     backups: Backups,
     cron: CronIndex,
     outcome_budget: OutcomeBudget,
+    held_acks: HeldAcks,
 }
 
 impl Coordinator {
@@ -77,6 +79,7 @@ impl Coordinator {
             backups: Backups::default(),
             cron: CronIndex::default(),
             outcome_budget: OutcomeBudget::default(),
+            held_acks: HeldAcks::default(),
         }
     }
 
@@ -135,6 +138,7 @@ impl Coordinator {
             leases::next_deadline(state),
             self.streams.next_deadline(state),
             self.pager.next_deadline(state),
+            self.held_acks.next_deadline(state),
             state.waits().next_deadline(),
             cron::next_deadline(&self.cron, state),
         ];
@@ -193,6 +197,9 @@ impl Coordinator {
 
     /// Handles a request. Its response goes into this batch, or into a later one if the request has to wait.
     pub(crate) fn on_request(&mut self, batch: &mut Batch, permit: Permit<CallerName>, request: Request) {
+        let Some((permit, request)) = self.held_acks.admit(&self.state, batch.now, (permit, request)) else {
+            return;
+        };
         let caller = permit.owner().clone();
         self.run_when_ready(batch, &caller, Call::Request(permit, request));
     }
@@ -200,6 +207,16 @@ impl Coordinator {
     fn run_when_ready(&mut self, batch: &mut Batch, caller: &CallerName, call: Call) {
         if let Some(call) = self.faults.admit(&self.state, batch, caller, call) {
             self.run_call(batch, call);
+        }
+    }
+
+    /// Runs the acks whose wait for a checkpoint is over, as far as the entry has room.
+    pub(crate) fn resume_held_acks(&mut self, batch: &mut Batch) {
+        while batch.bytes() < self.state.settings().entry_bytes
+            && let Some((permit, request)) = self.held_acks.next_call(&self.state, batch.now)
+        {
+            let caller = permit.owner().clone();
+            self.run_when_ready(batch, &caller, Call::Request(permit, request));
         }
     }
 
@@ -583,5 +600,6 @@ impl Coordinator {
             && self.streams.is_idle()
             && self.purges.is_empty()
             && self.faults.is_empty()
+            && self.held_acks.is_empty()
     }
 }

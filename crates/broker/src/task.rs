@@ -349,6 +349,7 @@ impl Broker {
         }
         self.coordinator.follow_quota_reload();
         batch.begin_stage(Stage::Calls);
+        self.coordinator.resume_held_acks(batch);
         // Read-only requests use none of the work budget, so limit the time as well.
         let inbox_deadline = Instant::now() + INBOX_TIME_MAX;
         while batch.bytes() < self.coordinator.state().settings().entry_bytes

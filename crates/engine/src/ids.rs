@@ -12,9 +12,9 @@
 use std::collections::BTreeMap;
 
 use bbq_types::{
-    AckResult, Change, Content, DeliveryState, DeliveryStatus, Duration, Envelope, History, IdChange, IdHash,
-    IdHolder, IdKey, IdKind, IdRecord, Location, MessageOutcome, OutcomeKind, Position, PurgedRange, QueueId,
-    Sequence, SubQueue, TakenIds, Timestamp, Withdrawal,
+    AckResult, Change, Content, DeliveryState, DeliveryStatus, Duration, Envelope, ExpiryKey, History,
+    IdChange, IdHash, IdHolder, IdKey, IdKind, IdRecord, Location, MessageOutcome, OutcomeKind, Position,
+    PurgedRange, QueueId, Sequence, SubQueue, TakenIds, Withdrawal,
 };
 
 use super::outcome::{Cancelled, Effects, Outcome};
@@ -317,7 +317,7 @@ impl Engine {
         Outcome::OutcomesChanged
     }
 
-    pub(super) fn evict_outcomes(&mut self, id: QueueId, before: Timestamp) -> Outcome {
+    pub(super) fn evict_outcomes(&mut self, id: QueueId, before: ExpiryKey) -> Outcome {
         let Some(queue) = self.queues.get_mut(&id) else { return Outcome::NoQueue };
         queue.evict_outcomes(before);
         self.dirty_queues.insert(id);

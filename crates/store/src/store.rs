@@ -95,7 +95,7 @@ pub enum Lookup {
     Cold,
 }
 
-/// Which operations must wait until a checkpoint has freed memory. Acks and nacks never wait.
+/// Which operations must wait until a checkpoint has freed memory. It never concerns acks and nacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pressure {
     None,
@@ -469,6 +469,13 @@ impl Store {
     #[must_use]
     pub fn disk_space(&self) -> DiskSpace {
         self.space.status(self.unsaved_bytes())
+    }
+
+    /// Whether the memtables have room for further results. If not, a checkpoint is running or due.
+    #[must_use]
+    pub fn has_memory_for_results(&self) -> bool {
+        self.id_changes().map(|changes| changes.payload_bytes).sum::<u64>()
+            < self.options.memtable_publish_bytes_max
     }
 
     /// Whether the disk has space for data that cannot wait while [`Self::disk_space`] is unknown.

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AckResult, Binding, ClockOffset, Consumer, Content, Duration, FairnessKey, IdHash, IdHolder, LeaseOwner,
-    LeaseOwnerId, LeaseRef, OnExpiry, OrderingKey, PageIn, Priority, Publication, QueueId, QueueName,
-    QueueSettings, Retry, RowChange, Sequence, Timestamp, TopicName,
+    AckResult, Binding, ClockOffset, Consumer, Content, Duration, ExpiryKey, FairnessKey, IdHash, IdHolder,
+    LeaseOwner, LeaseOwnerId, LeaseRef, OnExpiry, OrderingKey, PageIn, Priority, Publication, QueueId,
+    QueueName, QueueSettings, Retry, RowChange, Sequence, TopicName,
 };
 
 /// The owner and duration of the leases that a command grants to one consumer.
@@ -340,10 +340,10 @@ pub enum Command {
         queue: QueueId,
         results: Vec<(Sequence, AckResult)>,
     },
-    /// Gives up the outcomes from before a time, because they exceed their budget.
+    /// Gives up the oldest outcomes, because they exceed their budget.
     EvictOutcomes {
         queue: QueueId,
-        before: Timestamp,
+        before: ExpiryKey,
     },
     /// Sets the budget for outcomes, so that a new leader with another disk keeps the same ones.
     LimitOutcomes {

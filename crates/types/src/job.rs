@@ -373,24 +373,40 @@ impl PurgedRange {
     }
 }
 
+/// A place in the order in which a queue's ids expire. One ack can end thousands of messages, so the time alone would
+/// be too coarse for an eviction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ExpiryKey {
+    /// When the message ended or, for a deduplication id, was published.
+    pub at: Timestamp,
+    pub sequence: Sequence,
+}
+
+/// The first key with that time.
+impl From<Timestamp> for ExpiryKey {
+    fn from(at: Timestamp) -> Self {
+        Self { at, sequence: Sequence(0) }
+    }
+}
+
 impl QueueRecord {
-    /// The time of the oldest outcome that can still be kept at `now`.
+    /// The first key of the outcomes that are still kept at `now`.
     #[must_use]
-    pub fn outcomes_kept_since(&self, now: Timestamp) -> Timestamp {
-        self.outcomes_from
-            .max(Timestamp(now.0.saturating_sub(self.settings.outcome_retention.0.saturating_sub(1))))
+    pub fn outcomes_kept_since(&self, now: Timestamp) -> ExpiryKey {
+        let retained_since =
+            Timestamp(now.0.saturating_sub(self.settings.outcome_retention.0.saturating_sub(1)));
+        self.outcomes_from.max(retained_since.into())
     }
 
-    /// When the index forgets an id: a deduplication id that was published at `since`, or the id of a message that
-    /// ended then.
+    /// When the index forgets an id.
     #[must_use]
-    pub fn id_expires_at(&self, kind: IdKind, since: Timestamp) -> Timestamp {
+    pub fn id_expires_at(&self, kind: IdKind, key: ExpiryKey) -> Timestamp {
         match kind {
-            IdKind::DeadLetter => since,
-            IdKind::Deduplication if since < self.deduplication_from => Timestamp(0),
-            IdKind::Deduplication => since.after(self.settings.deduplication_window),
-            IdKind::Message if since < self.outcomes_from => Timestamp(0),
-            IdKind::Message => since.after(self.settings.outcome_retention),
+            IdKind::DeadLetter => key.at,
+            IdKind::Deduplication if key.at < self.deduplication_from => Timestamp(0),
+            IdKind::Deduplication => key.at.after(self.settings.deduplication_window),
+            IdKind::Message if key < self.outcomes_from => Timestamp(0),
+            IdKind::Message => key.at.after(self.settings.outcome_retention),
         }
     }
 }

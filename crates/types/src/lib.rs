@@ -51,9 +51,9 @@ pub use flow_control::{
 };
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
 pub use job::{
-    AckResult, FoundIds, IdChange, IdClaim, IdHash, IdHolder, IdKey, IdKind, IdRecord, Location, MessageId,
-    MessageOutcome, OUTCOME_OVERHEAD_BYTES, OutcomeKind, PROGRESS_BYTES_MAX, PayloadPosition, PublisherId,
-    PurgedRange, RESULT_BYTES_MAX, TakenIds, Withdrawal,
+    AckResult, ExpiryKey, FoundIds, IdChange, IdClaim, IdHash, IdHolder, IdKey, IdKind, IdRecord, Location,
+    MessageId, MessageOutcome, OUTCOME_OVERHEAD_BYTES, OutcomeKind, PROGRESS_BYTES_MAX, PayloadPosition,
+    PublisherId, PurgedRange, RESULT_BYTES_MAX, TakenIds, Withdrawal,
 };
 pub use labels::{LabelChange, LabelError, Labels};
 pub use lane::{HeavyKeys, Lane, LaneKind, Position};

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ArrivalTime, Circuit, HeavyKeys, Labels, PayloadPosition, QueueId, QueueName, QueueSettings, Sequence,
-    SequenceSet, Timestamp,
+    ArrivalTime, Circuit, ExpiryKey, HeavyKeys, Labels, PayloadPosition, QueueId, QueueName, QueueSettings,
+    Sequence, SequenceSet, Timestamp,
 };
 
 /// A message priority from 0 (the default) to 9. Higher priorities are delivered first.
@@ -246,8 +246,8 @@ pub struct QueueRecord {
     pub message_ttl_end: Sequence,
     pub dead_letter_log: DeadLetterLog,
     pub origin: QueueOrigin,
-    /// The outcomes from before this time are gone, whatever the `outcome_retention` is now.
-    pub outcomes_from: Timestamp,
+    /// The outcomes before this key are gone, whatever the `outcome_retention` is now.
+    pub outcomes_from: ExpiryKey,
     /// The same for deduplication ids and the `deduplication_window`.
     pub deduplication_from: Timestamp,
     /// No result or error text has this position or a later one.
@@ -349,7 +349,7 @@ impl QueueRecord {
             message_ttl_end: Sequence(0),
             dead_letter_log: DeadLetterLog::default(),
             origin: QueueOrigin::User,
-            outcomes_from: Timestamp(0),
+            outcomes_from: ExpiryKey::default(),
             deduplication_from: Timestamp(0),
             next_payload: PayloadPosition(0),
             delayed_runs: VecDeque::new(),

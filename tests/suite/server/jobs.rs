@@ -298,15 +298,17 @@ async fn the_budget_or_a_quota_evicts_the_oldest_outcomes_and_no_more() {
             Setup::new().args(&["--set", setting, "--set", "store.checkpoint_interval_ms=100"]).start().await;
         server.run(&["queue", "create", "q"]).await.ok();
         let raw = Raw::connect(&server).await;
-        let mut finished_at = Vec::new();
-        for number in 0..100 {
+        let mut request = proto::AckRequest { queue: "q".to_owned(), ..Default::default() };
+        for number in 0..100_u8 {
             publish(&raw, with_id(&number.to_string())).await.unwrap();
-            ack(&raw, receive(&raw).await, vec![number; 16_000]).await;
-            finished_at.push(get(&raw, &number.to_string()).await.unwrap().finished_at);
+            let receipt = receive(&raw).await;
+            request.receipts.push(receipt.clone());
+            request.results.insert(receipt, vec![number; 16_000].into());
         }
-        // 64 fit. Outcomes from one millisecond go together.
+        raw.queues.clone().ack(request).await.unwrap();
+        // 64 fit.
         eventually("the eviction", async || get(&raw, "35").await.err()).await;
-        for number in (36..100_u8).filter(|&number| finished_at[usize::from(number)] != finished_at[35]) {
+        for number in 36..100_u8 {
             assert!(get(&raw, &number.to_string()).await.unwrap().result == vec![number; 16_000]);
         }
         let has_warned =

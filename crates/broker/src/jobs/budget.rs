@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use bbq_store::{IdSet, IdUsages, ReadError, Reader};
-use bbq_types::{Command, IdKind, Timestamp};
+use bbq_types::{Command, ExpiryKey, IdKind, Timestamp};
 
 use crate::batch::Batch;
 use crate::reads::Pending;
@@ -22,8 +22,8 @@ use crate::state::State;
 struct Share {
     namespace: String,
     usages: IdUsages,
-    /// For each set, the time before which its outcomes no longer count, although `usages` may include them.
-    kept_since: BTreeMap<IdSet, Timestamp>,
+    /// For each set, the key before which its outcomes no longer count, although `usages` may include them.
+    kept_since: BTreeMap<IdSet, ExpiryKey>,
     held: u64,
     quota: Option<u64>,
     allowed: u64,
@@ -32,8 +32,8 @@ struct Share {
 #[derive(Default)]
 pub(crate) struct OutcomeBudget {
     is_check_due: bool,
-    /// The shares that are exceeded, each with the time of the first outcome that it can keep.
-    cutoffs: Option<Pending<Vec<(Share, Timestamp)>>>,
+    /// The shares that are exceeded, each with the key of the first outcome that it can keep.
+    cutoffs: Option<Pending<Vec<(Share, ExpiryKey)>>>,
     warnings: WarningLimiter,
 }
 
@@ -70,9 +70,9 @@ impl OutcomeBudget {
         }
     }
 
-    fn evict(&mut self, state: &mut State, batch: &mut Batch, share: &Share, before: Timestamp) {
+    fn evict(&mut self, state: &mut State, batch: &mut Batch, share: &Share, before: ExpiryKey) {
         for (set, usage) in &share.usages {
-            if usage.oldest.is_none_or(|oldest| oldest.time() >= before) {
+            if usage.oldest.is_none_or(|oldest| before <= oldest.into()) {
                 continue;
             }
             state.apply(batch, Command::EvictOutcomes { queue: set.queue, before });
@@ -86,7 +86,7 @@ impl OutcomeBudget {
                 tracing::warn!(
                     namespace = share.namespace,
                     allowed_bytes = share.allowed,
-                    older_than = %batch.now.since(before),
+                    older_than = %batch.now.since(before.at),
                     "evicting outcomes and their results before their outcome_retention has passed; raise {limit}, \
                      lower the retention, or return smaller results"
                 );
@@ -122,7 +122,7 @@ fn find_cutoffs(
     reader: &Reader,
     budget: u64,
     mut shares: Vec<Share>,
-) -> Result<Vec<(Share, Timestamp)>, ReadError> {
+) -> Result<Vec<(Share, ExpiryKey)>, ReadError> {
     let mut cutoffs = Vec::new();
     for share in &mut shares {
         for (set, usage) in &mut share.usages {

@@ -6,6 +6,7 @@
 //! Invariant: only its publisher, or a caller who may manage the queue, reads, replaces or cancels a message.
 
 pub(crate) mod budget;
+pub(crate) mod held_acks;
 pub(crate) mod reports;
 pub(crate) mod status;
 pub(crate) mod watchers;
@@ -13,8 +14,9 @@ pub(crate) mod watchers;
 use bbq_engine::{Cancelled, Outcome, Queue, TOMBSTONE_BYTES};
 use bbq_store::{LogKey, Reader};
 use bbq_types::{
-    AckResult, Command, Content, Duration, FoundIds, IdClaim, IdHash, IdKey, IdKind, IdRecord, Location,
-    MessageOutcome, OutcomeKind, PublisherId, QueueId, QueueName, Receipt, Sequence, TakenIds, Timestamp,
+    AckResult, Command, Content, Duration, ExpiryKey, FoundIds, IdClaim, IdHash, IdKey, IdKind, IdRecord,
+    Location, MessageOutcome, OutcomeKind, PublisherId, QueueId, QueueName, Receipt, Sequence, TakenIds,
+    Timestamp,
 };
 
 use self::status::{JobState, JobStatus};
@@ -91,7 +93,8 @@ fn locate<'a>(state: &'a State, queue: QueueId, record: &IdRecord) -> Option<(&'
 /// message must not be paged.
 pub(crate) fn retained(state: &State, batch: &Batch, key: IdKey, mut record: IdRecord) -> Option<IdRecord> {
     let queue = state.engine().queue(key.queue).filter(|it| record.holder.sequence < it.next_sequence())?;
-    let is_recent = |since| queue.record().id_expires_at(key.kind, since) > batch.now;
+    let sequence = record.holder.sequence;
+    let is_recent = |at| queue.record().id_expires_at(key.kind, ExpiryKey { at, sequence }) > batch.now;
     if key.kind == IdKind::Deduplication {
         return is_recent(record.published_at).then_some(record);
     }
@@ -279,17 +282,19 @@ pub(crate) fn list_outcomes(
     reply: Reply<Page<JobStatus, LogKey>>,
 ) -> Outgoing {
     let queue = match state.queue_by_name(name) {
-        Ok(queue) => queue.record().clone(),
+        Ok(queue) => queue.record(),
         Err(error) => return prepare_response(reply, Err(error)),
     };
     let search = state.store().search_outcomes(queue.id, from, count);
-    let now = batch.now;
+    let kept_since = queue.outcomes_kept_since(batch.now);
     let read = move |reader: &Reader| {
         let page = reader.outcomes(search).map_err(|_| BrokerError::ReadFailed).map(|(mut records, next)| {
-            let has_expired =
-                |outcome: &MessageOutcome| queue.id_expires_at(IdKind::Message, outcome.at) <= now;
-            let expired =
-                records.extract_if(.., |record| record.outcome.as_ref().is_some_and(has_expired)).count();
+            let has_expired = |IdRecord { holder, outcome, .. }: &mut IdRecord| {
+                outcome
+                    .as_ref()
+                    .is_some_and(|it| ExpiryKey { at: it.at, sequence: holder.sequence } < kept_since)
+            };
+            let expired = records.extract_if(.., has_expired).count();
             Page {
                 items: records.into_iter().map(JobStatus::of_record).collect(),
                 next: next.filter(|_| expired == 0),

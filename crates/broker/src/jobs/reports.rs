@@ -34,6 +34,9 @@ impl PendingResults {
     pub(crate) fn apply(mut self, state: &mut State, batch: &mut Batch) {
         self.0.retain(|&(receipt, _)| !is_current(state, receipt));
         let keeps_results = has_room_for_results(state);
+        if !keeps_results {
+            metrics::counter!("bbq_results_dropped_total").increment(self.0.len() as u64);
+        }
         for of_queue in self.0.chunk_by(|(a, _), (b, _)| a.queue == b.queue) {
             let fit = |(receipt, result): &(Receipt, AckResult)| {
                 (receipt.sequence, if keeps_results { result.clone() } else { AckResult::Dropped })
@@ -44,7 +47,7 @@ impl PendingResults {
     }
 }
 
-/// Acks never wait, so only this keeps their results within the memory and out of the disk's reserve.
+/// Acks are never refused, so in the end only this keeps their results within the memory and out of the disk's reserve.
 fn has_room_for_results(state: &State) -> bool {
     let store = state.store();
     state.check_disk_space().is_ok()

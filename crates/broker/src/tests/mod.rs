@@ -8,8 +8,8 @@ use std::time::Duration as StdDuration;
 use bbq_store::env::FaultyDisk;
 use bbq_store::{self as store, StoreOptions};
 use bbq_types::{
-    Content, Durability, Duration, Envelope, Overflow, Priority, QueueName, QueueSettings, Receipt,
-    ReceiptFailure, Retry, Sequence,
+    AckResult, Content, Durability, Duration, Envelope, IdClaim, MessageId, Overflow, Priority, PublisherId,
+    QueueName, QueueSettings, Receipt, ReceiptFailure, Retry, Sequence,
 };
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -557,4 +557,47 @@ async fn drop_oldest_drops_the_lowest_priority_first() {
     assert_eq!(bodies, ["a", "c", "f", "h"], "a new message of a low priority displaces no higher one");
     assert_eq!(page.next, None);
     rig.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn results_that_outrun_the_checkpoints_wait_for_them_and_are_kept() {
+    let _clock = prefetch::hold_clock();
+    let directory = tempfile::tempdir().unwrap();
+    let options = StoreOptions {
+        memtable_publish_bytes_max: 1 << 20,
+        memtable_lease_bytes_max: 1 << 20,
+        ..StoreOptions::default()
+    };
+    // All acks fit into one entry, so no checkpoint can come between them unless they wait.
+    let rig = Rig::with(
+        directory.path(),
+        &options,
+        BrokerSettings { entry_bytes: 8 << 20, ..BrokerSettings::default() },
+    );
+    let queue = rig.create(QueueSettings::default()).await;
+    let with_id = |number: u128| {
+        let id = MessageId { hash: number.into(), publisher: PublisherId::default(), claim: IdClaim::Keep };
+        Content::new(&bbq_types::Envelope { id: Some(id), ..Default::default() }, b"")
+    };
+    rig.handle.publish(queue.clone(), (0..300).map(with_id).collect()).await.unwrap();
+    let deliveries = rig.receive(&queue, 300).await;
+    let result = AckResult::Kept(vec![7; 16_000].into());
+    let ack = |part: &[Delivery]| {
+        let results = part.iter().map(|it| (it.receipt, result.clone())).collect();
+        rig.handle.settle(
+            queue.clone(),
+            part.iter().map(|it| Ok(it.receipt)).collect(),
+            Settlement::AckWithResults(results),
+        )
+    };
+    futures_util::future::try_join_all(deliveries.chunks(10).map(ack)).await.unwrap();
+    for number in 0..300 {
+        let job = crate::JobRef {
+            queue: queue.clone(),
+            id: String::new(),
+            hash: number.into(),
+            only_if_published_by: None,
+        };
+        assert!(rig.handle.job(job, None).await.unwrap().0.result == result, "result {number}");
+    }
 }

@@ -24,8 +24,9 @@ use std::sync::Arc;
 use age::AgeKey;
 pub use age::OldestWaiting;
 use bbq_types::{
-    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, Lane, LaneKind, OrderingKey,
-    PayloadPosition, Priority, QueueRecord, QueueSettings, Sequence, SubQueue, SubQueueRecord, Timestamp,
+    Change, Content, DelayedRun, DeliveryMode, DeliveryState, DeliveryStatus, ExpiryKey, Lane, LaneKind,
+    OrderingKey, PayloadPosition, Priority, QueueRecord, QueueSettings, Sequence, SubQueue, SubQueueRecord,
+    Timestamp,
 };
 pub(super) use delay::QUEUE_DELAY_TIMER;
 pub use flow_control::{Throttle, ThrottleCause};
@@ -235,7 +236,7 @@ impl Queue {
         self.record.next_payload.allocate(now)
     }
 
-    pub(super) fn evict_outcomes(&mut self, before: Timestamp) {
+    pub(super) fn evict_outcomes(&mut self, before: ExpiryKey) {
         self.record.outcomes_from = self.record.outcomes_from.max(before);
     }
 

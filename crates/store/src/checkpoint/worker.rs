@@ -51,6 +51,8 @@ use crate::state::{StateDb, SubQueueBounds, compaction, pages, recovery};
 const PINNED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Poll interval while disk space is low or free segments are waiting to expire.
 const LOW_DISK_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A checkpoint without changes removes this many times as many expired ids. An idle server takes few checkpoints.
+const IDLE_EXPIRY_ROUNDS: usize = 8;
 
 pub(super) struct CheckpointWorker {
     state: Arc<StateDb>,
@@ -402,10 +404,14 @@ impl CheckpointWorker {
         self.chunk_compactor.add_candidates(plan.sparse_chunks.iter().copied());
         self.dead_pages.append(&mut plan.dead_pages);
         self.yield_point().await;
-        let changed_queues = dirty.keys().chain(&memtable.deleted_queues).copied();
         let expiry = Expiry { now: engine.now, has_backup: self.pins.has_backup() };
-        catch_panic(|| id_writer.remove_expired(changed_queues, &mut self.id_usages, expiry))?;
-        catch_panic(|| id_writer.finish(&self.id_usages, &mut self.merge_cursors))?;
+        let rounds = if memtable.is_empty() && dirty.is_empty() { IDLE_EXPIRY_ROUNDS } else { 1 };
+        for _ in 0..rounds {
+            let changed_queues = dirty.keys().chain(&memtable.deleted_queues).copied();
+            catch_panic(|| id_writer.remove_expired(changed_queues, &mut self.id_usages, expiry))?;
+            catch_panic(|| id_writer.finish(&self.id_usages, &mut self.merge_cursors))?;
+            self.shared.checkpoint_steps.fetch_add(1, Ordering::Relaxed);
+        }
         self.yield_point().await;
         self.purge_journal(applied.index)?;
         if let Some(request) = backup {

@@ -272,7 +272,7 @@ mod tests {
             message_ttl_end: Sequence(300),
             dead_letter_log: [(Sequence(1), Sequence(2))].into_iter().collect(),
             origin: QueueOrigin::Server,
-            outcomes_from: Timestamp(9),
+            outcomes_from: Timestamp(9).into(),
             deduplication_from: Timestamp(19),
             next_payload: bbq_types::PayloadPosition(20),
             delayed_runs: [
@@ -301,7 +301,7 @@ mod tests {
             &[1, 0, 0].repeat(8),               // priorities 1 to 8
             &[8, 0, 0, 6],                      // priority 9, high-water mark
             &[3, 5, 0xac, 2, 1, 1, 1, 1],       // up to the origin
-            &[9, 19, 20],                       // up to the next payload
+            &[9, 0, 19, 20],                    // up to the next payload
             &[2, 3, 100, 2, 2, 10, 1],          // delayed runs
             &[1, 1, b'n', 10],                  // quota namespace, arrival time
             &[11, 1, 12, 13, 18, 1, 14, 1, 15, 1, 16, 17], // circuit

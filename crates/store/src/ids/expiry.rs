@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_types::{
-    IdKind, IdRecord, Location, OUTCOME_OVERHEAD_BYTES, QueueRecord, Sequence, SubQueue, Timestamp,
+    ExpiryKey, IdKind, IdRecord, Location, OUTCOME_OVERHEAD_BYTES, QueueRecord, Sequence, SubQueue, Timestamp,
 };
 
 use super::batch::BlockBatch;
@@ -73,7 +73,12 @@ impl Expiry {
             let queue = state.queue(set.queue)?;
             // A sweep removes the chunks of a deleted queue.
             if let Some(queue) = queue.as_ref().filter(|_| kind == IdKind::Message)
-                && !payloads::remove_expired(state, queue, self.now, &mut chunk_budget)?
+                && !payloads::remove_expired(
+                    state,
+                    queue.id,
+                    first_kept(state, set, queue, self.now)?,
+                    &mut chunk_budget,
+                )?
             {
                 break;
             }
@@ -89,6 +94,18 @@ impl Expiry {
         }
         Ok(found)
     }
+}
+
+/// The time of a set's oldest outcome that is kept at `now`. The end of time if there is none.
+fn first_kept(
+    state: &StateDb,
+    set: IdSet,
+    queue: &QueueRecord,
+    now: Timestamp,
+) -> Result<Timestamp, ReadError> {
+    let ExpiryKey { at, sequence } = queue.outcomes_kept_since(now);
+    let first = set.log(state).entries_from(LogKey::new(at, sequence).0).next().transpose()?;
+    Ok(first.map_or(LogKey::END, |(key, _)| LogKey(key)).time())
 }
 
 /// Writes `found`, which are all of one kind, and returns the sets that have changed.
@@ -170,7 +187,7 @@ impl Removals {
         for entry in self.set.log(state).entries_from(0) {
             let (key, value) = entry?;
             let key = LogKey(key);
-            if queue.id_expires_at(self.set.kind, key.time()) > now || self.budget == 0 {
+            if queue.id_expires_at(self.set.kind, key.into()) > now || self.budget == 0 {
                 break;
             }
             self.log.insert(key.0, None);
@@ -276,15 +293,15 @@ pub(crate) fn usage_since(
     state: &StateDb,
     set: IdSet,
     usage: IdUsage,
-    since: Timestamp,
+    since: ExpiryKey,
 ) -> Result<Option<IdUsage>, ReadError> {
-    if usage.oldest.is_none_or(|oldest| oldest.time() >= since) {
+    if usage.oldest.is_none_or(|oldest| since <= oldest.into()) {
         return Ok(Some(usage));
     }
     let mut rest = IdUsage { oldest: None, ..usage };
     for entry in outcome_sizes(state, set, usage) {
         let (key, bytes) = entry?;
-        if key.time() >= since {
+        if since <= key.into() {
             rest.oldest = Some(key);
             break;
         }
@@ -298,7 +315,7 @@ pub(crate) fn eviction_cutoff(
     state: &StateDb,
     usages: &IdUsages,
     bytes: u64,
-) -> Result<Option<Timestamp>, ReadError> {
+) -> Result<Option<ExpiryKey>, ReadError> {
     // The size of the oldest outcomes so far, by their time. All but the last are too few.
     let mut oldest = BTreeMap::<Timestamp, u64>::new();
     let mut total = 0;
@@ -319,9 +336,29 @@ pub(crate) fn eviction_cutoff(
                 total -= last;
             }
         }
+    }
+    let Some((at, bytes_at)) = oldest.pop_last() else { return Ok(None) };
+
+    // Of the outcomes with the last time, only some may have to go.
+    let mut last = Vec::new();
+    for (&set, &usage) in usages {
+        let oldest = usage.oldest.map(|oldest| oldest.max(LogKey::new(at, Sequence(0))));
+        let entries = outcome_sizes(state, set, IdUsage { oldest, ..usage });
+        for entry in entries.take_while(|entry| entry.as_ref().map_or(true, |(key, _)| key.time() == at)) {
+            last.push(entry?);
+        }
         if !is_current(state, set, usage)? {
             return Ok(None);
         }
     }
-    Ok(oldest.last_key_value().map(|(last, _)| Timestamp(last.0 + 1)))
+    last.sort_unstable();
+    total -= bytes_at;
+    // A purged range can only go as a whole.
+    for (key, outcome_bytes) in last.into_iter().take_while(|(key, _)| key.purged_priority().is_none()) {
+        total += outcome_bytes;
+        if total >= bytes {
+            return Ok(Some(ExpiryKey { at, sequence: key.sequence().next() }));
+        }
+    }
+    Ok(Some(Timestamp(at.0 + 1).into()))
 }

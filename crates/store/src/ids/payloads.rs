@@ -7,8 +7,8 @@
 //! Invariant: chunks are removed from the front, and only once all their outcomes have expired or been evicted.
 
 use bbq_types::{
-    AckResult, Content, IdKind, MessageOutcome, PayloadPosition, QueueId, QueueRecord, Sequence,
-    StoredMessage, SubQueue, SubQueueId, Timestamp,
+    AckResult, Content, MessageOutcome, PayloadPosition, QueueId, Sequence, StoredMessage, SubQueue,
+    SubQueueId, Timestamp,
 };
 use bytes::Bytes;
 
@@ -111,17 +111,17 @@ impl PayloadReader<'_> {
     }
 }
 
-/// Removes the chunks that have expired at `now`, and counts them off `budget`. Returns whether that was enough.
+/// Removes the chunks whose messages all ended before `before`, and counts them off `budget`. Returns whether that was enough.
 pub(super) fn remove_expired(
     state: &StateDb,
-    queue: &QueueRecord,
-    now: Timestamp,
+    queue: QueueId,
+    before: Timestamp,
     budget: &mut usize,
 ) -> Result<bool, ReadError> {
-    for row in state.chunks_between(sub_queue_of(queue.id), Sequence(0), Sequence(u64::MAX)) {
+    for row in state.chunks_between(sub_queue_of(queue), Sequence(0), Sequence(u64::MAX)) {
         let (key, row) = row?;
         let last = PayloadPosition(chunk_info(key, &row)?.last.0);
-        if queue.id_expires_at(IdKind::Message, last.time()) > now {
+        if last.time() >= before {
             break;
         }
         if *budget == 0 {

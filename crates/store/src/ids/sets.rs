@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use bbq_types::{IdKey, IdKind, Priority, QueueId, Sequence, Timestamp};
+use bbq_types::{ExpiryKey, IdKey, IdKind, Priority, QueueId, Sequence, Timestamp};
 
 /// The ids of one kind in one queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,6 +50,12 @@ pub type IdUsages = BTreeMap<IdSet, IdUsage>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogKey(pub u128);
 
+impl From<LogKey> for ExpiryKey {
+    fn from(key: LogKey) -> Self {
+        Self { at: key.time(), sequence: key.sequence() }
+    }
+}
+
 impl LogKey {
     /// After every outcome.
     pub const END: Self = Self(u128::MAX);
@@ -62,8 +68,7 @@ impl LogKey {
         Self(Self::new(at, from).0 | u128::from(priority.number() + 1))
     }
 
-    #[must_use]
-    pub fn time(self) -> Timestamp {
+    pub(super) fn time(self) -> Timestamp {
         Timestamp(bbq_types::split_u128(self.0 >> 72)[1])
     }
 

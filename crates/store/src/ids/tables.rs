@@ -92,7 +92,7 @@ impl IdSet {
         }
         let oldest = self.oldest(state)?;
         let expires_at = match state.queue(self.queue)? {
-            Some(queue) => oldest.map(|oldest| queue.id_expires_at(self.kind, oldest.time())),
+            Some(queue) => oldest.map(|oldest| queue.id_expires_at(self.kind, oldest.into())),
             // Rows that were written ahead of a new queue's first checkpoint are not those of a deleted queue.
             None => (self.queue < state.applied()?.1.next_queue).then_some(Timestamp(0)),
         };

@@ -196,7 +196,7 @@ impl<'a> IdWriter<'a> {
     }
 
     /// Merges the levels of `hashes` and rebuilds parts of the filter, as far as this checkpoint has made that due.
-    pub(crate) fn finish(mut self, usages: &IdUsages, cursors: &mut MergeCursors) -> Result<(), ReadError> {
+    pub(crate) fn finish(&mut self, usages: &IdUsages, cursors: &mut MergeCursors) -> Result<(), ReadError> {
         hashes::merge(&mut self.batch, cursors, usages.values().map(|usage| usage.ids).sum())?;
         match to_u64(self.changes.records.len()) {
             0 => Ok(()),

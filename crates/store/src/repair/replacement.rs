@@ -131,7 +131,7 @@ pub(super) fn request_for(state: &StateDb, key: &[u8]) -> Result<Option<(ValueRe
     let mut untracked_from = bounds.cursor.max(first);
     if request.is_for_payloads() {
         // Peers may have removed the expired ones.
-        let kept_from = PayloadPosition::first_at(queue.outcomes_kept_since(state.applied()?.1.now));
+        let kept_from = PayloadPosition::first_at(queue.outcomes_kept_since(state.applied()?.1.now).at);
         untracked_from = first.max(Sequence(kept_from.0));
     }
     let paged = state.bitmaps(sub_queue, &chunk.sequences())?;

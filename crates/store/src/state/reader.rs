@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bbq_types::{
-    Content, IdRecord, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueueId, Timestamp,
+    Content, ExpiryKey, IdRecord, PageEntry, PageId, QueueId, Sequence, StoredMessage, SubQueueId,
 };
 use bytes::Bytes;
 use sled::IVec;
@@ -145,17 +145,17 @@ impl Reader {
         &self,
         set: IdSet,
         usage: IdUsage,
-        since: Timestamp,
+        since: ExpiryKey,
     ) -> Result<Option<IdUsage>, ReadError> {
         self.read(|ReadTransaction { state }| expiry::usage_since(state, set, usage, since))
     }
 
-    /// The earliest time such that the outcomes from before it, in the sets of `usages`, count at least `bytes`. An
-    /// earlier time if those are very many. `None` if a checkpoint has removed some since `usages` were taken.
+    /// The first key such that the outcomes before it, in the sets of `usages`, count at least `bytes`. An
+    /// earlier key if those are very many. `None` if a checkpoint has removed some since `usages` were taken.
     ///
     /// # Errors
     /// Fails if the index is unreadable or corrupt.
-    pub fn eviction_cutoff(&self, usages: &IdUsages, bytes: u64) -> Result<Option<Timestamp>, ReadError> {
+    pub fn eviction_cutoff(&self, usages: &IdUsages, bytes: u64) -> Result<Option<ExpiryKey>, ReadError> {
         self.read(|ReadTransaction { state }| expiry::eviction_cutoff(state, usages, bytes))
     }
 

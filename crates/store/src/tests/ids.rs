@@ -89,7 +89,7 @@ impl Harness {
 
     /// Takes checkpoints that remove the outcomes from before `at`.
     fn evict_before(&mut self, at: u64, checkpoints: usize) {
-        self.model.queues.get_mut(&QUEUE).unwrap().record.outcomes_from = Timestamp(at);
+        self.model.queues.get_mut(&QUEUE).unwrap().record.outcomes_from = Timestamp(at).into();
         for _ in 0..checkpoints {
             self.push(&[]);
             self.dirty_all();
@@ -280,11 +280,14 @@ fn results_stay_out_of_the_index_and_an_eviction_takes_the_oldest() {
     assert!(usage.bytes < 10_000 && usage.outcome_bytes == 100 * each, "{usage:?}");
 
     let reader = harness.store.reader();
-    let cutoff = |bytes| reader.eviction_cutoff(&usages, bytes).unwrap().map(|at| at.0);
+    let cutoff = |bytes| reader.eviction_cutoff(&usages, bytes).unwrap().map(|key| key.sequence.0);
     assert_eq!([1, 40 * each, 40 * each + 1].map(cutoff), [Some(2), Some(41), Some(42)]);
-    let unexpired = reader.usage_since(key(1).into(), usage, Timestamp(11)).unwrap().unwrap();
+    let unexpired = reader.usage_since(key(1).into(), usage, Timestamp(11).into()).unwrap().unwrap();
     assert_eq!(unexpired.outcome_bytes, 90 * each);
-    assert_eq!(reader.eviction_cutoff(&[(key(1).into(), unexpired)].into(), 1).unwrap(), Some(Timestamp(12)));
+    assert_eq!(
+        reader.eviction_cutoff(&[(key(1).into(), unexpired)].into(), 1).unwrap(),
+        Some(bbq_types::ExpiryKey { at: Timestamp(11), sequence: Sequence(12) })
+    );
     harness.evict_before(41, 1);
     assert_eq!(cutoff(1), None, "the usages are out of date");
     assert!(harness.has_results(41..101));

@@ -566,8 +566,8 @@ type QueueSettings struct {
 	MaxInFlightPerKey uint32 `protobuf:"varint,21,opt,name=max_in_flight_per_key,json=maxInFlightPerKey,proto3" json:"max_in_flight_per_key,omitempty"`
 	// Not for FIFO or AT_MOST_ONCE queues. Changing it closes the circuit. Default: none.
 	CircuitBreaker *CircuitBreaker `protobuf:"bytes,22,opt,name=circuit_breaker,json=circuitBreaker,proto3" json:"circuit_breaker,omitempty"`
-	// How long GetMessage knows the outcome of a finished message with an `id`: 1 s to 365 days. While disk space is
-	// short, the oldest outcomes go earlier. Default: 3 days.
+	// How long GetMessage knows the outcome of a finished message with an `id`: 1 s to 365 days. The oldest outcomes
+	// go earlier if they exceed the server's `quotas.outcome_bytes`, or their namespace's quota. Default: 3 days.
 	OutcomeRetention *durationpb.Duration `protobuf:"bytes,23,opt,name=outcome_retention,json=outcomeRetention,proto3" json:"outcome_retention,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache

@@ -242,7 +242,7 @@ fn message_commands() -> Vec<Golden> {
             },
             vec![35, 7, 2, 3, 1, 1, b'r', 4, 2],
         ),
-        (Command::EvictOutcomes { queue, before: Timestamp(5) }, vec![36, 7, 5]),
+        (Command::EvictOutcomes { queue, before: Timestamp(5).into() }, vec![36, 7, 5, 0]),
         (Command::LimitOutcomes { bytes: 5 }, vec![37, 5]),
         (Command::Move { queue, kind: MoveKind::Expired, messages: Vec::new() }, vec![30, 7, 3, 0]),
         (Command::PageOut { queue, sequences: vec![Sequence(2)] }, vec![27, 7, 1, 2]),

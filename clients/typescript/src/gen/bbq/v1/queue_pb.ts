@@ -302,8 +302,8 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   circuitBreaker?: CircuitBreaker | undefined;
 
   /**
-   * How long GetMessage knows the outcome of a finished message with an `id`: 1 s to 365 days. While disk space is
-   * short, the oldest outcomes go earlier. Default: 3 days.
+   * How long GetMessage knows the outcome of a finished message with an `id`: 1 s to 365 days. The oldest outcomes
+   * go earlier if they exceed the server's `quotas.outcome_bytes`, or their namespace's quota. Default: 3 days.
    *
    * @generated from field: google.protobuf.Duration outcome_retention = 23;
    */

@@ -157,7 +157,7 @@ public final class QueueSettings {
 
   /**
    * How long the outcome of a finished message with an id is kept: 1 s to 365 days, 3 days by default. While
-   * disk space is short, the oldest outcomes go earlier.
+   * outcomes exceed the server's budget, the oldest go earlier.
    */
   public QueueSettings outcomeRetention(Duration time) {
     return with("outcome_retention", time);
