@@ -115,10 +115,6 @@ impl Subscribe {
         let [stop, kill] = cancel_on_signals()?;
         let stdout = if self.result { StdoutUse::Result } else { StdoutUse::Print };
         let runner = CommandRunner::new(command, stdout, self.snooze, stop.clone(), output);
-        tokio::spawn(async move {
-            stop.cancelled().await;
-            print_stderr("stopping: no new commands start; interrupt again to kill the running ones");
-        });
         let handler = {
             let runner = Arc::clone(&runner);
             move |delivery| runner.start(delivery)
@@ -136,7 +132,14 @@ impl Subscribe {
         if let Some(count) = self.count {
             work = work.stop_after(count);
         }
-        let worked = work.await;
+        let mut work = std::pin::pin!(work.into_future());
+        let mut worked = stop.run_until_cancelled(&mut work).await;
+        if stop.is_cancelled() {
+            // The worker learns of the stop when it is polled, and the line must not come before that.
+            worked = worked.or_else(|| futures_util::FutureExt::now_or_never(&mut work));
+            print_stderr("stopping: no new commands start; interrupt again to kill the running ones");
+        }
+        let worked = if let Some(worked) = worked { worked } else { work.await };
         let failed_count = runner.finish().await;
         worked?;
         if kill.is_cancelled() {
