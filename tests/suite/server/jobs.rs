@@ -292,7 +292,7 @@ async fn a_publisher_reads_its_dead_letter_without_the_address_of_the_worker() {
 async fn the_budget_or_a_quota_evicts_the_oldest_outcomes_and_no_more() {
     for (setting, remedy) in [
         ("quotas.outcome_bytes=1048576", "quotas.outcome_bytes"),
-        ("quotas.namespaces={'*'={bytes=1048576}}", "quota of bytes"),
+        ("quotas.namespaces.*.bytes=1048576", "quota of bytes"),
     ] {
         let server =
             Setup::new().args(&["--set", setting, "--set", "store.checkpoint_interval_ms=100"]).start().await;

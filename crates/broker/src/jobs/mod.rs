@@ -89,7 +89,7 @@ fn locate<'a>(state: &'a State, queue: QueueId, record: &IdRecord) -> Option<(&'
     state.engine().queue(location.queue).filter(|queue| queue.contains(location.holder)).zip(Some(location))
 }
 
-/// What the replicated state still vouches for of a record. Each node removes the rest in its own time. The record's
+/// Drops a record, or its error text, if that has expired. Each node removes them from its disk in its own time. The record's
 /// message must not be paged.
 pub(crate) fn retained(state: &State, batch: &Batch, key: IdKey, mut record: IdRecord) -> Option<IdRecord> {
     let queue = state.engine().queue(key.queue).filter(|it| record.holder.sequence < it.next_sequence())?;

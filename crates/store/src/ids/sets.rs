@@ -35,7 +35,7 @@ pub struct IdUsage {
     pub bytes: u64,
     /// The number of records.
     pub ids: u64,
-    /// What its outcomes count against the budget, including those that have expired and are not removed yet.
+    /// The size of its outcomes for the budget, including those that have expired and are not removed yet.
     pub outcome_bytes: u64,
     /// The first entry of its log.
     pub oldest: Option<LogKey>,

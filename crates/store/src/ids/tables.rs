@@ -30,7 +30,7 @@ const PURGES: u8 = 4;
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct LogEntry {
-    /// What its outcomes count against the budget.
+    /// The size of its outcomes for the budget.
     pub(super) outcome_bytes: u64,
     /// The exclusive end of a purged range.
     pub(super) purged_until: Option<Sequence>,
