@@ -193,7 +193,15 @@ impl Books {
             to: name.clone(),
             if_replaced: IfReplaced::Skip,
         });
-        let moved = handle.move_messages(self.dead_letters.name.clone(), moves.collect()).await.unwrap();
+        let moved = match handle.move_messages(self.dead_letters.name.clone(), moves.collect()).await {
+            // An earlier redrive has left tombstones behind a dead letter that stayed, and their share is used up.
+            Err(bbq_broker::BrokerError::TooManyDeleted { deleted: 1.., .. })
+                if self.queue.is_short_of_memory =>
+            {
+                return log.count("refused for memory");
+            }
+            moved => moved.unwrap(),
+        };
         log.note("redrives", format_args!("{name}: {moved:?}"));
         let stayed = peek(handle, &self.dead_letters).await;
         let gone = dead_letters.keys().filter(|sequence| !stayed.contains_key(sequence));
