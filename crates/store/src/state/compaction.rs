@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::shared::SharedStateDb;
 use super::{BYTES_PER_FLUSH, StateDb, database, recovery};
 use crate::directory::{self, Directory, compaction_paths, rename};
-use crate::encoding::{page, to_u64};
+use crate::encoding::{chunk, to_u64};
 use crate::error::{Context, OpenError, ReadError, catch_panic};
 use crate::event::Compacted;
 use crate::ids::tables::load_usages;
@@ -57,9 +57,9 @@ const BYTES_PER_SIZE_CHECK: usize = BYTES_PER_FLUSH / 4;
 
 /// The maximum amount of live data to copy.
 #[derive(Clone, Copy)]
-struct CopyLimits {
-    bytes: u64,
-    rows: u64,
+pub(crate) struct CopyLimits {
+    pub(crate) bytes: u64,
+    pub(crate) rows: u64,
 }
 
 /// The sizes at the last failed attempt. The next attempt waits until the live data has halved or the file
@@ -208,18 +208,12 @@ fn disk_usage(state: &StateDb) -> Result<u64, OpenError> {
 }
 
 /// Estimates the size of the live rows. Stops early and returns `None` if they exceed `limits`.
-fn estimate_live_bytes(state: &StateDb, limits: &CopyLimits) -> Result<Option<u64>, ReadError> {
-    // The totals of the queues, ids and pages can rule a copy out without a scan.
-    let mut backlog_bytes: u64 = state.queue_records()?.iter().map(|queue| queue.sub_queues.bytes()).sum();
-    backlog_bytes += load_usages(state)?.values().map(|usage| usage.bytes).sum::<u64>();
-    for row in &state.page_records {
-        let (key, value) = row?;
-        backlog_bytes += page::decode_record(&key, &value).map_or(0, |(_, record)| record.bytes);
-        if backlog_bytes > limits.bytes {
-            break;
-        }
-    }
-    if backlog_bytes > limits.bytes {
+pub(crate) fn estimate_live_bytes(state: &StateDb, limits: &CopyLimits) -> Result<Option<u64>, ReadError> {
+    // The totals of the queues and ids can rule a copy out without a scan. Bodies are in blob files, which are not
+    // copied, so a backlog counts only with the rows of its chunks.
+    let backlog_bytes: u64 = state.queue_records()?.iter().map(|queue| queue.sub_queues.bytes()).sum();
+    let id_bytes: u64 = load_usages(state)?.values().map(|usage| usage.bytes).sum();
+    if id_bytes > limits.bytes || backlog_bytes / to_u64(chunk::VALUE_BYTES_MAX) > limits.rows {
         return Ok(None);
     }
     let mut live_size = 0;

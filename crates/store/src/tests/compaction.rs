@@ -17,7 +17,7 @@ use crate::directory::Directory;
 use crate::env::disk::OsEnv;
 use crate::env::{FaultyDisk, Operation};
 use crate::state::StateDb;
-use crate::state::compaction::{are_equal, copy_rows};
+use crate::state::compaction::{CopyLimits, are_equal, copy_rows, estimate_live_bytes};
 use crate::store::open_with_disk;
 use crate::{OpenError, Reader, StoreOptions, open};
 
@@ -108,6 +108,17 @@ fn mostly_live_database_is_not_compacted() {
     drop(harness);
     let opened = open(path, &compacting()).unwrap();
     assert_eq!(opened.store.compacted(), None);
+}
+
+#[test]
+fn a_backlog_in_blob_files_does_not_rule_a_compaction_out() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = Harness::open(directory.path(), SEED);
+    harness.push(&[crate::tests::lifecycle::create(), crate::tests::lifecycle::publish(1, 1000)]);
+    harness.checkpoint();
+    let state = harness.store.shared.get().unwrap();
+    let bytes = state.queue_records().unwrap()[0].sub_queues.bytes() - 1;
+    assert!(estimate_live_bytes(&state, &CopyLimits { bytes, rows: 10_000 }).unwrap().is_some());
 }
 
 /// A missing, extra or changed row in a copy is detected, for any row of any tree.
