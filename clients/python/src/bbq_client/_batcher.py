@@ -19,10 +19,10 @@ from itertools import chain
 from typing import NamedTuple, Protocol
 
 from . import _tracing, proto
+from ._background import Background
 from ._rpc import Call
 from ._status import refusal_error
 from ._stub import Producer, QueueStub, results_of
-from ._tasks import Background
 from .errors import BbqError, DeadlineExceeded
 
 # Seconds that a message waits for an answer before it is sent beside the calls in flight.

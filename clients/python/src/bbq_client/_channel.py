@@ -15,9 +15,9 @@ import ssl
 from contextlib import suppress
 from dataclasses import replace
 
+from ._background import Background
 from ._credentials import Credentials
 from ._http2 import HANDSHAKE_TIMEOUT, Connection
-from ._tasks import Background
 from .errors import BbqError, CertificateError, Closed, ConnectFailed, DeadlineExceeded, ProfileError
 from .profile import Profile
 

@@ -19,8 +19,8 @@ from queue import Empty
 from typing import NoReturn
 
 from . import _process
+from ._background import has_foreign_tasks
 from ._native import Waiter
-from ._tasks import has_foreign_tasks
 from ._threads import Bridge
 from .errors import Closed
 

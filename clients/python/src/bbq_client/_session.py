@@ -22,10 +22,10 @@ from time import monotonic
 from typing import Protocol, TypedDict
 
 from . import _log, _process, _tracing, proto
+from ._background import Background, Condition
 from ._rpc import Attempt, Backoff
 from ._status import transport_failure
 from ._stub import ITEMS_MAX, QueueStub, nack_request
-from ._tasks import Background, Condition
 from .delivery import PROGRESS_DELAY, AsyncDelivery, Settler
 from .errors import BbqError, Closed, DeadlineExceeded, ReceiptError
 from .message import Nack, Seconds, duration, seconds

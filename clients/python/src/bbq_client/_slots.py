@@ -19,10 +19,10 @@ from time import monotonic
 from typing import NamedTuple, cast
 
 from . import _log
+from ._background import Condition
 from ._handling import Handling, Step
 from ._session import ConsumerOptions, Session, SubscribeOptions
 from ._stub import QueueStub
-from ._tasks import Condition
 from ._threads import HandlerThreads
 from .delivery import AsyncDelivery
 from .errors import Aborted, BbqError, Closed

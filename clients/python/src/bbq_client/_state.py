@@ -17,11 +17,11 @@ from contextlib import suppress
 from typing import Any
 
 from . import _exit, _log, _process, proto
+from ._background import Background
 from ._batcher import Batcher, Limits, Target
 from ._credentials import Credentials
 from ._rpc import Rpc
 from ._stub import QueueStub
-from ._tasks import Background
 from .errors import Closed
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline

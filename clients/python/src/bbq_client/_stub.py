@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 from google.protobuf.message import Message as WireMessage
 
 from . import _process, proto
+from ._background import Condition
 from ._namespaces import namespace_of
 from ._pacing import Pacer
 from ._rpc import Call, Rpc
-from ._tasks import Condition
 from .errors import BbqError, Closed, Internal, ReceiptError
 from .message import Nack, Seconds, duration
 

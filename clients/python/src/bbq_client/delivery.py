@@ -14,8 +14,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 from . import _log, _tracing, proto
+from ._background import Background
 from ._stub import Ack, QueueStub
-from ._tasks import Background
 from ._threads import Bridge, inherited_error
 from .errors import BbqError, Closed, DeadlineExceeded, FailedPrecondition, InvalidArgument, ReceiptError
 from .jobs import PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, encode_value

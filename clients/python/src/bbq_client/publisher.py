@@ -15,9 +15,9 @@ from contextlib import suppress
 from functools import partial
 
 from . import _tracing, proto
+from ._background import Condition
 from ._batcher import Batcher, Limits
 from ._stub import QueueStub
-from ._tasks import Condition
 from .errors import BbqError, Closed
 from .message import Message, Published, to_wire
 

@@ -15,10 +15,10 @@ from time import monotonic
 from typing import cast
 
 from . import _log, _tracing
+from ._background import Background, Condition
 from ._failures import report
 from ._session import Session, SubscribeOptions, check_options
 from ._stub import QueueStub
-from ._tasks import Background, Condition
 from ._threads import inherited_error
 from .delivery import AsyncDelivery
 from .message import Nack

@@ -15,12 +15,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from . import _log
+from ._background import Condition
 from ._handling import Handler, Middleware, steps_of
 from ._native import Hub
 from ._session import ConsumerOptions, Session, check_options
 from ._slots import Shared, Slots
 from ._stub import QueueStub
-from ._tasks import Condition
 from ._threads import Bridge, HandlerThreads
 from .errors import BbqError
 
