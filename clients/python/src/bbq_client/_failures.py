@@ -6,9 +6,12 @@ Invariant: nothing here raises, however the exception's class behaves.
 from __future__ import annotations
 
 import os
+import re
+import sysconfig
 import traceback
 from collections.abc import Iterator
 from itertools import islice
+from typing import NamedTuple
 
 from .errors import Permanent
 from .message import REASON_BYTES_MAX, Nack, Seconds, seconds
@@ -19,10 +22,14 @@ MESSAGE_BYTES_MAX = 512
 CAUSE_BYTES_MAX = 200
 # More causes and frames than this would not fit into a reason.
 CAUSES_MAX, FRAMES_MAX = 4, 30
+# A longer path of a file keeps only its end, in characters.
+PATH_MAX = 100
 # The depth to which causes and exception groups are searched. Causes may form a cycle.
 DEPTH_MAX = 32
 
 _PACKAGE = os.path.dirname(__file__) + os.sep
+_STANDARD_LIBRARY = (sysconfig.get_path("stdlib") + os.sep, "<frozen ")
+_INSTALLED = re.compile(r".*[/\\](?:site|dist)-packages[/\\]")
 
 
 class RetryAfter(Exception):
@@ -81,20 +88,27 @@ def _find_request(error: BaseException | None, depth: int) -> BaseException | No
     return _find_request(error.__cause__, depth - 1)
 
 
-def report(error: BaseException) -> str:
-    """`Type: message`, the application's frames from the innermost, and then the causes. At most 1 KiB."""
-    sections = [[headline(error, MESSAGE_BYTES_MAX), *_frames(error)]]
-    for cause in islice(_causes(error, {id(error)}), CAUSES_MAX):
-        sections.append([f"Caused by {headline(cause, CAUSE_BYTES_MAX)}", *_frames(cause)])
-    if len(sections) == len(sections[0]) == 1:
-        return headline(error, REASON_BYTES_MAX)
+class _Line(NamedTuple):
+    text: str
+    # Lines of a higher rank are left out first.
+    rank: tuple[int, int]
+
+
+def report(error: BaseException, prefix: str = "") -> str:
+    """`Type: message` behind `prefix`, the frames from the innermost, and then the causes. At most 1 KiB."""
+    try:
+        lines = [_Line(prefix + headline(error), (0, -1)), *_frames(error, 0)]
+        for cause in islice(_causes(error, {id(error)}), CAUSES_MAX):
+            lines += [_Line(f"Caused by {headline(cause, CAUSE_BYTES_MAX)}", (1, -1)), *_frames(cause, 1)]
+    except BaseException:
+        lines = []
+    if len(lines) <= 1:
+        return prefix + headline(error, REASON_BYTES_MAX)
     while True:
-        text = "\n".join(line for section in sections for line in section)
-        # Outer frames make room for the causes, but each exception keeps its innermost one.
-        longest = max(reversed(sections), key=len)
-        if len(text.encode(errors="replace")) <= REASON_BYTES_MAX or len(longest) <= 2:
+        text = "\n".join(line.text for line in lines)
+        if len(text.encode(errors="replace")) <= REASON_BYTES_MAX or len(lines) == 1:
             return _cut(text, REASON_BYTES_MAX)
-        longest.pop()
+        del lines[max(range(len(lines)), key=lambda index: (lines[index].rank, index))]
 
 
 def headline(error: BaseException, size: int = MESSAGE_BYTES_MAX) -> str:
@@ -110,14 +124,36 @@ def message_of(error: BaseException) -> str:
         return "<str() failed>"
 
 
-def _frames(error: BaseException) -> list[str]:
-    frames = [(frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__)]
-    lines = (
-        f'  File "{code.co_filename}", line {line}, in {code.co_name}'
-        for code, line in reversed(frames)
-        if not code.co_filename.startswith(_PACKAGE)
-    )
-    return list(islice(lines, FRAMES_MAX))
+def _frames(error: BaseException, tier: int) -> list[_Line]:
+    """The frames from the innermost, without the client's.
+
+    Three rank in `tier`: the application's innermost frame, its outermost, and the place of the error. The
+    application's other frames follow, and those of libraries come last.
+    """
+    frames = [
+        (frame.f_code, line, str(frame.f_globals.get("__name__")).partition(".")[0])
+        for frame, line in reversed(list(traceback.walk_tb(error.__traceback__)))
+        if not frame.f_code.co_filename.startswith(_PACKAGE)
+    ]
+    paths = [code.co_filename for code, _, _ in frames]
+    own = [
+        at
+        for at, path in enumerate(paths)
+        if not path.startswith(_STANDARD_LIBRARY) and not _INSTALLED.match(path)
+    ]
+    if not own and tier == 0:
+        # The application is installed like a library, so each package's innermost frame could be the handler's.
+        packages = [package for _, _, package in frames]
+        own = sorted({len(frames) - 1, *map(packages.index, set(packages))})
+    essential = [*own[:1], *own[-1:], 0]
+    lines = []
+    for at, (code, line, _) in enumerate(frames):
+        rank = (tier, essential.index(at)) if at in essential else (2 if at in own else 3, at)
+        path = _INSTALLED.sub("", code.co_filename)
+        path = path if len(path) <= PATH_MAX else f"...{path[-PATH_MAX:]}"
+        lines.append(_Line(f'  File "{path}", line {line}, in {code.co_name}', rank))
+    kept = sorted(line.rank for line in lines)[:FRAMES_MAX]
+    return [line for line in lines if line.rank in kept]
 
 
 def _causes(error: BaseException, seen: set[int]) -> Iterator[BaseException]:
