@@ -1,7 +1,7 @@
 """The Python client of BBQ, a durable message queue.
 
 Start with `Client.connect()`, or with `AsyncClient.connect()` under asyncio. The client speaks gRPC over
-HTTP/2. All durations are in seconds.
+HTTP/2. `Tasks` turns functions into jobs. All durations are in seconds.
 """
 
 from . import proto
@@ -18,6 +18,7 @@ from .profile import Profile
 from .publisher import AsyncPublisher
 from .settings import CircuitBreaker, RateLimit, RetryBackoff
 from .subscription import AsyncSubscription
+from .tasks import Job, JobContext, JobFailed, ResultLost, Task, TaskCrashed, Tasks, TaskTimeout, current_job
 
 __all__ = [
     "DEADLINE",
@@ -30,6 +31,9 @@ __all__ = [
     "Client",
     "Delivery",
     "Handler",
+    "Job",
+    "JobContext",
+    "JobFailed",
     "JobState",
     "Message",
     "MessageDetails",
@@ -40,11 +44,17 @@ __all__ = [
     "Published",
     "Publisher",
     "RateLimit",
+    "ResultLost",
     "RetryAfter",
     "RetryBackoff",
     "Routes",
     "Snooze",
     "Subscription",
+    "Task",
+    "TaskCrashed",
+    "TaskTimeout",
+    "Tasks",
+    "current_job",
     "proto",
     *_errors,
 ]

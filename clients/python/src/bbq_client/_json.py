@@ -26,8 +26,7 @@ CONTENT_TYPE = {"content-type": "application/json"}
 
 def encode(value: object) -> bytes:
     """Raises ValueError, TypeError or RecursionError for a value that JSON cannot represent."""
-    text = json.dumps(value, default=_simplify, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
-    return text.encode()
+    return _ENCODER.encode(value).encode()
 
 
 def _simplify(value: Any) -> object:
@@ -46,23 +45,29 @@ def _simplify(value: Any) -> object:
 
 
 def decode(body: bytes, kind: Any) -> Any:
-    return _convert(json.loads(body.decode(), parse_constant=_reject), kind, "$")
+    value = _DECODER.decode(body.decode())
+    return value if kind is object else convert(value, kind, "$")
 
 
 def _reject(constant: str) -> NoReturn:
     raise ValueError(f"{constant} is not JSON")
 
 
-def _convert(value: Any, kind: Any, path: str) -> Any:
+# With options, `json.dumps` and `json.loads` would build these again for each call.
+_ENCODER = json.JSONEncoder(default=_simplify, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
+_DECODER = json.JSONDecoder(parse_constant=_reject)
+
+
+def convert(value: Any, kind: Any, path: str) -> Any:
     """Checks a parsed value against the annotation `kind`. `path` locates the value in errors."""
     origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
     if kind is Any or kind is object or isinstance(kind, typing.TypeVar):
         return value
     if origin is typing.Annotated:
-        return _convert(value, arguments[0], path)
+        return convert(value, arguments[0], path)
     # A NewType, or an alias of the `type` statement.
     if not isinstance(origin, type) and (alias := getattr(kind, "__supertype__", None) or _aliased(kind)):
-        return _convert(value, alias, path)
+        return convert(value, alias, path)
     if origin in (typing.Union, UnionType):
         return _convert_union(value, arguments, path)
     if origin is typing.Literal:
@@ -79,12 +84,12 @@ def _convert(value: Any, kind: Any, path: str) -> Any:
         kinds = arguments if is_fixed else (arguments[:1] or (Any,)) * len(items)
         if len(kinds) != len(items):
             raise ValueError(f"{path} must have {len(kinds)} items, not {len(items)}")
-        items = [_convert(item, kinds[index], f"{path}[{index}]") for index, item in enumerate(items)]
+        items = [convert(item, kinds[index], f"{path}[{index}]") for index, item in enumerate(items)]
         return tuple(items) if origin is tuple else items
     if origin in (dict, Mapping):
         key_kind, item_kind = arguments or (Any, Any)
         return {
-            _convert(int(key) if key_kind is int else key, key_kind, path): _convert(
+            convert(int(key) if key_kind is int else key, key_kind, path): convert(
                 item, item_kind, f"{path}.{key}"
             )
             for key, item in _expect(value, dict, path).items()
@@ -101,7 +106,7 @@ def _convert_union(value: Any, kinds: tuple[Any, ...], path: str) -> Any:
     # An exact match comes first, so that 1 stays an int in `float | int`.
     for kind in sorted(kinds, key=lambda kind: kind is not type(value)):
         try:
-            return _convert(value, kind, path)
+            return convert(value, kind, path)
         except ValueError as error:
             errors.append(str(error))
     raise ValueError("; or ".join(errors))
@@ -112,7 +117,7 @@ def _convert_object(value: dict[str, Any], kind: Any, path: str) -> Any:
     kinds, required = _fields(kind)
     if missing := sorted(required - value.keys()):
         raise ValueError(f"{path}.{missing[0]} is missing")
-    return kind(**{key: _convert(value[key], kinds[key], f"{path}.{key}") for key in kinds if key in value})
+    return kind(**{key: convert(value[key], kinds[key], f"{path}.{key}") for key in kinds if key in value})
 
 
 @lru_cache(maxsize=256)

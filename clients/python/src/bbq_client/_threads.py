@@ -299,6 +299,16 @@ class LoopThread(Bridge):
             self._stopping.add_done_callback(lambda task: self.loop.stop())
 
 
+def shared_loop(owner: str) -> LoopThread:
+    """The loop of `owner` in this process, started on first use. It stops when the process exits."""
+    threads: dict[str, LoopThread] = _process.current().threads
+    if (thread := threads.get(owner)) is None:
+        started = LoopThread()
+        if (thread := threads.setdefault(owner, started)) is not started:
+            started.stop()
+    return thread
+
+
 async def _cancel_all() -> None:
     tasks = asyncio.all_tasks() - {asyncio.current_task()}
     for task in tasks:

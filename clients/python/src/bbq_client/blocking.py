@@ -24,7 +24,7 @@ from ._handling import Handler, Middleware
 from ._native import Hub, relay
 from ._session import ConsumerOptions, SubscribeOptions
 from ._signals import stopped_by_signals
-from ._threads import LoopThread, inherited_error
+from ._threads import LoopThread, inherited_error, shared_loop
 from .client import BYTES_MAX, DEADLINE, AsyncClient
 from .delivery import Delivery
 from .errors import Closed, LoopStopped, ReceiptError
@@ -66,6 +66,13 @@ class Client:
         """
         return cls(profile, wait=wait)
 
+    @classmethod
+    def _unconnected(cls, profile: Profile | str | os.PathLike[str] | None) -> Client:
+        """A client whose first call connects, within that call's deadline."""
+        client = cls.__new__(cls)
+        client._client = AsyncClient(profile if isinstance(profile, Profile) else Profile.find(profile))
+        return client
+
     @property
     def _thread(self) -> LoopThread:
         """The thread of this process, started on first use."""
@@ -75,10 +82,7 @@ class Client:
             return thread
         if identity.is_closed:
             raise LoopStopped("the client is closed", unprocessed=True)
-        started = LoopThread()
-        if (thread := process.threads.setdefault(identity.id, started)) is not started:
-            started.stop()
-        return thread
+        return shared_loop(identity.id)
 
     def _run(self, call: Coroutine[Any, Any, Result]) -> Result:
         try:

@@ -17,8 +17,8 @@ from . import _log, _tracing, proto
 from ._background import Background
 from ._stub import Ack, QueueStub
 from ._threads import Bridge, inherited_error
-from .errors import BbqError, Closed, DeadlineExceeded, FailedPrecondition, InvalidArgument, ReceiptError
-from .jobs import PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, encode_value
+from .errors import BbqError, Closed, DeadlineExceeded, FailedPrecondition, ReceiptError
+from .jobs import RESULT_BYTES_MAX, encode_progress, encode_value
 from .message import Message, Nack, Published, Received, Routes, Seconds, duration, routes, to_wire
 
 Result = TypeVar("Result")
@@ -216,13 +216,7 @@ class AsyncDelivery(Received):
 
     def _store_progress(self, value: object) -> bool:
         """Returns whether the settler has to be told. Thread-safe."""
-        try:
-            encoded = encode_value(value)
-        except (ValueError, TypeError, RecursionError) as error:
-            raise InvalidArgument(f"the progress cannot be encoded: {error}") from error
-        if len(encoded) > PROGRESS_BYTES_MAX:
-            raise InvalidArgument(f"the progress has {len(encoded)} bytes; the limit is {PROGRESS_BYTES_MAX}")
-        self._progress = encoded
+        self._progress = encode_progress(value)
         if self._is_progress_due or self.is_settled or not self.id or not self.receipt:
             return False
         self._is_progress_due = True

@@ -12,7 +12,7 @@ from typing import Any, Literal, TypeVar, cast, overload
 
 from . import _json, proto
 from ._stub import QueueStub
-from .errors import DeadlineExceeded
+from .errors import DeadlineExceeded, InvalidArgument
 from .message import Message, Seconds, duration, from_wire, parse_json, seconds
 
 Value = TypeVar("Value")
@@ -166,6 +166,17 @@ def encode_value(value: object) -> bytes:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     return value.encode() if isinstance(value, str) else _json.encode(value)
+
+
+def encode_progress(value: object) -> bytes:
+    """Raises InvalidArgument if the value cannot be encoded, or is too large."""
+    try:
+        encoded = encode_value(value)
+    except (ValueError, TypeError, RecursionError) as error:
+        raise InvalidArgument(f"the progress cannot be encoded: {error}") from error
+    if len(encoded) > PROGRESS_BYTES_MAX:
+        raise InvalidArgument(f"the progress has {len(encoded)} bytes; the limit is {PROGRESS_BYTES_MAX}")
+    return encoded
 
 
 async def wait_until_finished(stub: QueueStub, queue: str, id: str, timeout: Seconds | None) -> MessageStatus:

@@ -1,7 +1,8 @@
 """Helpers for testing code that uses BBQ. See docs/guides/testing.md.
 
 A `RecordingDelivery` needs no server and records how it is settled. `run_handler` runs a handler on one, as a
-worker does. `EphemeralServer` starts a real server for integration tests.
+worker does. For tasks, there are `record_jobs` and `run_inline`.
+`EphemeralServer` starts a real server for integration tests.
 
 Invariant: nothing here reads BBQ_URL, BBQ_PROFILE or the credential variables, so a test cannot reach
 production.
@@ -24,21 +25,25 @@ from . import _process, proto
 from ._handling import Handler, Handling, Middleware, steps_of
 from ._native import Hub
 from ._stub import Ack, QueueStub
-from ._threads import Bridge, HandlerThreads, LoopThread
+from ._threads import Bridge, HandlerThreads, shared_loop
 from .blocking import Client
 from .client import DEADLINE
 from .delivery import AsyncDelivery, Delivery, Settler
 from .message import Message, Received, seconds, to_wire
 from .profile import Profile
+from .tasks._testing import RecordedJob, record_jobs, run_inline
 
 __all__ = [
     "AsyncRecordingDelivery",
     "EphemeralServer",
     "Outcome",
     "Publication",
+    "RecordedJob",
     "RecordingDelivery",
+    "record_jobs",
     "run_handler",
     "run_handler_async",
+    "run_inline",
 ]
 
 # The lease of a built delivery, in seconds.
@@ -165,7 +170,7 @@ class RecordingDelivery(Delivery):
 
     def __init__(self, message: Message | bytes | str = b"", **options: Unpack[DeliveryOptions]) -> None:
         self._recording = AsyncRecordingDelivery(message, **options)
-        super().__init__(self._recording, _shared_thread())
+        super().__init__(self._recording, shared_loop(__name__))
 
     @property
     def outcome(self) -> Outcome:
@@ -175,15 +180,6 @@ class RecordingDelivery(Delivery):
         return self._recording.outcome
 
 
-def _shared_thread() -> LoopThread:
-    """The event loop of all blocking deliveries. It stops when the process exits."""
-    threads = _process.current().threads
-    if __name__ not in threads:
-        threads[__name__] = LoopThread()
-    thread: LoopThread = threads[__name__]
-    return thread
-
-
 def run_handler(
     handler: Handler,
     delivery: RecordingDelivery | AsyncRecordingDelivery,
@@ -191,7 +187,7 @@ def run_handler(
     middleware: Sequence[Middleware] = (),
 ) -> Outcome:
     """Runs a handler of any kind on a delivery, with the worker's own code, and returns the outcome."""
-    thread = _shared_thread()
+    thread = shared_loop(__name__)
     return thread.run(_handle(handler, delivery, middleware, HandlerThreads(thread, Hub.current())))
 
 

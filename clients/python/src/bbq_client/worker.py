@@ -50,7 +50,7 @@ class Worker:
             raise TypeError("pass a queue and a handler, or a dict with a handler for each queue")
         check_options(options)
         self._steps = {name: steps_of(each, middleware) for name, each in queue.items()}
-        self._concurrency = _concurrency_by_queue(list(queue), concurrency)
+        self._concurrency = concurrency_by_queue(list(queue), concurrency)
         self._grace, self._options = grace, options
         self._queues: list[Slots] = []
         self._changed = Condition()
@@ -130,7 +130,7 @@ class Worker:
                 _log.warning("the worker has stopped, but the handlers of %s still run", running)
 
 
-def _concurrency_by_queue(queues: list[str], concurrency: int | Mapping[str, int]) -> dict[str, int]:
+def concurrency_by_queue(queues: list[str], concurrency: int | Mapping[str, int]) -> dict[str, int]:
     given = concurrency if isinstance(concurrency, Mapping) else dict.fromkeys(queues, concurrency)
     for queue, count in given.items():
         if queue not in queues:

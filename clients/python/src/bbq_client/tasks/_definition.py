@@ -1,0 +1,206 @@
+"""A task's options, and the calls of its function and its hook in the current process.
+
+Invariant: once the function has returned, its value cannot fail the job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import random
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any, NamedTuple, TypedDict
+
+from .. import _json, _log, proto
+from .._failures import headline, nack_for, report
+from .._handlers import check_handler, finish, may_hold_work
+from .._threads import shared_loop
+from ..errors import FailedPrecondition
+from ..message import Nack, Seconds, seconds
+from ..settings import RetryBackoff
+from ._codec import Codec, parse_arguments
+from ._context import CURRENT, JobContext
+
+# The server's limit on a kind.
+NAME_BYTES_MAX = 128
+# Seconds between checks of a running job for a timeout, a cancel or a lost lease.
+POLL_INTERVAL = 0.1
+
+TaskMiddleware = Callable[[JobContext, Callable[[], None]], object]
+"""Wraps each attempt, in the task's process. Its second argument runs the task, and raises as that does."""
+
+
+class TaskOptions(TypedDict, total=False):
+    """The keyword arguments of `Tasks.task`."""
+
+    name: str
+    """The `kind` of its messages: 1 to 128 bytes. Default: the function's name, without its module."""
+    queue: str
+    """Default: the `queue` of `Tasks`."""
+    attempts: int | None
+    """How often a job may start, including crashes: 1 to the queue's `max_attempts`, which is the default."""
+    backoff: Seconds | RetryBackoff | None
+    """The delay before the first retry, which then doubles, or a `RetryBackoff`. Default: the queue's."""
+    timeout: Seconds | None
+    """The time after which an attempt fails with `TaskTimeout`. Default: none."""
+    retry_on: type[BaseException] | tuple[type[BaseException], ...]
+    """Any other exception of the task fails the job at once. Default: all are retried."""
+    on_failure: Callable[[JobContext, BaseException], object] | None
+    """Called before a job becomes a dead letter. It may be async; its exceptions are only logged."""
+
+
+class Failure(NamedTuple):
+    """A failed attempt: its exception, and the nack that it gets if attempts are left."""
+
+    error: BaseException
+    nack: Nack
+
+    @classmethod
+    def of(cls, error: BaseException) -> Failure:
+        nack, kind = nack_for(error), type(error)
+        # As in Python's tracebacks, so that a reader of the outcome can tell which class it was.
+        is_qualified = kind.__module__ not in ("builtins", JobContext.__module__)
+        prefix = f"{kind.__module__}.{kind.__qualname__}".removesuffix(kind.__name__) if is_qualified else ""
+        return cls(error, nack if nack.snooze else replace(nack, reason=report(error, prefix)))
+
+
+@dataclass
+class Definition:
+    """See `TaskOptions`."""
+
+    function: Callable[..., Any]
+    middleware: Sequence[TaskMiddleware]
+    name: str
+    queue: str
+    attempts: int | None = None
+    backoff: Seconds | RetryBackoff | None = None
+    timeout: Seconds | None = None
+    retry_on: type[BaseException] | tuple[type[BaseException], ...] = BaseException
+    on_failure: Callable[[JobContext, BaseException], object] | None = None
+
+    def __post_init__(self) -> None:
+        check_handler(self.function, f"task {self.name}")
+        if not 0 < len(self.name.encode()) <= NAME_BYTES_MAX or not self.name.isprintable():
+            raise ValueError(f"the task name {self.name!r} must have 1 to {NAME_BYTES_MAX} printable bytes")
+        if self.attempts is not None and (type(self.attempts) is not int or self.attempts < 1):
+            raise ValueError(f"task {self.name} has attempts={self.attempts!r}; it must be at least 1")
+        self.time_limit = math.inf if self.timeout is None else seconds(self.timeout)
+        if not self.time_limit > 0:
+            raise ValueError(f"task {self.name} has timeout={self.timeout}; it must be positive, or None")
+        if not (self.retry_delay(2) or 0) >= 0:
+            raise ValueError(f"task {self.name} has backoff={self.backoff}; it must not be negative")
+        classes = self.retry_on if isinstance(self.retry_on, tuple) else (self.retry_on,)
+        if not all(isinstance(each, type) for each in classes):
+            raise TypeError(f"retry_on of task {self.name} must be an exception class, or a tuple of them")
+        if self.on_failure is not None:
+            try:
+                inspect.signature(self.on_failure, follow_wrapped=False).bind(None, None)
+            except TypeError:
+                raise TypeError(f"on_failure of task {self.name} must take the job and the error") from None
+
+    @cached_property
+    def codec(self) -> Codec:
+        """Created on first use, because annotations may name classes that are defined after the task."""
+        return Codec(self.name, self.function)
+
+    def check_queue(self, settings: proto.QueueSettings) -> None:
+        """Raises FailedPrecondition if the queue would overrule one of the options."""
+        queue_limit = seconds(settings.processing_timeout) or math.inf
+        if self.attempts and 0 < settings.max_attempts < self.attempts:
+            conflict = f"{self.attempts} attempts, but its queue's max_attempts is {settings.max_attempts}"
+        elif self.attempts and settings.HasField("circuit_breaker"):
+            conflict = "its own attempts, which an outage would use up despite its queue's circuit breaker"
+        elif queue_limit < self.time_limit < math.inf:
+            conflict = (
+                f"a timeout of {self.time_limit:g} s, but its queue's processing_timeout is {queue_limit:g} s"
+            )
+        else:
+            return
+        raise FailedPrecondition(
+            f"task {self.name} has {conflict}; change the task, or the queue {self.queue}"
+        )
+
+    def retry_delay(self, attempt: int) -> float | None:
+        """The seconds to wait after this attempt, with the server's defaults and jitter. None: the queue's."""
+        if self.backoff is None:
+            return None
+        backoff = self.backoff if isinstance(self.backoff, RetryBackoff) else RetryBackoff(self.backoff)
+        initial = seconds(backoff.initial)
+        longest = max(initial, 3600) if backoff.max is None else seconds(backoff.max)
+        # The bound on the exponent prevents an OverflowError.
+        delay = initial * (backoff.multiplier or 2) ** min(attempt - 1, 100)
+        return min(delay * random.uniform(1, 1.5), longest)
+
+    def run(self, job: JobContext) -> bytes | None | Failure:
+        """Runs one attempt. Returns its encoded result, or its failure."""
+        values: list[object] = []
+        token = CURRENT.set(job)
+        try:
+            self._load_arguments(job)
+            self._call(job, values, 0)
+        except BaseException as error:
+            failure = Failure.of(error)
+            # RetryAfter and Snooze have a delay, and ask for a retry whatever `retry_on` says.
+            if failure.nack.delay is None and not isinstance(error, self.retry_on):
+                return Failure(error, replace(failure.nack, dead_letter=True))
+            return failure
+        finally:
+            CURRENT.reset(token)
+        try:
+            return _json.encode(values[-1]) if values and values[-1] is not None else None
+        except Exception as error:
+            _log.warning(
+                "%s: the result of %s is not JSON, and is not kept", job.queue, job._label, error=error
+            )
+            return f"not JSON: {headline(error)}".encode()
+
+    def run_hook(self, job: JobContext, error: BaseException) -> None:
+        assert self.on_failure is not None
+        with suppress(Exception):
+            self._load_arguments(job)
+        token = CURRENT.set(job)
+        try:
+            try:
+                raise error
+            except BaseException:
+                # In this block, `logging.exception` and error trackers find the error by themselves.
+                _wait_for(self.on_failure(job, error), None)
+        except BaseException as raised:
+            _log.warning("%s: on_failure of %s has failed", job.queue, job._label, error=raised)
+        finally:
+            CURRENT.reset(token)
+
+    def _load_arguments(self, job: JobContext) -> None:
+        # In two steps, so that the hook sees arguments that do not fit their annotations.
+        job.args, job.kwargs = parse_arguments(job.body)
+        job.args, job.kwargs = self.codec.convert(job.args, job.kwargs)
+
+    def _call(self, job: JobContext, values: list[object], depth: int) -> None:
+        if depth == len(self.middleware):
+            values.append(_wait_for(self.function(*job.args, **job.kwargs), job))
+        elif may_hold_work(self.middleware[depth](job, partial(self._call, job, values, depth + 1))):
+            raise TypeError("the middleware of tasks must be a plain function that calls its second argument")
+
+
+def _wait_for(value: object, job: JobContext | None) -> object:
+    """Awaits what an async function has returned, and cancels it with `job`.
+
+    All tasks of a process share one loop, so that they can share connection pools. It is not the client's,
+    where a task that blocks would stop the heartbeats.
+    """
+    if not may_hold_work(value):
+        return value
+    return shared_loop(__name__).run(_supervise(value, job)).result()
+
+
+async def _supervise(work: object, job: JobContext | None) -> asyncio.Task[object]:
+    task = asyncio.create_task(finish(work))
+    while not task.done():
+        await asyncio.wait([task], timeout=POLL_INTERVAL)
+        if job is not None and not task.done() and not task.cancelling() and job.is_cancelled:
+            task.cancel()
+    return task

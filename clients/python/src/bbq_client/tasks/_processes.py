@@ -1,0 +1,298 @@
+"""Runs tasks in child processes, while the parent holds their leases.
+
+Each slot of a queue has one child, with a socket of its own. Pools such as Pebble and `concurrent.futures` share
+a channel among their children, so one death can break the pool, and they carry neither progress nor cancels.
+
+Invariants:
+- A child is a new interpreter, never a fork of the parent, which has threads.
+- A child leads a process group. Whatever ends the child or the parent ends that group.
+- A child that has not answered a request is killed, so an answer always belongs to the latest request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import math
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from multiprocessing.connection import Connection, Pipe
+from queue import SimpleQueue
+from typing import Any
+
+from .. import _exit, _log, _tracing, proto
+from .._failures import Snooze, headline
+from ..blocking import Client
+from ..delivery import Delivery
+from ..errors import Aborted
+from ..jobs import encode_progress
+from ..message import Received
+from ._context import JobContext, TaskCrashed
+from ._definition import POLL_INTERVAL, Definition, Failure
+from ._django import with_fresh_connections
+from ._runner import SNOOZE_MIN, Runner, exhausted, fail, timed_out
+
+# Seconds that a child gets to import the application, to run a hook, and to run its exit handlers.
+START_TIMEOUT, HOOK_TIMEOUT, EXIT_TIMEOUT = 300.0, 60.0, 2.0
+
+_BOOTSTRAP = f"import sys; sys.path[:] = sys.argv[3:]; from {__name__} import serve; serve()"
+
+
+@dataclass(frozen=True)
+class Processes:
+    """Makes `Tasks.work` run its tasks in child processes, as `bbq-worker --processes` does. Not on Windows.
+
+    Attributes:
+        load: Returns the `Tasks` in a child. It is pickled, so it must be in a module other than `__main__`.
+        max_jobs: A child is replaced after this many attempts. Default: 0, which means never.
+    """
+
+    load: Callable[[], Any]
+    max_jobs: int = 0
+
+
+class ChildError(Exception):
+    """Stands for a task's exception in the parent's log. Exceptions cannot be pickled reliably."""
+
+
+class ProcessRunner(Runner):
+    def __init__(
+        self, tasks: Mapping[str, Definition], client: Client, options: Processes, count: int
+    ) -> None:
+        super().__init__(tasks)
+        self._max_jobs = options.max_jobs or math.inf
+        self._children = [_Child(options.load, client) for _ in range(count)]
+        self._idle: SimpleQueue[_Child] = SimpleQueue()
+
+    def start(self) -> None:
+        """Raises Aborted if a child cannot load the tasks."""
+        for child in self._children:
+            child.spawn()
+        for child in self._children:
+            child.ensure_ready()
+            self._idle.put(child)
+
+    def close(self) -> None:
+        for child in self._children:
+            child.close()
+        deadline = time.monotonic() + EXIT_TIMEOUT
+        for child in self._children:
+            child.stop(deadline - time.monotonic())
+
+    def _attempt(self, task: Definition, delivery: Delivery) -> bytes | None:
+        child = self._idle.get()
+        try:
+            outcome = exhausted(task, delivery) or _run(child, task, delivery)
+            if isinstance(outcome, Failure):
+                raise fail(task, delivery, outcome, lambda: _run_hook(child, delivery, outcome.error))
+            return outcome
+        except Aborted as error:
+            # No child could start, for example because the code on disk is broken. The job is not at fault.
+            _log.warning("%s: %s is put back: %s", delivery.queue, delivery._label, error)
+            raise Snooze(SNOOZE_MIN) from None
+        finally:
+            if child.requests >= self._max_jobs:
+                child.stop(EXIT_TIMEOUT)
+            self._idle.put(child)
+
+
+def _run(child: _Child, task: Definition, delivery: Delivery) -> bytes | None | Failure:
+    try:
+        outcome: bytes | None | Failure = child.call(delivery, None, task.time_limit)
+    except TimeoutError:
+        return timed_out(task)
+    except TaskCrashed as error:
+        return Failure.of(error.with_traceback(None))
+    return outcome
+
+
+def _run_hook(child: _Child, delivery: Delivery, error: BaseException) -> None:
+    try:
+        child.call(delivery, error, HOOK_TIMEOUT)
+    except (TimeoutError, TaskCrashed) as raised:
+        _log.warning("%s: on_failure of %s has failed: %s", delivery.queue, delivery._label, raised)
+
+
+class _Child:
+    """The parent's end of a slot. It starts another process when the last one is gone."""
+
+    def __init__(self, load: Callable[[], Any], client: Client) -> None:
+        self._setup = load, client
+        self._process: subprocess.Popen[bytes] | None = None
+        self._is_ready = self._is_closed = False
+        self.requests = 0
+
+    def spawn(self) -> None:
+        (self._socket, socket), (lifeline, self._lifeline) = Pipe(), Pipe(duplex=False)
+        with socket, lifeline:
+            inherited = socket.fileno(), lifeline.fileno()
+            command = [sys.executable, "-P", "-c", _BOOTSTRAP, *map(str, inherited), *map(str, sys.path)]
+            # In its own session, it does not get the terminal's Ctrl+C.
+            self._process = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, pass_fds=inherited, start_new_session=True
+            )
+        self._socket.send(self._setup)
+
+    def ensure_ready(self) -> None:
+        if self._is_ready and self._process is not None and self._process.poll() is not None:
+            # It died while it was idle.
+            self.stop(0)
+        try:
+            if self._process is None and not self._is_closed:
+                self.spawn()
+            if not self._is_ready:
+                self._answer(None, START_TIMEOUT)
+                self._is_ready = True
+        except (OSError, TaskCrashed) as error:
+            raise Aborted(f"cannot start a child process: {error}; see the log for its error") from None
+
+    def call(self, delivery: Delivery, error: BaseException | None, timeout: float) -> Any:
+        """Runs the task or, with an `error`, its hook. Raises TimeoutError, TaskCrashed or Aborted."""
+        self.ensure_ready()
+        if delivery.is_lost:
+            raise asyncio.CancelledError
+        self.requests += 1
+        # `_answer` finds out why the child does not read.
+        with suppress(OSError):
+            self._socket.send((delivery.queue, delivery._wire.SerializeToString(), _tracing.headers(), error))
+        return self._answer(delivery, timeout)
+
+    def _answer(self, delivery: Delivery | None, timeout: float) -> Any:
+        deadline = time.monotonic() + timeout
+        while time.monotonic() < deadline and not (delivery and delivery.is_lost):
+            try:
+                if not self._socket.poll(POLL_INTERVAL):
+                    # A process that the task has forked can keep the socket of a dead child open.
+                    if self._process is None or self._process.poll() is not None:
+                        raise EOFError
+                    continue
+                kind, value = self._socket.recv()
+                if kind == "done" or delivery is None:
+                    return value
+                if kind == "progress":
+                    delivery.report_progress(value)
+                else:
+                    self._socket.send(delivery.is_cancelled)
+            except (EOFError, OSError):
+                code = self.stop(EXIT_TIMEOUT)
+                how = (
+                    f"exited with code {code}"
+                    if code >= 0
+                    else f"got signal {-code} ({signal.strsignal(-code)})"
+                )
+                raise TaskCrashed(f"the child process {how}") from None
+        self.stop(0)
+        raise TimeoutError(f"no answer within {timeout:g} s")
+
+    def close(self) -> None:
+        """Asks the process to exit, and prevents another."""
+        self._is_closed = True
+        if self._process is not None:
+            self._socket.close()
+
+    def stop(self, patience: float) -> int:
+        """Kills the process and its group, once it has exited or after `patience` seconds. Returns its code."""
+        process, self._process, self._is_ready, self.requests = self._process, None, False, 0
+        if process is None:
+            return 0
+        if patience > 0:
+            self._socket.close()
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(patience)
+        with suppress(OSError):
+            os.killpg(process.pid, signal.SIGKILL)
+        self._socket.close()
+        self._lifeline.close()
+        return process.wait()
+
+
+class _RemoteLease:
+    """The child's end of one request. Threads of the task may use it, also after the task has returned."""
+
+    is_lost = False
+
+    def __init__(self, parent: Connection) -> None:
+        self._parent, self._lock = parent, threading.Lock()
+
+    @property
+    def is_cancelled(self) -> bool:
+        with self._lock:
+            if self.is_lost:
+                return True
+            self._parent.send(("is_cancelled", None))
+            return bool(self._parent.recv())
+
+    def report_progress(self, value: object) -> None:
+        with self._lock:
+            if not self.is_lost:
+                self._parent.send(("progress", encode_progress(value)))
+
+    def finish(self, outcome: object) -> None:
+        with self._lock:
+            self.is_lost = True
+            self._parent.send(("done", outcome))
+
+
+def serve() -> None:
+    """The main function of a child."""
+    socket, lifeline = map(int, sys.argv[1:3])
+    del sys.argv[1:]
+    _tie_to_parent(lifeline)
+    os.set_inheritable(socket, False)
+    parent, pid, raised = Connection(socket), os.getpid(), None
+    load, client = parent.recv()
+    tasks = load()
+    tasks.client = client
+    parent.send(("done", None))
+    with suppress(EOFError):
+        while True:
+            queue, wire, trace, error = parent.recv()
+            message, lease = Received(queue, proto.Delivery.FromString(wire)), _RemoteLease(parent)
+            task: Definition = tasks._definitions[message.kind]
+            job, outcome = JobContext(message, lease, task.attempts), None
+            with _tracing.use_context(_tracing.context_of(proto.Message(attributes=dict(trace)))):
+                if error is None:
+                    outcome = with_fresh_connections(task.run, job)
+                else:
+                    # The hook gets the task's own exception, which has stayed in this process.
+                    is_own = raised is not None and isinstance(error, ChildError)
+                    with_fresh_connections(task.run_hook, job, raised if is_own else error)
+            raised = outcome.error if isinstance(outcome, Failure) else None
+            if os.getpid() != pid:
+                _exit.end_forked_child(raised)
+            lease.finish(_portable(outcome) if isinstance(outcome, Failure) else outcome)
+
+
+def _portable(failure: Failure) -> Failure:
+    error = ChildError(headline(failure.error))
+    error.add_note("".join(traceback.format_exception(failure.error)).rstrip())
+    return Failure(error, failure.nack)
+
+
+def _tie_to_parent(lifeline: int) -> None:
+    """Leaves it to the parent to end this process, by a signal or by its own death."""
+    import fcntl
+
+    # The kernel signals this group when the parent's end of the pipe closes. On Linux the signal is SIGKILL,
+    # which also ends a task that holds the GIL.
+    if hasattr(fcntl, "F_SETSIG"):
+        fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
+    else:
+        signal.signal(signal.SIGIO, lambda *_: os.killpg(0, signal.SIGKILL))
+    fcntl.fcntl(lifeline, fcntl.F_SETOWN, -os.getpid())
+    fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
+    # systemd sends SIGTERM to every process of a service, but the task is owed its grace period. SIG_IGN would
+    # be inherited by the programs that the task starts.
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+    # A killed process would lose its buffered output.
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)

@@ -1,0 +1,325 @@
+"""The public classes: `Tasks` declares tasks and runs them, a `Task` enqueues, and a `Job` is one such call.
+
+Invariant: declaring a task reads no profile, opens no connection and starts no thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import secrets
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from datetime import datetime
+from typing import Any, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+
+from .. import _json, proto
+from .._handlers import check_handler, is_async
+from ..blocking import Client
+from ..errors import FailedPrecondition, NotFound, PermissionDenied
+from ..jobs import Cancellation, MessageStatus
+from ..message import Message, Seconds, seconds
+from ..profile import Profile
+from ..worker import CONCURRENCY, GRACE, concurrency_by_queue
+from ._definition import Definition, TaskMiddleware, TaskOptions
+from ._processes import Processes, ProcessRunner
+from ._runner import Runner, ThreadRunner
+
+Parameters = ParamSpec("Parameters")
+Result = TypeVar("Result")
+
+
+class EnqueueOptions(TypedDict, total=False):
+    """The keyword arguments of `Task.using`. `Message` describes all but `queue`."""
+
+    queue: str
+    id: str
+    """Default: a random one. An empty id saves the server's record of the job, and so its result."""
+    replace: bool
+    delay: Seconds | None
+    deliver_at: datetime | None
+    priority: int
+    time_to_live: Seconds | None
+    ordering_key: str
+    fairness_key: str
+    deduplication_id: str
+    attributes: dict[str, str]
+
+
+class JobFailed(Exception):
+    """A job has finished without succeeding. `status.state` says how, and `status.last_error` why."""
+
+    def __init__(self, status: MessageStatus) -> None:
+        super().__init__(status)
+        self.status = status
+
+    def __str__(self) -> str:
+        status = self.status
+        return f"job {status.id} [{status.kind}] is {status.state}: {status.last_error}".removesuffix(": ")
+
+
+class ResultLost(Exception):
+    """A job has succeeded, but its result was not JSON, exceeded 16 KiB, or found no room on the server."""
+
+
+class Job(Generic[Result]):
+    """One enqueued call. Its methods raise MessageNotFound after the queue's `outcome_retention`.
+
+    Attributes:
+        id: With it, `Task.job` finds the job again in any process.
+        queue: The name of its queue.
+        duplicate: Nothing was stored: an unfinished job has this `id`, or the `deduplication_id` was known.
+    """
+
+    def __init__(self, task: Task[..., Result], id: str) -> None:
+        self._task, self.id, self.queue, self.duplicate = task, id, task.queue, False
+
+    def __repr__(self) -> str:
+        return f"<job {self.id} [{self._task.name}] of {self.queue}>"
+
+    def status(self) -> MessageStatus:
+        """Returns its state, attempts, progress and last error."""
+        return self._task._tasks._prompt_client.get_message(self.queue, self.id)
+
+    def cancel(self) -> Cancellation:
+        """Removes it if it waits, and asks it to stop if it runs."""
+        return self._task._tasks._prompt_client.cancel_message(self.queue, self.id)
+
+    def result(self, timeout: Seconds | None = None) -> Result:
+        """Waits through all attempts, and returns the task's value.
+
+        Raises JobFailed, ResultLost, or TimeoutError after `timeout` seconds, which does not cancel the job.
+        """
+        return self._value_of(self._task._tasks.client.wait_for_message(self.queue, self.id, timeout))
+
+    async def result_async(self, timeout: Seconds | None = None) -> Result:
+        """Like `result`, under asyncio."""
+        client = self._task._tasks.client._client
+        return self._value_of(await client.wait_for_message(self.queue, self.id, timeout))
+
+    def _value_of(self, status: MessageStatus) -> Result:
+        if status.state != "succeeded":
+            raise JobFailed(status)
+        if status.result_dropped:
+            raise ResultLost(
+                f"{self} has succeeded, but its result exceeded 16 KiB or the server had no room"
+            )
+        try:
+            return cast(Result, self._task._definition.codec.decode_result(status.result))
+        except ValueError:
+            raise ResultLost(
+                f"{self} has succeeded, but its result is not JSON: {status.result[:200]!r}"
+            ) from None
+
+
+class Task(Generic[Parameters, Result]):
+    """A function that can be enqueued. Create it with `Tasks.task`.
+
+    Attributes:
+        name: The `kind` of its messages.
+        queue: The queue that `enqueue` publishes to.
+    """
+
+    def __init__(self, tasks: Tasks, definition: Definition, options: EnqueueOptions) -> None:
+        functools.update_wrapper(self, definition.function, updated=())
+        self._tasks, self._definition, self._options = tasks, definition, options
+        self.name, self.queue = definition.name, options.get("queue", definition.queue)
+
+    def __call__(self, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Any:
+        """Calls the function itself, without a job."""
+        return self._definition.function(*args, **kwargs)
+
+    def using(self, **options: Unpack[EnqueueOptions]) -> Task[Parameters, Result]:
+        """Returns this task with options for its jobs: `welcome.using(delay=60).enqueue(7)`."""
+        _check_options(options, EnqueueOptions)
+        return Task(self._tasks, self._definition, {**self._options, **options})
+
+    def message(self, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Message:
+        """Returns the call as a message, for `publish_all` or a schedule. It has an id only from `using`."""
+        options: dict[str, Any] = {**self._options}
+        options.pop("queue", None)
+        options["attributes"] = {**_json.CONTENT_TYPE, **options.get("attributes", {})}
+        return Message(self._definition.codec.encode(args, kwargs), kind=self.name, **options)
+
+    def enqueue(self, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Job[Result]:
+        """Returns once the server has stored the call. It does not wait for a database transaction.
+
+        Raises InvalidArgument if the arguments are not JSON or do not fit the function, and otherwise like
+        `Client.publish`, at the latest after the `enqueue_timeout`.
+        """
+        message = self.message(*args, **kwargs)
+        # With `replace`, a missing id is a mistake, which the server reports.
+        if "id" not in self._options and not message.replace:
+            # A duplicate is not stored, so a random id would name no job.
+            message.id = message.deduplication_id or secrets.token_hex(16)
+        recorder = self._tasks._recorder
+        return self._tasks._publish(self, message) if recorder is None else recorder.publish(self, message)
+
+    async def enqueue_async(self, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Job[Result]:
+        """Like `enqueue`, under asyncio."""
+        return await asyncio.to_thread(self.enqueue, *args, **kwargs)
+
+    def job(self, id: str) -> Job[Result]:
+        """Returns the job with this id in the task's queue, without asking the server."""
+        recorder = self._tasks._recorder
+        return Job(self, id) if recorder is None else recorder.job(self, id)
+
+
+class Recorder(Protocol):
+    """Takes the server's place in a test."""
+
+    def publish(self, task: Task[..., Result], message: Message) -> Job[Result]: ...
+
+    def job(self, task: Task[..., Result], id: str) -> Job[Result]: ...
+
+
+class _Decorator(Protocol):
+    @overload
+    def __call__(
+        self, function: Callable[Parameters, Coroutine[Any, Any, Result]], /
+    ) -> Task[Parameters, Result]: ...
+
+    @overload
+    def __call__(self, function: Callable[Parameters, Result], /) -> Task[Parameters, Result]: ...
+
+
+class Tasks:
+    """The tasks of an application. It connects on first use.
+
+    Args:
+        queue: The queue of the tasks that name none. Default: "tasks".
+        profile: A profile or its path. Default: that of `Profile.find()`.
+        enqueue_timeout: The seconds for which `enqueue`, `status` and `cancel` try to reach the server.
+            Default: 10, which outlasts an election.
+        middleware: Plain functions around each attempt, the first one outermost.
+
+    Attributes:
+        queues: The queues that the tasks name. A missing one is created on first use, if the token may.
+    """
+
+    def __init__(
+        self,
+        queue: str = "tasks",
+        *,
+        profile: Profile | str | os.PathLike[str] | None = None,
+        enqueue_timeout: Seconds = 10,
+        middleware: Sequence[TaskMiddleware] = (),
+    ) -> None:
+        self._queue, self._profile, self._middleware = queue, profile, tuple(middleware)
+        self._enqueue_timeout = seconds(enqueue_timeout)
+        if not self._enqueue_timeout > 0:
+            raise ValueError(f"enqueue_timeout is {enqueue_timeout}; it must be positive")
+        for wrapper in self._middleware:
+            check_handler(wrapper, "a middleware")
+            if is_async(wrapper):
+                raise TypeError(
+                    "the middleware of tasks must not be async; a plain one wraps async tasks too"
+                )
+        self.queues: set[str] = set()
+        self._definitions: dict[str, Definition] = {}
+        self._recorder: Recorder | None = None
+
+    @functools.cached_property
+    def client(self) -> Client:
+        """The client that all threads share. Assign another one to use that, as for an `EphemeralServer`."""
+        return Client._unconnected(self._profile)
+
+    @property
+    def _prompt_client(self) -> Client:
+        return self.client.with_deadline(self._enqueue_timeout)
+
+    @overload
+    def task(
+        self, function: Callable[Parameters, Coroutine[Any, Any, Result]], /
+    ) -> Task[Parameters, Result]: ...
+
+    @overload
+    def task(self, function: Callable[Parameters, Result], /) -> Task[Parameters, Result]: ...
+
+    @overload
+    def task(self, /, **options: Unpack[TaskOptions]) -> _Decorator: ...
+
+    def task(self, function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]) -> Any:
+        """Declares a task: `@tasks.task`, or `@tasks.task(attempts=3)`. See `TaskOptions`.
+
+        Raises ValueError if another task has its name, and TypeError or ValueError for a bad option.
+        """
+        _check_options(options, TaskOptions)
+        if function is None:
+            return functools.partial(self.task, **options)
+        options.setdefault("name", getattr(function, "__name__", ""))
+        options.setdefault("queue", self._queue)
+        definition = Definition(function, self._middleware, **options)
+        if (first := self._definitions.setdefault(definition.name, definition)) is not definition:
+            raise ValueError(
+                f"two tasks are named {first.name!r}, in {first.function.__module__} and {function.__module__}; "
+                "give one of them another `name`"
+            )
+        self.queues.add(definition.queue)
+        return Task(self, definition, {})
+
+    def work(
+        self,
+        *queues: str,
+        concurrency: int | Mapping[str, int] = CONCURRENCY,
+        grace: float = GRACE,
+        processes: Processes | None = None,
+    ) -> None:
+        """Runs the tasks of `queues`, by default of all, until SIGTERM or SIGINT. See `Client.work`.
+
+        `concurrency` is the number of threads for each queue or, with `processes`, of children. Raises
+        FailedPrecondition at the start if a queue cannot honour the options of one of its tasks.
+        """
+        if not self._definitions:
+            raise ValueError("no task is declared; import the modules of the tasks first")
+        counts = concurrency_by_queue(sorted(queues or self.queues), concurrency)
+        for queue in counts:
+            self._check_queue(queue)
+        with ExitStack() as stack:
+            runners: dict[str, Runner] = {}
+            for queue, count in counts.items():
+                if processes is None:
+                    runners[queue] = stack.enter_context(closing(ThreadRunner(self._definitions)))
+                else:
+                    runners[queue] = pool = ProcessRunner(self._definitions, self.client, processes, count)
+                    stack.enter_context(closing(pool)).start()
+            self.client.work(runners, concurrency=counts, grace=grace)
+
+    def _check_queue(self, queue: str) -> None:
+        request = proto.GetQueueRequest(name=queue)
+        settings = self._creating(self.client, queue, lambda: self.client.call(request)).queue.settings
+        if settings.delivery == proto.DELIVERY_MODE_AT_MOST_ONCE:
+            raise FailedPrecondition(
+                f"the queue {queue} is at-most-once, so it has no attempts, results or hooks; "
+                "use another queue for tasks, or a plain handler for this one"
+            )
+        for definition in self._definitions.values():
+            if definition.queue == queue:
+                definition.check_queue(settings)
+
+    def _publish(self, task: Task[..., Result], message: Message) -> Job[Result]:
+        client, job = self._prompt_client, Job(task, message.id)
+        job.duplicate = self._creating(
+            client, job.queue, lambda: client.publish(job.queue, message)
+        ).duplicate
+        return job
+
+    def _creating(self, client: Client, queue: str, call: Callable[[], Result]) -> Result:
+        """Makes a call, and repeats it after creating its queue if that is missing."""
+        try:
+            return call()
+        except NotFound:
+            # A name that no task declares may be a typo, and no worker would serve that queue.
+            if queue not in self.queues:
+                raise
+        with suppress(PermissionDenied):
+            client.ensure_queue(queue)
+        return call()
+
+
+def _check_options(given: Iterable[str], known: Any) -> None:
+    if unknown := set(given) - known.__annotations__.keys():
+        raise TypeError(
+            f"unknown option {min(unknown)!r}; the options are {', '.join(known.__annotations__)}"
+        )
