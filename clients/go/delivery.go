@@ -37,6 +37,10 @@ type Delivery struct {
 	PublishedAt    time.Time
 	LeaseExpiresAt time.Time
 
+	// publishedDelay and publishedDeliverAt are kept out of Message, so that republishing it adds no delay.
+	publishedDelay     time.Duration
+	publishedDeliverAt time.Time
+
 	client *Client
 	// session is nil for a delivery from Receive. Its owner's lock guards hasCredit.
 	session *session
@@ -109,6 +113,9 @@ func (c *Client) delivery(queue string, wire *bbqv1.Delivery, session *session) 
 		client:         c,
 		session:        session,
 		needsAckFirst:  wire.GetAckFirst(),
+
+		publishedDelay:     message.GetDelay().AsDuration(),
+		publishedDeliverAt: fromTimestamp(message.GetDeliverAt()),
 	}
 }
 

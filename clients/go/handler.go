@@ -69,8 +69,7 @@ func (p *PanicError) Unwrap() error {
 func newPanicError(value any) *PanicError {
 	p := &PanicError{Value: value, Stack: string(debug.Stack())}
 	_, ownFile, _, _ := runtime.Caller(0)
-	counters := make([]uintptr, framesMax)
-	frames := runtime.CallersFrames(counters[:runtime.Callers(1, counters)])
+	frames := runtime.CallersFrames(stackEnds())
 	for more := true; more; {
 		var frame runtime.Frame
 		frame, more = frames.Next()
@@ -82,6 +81,29 @@ func newPanicError(value any) *PanicError {
 		}
 	}
 	return p
+}
+
+// stackEnds returns the program counters of this goroutine, at most framesMax from each end of its stack.
+func stackEnds() []uintptr {
+	for size := 2 * framesMax; ; size *= 2 {
+		counters := make([]uintptr, size)
+		if count := runtime.Callers(1, counters); count < 2*framesMax {
+			return counters[:count]
+		} else if count < size {
+			return slices.Concat(counters[:framesMax], counters[count-framesMax:count])
+		}
+	}
+}
+
+// fitFrames drops frames from the middle until their lines fit into room bytes. The innermost frames show
+// what failed, and the outermost are the handler's own.
+func fitFrames(frames []string, room int) []string {
+	lines := frames
+	for kept := len(frames) - 1; kept > 0 && len(strings.Join(lines, "\n")) > room; kept-- {
+		inner, outer := kept/2, kept-kept/2
+		lines = slices.Concat(frames[:inner], []string{"  ..."}, frames[len(frames)-outer:])
+	}
+	return lines
 }
 
 // guard calls do on a goroutine of its own, which is the only way to survive runtime.Goexit.
@@ -185,14 +207,14 @@ func as[T error](err error) *T {
 
 // reason returns the text for a nack: the error, the frames of a panic, and the causes.
 func (r *report) reason() string {
+	first := r.kind + ": " + truncate(r.message, messageBytesMax)
 	var trace []string
 	if r.panicked != nil {
-		trace = r.panicked.frames
+		trace = fitFrames(r.panicked.frames, reasonBytesMax-len(first+"\n"))
 	}
 	if trace = slices.Concat(trace, r.causes); len(trace) == 0 {
 		return truncateReason(r.Error())
 	}
-	first := r.kind + ": " + truncate(r.message, messageBytesMax)
 	return truncateReason(first + "\n" + strings.Join(trace, "\n"))
 }
 

@@ -56,6 +56,7 @@ mod receipts;
 mod receive;
 mod report;
 mod retry;
+mod router;
 mod rpc;
 mod schedule;
 mod session;
@@ -91,6 +92,7 @@ pub use proto::{
 pub use publish::Published;
 pub use publisher::{Confirmation, Publisher, PublisherOptions};
 pub use receipts::{FailedReceipt, Nack};
+pub use router::Router;
 pub use settlement::Settlement;
 pub use subscription::{SubscribeBuilder, Subscription};
 pub use tokio_util::sync::CancellationToken;

@@ -13,7 +13,7 @@ use crate::{CallError, Error, ReceiptFailure, proto};
 /// The maximum number of receipts in one call.
 pub(crate) const RECEIPTS_MAX: usize = 10_000;
 /// The maximum length of a nack's reason, in bytes.
-const REASON_BYTES_MAX: usize = 1024;
+pub(crate) const REASON_BYTES_MAX: usize = 1024;
 /// The longest delay of a nack.
 const DELAY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 

@@ -1,13 +1,14 @@
 //! [`Failure`]: the nack that a handler's error leads to, and its text for the log and for the nack.
 //!
 //! The first line is `Type: message: cause: cause`. A stack follows if the error has one, as `anyhow`'s
-//! have if `RUST_BACKTRACE` is set. The nack gets the application's frames, innermost first, because the
-//! server keeps only its first 1 KiB. The log gets everything.
+//! have if `RUST_BACKTRACE` is set. The nack gets the application's frames, innermost first, and only both
+//! ends of a deep stack, because the server keeps 1 KiB. The log gets everything.
 
 use std::error::Error as StdError;
 use std::path::Path;
 
 use crate::failure::{Action, causes};
+use crate::receipts::REASON_BYTES_MAX;
 use crate::{HandlerError, Nack, Panic, Permanent, RetryAfter, panic};
 
 /// How much of a message goes into a nack if causes or frames have to fit behind it, in bytes.
@@ -98,15 +99,27 @@ impl Report {
     /// The reason of the nack.
     pub(crate) fn reason(&self) -> String {
         let frames = application_frames(&self.backtrace).into_iter();
-        let trace: String = frames.map(|frame| format!("\n  at {frame}")).collect();
+        let trace: Vec<_> = frames.map(|frame| format!("\n  at {frame}")).collect();
         match &self.messages[..] {
             [message] if trace.is_empty() => message.clone(),
             messages => {
                 let line = messages.iter().map(|message| cut(message)).collect::<Vec<_>>().join(": ");
-                if trace.is_empty() { line } else { format!("{}{trace}", cut(&line)) }
+                if trace.is_empty() { line } else { with_frames(cut(&line), &trace) }
             }
         }
     }
+}
+
+/// Appends `frames`, and drops those in the middle that do not fit a reason. The innermost frames show what
+/// failed, and the outermost are the handler's own.
+fn with_frames(summary: &str, frames: &[String]) -> String {
+    let keeping = |kept: usize| {
+        let (inner, outer) = (&frames[..kept / 2], &frames[frames.len() - kept.div_ceil(2)..]);
+        let gap = if kept < frames.len() { "\n  ..." } else { "" };
+        format!("{summary}{}{gap}{}", inner.concat(), outer.concat())
+    };
+    let fitting = (1..=frames.len()).map(keeping).take_while(|reason| reason.len() <= REASON_BYTES_MAX);
+    fitting.last().unwrap_or_else(|| keeping(1))
 }
 
 fn cut(message: &str) -> &str {

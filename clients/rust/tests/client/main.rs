@@ -15,6 +15,7 @@ mod publisher;
 mod publishing;
 mod raw;
 mod renewing;
+mod routing;
 mod sessions;
 #[cfg(feature = "opentelemetry")]
 mod tracing;

@@ -18,7 +18,7 @@ final class Failures {
   /** The most room that the frames must leave for the causes. */
   private static final int CAUSES_BYTES_RESERVED = 256;
   private static final int CAUSES_MAX = 100;
-  private static final String HANDLER_CALLER = Endings.class.getName() + ".run";
+  private static final String HANDLER_CALLER = Endings.class.getName();
 
   private Failures() {}
 
@@ -44,13 +44,22 @@ final class Failures {
             + frames(cause).stream().findFirst().orElse(""))
         .collect(Collectors.joining());
     boolean isAlone = frames.isEmpty() && causes.isEmpty();
-    StringBuilder report =
-        new StringBuilder(headline(failure, isAlone ? Nack.REASON_BYTES_MAX : MESSAGE_BYTES_MAX));
+    String headline = headline(failure, isAlone ? Nack.REASON_BYTES_MAX : MESSAGE_BYTES_MAX);
     int room = Nack.REASON_BYTES_MAX - Math.min(Nack.bytes(causes), CAUSES_BYTES_RESERVED);
-    for (int i = 0; i < frames.size() && (i == 0 || Nack.bytes(report + frames.get(i)) <= room); i++) {
-      report.append(frames.get(i));
+    int kept = Math.min(1, frames.size());
+    while (kept < frames.size() && Nack.bytes(headline + bothEnds(frames, kept + 1)) <= room) {
+      kept++;
     }
-    return report + causes;
+    return headline + bothEnds(frames, kept) + causes;
+  }
+
+  /** Joins {@code kept} frames. The innermost show what failed, and the outermost are the handler's own. */
+  private static String bothEnds(List<String> frames, int kept) {
+    int inner = kept / 2;
+    int outer = kept - inner;
+    return String.join("", frames.subList(0, inner))
+        + (kept < frames.size() ? "\n\t..." : "")
+        + String.join("", frames.subList(frames.size() - outer, frames.size()));
   }
 
   /** Returns {@code Type: message} in one line. */
@@ -83,9 +92,16 @@ final class Failures {
 
   /** Returns one line for each frame, except for the client's own and those that led to the handler. */
   private static List<String> frames(Throwable failure) {
-    return Arrays.stream(stackTrace(failure))
-        .takeWhile(frame -> !(frame.getClassName() + "." + frame.getMethodName()).equals(HANDLER_CALLER))
+    List<StackTraceElement> frames = Arrays.stream(stackTrace(failure))
+        .takeWhile(frame -> !frame.getClassName().equals(HANDLER_CALLER))
         .filter(frame -> !frame.getClassName().startsWith("bbq.client."))
+        .toList();
+    // The stack of a failed future ends in the frames of a thread pool.
+    int end = frames.size();
+    while (end > 0 && frames.get(end - 1).getClassName().startsWith("java.")) {
+      end--;
+    }
+    return (end == 0 ? frames : frames.subList(0, end)).stream()
         .map(frame -> "\n\tat " + new StackTraceElement(
             frame.getClassName(), frame.getMethodName(), frame.getFileName(), frame.getLineNumber()))
         .toList();

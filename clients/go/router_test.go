@@ -1,0 +1,83 @@
+package bbq
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestARouterPassesOnTheResultOfTheKindsHandler(t *testing.T) {
+	var router Router
+	router.On("greet", func(_ context.Context, job *Delivery) error { job.SetResult("hello"); return nil })
+	router.On("", func(context.Context, *Delivery) error { return Permanent("no kind") })
+	is(t, "the reason", workOnce(t, router.Handle), "bbq.Permanent: no kind")
+
+	client := direct(t)
+	queue := newQueue(t, client)
+	must(client.Publish(t.Context(), queue, Message{ID: "a", Kind: "greet"}))
+	defer begin(t, client, queue, router.Handle)()
+	is(t, "the result", string(must(client.WaitForMessage(t.Context(), queue, "a")).Result), "hello")
+}
+
+func TestAKindCannotHaveTwoHandlers(t *testing.T) {
+	var router Router
+	handler := func(context.Context, *Delivery) error { return nil }
+	router.On("greet", handler)
+	defer func() { is(t, "the panic", recover(), `bbq: the kind "greet" has two handlers; remove one`) }()
+	router.On("greet", handler)
+}
+
+func TestAKindWithoutAHandlerIsSnoozedForADayAndLoggedOnceAMinute(t *testing.T) {
+	logs := logged(t)
+	// Time is simulated in here.
+	synctest.Test(t, func(t *testing.T) {
+		var router Router
+		handle := func(kind string, age time.Duration) error {
+			job := &Delivery{Message: Message{Kind: kind}, PublishedAt: time.Now().Add(-age)}
+			return router.Handle(t.Context(), job)
+		}
+		is(t, "at first", handle("new", 0), error(Snooze(5*time.Second)))
+		is(t, "later", handle("new", 10*time.Minute), error(Snooze(time.Minute)))
+		is(t, "at last", handle("other", 24*time.Hour), error(Snooze(5*time.Minute)))
+		is(t, "the warnings", logs.lines("no handler"), 2)
+		time.Sleep(time.Minute)
+		_ = handle("new", 0)
+		is(t, "the warnings", logs.lines("no handler"), 3)
+		is(t, "the failure", fmt.Sprint(handle("new", 25*time.Hour)),
+			`this worker has no handler for the kind "new"; add one with Router.On`)
+	})
+}
+
+func TestTheWaitForAHandlerStartsAfterTheDelay(t *testing.T) {
+	logged(t)
+	client := direct(t)
+	queue := newQueue(t, client)
+	must(client.Publish(t.Context(), queue, Message{Delay: 50 * time.Millisecond}))
+	job := must(client.Receive(t.Context(), queue, 1, 20*time.Second))[0]
+	synctest.Test(t, func(t *testing.T) {
+		job.PublishedAt = time.Now().Add(-24*time.Hour - 40*time.Millisecond)
+		is(t, "the result", new(Router).Handle(t.Context(), job), error(Snooze(5*time.Minute)))
+	})
+}
+
+func library(depth int) {
+	if depth == 0 {
+		panic(strings.Repeat("x", 2000))
+	}
+	library(depth - 1)
+}
+
+func importOrders(context.Context, *Delivery) error { library(500); return nil }
+
+func TestAPanicDeepInALibraryKeepsTheHandlersFrame(t *testing.T) {
+	logged(t)
+	var router Router
+	router.On("", importOrders)
+	reason := workOnce(t, router.Handle)
+	if !strings.Contains(reason, ".library (") || !strings.Contains(reason, ".importOrders (") {
+		t.Fatal(reason)
+	}
+}
