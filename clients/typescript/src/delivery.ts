@@ -2,7 +2,7 @@
 //
 // Invariant: a delivery is settled once. Later acks and nacks report the outcome of the first.
 
-import { timestampDate } from "@bufbuild/protobuf/wkt";
+import { timestampDate, timestampMs } from "@bufbuild/protobuf/wkt";
 
 import { BbqError, deadlineExceeded, invalidArgument, ReceiptError, withCallerStack } from "./error.js";
 import { describe } from "./failure.js";
@@ -10,13 +10,13 @@ import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
 import { encodeReport, parseJson } from "./json.js";
 import { type Publishable, type Published, type Target, wireMessages } from "./message.js";
 import { checkNack, type Nack, type QueueStub } from "./stub.js";
-import { waitUpTo } from "./time.js";
+import { durationMs, waitUpTo } from "./time.js";
 import { settle, type Span } from "./tracing.js";
 import { checkArgumentCount } from "./validation.js";
 
 const UTF8 = new TextDecoder();
 /** The server's limits on a result and a progress. */
-const RESULT_BYTES_MAX = 16 * 1024;
+export const RESULT_BYTES_MAX = 16 * 1024;
 const PROGRESS_BYTES_MAX = 1024;
 
 /** Where a delivery's settlement goes: into a session's heartbeat, a call of its own, or a test's record. */
@@ -82,6 +82,8 @@ export class Delivery {
   readonly publishedAt: Date | undefined;
   /** When the lease was due to expire at delivery, by the server's clock. */
   readonly leaseExpiresAt: Date | undefined;
+  /** @internal When the message was first due, in milliseconds since the epoch. */
+  readonly dueAtMs: number;
   /** Set if the message may start only once it is acked. */
   readonly #acksFirst: WireDelivery | undefined;
   /** The latest settlement, even if it has failed. */
@@ -116,6 +118,10 @@ export class Delivery {
     this.lastAttempt = wire.lastAttempt;
     this.publishedAt = wire.publishedAt && timestampDate(wire.publishedAt);
     this.leaseExpiresAt = wire.leaseExpiresAt && timestampDate(wire.leaseExpiresAt);
+    this.dueAtMs = Math.max(
+      (this.publishedAt?.getTime() ?? 0) + Math.max(durationMs(wire.message?.delay), 0),
+      wire.message?.deliverAt ? timestampMs(wire.message.deliverAt) : 0,
+    );
     this.#acksFirst = wire.ackFirst ? wire : undefined;
   }
 
@@ -332,13 +338,18 @@ export class Delivery {
     if (this.#cancelled !== undefined) return;
     this.#cancelled = reason;
     this.onCancel?.(reason);
-    (this.#aborter ??= new AbortController()).abort(reason);
+    this.abort(reason);
   }
 
   /** @internal Aborts `signal`, because the server has passed on a CancelMessage. */
   requestCancel(): void {
     this.#cancelRequested = true;
-    (this.#aborter ??= new AbortController()).abort(new BbqError("CANCELLED", "the message was cancelled"));
+    this.abort(new BbqError("CANCELLED", "the message was cancelled"));
+  }
+
+  /** @internal Only aborts `signal`. */
+  abort(reason: BbqError): void {
+    (this.#aborter ??= new AbortController()).abort(reason);
   }
 
   #settle(operation: "ack" | "nack", begin: (span: Span) => Promise<void>): Promise<void> {

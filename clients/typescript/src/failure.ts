@@ -10,8 +10,10 @@ import { truncate } from "./validation.js";
 
 /** The room for the error's message in a reason, if a trace follows. */
 const MESSAGE_BYTES_MAX = 512;
-/** The room that the frames leave for the causes. */
-const CAUSES_BYTES_RESERVED = 200;
+/** The room for a frame or a cause in a reason. Three of them fit beside the longest message. */
+const LINE_BYTES_MAX = 156;
+/** How many frames V8 captures once a worker has started. */
+const FRAMES_MAX = 100;
 /** How many errors of a chain of causes are looked at. */
 const CHAIN_MAX = 16;
 
@@ -61,20 +63,69 @@ function requestedNack(error: unknown, depth: number): Nack {
   return others.every((other) => String(Object.keys(other)) === String(Object.keys(first))) ? first : {};
 }
 
-/** The error and the application's frames, innermost first, and then the causes. At most 1 KiB. */
+/** Raises V8's default of 10 frames, which a library alone can fill. An application's own choice stays. */
+export function deepenStackTraces(): void {
+  // An assignment would throw under --frozen-intrinsics.
+  if (Error.stackTraceLimit === 10) Reflect.set(Error, "stackTraceLimit", FRAMES_MAX);
+}
+
+/** The lines of a reason, in the order in which they get room. */
+enum Rank {
+  EssentialOwnFrame,
+  FirstCause,
+  PlaceOfError,
+  OwnFrame,
+  LaterCause,
+  LibraryFrame,
+}
+
+interface Line {
+  text: string;
+  rank: Rank;
+}
+
+/** The error and its frames, innermost first, and then the causes. At most 1 KiB. */
 function reasonFor(thrown: unknown): string {
-  const frames = framesOf(thrown).filter(isApplicationFrame);
-  const causes = chainOf(thrown)
-    .slice(1)
-    .flatMap((cause) => [`Caused by: ${describe(cause)}`, ...framesOf(cause).filter(isApplicationFrame)]);
-  const hasTrace = frames.length + causes.length > 0;
-  let reason = oneLine(headline(thrown, hasTrace ? MESSAGE_BYTES_MAX : REASON_BYTES_MAX));
-  const room = REASON_BYTES_MAX - Math.min(Buffer.byteLength(causes[0] ?? "") + 1, CAUSES_BYTES_RESERVED);
-  for (const [index, frame] of frames.entries()) {
-    if (index > 0 && Buffer.byteLength(`${reason}\n${frame}`) > room) break;
-    reason += `\n${frame}`;
+  const lines = rankedFrames(thrown);
+  for (const [index, cause] of chainOf(thrown).slice(1).entries()) {
+    const rank = index === 0 ? Rank.FirstCause : Rank.LaterCause;
+    lines.push({ text: truncate(`Caused by: ${describe(cause)}`, LINE_BYTES_MAX), rank });
+    lines.push(...rankedFrames(cause).map((frame) => ({ ...frame, rank: Math.max(frame.rank, rank) })));
   }
-  return truncate([reason, ...causes].join("\n"), REASON_BYTES_MAX);
+  const first = oneLine(headline(thrown, lines.length > 0 ? MESSAGE_BYTES_MAX : REASON_BYTES_MAX));
+  let room = REASON_BYTES_MAX - Buffer.byteLength(first);
+  const kept = new Set<Line>();
+  for (const line of [...lines].sort((a, b) => a.rank - b.rank)) {
+    room -= Buffer.byteLength(line.text) + 1;
+    if (room < 0) break;
+    kept.add(line);
+  }
+  const texts = lines.filter((line) => kept.has(line)).map(({ text }) => text);
+  return truncate([first, ...texts].join("\n"), REASON_BYTES_MAX);
+}
+
+/** The frames outside Node.js and the client. The application's innermost and outermost are essential. */
+function rankedFrames(error: unknown): Line[] {
+  const frames = framesOf(error).filter(isApplicationFrame);
+  // Built-ins such as `Array.map` have no line number.
+  const located = [...frames.keys()].filter((index) => /:\d+\)?$/.test(frames[index]!));
+  const own = located.filter((index) => !/[/\\]node_modules[/\\]/.test(frames[index]!));
+  // If the application is installed like a library, the outermost frame is still the handler's.
+  const essential = [own[0], own.at(-1) ?? located.at(-1)];
+  return frames.map((frame, index) => {
+    const text = shortened(frame);
+    if (essential.includes(index)) return { text, rank: Rank.EssentialOwnFrame };
+    if (index === 0) return { text, rank: Rank.PlaceOfError };
+    return { text, rank: own.includes(index) ? Rank.OwnFrame : Rank.LibraryFrame };
+  });
+}
+
+/** Cuts the middle out of a long frame, which keeps the function, the file's name and the line. */
+function shortened(frame: string): string {
+  const half = LINE_BYTES_MAX / 2;
+  const bytes = Buffer.from(frame);
+  if (bytes.length <= LINE_BYTES_MAX) return frame;
+  return `${truncate(frame, half - 3)}...${bytes.subarray(-half).toString().replace(/^\uFFFD+/, "")}`;
 }
 
 /** The whole stack trace, with causes. It leaves out other properties, which often hold credentials. */

@@ -52,7 +52,7 @@ export function withMiddleware(handler: Handler, middleware: Middleware[] = []):
   });
 }
 
-function wrap(inner: Run, middleware: Middleware): Run {
+export function wrap(inner: Run, middleware: Middleware): Run {
   if (typeof middleware !== "function" || middleware.length > 2 || types.isGeneratorFunction(middleware))
     throw invalidArgument("a middleware must be a function like async (job, next) => { await next(); }");
   return async (job) => {
@@ -99,7 +99,7 @@ function watched<T>(promise: Promise<T>, onUse: () => void): Promise<T> {
 }
 
 /** Waits for the work that a handler or middleware has returned. Throws if it has returned an error. */
-function finishResult(result: unknown): Promise<void> {
+export function finishResult(result: unknown): Promise<void> {
   if (isError(result)) throw result;
   return search({ value: result, inObject: false }, new Set());
 }
@@ -155,7 +155,7 @@ function isReference(value: unknown): value is object {
 }
 
 /** Whether `value` is an object literal of any realm, or has no prototype. */
-function isPlainObject(value: object): boolean {
+export function isPlainObject(value: object): boolean {
   const prototype: unknown = Object.getPrototypeOf(value);
   return prototype === null || Object.getPrototypeOf(prototype) === null;
 }

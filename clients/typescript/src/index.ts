@@ -26,4 +26,16 @@ export type { ScheduleSettings } from "./schedules.js";
 export type { SubscribeOptions } from "./session.js";
 export type { Nack, Transaction } from "./stub.js";
 export type { Subscription } from "./subscription.js";
+export { currentJob, type JobContext, type TaskOptions } from "./tasks/definition.js";
+export {
+  type EnqueueOptions,
+  type Job,
+  JobFailed,
+  ResultLost,
+  type Task,
+  Tasks,
+  type TasksOptions,
+  type TaskWorkOptions,
+} from "./tasks/registry.js";
+export { TaskCrashed, TaskTimeout } from "./tasks/runner.js";
 export type { WorkOptions } from "./worker.js";

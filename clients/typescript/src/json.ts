@@ -32,7 +32,7 @@ export function encodeReport(value: unknown, bytesMax: number): Uint8Array {
   return new Uint8Array(bytes.subarray(0, bytesMax + 1));
 }
 
-function stringify(value: unknown): string {
+export function stringify(value: unknown): string {
   try {
     if (value === undefined) throw new TypeError("it is undefined");
     const text = JSON.stringify(value, checkValue);

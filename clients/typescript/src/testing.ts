@@ -1,5 +1,5 @@
 /**
- * Helpers for tests of code that uses BBQ: deliveries that need no server, and a throw-away server.
+ * Helpers for tests of code that uses BBQ: deliveries and tasks that need no server, and a throw-away server.
  *
  * Nothing here reads `BBQ_URL`, `BBQ_PROFILE` or the other variables of a profile, so a test
  * cannot reach a real server by accident.
@@ -13,13 +13,19 @@ import { createInterface } from "node:readline";
 import type { Readable, Writable } from "node:stream";
 
 import { Client } from "./client.js";
-import { Delivery, type Settler } from "./delivery.js";
-import { BbqError, rootMessage } from "./error.js";
-import { DeliverySchema } from "./gen/bbq/v1/message_pb.js";
+import { Delivery, RESULT_BYTES_MAX, type Settler } from "./delivery.js";
+import { BbqError, MessageNotFoundError, rootMessage } from "./error.js";
+import { Snooze } from "./failure.js";
+import { DeliverySchema, JobState, MessageStatusSchema } from "./gen/bbq/v1/message_pb.js";
 import { type Handler, type Middleware, withMiddleware } from "./handlers.js";
+import { type Cancellation, MessageStatus } from "./jobs.js";
 import { checkMessage, type Message, type Publishable, type Target, wireMessage } from "./message.js";
 import { loadProfile } from "./profile.js";
 import type { Nack, Transaction } from "./stub.js";
+import { decodeArguments } from "./tasks/codec.js";
+import type { Definition } from "./tasks/definition.js";
+import { Job, resultOf, type Tasks } from "./tasks/registry.js";
+import { Runner } from "./tasks/runner.js";
 import { waitUpTo } from "./time.js";
 import type { Span } from "./tracing.js";
 import { checkShape, type Shape } from "./validation.js";
@@ -148,6 +154,112 @@ export async function runHandler(
   checkShape("the options of runHandler", options, { middleware: "an array", onError: "a function" });
   await runJob(withMiddleware(handler, options.middleware), job, options.onError ?? (() => {}));
   return job.outcome;
+}
+
+/** A job that `recordJobs` or `runInline` has kept from the server. */
+export class RecordedJob extends Job {
+  /** The name of its task. */
+  readonly name: string;
+  /** The arguments, as the task would get them. */
+  readonly args: unknown[];
+  readonly #runner: Runner;
+  readonly #status;
+
+  /** @internal */
+  constructor(
+    tasks: Tasks,
+    task: Definition,
+    queue: string,
+    /** The message that would have been published, with options such as `delayMs`. */
+    readonly message: Message,
+  ) {
+    super(tasks, { queue, id: message.id ?? "" });
+    this.name = task.name;
+    this.args = decodeArguments(wireMessage(message).body);
+    const inline = { ...task, attempts: task.attempts ?? 1, timeoutMs: Infinity };
+    this.#runner = new Runner(new Map([[task.name, inline]]));
+    this.#status = create(MessageStatusSchema, { id: this.id, kind: task.name, state: JobState.READY });
+  }
+
+  /**
+   * Runs the task's `attempts`, or else one, without delays or a timeout. If the last one fails, it calls
+   * the hook and throws the task's error. It also throws a `Snooze`.
+   */
+  async run(): Promise<void> {
+    const status = this.#status;
+    while (status.state === JobState.READY) {
+      const job = new TestDelivery(this.message, { queue: this.queue, attempt: status.attempts + 1 });
+      let error: unknown;
+      const outcome = await runHandler(this.#runner.handle, job, { onError: (thrown) => (error = thrown) });
+      if (outcome.kind === "snoozed") throw new Snooze(outcome.delayMs ?? 0);
+      status.attempts += 1;
+      status.progress = job.progress.at(-1) ?? status.progress;
+      if ("reason" in outcome) status.lastError = outcome.reason;
+      if (outcome.kind === "acked") {
+        status.state = JobState.SUCCEEDED;
+        status.result = outcome.result ?? status.result;
+        status.resultDropped = status.result.length > RESULT_BYTES_MAX;
+      } else if (outcome.kind === "dead-lettered") {
+        status.state = JobState.DEAD;
+        throw error;
+      }
+    }
+  }
+
+  override async status(): Promise<MessageStatus> {
+    return new MessageStatus(this.#status);
+  }
+
+  override async cancel(): Promise<Cancellation> {
+    if (this.#status.state === JobState.READY) this.#status.state = JobState.CANCELLED;
+    const status = await this.status();
+    return { result: status.state === "cancelled" ? "cancelled" : "too-late", status };
+  }
+
+  /** Throws FAILED_PRECONDITION instead of waiting for a job that has not run. */
+  override async result(): Promise<unknown> {
+    const status = await this.status();
+    if (status.finished) return resultOf(status);
+    throw new BbqError("FAILED_PRECONDITION", "the job is only recorded; call its `run`, or use `runInline`");
+  }
+}
+
+/** What `recordJobs` and `runInline` return. Declare it with `using`, or call `restore`. */
+export interface Recording extends Disposable {
+  /** The enqueued jobs in order, including duplicates. */
+  readonly jobs: RecordedJob[];
+  /** Ends the recording. */
+  restore(): void;
+}
+
+/** Makes every `enqueue` of `tasks` only append to the recording's `jobs`. */
+export function recordJobs(tasks: Tasks): Recording {
+  return record(tasks, async () => {});
+}
+
+/** Like `recordJobs`, but `enqueue` also runs the job, and throws if it fails. See `RecordedJob.run`. */
+export function runInline(tasks: Tasks): Recording {
+  return record(tasks, (job) => job.run());
+}
+
+function record(tasks: Tasks, onEnqueue: (job: RecordedJob) => Promise<void>): Recording {
+  const jobs: RecordedJob[] = [];
+  const previous = tasks.recorder;
+  tasks.recorder = {
+    async publish(task, queue, message) {
+      const job = new RecordedJob(tasks, task, queue, message);
+      jobs.push(job);
+      await onEnqueue(job);
+      return job;
+    },
+    job(queue, id) {
+      const newest = jobs.filter((job) => job.queue === queue && job.id === id).at(-1);
+      if (newest !== undefined) return newest;
+      throw new MessageNotFoundError(`no job \`${id}\` was enqueued to ${queue} in this test`);
+    },
+  };
+  const restore = () => void (tasks.recorder = previous);
+  return { jobs, restore, [Symbol.dispose]: restore };
 }
 
 type ServerProcess = ChildProcessByStdio<Writable, Readable, null>;

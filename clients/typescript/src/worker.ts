@@ -12,7 +12,7 @@ import { randomUUID } from "node:crypto";
 import type { Delivery } from "./delivery.js";
 import { BbqError, invalidArgument } from "./error.js";
 import { forgetAtExit, reportAtExit, type Unfinished } from "./exit.js";
-import { nackFor, stackTrace } from "./failure.js";
+import { deepenStackTraces, nackFor, stackTrace } from "./failure.js";
 import { type Handler, type Middleware, type Run, withMiddleware } from "./handlers.js";
 import { isTurnOver, nextTurn } from "./pacing.js";
 import { Session, SUBSCRIBE_OPTIONS, type SubscribeOptions } from "./session.js";
@@ -144,6 +144,7 @@ export class Worker implements Unfinished {
     const hasFailed = ({ stuck, session }: Queue) => stuck !== undefined || session.error !== undefined;
     const stopListening = onStop(signal, () => void this.stop());
     reportAtExit(this);
+    deepenStackTraces();
     void this.#startHandlers();
     await this.#changed.until(() => this.#isStopping || this.#queues.some(hasFailed));
     this.#isStopping = true;

@@ -8,6 +8,7 @@ import { Socket } from "node:net";
 import { Readable } from "node:stream";
 import { test } from "node:test";
 import { setImmediate as turn } from "node:timers/promises";
+import { runInThisContext } from "node:vm";
 
 import { nackFor, stackTrace } from "../src/failure.js";
 import { type Handler, json, type Middleware, Permanent, RetryAfter, Snooze } from "../src/index.js";
@@ -47,6 +48,22 @@ test("a long message leaves room for the innermost frame and the cause", () => {
   assert.equal(lines.at(-1), "Caused by: the root");
   assert(Buffer.byteLength(reason) <= 1_024);
   assert(stackTrace(error).includes(error.message), "the log has the whole message");
+});
+
+test("a stored trace has the handler's frames, even from deep inside a library", async (context) => {
+  const { client, queue } = await setUp(context, { maxAttempts: 1 });
+  const source = `(function query(depth) {
+    if (depth === 0) throw new Error("x".repeat(2000));
+    return [depth - 1].map(query);
+  })`;
+  const query = runInThisContext(source, { filename: `/${"long/".repeat(80)}node_modules/orm/index.js` });
+  const loadUser = () => query(30);
+  const sendMail = () => loadUser();
+  void client.work(queue, sendMail, { onError() {} });
+  await client.publish(queue, { body: "", id: "a" });
+  const { lastError } = await client.waitForMessage(queue, "a");
+  assert.match(lastError, /at query .*orm\/index\.js:2[^]*at loadUser .*\n {2}at sendMail /);
+  await client.close();
 });
 
 test("the default consumer name fits the server's limit and keeps the process id", (context) => {

@@ -2,12 +2,13 @@
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
+import { posix } from "node:path";
 import { test } from "node:test";
 
-/** The sibling modules that a module imports. Reads the sources, because the compiler drops type imports. */
+/** The modules that a module imports. Reads the sources, because the compiler drops type imports. */
 function importsOf(module: string): string[] {
   const source = readFileSync(new URL(`../../src/${module}.ts`, import.meta.url), "utf8");
-  return [...source.matchAll(/"\.\/([\w-]+)\.js"/g)].map((match) => match[1]!);
+  return [...source.matchAll(/"(\.[\w./-]+)\.js"/g)].map((match) => posix.join(module, "..", match[1]!));
 }
 
 test("there are no import cycles", () => {

@@ -1,0 +1,144 @@
+// What a task is: its function, its options, and the job that a running attempt sees.
+//
+// Invariant: a bad option fails at the declaration or, if it depends on the queue, at the worker's start.
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { types } from "node:util";
+
+import type { Delivery } from "../delivery.js";
+import { BbqError, invalidArgument } from "../error.js";
+import type { QueueSettings } from "../gen/bbq/v1/queue_pb.js";
+import { durationMs } from "../time.js";
+import { checkShape, type Shape } from "../validation.js";
+import { decodeArguments } from "./codec.js";
+
+/** The server's limit on a kind. */
+const NAME_BYTES_MAX = 128;
+/** The server's default for the longest backoff. */
+const BACKOFF_MAX_MS = 3_600_000;
+
+/** Options of `Tasks.task`. */
+export interface TaskOptions<Args extends unknown[] = unknown[]> {
+  /** Default: the `queue` of `Tasks`. */
+  queue?: string;
+  /** The attempts of a job, with counted crashes: 1 to the queue's `maxAttempts`, which is the default. */
+  attempts?: number;
+  /** The delay before a retry, which doubles up to 1 h unless set otherwise. Default: the queue's. */
+  backoff?: { initialMs: number; multiplier?: number; maxMs?: number };
+  /**
+   * The time after which the job's `signal` aborts, and the attempt fails with `TaskTimeout`. A task that
+   * ignores the signal keeps its slot. Default: no limit.
+   */
+  timeoutMs?: number;
+  /**
+   * Called and awaited before a job becomes a dead letter. Its errors are only logged. It is missed if the
+   * server ends the job: at a cancel, an expiry, or a crash in the last attempt that the queue allows.
+   */
+  onFailure?(job: JobContext<Args>, error: unknown): unknown;
+}
+
+const OPTIONS: Shape<TaskOptions> = {
+  queue: "a string",
+  attempts: "a number",
+  backoff: "checked by the caller",
+  timeoutMs: "a number",
+  onFailure: "a function",
+};
+const BACKOFF = { initialMs: "a number", multiplier: "a number", maxMs: "a number" } as const;
+
+export interface Definition extends TaskOptions {
+  name: string;
+  queue: string;
+  run(...args: unknown[]): unknown;
+}
+
+export function checkDeclaration(name: string, run: unknown, options: TaskOptions): void {
+  if (typeof name !== "string" || !/^\P{Cc}+$/u.test(name) || Buffer.byteLength(name) > NAME_BYTES_MAX)
+    throw invalidArgument(`the name of a task must be a string of 1 to ${NAME_BYTES_MAX} printable bytes`);
+  if (typeof run !== "function" || types.isGeneratorFunction(run))
+    throw invalidArgument(`task ${name} must be a function, and not a generator`);
+  checkShape(`the options of task ${name}`, options, OPTIONS);
+  const { attempts = 1, timeoutMs = Infinity, backoff = { initialMs: 0 } } = options;
+  checkShape(`the backoff of task ${name}`, backoff, BACKOFF, ["initialMs"]);
+  if (!Number.isInteger(attempts) || attempts < 1)
+    throw invalidArgument(`task ${name} has ${attempts} attempts; pass an integer, 1 or more`);
+  if (!(timeoutMs > 0)) throw invalidArgument(`the timeoutMs of task ${name} must be positive, or absent`);
+  if (!Object.values(backoff).every((value = 0) => Number.isFinite(value) && value >= 0))
+    throw invalidArgument(`the backoff of task ${name} must have finite numbers, 0 or more`);
+}
+
+/** Throws FAILED_PRECONDITION if the queue would overrule one of the task's options. */
+export function checkQueue(task: Definition, settings: QueueSettings): void {
+  const { name, queue, attempts, timeoutMs = Infinity } = task;
+  const conflict = (what: string) =>
+    new BbqError("FAILED_PRECONDITION", `task ${name} has ${what}; change the task, or the queue ${queue}`);
+  const limitMs = durationMs(settings.processingTimeout) || Infinity;
+  if (attempts && attempts > (settings.maxAttempts || Infinity))
+    throw conflict(`${attempts} attempts, but its queue's maxAttempts is ${settings.maxAttempts}`);
+  if (attempts && settings.circuitBreaker)
+    throw conflict("its own attempts, which an outage would use up despite its queue's circuit breaker");
+  if (limitMs < timeoutMs && timeoutMs < Infinity)
+    throw conflict(`a timeoutMs of ${timeoutMs}, but its queue's processingTimeoutMs is ${limitMs}`);
+}
+
+/** The delay after this attempt, with the server's defaults and jitter. Empty for the queue's backoff. */
+export function retryDelay({ backoff }: Definition, attempt: number): { delayMs?: number } {
+  if (backoff === undefined) return {};
+  // Without the bound on the exponent, an `initialMs` of 0 would give NaN in the end.
+  const delayMs = backoff.initialMs * (backoff.multiplier || 2) ** Math.min(attempt - 1, 100);
+  const maxMs = backoff.maxMs || Math.max(backoff.initialMs, BACKOFF_MAX_MS);
+  return { delayMs: Math.round(Math.min(delayMs * (1 + Math.random() / 2), maxMs)) };
+}
+
+/** One attempt of a job: what `currentJob` returns, and what `onFailure` gets. */
+export class JobContext<Args extends unknown[] = unknown[]> {
+  readonly id: string;
+  /** The name of its task. */
+  readonly kind: string;
+  readonly queue: string;
+  readonly attributes: Readonly<Record<string, string>>;
+  /** The attempt number, from 1. */
+  readonly attempt: number;
+  /** Whether the task's `attempts` or the queue's `maxAttempts` allow no further one. */
+  readonly lastAttempt: boolean;
+  readonly #delivery: Delivery;
+
+  /** @internal */
+  constructor(delivery: Delivery, attempts = Infinity) {
+    this.#delivery = delivery;
+    this.id = delivery.id;
+    this.kind = delivery.kind;
+    this.queue = delivery.queue;
+    this.attributes = delivery.attributes;
+    this.attempt = delivery.attempt;
+    this.lastAttempt = delivery.lastAttempt || delivery.attempt >= attempts;
+  }
+
+  /** The arguments as they were enqueued. Empty if the body is not in the wire format. */
+  get args(): Args {
+    try {
+      return decodeArguments(this.#delivery.body) as Args;
+    } catch {
+      return [] as unknown[] as Args;
+    }
+  }
+
+  /** Aborts at the task's timeout, a cancel, a lost lease, or the end of the worker's grace period. */
+  get signal(): AbortSignal {
+    return this.#delivery.signal;
+  }
+
+  /** Sets the progress in `Job.status`: at most 1 KiB. See `Delivery.reportProgress`. */
+  reportProgress(value: unknown): void {
+    this.#delivery.reportProgress(value);
+  }
+}
+
+export const current = new AsyncLocalStorage<JobContext>();
+
+/** Returns the job of the running task or hook. Throws FAILED_PRECONDITION elsewhere. */
+export function currentJob(): JobContext {
+  const job = current.getStore();
+  if (job !== undefined) return job;
+  throw new BbqError("FAILED_PRECONDITION", "no job is running here; enqueue the task, or use `runInline`");
+}

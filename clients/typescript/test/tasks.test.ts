@@ -1,0 +1,262 @@
+// Tasks: arguments, attempts, hooks, timeouts, the helpers for tests, and the README's programs.
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { test, type TestContext } from "node:test";
+import { fileURLToPath } from "node:url";
+import { promisify } from "node:util";
+
+import * as bbq from "../src/index.js";
+import { currentJob, JobFailed, type QueueSettings, Tasks } from "../src/index.js";
+import { Runner } from "../src/tasks/runner.js";
+import { recordJobs, runHandler, runInline, TestDelivery } from "../src/testing.js";
+import { createQueue, gate, NOWHERE, profile, server, TIMEOUT, until } from "./server.js";
+
+const HOUR_MS = 3_600_000;
+const QUIET = { onError() {} };
+const INVALID = { code: "INVALID_ARGUMENT" };
+const nothing = () => {};
+const broken = () => Promise.reject(new Error("broken"));
+
+async function setUp(context: TestContext, settings: QueueSettings = {}) {
+  const queue = await createQueue({ retryBackoff: { initialMs: 0 }, ...settings });
+  const tasks = new Tasks({ queue, profile });
+  context.after(() => tasks.close());
+  return { tasks, queue };
+}
+
+test("the compiler sees a wrong call", async () => {
+  const tasks = new Tasks();
+  using _ = runInline(tasks);
+  const greet = tasks.task("greet", async (id: number, title?: string) => `${title} ${id}`, {
+    onFailure: (job) => job.args[0] satisfies number,
+  });
+  // @ts-expect-error: the wrong type
+  await greet.enqueue("7");
+  // @ts-expect-error: too few arguments
+  await greet.using({ priority: 1 }).enqueue();
+  // @ts-expect-error: too many arguments
+  greet.message(7, "Dr", 1);
+  // @ts-expect-error: the result is a string
+  (await (await greet.enqueue(7)).result()) satisfies number;
+  // @ts-expect-error: an unknown option
+  assert.throws(() => greet.using({ delay: 1 }), INVALID);
+});
+
+test("a bad declaration or argument fails without a connection", async () => {
+  const tasks = new Tasks({ profile: "/no/such/profile" });
+  const task = tasks.task("a", (..._: unknown[]) => {});
+  for (const name of ["a", "", "\n", "é".repeat(65)]) assert.throws(() => tasks.task(name, nothing), INVALID);
+  for (const options of [{ attempts: 0 }, { timeoutMs: 0 }, { backoff: { initialMs: -1 } }, { retries: 1 }])
+    assert.throws(() => tasks.task("b", nothing, options as never), INVALID);
+
+  const cycle: unknown[] = [];
+  cycle.push(cycle);
+  const objects = [new Date(), new Map(), new (class User {})(), Buffer.of(1), { [Symbol()]: 1 }, cycle];
+  for (const value of [...objects, NaN, 1n, nothing, { toJSON: () => 1 }, [undefined], new Array(1)])
+    for (const argument of [value, { value }]) await assert.rejects(task.enqueue(argument), /only JSON/);
+  await assert.rejects(task.enqueue(undefined, 1), /args\[0\] is undefined/);
+  assert.equal(task.message(null, { a: undefined }, undefined).body, '{"args":[null,{}]}');
+});
+
+test("a body in the wire format runs, and any other is dead at once", TIMEOUT, async (context) => {
+  const { tasks, queue } = await setUp(context);
+  const echo = tasks.task("echo", (...args: unknown[]) => args);
+  void tasks.work(QUIET);
+  const run = async (body: string) => {
+    await server.client.publish(queue, { body, kind: "echo", id: "a" });
+    return echo.job("a").result();
+  };
+  for (const body of ["", "{}", '{"args":null,"x":1}', '{"kwargs":{}}']) assert.deepEqual(await run(body), []);
+  assert.deepEqual(await run('{"args":[1],"kwargs":{"a":2}}'), [1, { a: 2 }]);
+  for (const body of ["x", "null", "[]", '{"x":1}', '{"args":{}}', '{"kwargs":[]}'])
+    await assert.rejects(run(body), (error: JobFailed) => error.status.attempts === 1);
+});
+
+test("a result cannot fail its job, but returned work can", TIMEOUT, async (context) => {
+  context.mock.method(console, "error", nothing);
+  const { tasks } = await setUp(context, { maxAttempts: 1 });
+  const values = ["7", null, undefined, 1n, "x".repeat(20_000)];
+  const pick = tasks.task("pick", (index: number) => (index < 0 ? [broken()] : values[index]));
+  void tasks.work(QUIET);
+  const run = async (index: number) => (await pick.enqueue(index)).result();
+  for (const index of [0, 1, 2]) assert.equal(await run(index), values[index]);
+  for (const index of [3, 4]) await assert.rejects(run(index), bbq.ResultLost);
+  await assert.rejects(run(-1), JobFailed);
+});
+
+test("only a declared queue is created, and a duplicate names the first job", TIMEOUT, async (context) => {
+  const { tasks } = await setUp(context);
+  const task = tasks.task("a", nothing, { queue: "declared" });
+  await task.enqueue();
+  await server.client.ensureQueue("declared", { deduplicationWindowMs: HOUR_MS });
+  await task.using({ deduplicationId: "once" }).enqueue();
+  const second = await task.using({ deduplicationId: "once" }).enqueue();
+  assert.deepEqual([second.duplicate, (await second.status()).state], [true, "ready"]);
+  await assert.rejects(task.using({ queue: "typo" }).enqueue(), { code: "NOT_FOUND" });
+  await Promise.all([tasks.work(), tasks.close()]);
+});
+
+test("an enqueue gives up without a server", TIMEOUT, async () => {
+  await using tasks = new Tasks({ profile: { url: NOWHERE }, enqueueTimeoutMs: 50 });
+  await assert.rejects(tasks.task("a", nothing).enqueue(), { retryable: true });
+});
+
+test("a worker refuses a queue that would overrule a task", TIMEOUT, async (context) => {
+  const conflicts: QueueSettings[] = [
+    { maxAttempts: 2 },
+    { processingTimeoutMs: 60_000 },
+    { circuitBreaker: { failures: 10 } },
+    { delivery: "at-most-once" },
+  ];
+  for (const settings of conflicts) {
+    const { tasks } = await setUp(context, settings);
+    tasks.task("a", nothing, { attempts: 3, timeoutMs: HOUR_MS });
+    await assert.rejects(tasks.work({ signal: AbortSignal.abort() }), { code: "FAILED_PRECONDITION" });
+  }
+});
+
+test("the hook runs once, before the dead letter, and may fail", TIMEOUT, async (context) => {
+  context.mock.method(console, "error", nothing);
+  const { tasks, queue } = await setUp(context, { maxAttempts: 3 });
+  const seen: string[] = [];
+  const onFailure = async ({ id, attempt }: bbq.JobContext) => {
+    seen.push(`${attempt} ${(await server.client.getMessage(queue, id)).state}`);
+    throw new Error("the hook");
+  };
+  const declared = [
+    tasks.task("permanent", () => Promise.reject(new bbq.Permanent("broken")), { onFailure }),
+    tasks.task("limited", broken, { attempts: 2, onFailure }),
+    tasks.task("default", broken, { onFailure }),
+  ];
+  void tasks.work(QUIET);
+  for (const task of declared) await assert.rejects((await task.enqueue()).result(), /is dead: .*broken/);
+  assert.deepEqual(seen, ["1 running", "2 running", "3 running"]);
+});
+
+test("a lost lease uses an attempt", TIMEOUT, async (context) => {
+  const { tasks, queue } = await setUp(context);
+  let failure: unknown;
+  const task = tasks.task("a", nothing, { attempts: 1, onFailure: (_, error) => (failure = error) });
+  const job = await task.enqueue();
+  await server.client.receive(queue, { leaseDurationMs: 1_000 });
+  void tasks.work(QUIET);
+  await assert.rejects(job.result(), JobFailed);
+  assert(failure instanceof bbq.TaskCrashed);
+});
+
+test("the backoff grows, also after a middleware's error, and RetryAfter overrules it", async () => {
+  const task = { name: "a", queue: "q", run: nothing, backoff: { initialMs: 100, maxMs: 1_000 } };
+  const delay = async (attempt: number, error = new Error()) => {
+    const { handle } = new Runner(new Map([["a", task]]), [() => Promise.reject(error)]);
+    const outcome = await runHandler(handle, new TestDelivery({ body: "", kind: "a" }, { attempt }));
+    assert(outcome.kind === "nacked");
+    return outcome.delayMs!;
+  };
+  assert(Math.abs((await delay(3)) - 500) <= 100);
+  assert.deepEqual([await delay(5_000), await delay(1, new bbq.RetryAfter(7))], [1_000, 7]);
+});
+
+test("a task that returns at its timeout has still failed", TIMEOUT, async (context) => {
+  const { tasks } = await setUp(context);
+  const options = { attempts: 1, timeoutMs: 10, onFailure: () => server.client.listTopics() };
+  const run = async () => void (await once(currentJob().signal, "abort"));
+  const job = await tasks.task("a", run, options).enqueue();
+  void tasks.work(QUIET);
+  await assert.rejects(job.result(), /TaskTimeout/);
+});
+
+test("a hanging job takes one slot, and the worker fails once all hang", TIMEOUT, async (context) => {
+  context.mock.method(console, "error", nothing);
+  const { tasks } = await setUp(context);
+  const run = context.mock.fn(() => gate().opened);
+  const hang = tasks.task("hang", run, { attempts: 4, timeoutMs: 10 });
+  const failed = assert.rejects(tasks.work({ ...QUIET, concurrency: 2, graceMs: 0 }), { code: "ABORTED" });
+  await assert.rejects((await hang.enqueue()).result(), /TaskTimeout/);
+  assert.equal(run.mock.callCount(), 1);
+  await hang.enqueue();
+  await failed;
+});
+
+test("a cancel aborts the signal and skips the hook", TIMEOUT, async (context) => {
+  const { tasks } = await setUp(context);
+  const onFailure = context.mock.fn(nothing);
+  const run = async () => {
+    currentJob().reportProgress(50);
+    await once(currentJob().signal, "abort");
+    currentJob().signal.throwIfAborted();
+  };
+  const job = await tasks.task("a", run, { attempts: 1, onFailure }).enqueue();
+  void tasks.work();
+  await until(async () => (await job.status()).progressJson() === 50);
+  await job.cancel();
+  await assert.rejects(job.result(), /is cancelled/);
+  assert.equal(onFailure.mock.callCount(), 0);
+  assert.throws(currentJob, /no job is running/);
+});
+
+test("an unknown kind is snoozed until a day after it was due", async (context) => {
+  const log = context.mock.method(console, "error", nothing);
+  context.mock.timers.enable({ apis: ["Date"], now: 25 * HOUR_MS });
+  const { handle } = new Runner(new Map());
+  const run = (options: object) =>
+    runHandler(handle, new TestDelivery({ body: "", kind: "new", ...options }, { publishedAt: new Date(0) }));
+  assert.deepEqual(await run({ deliverAt: new Date() }), { kind: "snoozed", delayMs: 5_000 });
+  assert.deepEqual(await run({ delayMs: 24.5 * HOUR_MS }), { kind: "snoozed", delayMs: 180_000 });
+  assert.deepEqual(await run({ delayMs: 2 * HOUR_MS }), { kind: "snoozed", delayMs: 300_000 });
+  assert.equal((await run({})).kind, "nacked");
+  assert.equal(log.mock.calls.filter((call) => /no task "new"/.test(String(call.arguments))).length, 1);
+});
+
+test("tests record jobs, or run them inline", async () => {
+  const tasks = new Tasks({ profile: "/no/such/profile" });
+  const task = tasks.task("a", (n: number) => (currentJob().attempt < n ? broken() : n), { attempts: 2 });
+  using recording = recordJobs(tasks);
+  {
+    using _ = runInline(tasks);
+    assert.equal(await (await task.enqueue(2)).result(), 2);
+    await assert.rejects(task.enqueue(3), { message: "broken" });
+  }
+  const job = await task.using({ delayMs: 5 }).enqueue(1);
+  const [recorded] = recording.jobs;
+  assert.deepEqual([recorded!.name, recorded!.args, recorded!.message.delayMs], ["a", [1], 5]);
+  await assert.rejects(job.result(), /only recorded/);
+  await recorded!.run();
+  assert.equal(await task.job(job.id).result(), 1);
+});
+
+/** Runs a program of the README inside the package, where it can import `bbq-client` by name. */
+function runFromReadme(context: TestContext, marker: string) {
+  const readme = readFileSync(new URL("../../README.md", import.meta.url), "utf8");
+  const block = (name: string) => readme.split(`<!-- test:${name} -->\n\`\`\`js`)[1]!.split("```")[0]!;
+  const cwd = mkdtempSync(fileURLToPath(new URL("../readme-", import.meta.url)));
+  writeFileSync(`${cwd}/fibonacci.mjs`, block("thread"));
+  writeFileSync(`${cwd}/main.mjs`, block(marker));
+  const env = { BBQ_PROFILE: server.profile };
+  const program = promisify(execFile)(process.execPath, ["main.mjs"], { cwd, env });
+  context.after(() => {
+    program.child.kill("SIGKILL");
+    rmSync(cwd, { recursive: true });
+  });
+  return program;
+}
+
+test("the README's task prints its result", TIMEOUT, async (context) => {
+  assert.equal((await runFromReadme(context, "tasks")).stdout, "Hello, Ada\n");
+});
+
+test("the README's pool recovers after all of its threads have hung", TIMEOUT, async (context) => {
+  const { tasks } = await setUp(context);
+  const fibonacci = tasks.task("fibonacci", (n: number) => n, { queue: "numbers" });
+  const endless = [await fibonacci.enqueue(100), await fibonacci.enqueue(100)];
+  const program = runFromReadme(context, "pool");
+  for (const job of endless) {
+    await until(async () => (await job.status()).lastError.includes("TaskTimeout"));
+    await job.cancel();
+  }
+  assert.equal(await (await fibonacci.enqueue(10)).result(), 55);
+  program.child.kill("SIGTERM");
+  await program;
+});
