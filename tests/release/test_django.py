@@ -1,4 +1,4 @@
-"""Runs the Django guide and its backend with PostgreSQL, in the environment that `install-django` has made."""
+"""Runs the Django guide, its backend and plain tasks with PostgreSQL, in the environments of `install-django`."""
 
 import signal
 
@@ -9,7 +9,7 @@ from launcher import TIMEOUT, eventually
 MANAGE = """
 import os, sys
 from django.core.management import execute_from_command_line
-os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "settings")
 execute_from_command_line(sys.argv)
 """
 # Connections are kept forever and have no health checks, so Django itself never notices a restart.
@@ -59,6 +59,19 @@ def wait_for(path):
     while not os.path.exists(path):
         time.sleep(0.01)
 
+@task(takes_context=True)
+def options(context, **kwargs):
+    return [context.task_result.task.priority, str(context.task_result.task.run_after), kwargs]
+
+@task
+def crash():
+    os._exit(3)
+
+@task
+def secret_key():
+    from django.conf import settings
+    return settings.SECRET_KEY
+
 def announce(signal, task_result, **_):
     print("signal", task_result.task.name, task_result.status, flush=True)
     if signal is not task_enqueued:
@@ -105,22 +118,78 @@ def finish(result):
     result.refresh()
     return result
 """
+MODELS = """
+from django.db import models
+
+class Done(models.Model):
+    number = models.AutoField(primary_key=True)
+    name = models.TextField()
+
+    class Meta:
+        db_table = "done"
+"""
+PLAIN_TASKS = """
+from asgiref.sync import sync_to_async
+from django.db import connection
+from bbq_client.tasks import current_job
+from shop.models import Done
+
+
+@tasks.task(attempts=1)
+def record():
+    Done.objects.create(name=current_job().kind)
+
+@tasks.task(attempts=1)
+async def record_async():
+    await Done.objects.acreate(name=current_job().kind)
+
+@tasks.task(attempts=1, on_failure=lambda job, error: record())
+def cut():
+    connection.cursor().execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+@tasks.task(attempts=1, on_failure=lambda job, error: record_async())
+async def cut_async():
+    await sync_to_async(lambda: cut())()
+"""
+PLAIN_TESTS = """
+from django.test import TestCase
+from bbq_client.testing import run_inline
+from shop.tasks import *
+
+class Inline(TestCase):
+    def test_sync(self):
+        Done.objects.create(name="uncommitted")
+        with run_inline(tasks):
+            record.enqueue()
+            record_async.enqueue()
+        self.assertEqual(Done.objects.count(), 3)
+
+    async def test_async(self):
+        await Done.objects.acreate(name="uncommitted")
+        with run_inline(tasks):
+            await sync_to_async(record_async.enqueue)()
+        self.assertEqual(await Done.objects.acount(), 2)
+"""
+IN_THREADS_AND_PROCESSES = pytest.mark.parametrize("slots", ["--concurrency 1", "--processes 1"])
 
 
 class Site:
     """The guide's project, with more tasks and a table `done`."""
 
-    def __init__(self, shell):
-        self._shell = shell
-        settings, tasks, self._worker, self.example, self.output = blocks("guides/django.md")
+    def __init__(self, shell, venv, worker, files):
+        self._shell, self._worker = shell, worker
         (shell.directory / "shop").mkdir()
-        for name, text in {"manage.py": MANAGE, "settings.py": SETTINGS + settings, "shop/tasks.py": tasks + TASKS}.items():
+        for name, text in {"manage.py": MANAGE, **files}.items():
             (shell.directory / name).write_text(text)
-        shell.environment["PATH"] = f"{ROOT}/target/django/venv/bin:{shell.environment['PATH']}"
+        shell.environment["PATH"] = f"{ROOT}/target/django/{venv}/bin:{shell.environment['PATH']}"
         shell.environment.pop("PYTHONPATH", None)
 
+    def configure(self, **options):
+        with (self._shell.directory / "settings.py").open("a") as settings:
+            settings.write(f"TASKS['default']['OPTIONS'] = {options!r}\n")
+
     def start_worker(self, arguments=""):
-        return self._shell.start(f"exec {self._worker.strip()} {arguments}", until="Running the tasks")
+        return self._shell.start(f"exec env {self._worker.strip()} {arguments}", until="Running the tasks")
 
     def run(self, program, prelude=PRELUDE):
         """Runs Python code in the project, and returns what it prints."""
@@ -129,18 +198,32 @@ class Site:
 
 
 @pytest.fixture
-def site(shell, postgres):
-    shell.serve()
+def server(shell, postgres):
     postgres("CREATE TABLE done (number serial, name text)")
-    return Site(shell)
+    return shell.serve()
 
 
-def test_the_django_guide_prints_its_result_and_each_signal_is_sent(site):
-    worker = site.start_worker()
+@pytest.fixture
+def site(shell, server):
+    settings, tasks, worker = blocks("guides/django.md")[:3]
+    return Site(shell, "venv", worker, {"settings.py": SETTINGS + settings, "shop/tasks.py": tasks + TASKS})
+
+
+@pytest.fixture(params=["venv-5.2", "venv"])
+def plain_site(request, shell, server):
+    tasks, worker = blocks("guides/django.md")[5:]
+    files = {"settings.py": SETTINGS, "shop/models.py": MODELS, "shop/tasks.py": tasks + PLAIN_TASKS}
+    return Site(shell, request.param, worker, files)
+
+
+@pytest.mark.parametrize("slots", ["", "--processes 1"])
+def test_the_django_guide_prints_its_result_and_each_signal_is_sent(site, slots):
+    example, output = blocks("guides/django.md")[3:5]
+    worker = site.start_worker(slots)
     # Each of the example's three tasks is announced when it is enqueued, before its line is printed.
-    printed = site.run(site.example, prelude="").splitlines()
+    printed = site.run(example, prelude="").splitlines()
     assert printed[0::2] == ["signal total READY"] * 3
-    assert printed[1::2] == site.output.splitlines()
+    assert printed[1::2] == output.splitlines()
     assert worker.stop(signal.SIGTERM) == 0
     signals = [line for line in worker.output().splitlines() if line.startswith("signal")]
     assert signals == [f"signal total {status}" for status in ("RUNNING", "SUCCESSFUL", "RUNNING", "FAILED")]
@@ -205,15 +288,17 @@ for path in ("some_script.Error", "shop.Lazy", "os.abort"):
     assert error.exception_class_path == path
     raises(ValueError, lambda: error.exception_class)
 """)
-    shell.run("bbq queue update django.default --max-attempts 2")
-    site.start_worker()
-    site.run("""
-for path in ("some_script.x", "shop.Lazy", "os.abort", "shop.tasks.sql"):
-    backend.client.publish("django.default", Message.json({"task": path}, id=path))
-    status = backend.client.wait_for_message("django.default", path)
-    assert (status.state, status.attempts) == ("dead", 2)
-    assert path in status.last_error and "TASK_MODULES" in status.last_error
+    worker = site.start_worker()
+    paths = ("some_script.x", "shop.Lazy", "os.abort", "shop.tasks.sql")
+    site.run(f"""
+prefix = total.enqueue([]).id[:-32]
+for number, path in enumerate({paths}):
+    id = prefix + str(number) * 32
+    backend.client.publish("django.default", Message(b"", kind=path, id=id))
+    raises(TaskResultDoesNotExist, backend.get_result, id)
 """)
+    for path in paths:
+        worker.wait_for_output(f"this worker has no task {path!r}")
     assert not (shell.directory / "imported").exists()
 
 
@@ -276,3 +361,76 @@ assert (finish(running).status, running.attempts) == ("SUCCESSFUL", 1)
 assert total.get_result(other.id).status == "READY"
 """)
     assert worker.wait(TIMEOUT) == 0
+
+
+def test_a_django_task_sees_its_options_and_runs_without_them_or_an_id(site, postgres):
+    site.start_worker()
+    site.run("""
+now = timezone.now()
+result = options.using(priority=3, run_after=now).enqueue(counts={1: 2})
+assert finish(result).return_value == [3, str(now), {"counts": {"1": 2}}]
+backend.client.publish("django.default", Message.json({"args": ["bare"]}, kind="shop.tasks.record"))
+""")
+    eventually("the bare message's task", lambda: postgres("SELECT name FROM done") == "bare")
+
+
+def test_a_django_child_has_the_settings_of_its_worker_and_its_crash_fails_one_task(shell, site):
+    (shell.directory / "elsewhere").mkdir()
+    (shell.directory / "elsewhere/other.py").write_text("from settings import *; SECRET_KEY = 'other'")
+    shell.run("bbq queue create django.default --max-attempts 1")
+    worker = site.start_worker("default --processes 1 --settings other --pythonpath elsewhere")
+    site.run("""
+from bbq_client.tasks import TaskCrashed
+assert finish(crash.enqueue()).errors[0].exception_class is TaskCrashed
+assert finish(secret_key.enqueue()).return_value == "other"
+""")
+    assert "signal crash FAILED" in worker.output()
+
+
+@IN_THREADS_AND_PROCESSES
+def test_a_django_task_fails_at_its_timeout(shell, site, slots):
+    site.configure(TIMEOUT=0.2)
+    shell.run("bbq queue create django.default --max-attempts 1")
+    worker = site.start_worker(f"default {slots}")
+    site.run("""
+from bbq_client.tasks import TaskTimeout
+assert finish(wait_for.enqueue("go")).errors[0].exception_class is TaskTimeout
+open("go", "w").close()
+# The only slot takes this one after `wait_for` has ended.
+finish(total.enqueue([]))
+""")
+    assert "signal wait_for FAILED" in worker.output()
+    assert "signal wait_for SUCCESSFUL" not in worker.output()
+
+
+def test_a_django_enqueue_gives_up_after_its_timeout(site):
+    # No answer can arrive in this time.
+    site.configure(ENQUEUE_TIMEOUT=1e-9)
+    site.run("from bbq_client import BbqError; raises(BbqError, total.enqueue, [])")
+
+
+@IN_THREADS_AND_PROCESSES
+def test_plain_tasks_and_their_hooks_get_working_django_connections(plain_site, postgres, slots):
+    plain_site.start_worker(slots)
+    plain_site.run("""
+import unittest
+from bbq_client.tasks import JobFailed
+from shop.tasks import *
+
+assert total.enqueue([19, 23]).result() == 42
+for task in (record, record_async):
+    task.enqueue().result()
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE query LIKE 'INSERT%'")
+        assert cursor.fetchall()
+    task.enqueue().result()
+for task in (cut, cut_async):
+    unittest.TestCase().assertRaisesRegex(JobFailed, "OperationalError", task.enqueue().result)
+""", prelude="")
+    names = postgres("SELECT name FROM done ORDER BY number").split()
+    assert names == ["record", "record", "record_async", "record_async", "cut", "cut_async"]
+
+
+def test_plain_tasks_run_inline_in_the_transaction_of_a_django_test(shell, plain_site):
+    (shell.directory / "test_inline.py").write_text(PLAIN_TESTS)
+    shell.run("python manage.py test test_inline")

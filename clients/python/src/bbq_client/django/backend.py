@@ -1,65 +1,77 @@
-"""Enqueues Django's tasks as messages with an id, and reads their results from the server.
+"""Declares Django's tasks as those of `bbq_client.tasks`, and adds Django's signals and results.
 
-The body is JSON: `task` (the dotted path), `args`, `kwargs`, `priority` and `run_after`. The kind is the path
-too, but only for display, because it may be shortened.
+A message's kind is the task's dotted path. Its attributes `django-priority` and `django-run-after` are optional.
+A result's id is its message's id: QUEUE-PRIORITY-RANDOM, in hex. Django allows fewer than 64 characters, so
+the queue is a digest of its name.
 
-A result's id is its message's id: QUEUE-TASK-PRIORITY-RANDOM, in hex. Django allows fewer than 64 characters,
-so the queue and the task are digests of their names. An id often comes from a URL, and this way it can name
-only a configured queue and a declared task.
+Invariant: an id or a message selects among the configured queues and declared tasks, and never names an import.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import functools
 import hashlib
+import json
 import math
 import re
 import secrets
+import threading
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextvars import ContextVar
+from datetime import datetime
 from importlib import import_module
 from typing import Any
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
-from django.tasks import Task
+from django.tasks import Task, TaskContext, TaskResultStatus
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import TASK_MAX_PRIORITY, TASK_MIN_PRIORITY
 from django.tasks.exceptions import TaskResultDoesNotExist
-from django.tasks.signals import task_enqueued
+from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
-from django.utils.module_loading import module_has_submodule
+from django.utils.json import normalize_json
+from django.utils.module_loading import import_string, module_has_submodule
 
+from .. import _process
 from ..blocking import Client
-from ..errors import NotFound, PermissionDenied
-from ..message import Message
-from .results import Result, new_result, result_of, update
+from ..errors import NotFound
+from ..tasks import JobContext, Tasks, current_job
+from ..tasks import Task as BbqTask
+from ..tasks._definition import NAME_BYTES_MAX, Failure
+from .results import Result, as_configured, error_of, new_result, result_of, update
 
 DEFAULT_OPTIONS: dict[str, Any] = {
+    "ENQUEUE_TIMEOUT": 10,
     "PROFILE": None,
     "QUEUE_PREFIX": "django.",
     "RETRY_ON": ("django.db.OperationalError", "django.db.InterfaceError"),
     "TASK_MODULES": (),
+    "TIMEOUT": None,
 }
-# The server's limit.
-_KIND_BYTES_MAX = 128
-_RESULT_ID = re.compile(r"([0-9a-f]{12})-([0-9a-f]{12})-([0-9a-f]{2})-[0-9a-f]{32}")
+_RESULT_ID = re.compile(r"([0-9a-f]{12})-([0-9a-f]{2})-[0-9a-f]{32}")
 
-# The tasks that this process has declared, by the digest of their path.
-_tasks: dict[str, Task] = {}
+# Django's tasks in this process, by kind.
+_django_tasks: dict[str, Task] = {}
+# Django creates a backend for each thread. Those with one configuration share a `Tasks` and its tasks by kind.
+_shared: dict[str, tuple[Tasks, dict[str, BbqTask[..., Any]]]] = {}
+_declaring = threading.Lock()
+# The receipt and the result of this thread's latest attempt, so that both of its signals get the same object.
+_attempt: ContextVar[tuple[object, Result | None]] = ContextVar("bbq_attempt", default=(None, None))
 
 
 class BbqBackend(BaseTaskBackend):
     """The BACKEND of an entry in the setting TASKS. Its calls raise `BbqError` if the server cannot answer.
 
     OPTIONS:
+        ENQUEUE_TIMEOUT: The seconds for which `enqueue` and `get_result` try to reach the server. Default: 10.
         PROFILE: The path of a profile. Default: that of `Profile.find()`.
         QUEUE_PREFIX: Precedes a name in QUEUES to form that of the BBQ queue. Default: "django.".
         RETRY_ON: The dotted paths of the exceptions after which a task is retried. Default: Django's
             OperationalError and InterfaceError, which a lost database connection raises.
         TASK_MODULES: The dotted paths of the modules that declare tasks, besides each app's `tasks`.
             Default: none.
+        TIMEOUT: The seconds after which an attempt fails with `TaskTimeout`, and is retried. Default: none.
     """
 
     supports_defer = True
@@ -77,57 +89,56 @@ class BbqBackend(BaseTaskBackend):
         self.options = {**DEFAULT_OPTIONS, **params.get("OPTIONS", {})}
         if isinstance(self.options["TASK_MODULES"], str):
             raise ImproperlyConfigured(f"TASK_MODULES of TASKS[{alias!r}] is a string; make it a list")
+        tasks = Tasks(profile=self.options["PROFILE"], enqueue_timeout=self.options["ENQUEUE_TIMEOUT"])
+        tasks.queues.update(map(self.bbq_queue, self.queues))
+        self._tasks, self._declared = _shared.setdefault(repr((alias, params)), (tasks, {}))
 
     @property
     def client(self) -> Client:
         """The client that all threads share. It connects on first use."""
-        return _connect(self.options["PROFILE"])
+        return self._tasks.client
 
     def bbq_queue(self, queue_name: str) -> str:
         """The name of the BBQ queue for a name in QUEUES."""
         return f"{self.options['QUEUE_PREFIX']}{queue_name}"
 
-    def create_queue(self, queue_name: str) -> None:
-        """Creates the BBQ queue, unless it exists or the token may not. Changes no settings."""
-        with suppress(PermissionDenied):
-            self.client.ensure_queue(self.bbq_queue(queue_name))
-
     def validate_task(self, task: Task) -> None:
         """Django calls this for each task that is declared."""
         super().validate_task(task)
-        _tasks[_digest(task.module_path)] = task
+        _django_tasks[_kind_for(task.module_path)] = task
 
-    def import_tasks(self) -> None:
-        """Imports each app's `tasks` and the TASK_MODULES, and registers their tasks."""
+    def load_tasks(self) -> Tasks:
+        """Imports each app's `tasks` and the TASK_MODULES, and returns all tasks for a worker."""
         with_tasks = [app for app in apps.get_app_configs() if module_has_submodule(app.module, "tasks")]
         for name in [*(f"{app.name}.tasks" for app in with_tasks), *self.options["TASK_MODULES"]]:
             # `validate_task` misses a task of another backend, which `using(backend=...)` can send here.
             for value in list(vars(import_module(name)).values()):
                 # `isinstance` would evaluate Django's lazy objects.
                 if issubclass(type(value), Task):
-                    _tasks.setdefault(_digest(value.module_path), value)
-
-    def registered_task(self, path: str) -> Task:
-        """Returns the task with this dotted path, or raises LookupError. Imports nothing."""
-        if (task := _tasks.get(_digest(path))) is None:
-            raise LookupError(
-                f"this worker has no task {path!r}; declare it with @task in an app's `tasks` module, "
-                f"or add its module to TASKS[{self.alias!r}]['OPTIONS']['TASK_MODULES']"
-            )
-        return task
+                    _django_tasks.setdefault(_kind_for(value.module_path), value)
+        for task in list(_django_tasks.values()):
+            self._declare(task)
+        return self._tasks
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Result:
         """Returns once the server has stored the task. It does not wait for a database transaction."""
         self.validate_task(task)
         priority = int(task.priority) - TASK_MIN_PRIORITY
-        id = f"{_digest(task.queue_name)}-{_digest(task.module_path)}-{priority:02x}-{secrets.token_hex(16)}"
+        id = f"{_digest(task.queue_name)}-{priority:02x}-{secrets.token_hex(16)}"
         result = new_result(task, id, args, kwargs)
-        queue, message = self.bbq_queue(task.queue_name), _message_for(result)
-        try:
-            self.client.publish(queue, message)
-        except NotFound:
-            self.create_queue(task.queue_name)
-            self.client.publish(queue, message)
+        attributes, run_after = {"django-priority": str(int(task.priority))}, task.run_after
+        if run_after is not None:
+            run_after = timezone.make_aware(run_after) if timezone.is_naive(run_after) else run_after
+            attributes["django-run-after"] = run_after.isoformat()
+        # Django lets JSON turn the key 1 into "1", which a plain task would refuse.
+        args, kwargs = json.loads(json.dumps([result.args, result.kwargs]))
+        self._declare(task).using(
+            queue=self.bbq_queue(task.queue_name),
+            id=id,
+            priority=_bbq_priority(task.priority),
+            deliver_at=run_after,
+            attributes=attributes,
+        ).enqueue(*args, **kwargs)
         update(result, enqueued_at=timezone.now())
         task_enqueued.send(type(self), task_result=result)
         return result
@@ -137,64 +148,102 @@ class BbqBackend(BaseTaskBackend):
 
         Raises TaskResultDoesNotExist if the id is unknown, or older than the queue's `outcome_retention`.
         """
-        task = self._task_of(result_id)
-        try:
-            return result_of(task, self.client.get_message(self.bbq_queue(task.queue_name), result_id))
-        except NotFound:
-            raise TaskResultDoesNotExist(result_id) from None
-
-    def _task_of(self, result_id: str) -> Task:
         if not (match := _RESULT_ID.fullmatch(result_id)):
             raise TaskResultDoesNotExist(result_id)
         queue_name = next((name for name in self.queues if _digest(name) == match[1]), None)
-        priority = int(match[3], 16) + TASK_MIN_PRIORITY
-        if match[2] not in _tasks:
-            self.import_tasks()
-        if queue_name is None or priority > TASK_MAX_PRIORITY or match[2] not in _tasks:
-            raise TaskResultDoesNotExist(f"{result_id} names no queue and task that this process knows")
+        priority = int(match[2], 16) + TASK_MIN_PRIORITY
+        if queue_name is None or priority > TASK_MAX_PRIORITY:
+            raise TaskResultDoesNotExist(result_id)
+        try:
+            status = self._tasks._prompt_client.get_message(self.bbq_queue(queue_name), result_id)
+        except NotFound:
+            raise TaskResultDoesNotExist(result_id) from None
+        if status.kind not in _django_tasks:
+            self.load_tasks()
+        if status.kind not in _django_tasks:
+            raise TaskResultDoesNotExist(f"no task {status.kind!r} is known; add its module to TASK_MODULES")
+        return result_of(self._django_task(status.kind, queue_name, priority, None), status)
+
+    def _django_task(self, kind: str, queue: str, priority: int, run_after: datetime | None) -> Task:
         return dataclasses.replace(
-            _tasks[match[2]], backend=self.alias, queue_name=queue_name, priority=priority, run_after=None
+            _django_tasks[kind], backend=self.alias, queue_name=queue, priority=priority, run_after=run_after
         )
 
+    def _declare(self, task: Task) -> BbqTask[..., Any]:
+        """Not part of `validate_task`, because RETRY_ON may name a class of the module that is being imported."""
+        kind, retry_on = _kind_for(task.module_path), tuple(map(import_string, self.options["RETRY_ON"]))
+        # A task of another backend may name a queue that this one lacks.
+        queue_name = task.queue_name if task.queue_name in self.queues else min(self.queues)
+        with _declaring:
+            if kind not in self._declared:
+                self._declared[kind] = self._tasks.task(
+                    name=kind,
+                    queue=self.bbq_queue(queue_name),
+                    timeout=self.options["TIMEOUT"],
+                    retry_on=retry_on,
+                    on_failure=self._on_failure,
+                )(self._run)
+            return self._declared[kind]
 
-@functools.cache
-def _connect(profile: str | None) -> Client:
-    """Django creates a backend for each thread, and they should not have a connection each."""
-    return Client.connect(profile)
+    def _run(self, /, *args: Any, **kwargs: Any) -> Any:
+        job = current_job()
+        result = self._running_result(job)
+        task_started.send_robust(type(self), task_result=result)
+        context = [TaskContext(task_result=result)] if result.task.takes_context else []
+        value = result.task.call(*context, *args, **kwargs)
+        try:
+            stored = value = normalize_json(value)
+        except Exception:
+            # The job succeeds, and the worker logs that its result is not JSON.
+            stored = object()
+        # A thread outlives its timeout, but the attempt has failed by then.
+        if not job._is_timed_out:
+            self._finish(result, status=TaskResultStatus.SUCCESSFUL, _return_value=value)
+        return stored
+
+    def _on_failure(self, job: JobContext, error: BaseException) -> None:
+        errors = [error_of(Failure.of(error).nack.reason)]
+        self._finish(self._running_result(job), status=TaskResultStatus.FAILED, errors=errors)
+
+    def _finish(self, result: Result, **fields: object) -> None:
+        update(result, finished_at=timezone.now(), **fields)
+        task_finished.send_robust(type(self), task_result=result)
+
+    def _running_result(self, job: JobContext) -> Result:
+        receipt, result = _attempt.get()
+        if result is not None and receipt == job.receipt:
+            return result
+        run_after = job.attributes.get("django-run-after")
+        task = self._django_task(
+            job.kind,
+            job.queue.removeprefix(self.options["QUEUE_PREFIX"]),
+            int(job.attributes.get("django-priority", 0)),
+            as_configured(datetime.fromisoformat(run_after)) if run_after else None,
+        )
+        result, now = new_result(task, job.id, job.args, job.kwargs), timezone.now()
+        update(
+            result,
+            status=TaskResultStatus.RUNNING,
+            enqueued_at=as_configured(job.published_at),
+            started_at=now,
+            last_attempted_at=now,
+            worker_ids=[""] * (job.attempt - 1) + [_process.consumer_name()],
+        )
+        _attempt.set((job.receipt, result))
+        return result
 
 
 def _digest(name: str) -> str:
     return hashlib.sha256(name.encode()).hexdigest()[:12]
 
 
-def _message_for(result: Result) -> Message:
-    task = result.task
-    run_after = task.run_after
-    if run_after is not None and timezone.is_naive(run_after):
-        run_after = timezone.make_aware(run_after)
-    body = {
-        "task": task.module_path,
-        "args": result.args,
-        "kwargs": result.kwargs,
-        "priority": int(task.priority),
-        "run_after": run_after,
-    }
-    return Message.json(
-        body,
-        kind=_kind_for(task.module_path),
-        priority=_bbq_priority(task.priority),
-        id=result.id,
-        deliver_at=run_after,
-    )
-
-
 def _kind_for(path: str) -> str:
     """A path that is too long keeps its end, behind a digest that tells it from others with that end."""
     encoded = path.encode()
-    if len(encoded) <= _KIND_BYTES_MAX:
+    if len(encoded) <= NAME_BYTES_MAX:
         return path
     prefix = f"{_digest(path)}..."
-    return prefix + encoded[len(prefix) - _KIND_BYTES_MAX :].decode(errors="ignore")
+    return prefix + encoded[len(prefix) - NAME_BYTES_MAX :].decode(errors="ignore")
 
 
 def _bbq_priority(priority: int) -> int:

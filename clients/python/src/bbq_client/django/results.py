@@ -1,11 +1,12 @@
 """Converts between Django's task results and the outcomes of messages.
 
 An outcome has no body, so a result that is made from one has no arguments. Its result is the return value as
-JSON, and its error starts with the path of the exception's class.
+JSON, and its error starts with the exception's class.
 """
 
 from __future__ import annotations
 
+import builtins
 import json
 import re
 import sys
@@ -19,10 +20,14 @@ from django.tasks import Task, TaskResult, TaskResultStatus
 from django.tasks.base import TaskError
 from django.utils import timezone
 
-from .._failures import report
 from ..jobs import MessageStatus
+from ..tasks import TaskCrashed, TaskTimeout
 
-_CLASS_PATH = re.compile(r"(\w+(?:\.[\w<>]+)+)(?:: |\n|$)")
+_CLASS_NAME = re.compile(r"(\w+(?:\.[\w<>]+)*)(?:: |\n|$)")
+# The paths of the classes that a reason names without their module.
+_UNQUALIFIED = {kind.__name__: f"bbq_client.tasks.{kind.__name__}" for kind in (TaskCrashed, TaskTimeout)} | {
+    name: f"builtins.{name}" for name in vars(builtins) if name[0].isupper()
+}
 
 
 class TaskAborted(Exception):
@@ -103,7 +108,10 @@ def result_of(task: Task, status: MessageStatus) -> Result:
     if status.last_error:
         result.errors.append(error_of(status.last_error))
     if status.state == "succeeded":
-        value = json.loads(status.result) if status.result else _Value.NOT_KEPT
+        try:
+            value = _Value.NOT_KEPT if status.result_dropped else json.loads(status.result or "null")
+        except ValueError:
+            value = _Value.NOT_KEPT
         update(result, status=TaskResultStatus.SUCCESSFUL, _return_value=value)
     elif status.state == "running":
         update(result, status=TaskResultStatus.RUNNING)
@@ -114,16 +122,10 @@ def result_of(task: Task, status: MessageStatus) -> Result:
     return result
 
 
-def reason_for(error: BaseException) -> str:
-    """The client's usual reason for a nack, with the full path of the exception's class."""
-    kind = type(error)
-    return f"{kind.__module__}.{kind.__qualname__}" + report(error).removeprefix(kind.__name__)
-
-
 def error_of(reason: str) -> TaskError:
-    """The inverse of `reason_for`. Any other reason is the server's."""
-    match = _CLASS_PATH.match(reason)
-    path = match[1] if match else f"{__name__}.{TaskAborted.__name__}"
+    """A reason that does not start with a class is the server's."""
+    name = match[1] if (match := _CLASS_NAME.match(reason)) else ""
+    path = name if "." in name else _UNQUALIFIED.get(name, f"{__name__}.{TaskAborted.__name__}")
     return _Error(exception_class_path=path, traceback=reason)
 
 

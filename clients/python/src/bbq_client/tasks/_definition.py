@@ -18,12 +18,12 @@ from typing import Any, NamedTuple, TypedDict
 from .. import _json, _log, proto
 from .._failures import headline, nack_for, report
 from .._handlers import check_handler, finish, may_hold_work
-from .._threads import shared_loop
 from ..errors import FailedPrecondition
 from ..message import Nack, Seconds, seconds
 from ..settings import RetryBackoff
 from ._codec import Codec, parse_arguments
 from ._context import CURRENT, JobContext
+from ._django import run_coroutine
 
 # The server's limit on a kind.
 NAME_BYTES_MAX = 128
@@ -42,7 +42,7 @@ class TaskOptions(TypedDict, total=False):
     queue: str
     """Default: the `queue` of `Tasks`."""
     attempts: int | None
-    """How often a job may start, including crashes: 1 to the queue's `max_attempts`, which is the default."""
+    """The attempts of a job, with counted crashes: 1 to the queue's `max_attempts`, which is the default."""
     backoff: Seconds | RetryBackoff | None
     """The delay before the first retry, which then doubles, or a `RetryBackoff`. Default: the queue's."""
     timeout: Seconds | None
@@ -189,12 +189,11 @@ class Definition:
 def _wait_for(value: object, job: JobContext | None) -> object:
     """Awaits what an async function has returned, and cancels it with `job`.
 
-    All tasks of a process share one loop, so that they can share connection pools. It is not the client's,
-    where a task that blocks would stop the heartbeats.
+    It does not run on the client's loop, where a task that blocks would stop the heartbeats.
     """
     if not may_hold_work(value):
         return value
-    return shared_loop(__name__).run(_supervise(value, job)).result()
+    return run_coroutine(_supervise(value, job)).result()
 
 
 async def _supervise(work: object, job: JobContext | None) -> asyncio.Task[object]:

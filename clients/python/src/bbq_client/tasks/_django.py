@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar
+
+from .. import _native
+from .._threads import shared_loop
 
 Result = TypeVar("Result")
 
@@ -35,6 +38,23 @@ def with_fresh_connections(function: Callable[..., Result], *arguments: Any) -> 
     finally:
         with suppress(Exception):
             sys.modules["django.db"].close_old_connections()
+
+
+def run_coroutine(coroutine: Coroutine[Any, Any, Result]) -> Result:
+    """Runs a task's coroutine: under Django on a loop of its own, as Django does, and else on a shared one.
+
+    With `async_to_sync`, its queries run in this thread. They then use the connections that
+    `with_fresh_connections` has checked, or those of a test's transaction.
+    """
+    # `async_to_sync` refuses a thread with a running loop, and its locks are not native under gevent.
+    if "django.db" not in sys.modules or _native.running_loop() or _native.is_patched():
+        return shared_loop(__name__).run(coroutine)
+
+    async def wait() -> Result:
+        return await coroutine
+
+    result: Result = sys.modules["asgiref.sync"].async_to_sync(wait)()
+    return result
 
 
 def close_stale_connections() -> None:

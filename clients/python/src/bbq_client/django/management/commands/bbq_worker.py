@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from functools import partial
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 from django.tasks import DEFAULT_TASK_BACKEND_ALIAS, task_backends
 
 from ....errors import BbqError
-from ....worker import GRACE
+from ....tasks import Tasks, _django
+from ....tasks.command import add_worker_arguments, run_worker
 from ...backend import BbqBackend
-from ...runner import Runner
 
 
 class Command(BaseCommand):
@@ -22,18 +23,7 @@ class Command(BaseCommand):
         parser.add_argument(
             "--backend", default=DEFAULT_TASK_BACKEND_ALIAS, help="The alias in TASKS. Default: %(default)s."
         )
-        parser.add_argument(
-            "--concurrency",
-            type=int,
-            default=8,
-            help="The threads per queue, each with its own database connection. Default: %(default)s.",
-        )
-        parser.add_argument(
-            "--grace",
-            type=float,
-            default=GRACE,
-            help="The seconds that running tasks get to finish at shutdown. Default: %(default)s.",
-        )
+        add_worker_arguments(parser)
 
     def handle(self, *arguments: str, **options: Any) -> None:
         backend = task_backends[options["backend"]]
@@ -43,13 +33,14 @@ class Command(BaseCommand):
         if unknown := set(names) - backend.queues:
             known = ", ".join(sorted(backend.queues))
             raise CommandError(f"TASKS[{backend.alias!r}] has no queue {min(unknown)!r}; there are {known}")
-        backend.import_tasks()
-        runners = {backend.bbq_queue(name): Runner(backend, name) for name in names}
         try:
-            for name in names:
-                backend.create_queue(name)
-            self.stdout.write(f"Running the tasks of {', '.join(runners)}.")
-            self.stdout.flush()
-            backend.client.work(runners, concurrency=options["concurrency"], grace=options["grace"])
+            run_worker(partial(_load, backend.alias), [backend.bbq_queue(name) for name in names], options)
         except BbqError as error:
             raise CommandError(str(error)) from error
+
+
+def _load(alias: str) -> Tasks:
+    # A child inherits the environment and `sys.path`, where Django has put --settings and --pythonpath.
+    _django.set_up()
+    backend: BbqBackend = task_backends[alias]
+    return backend.load_tasks()
