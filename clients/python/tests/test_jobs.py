@@ -161,12 +161,14 @@ class Results(JobTest):
         for id in "ab":
             await self.publish(id)
         first, second = await self.client.receive(self.queue, max_messages=2, lease=3600)
-        self.assertEqual((await self.client.cancel_message(self.queue, "a")).result, "requested")
         first.report_progress("half")
         await self.until_status("a", lambda status: status.progress == b"half")
-        await self.until(lambda: first.is_cancelled)
         for lease in (await self.client.call(proto.ListLeasesRequest(queue=self.queue))).leases:
             self.assertGreater(lease.expires_at.seconds, time.time() + 1800)
+        # Only now, because a cancel shortens the lease. The answer to a report brings the news.
+        self.assertEqual((await self.client.cancel_message(self.queue, "a")).result, "requested")
+        first.report_progress("more")
+        await self.until(lambda: first.is_cancelled)
         first.set_result(1)
         second.set_result(2)
         await first.ack()
@@ -312,5 +314,5 @@ def test_an_oversized_progress_is_an_error_of_its_caller() -> None:
 
 
 def test_the_package_does_not_import_its_django_backend() -> None:
-    program = "import sys, bbq_client; sys.exit(any('django' in name for name in sys.modules))"
+    program = "import sys, bbq_client; sys.exit(any('django' in name.split('.') for name in sys.modules))"
     subprocess.run([sys.executable, "-c", program], check=True)

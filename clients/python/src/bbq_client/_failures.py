@@ -10,7 +10,7 @@ import re
 import sysconfig
 import traceback
 from collections.abc import Iterator
-from itertools import islice
+from itertools import groupby, islice
 from typing import NamedTuple
 
 from .errors import Permanent
@@ -28,7 +28,8 @@ PATH_MAX = 100
 DEPTH_MAX = 32
 
 _PACKAGE = os.path.dirname(__file__) + os.sep
-_STANDARD_LIBRARY = (sysconfig.get_path("stdlib") + os.sep, "<frozen ")
+# Frozen modules and generated code have paths such as "<string>".
+_STANDARD_LIBRARY = (sysconfig.get_path("stdlib") + os.sep, "<")
 _INSTALLED = re.compile(r".*[/\\](?:site|dist)-packages[/\\]")
 
 
@@ -127,15 +128,19 @@ def message_of(error: BaseException) -> str:
 def _frames(error: BaseException, tier: int) -> list[_Line]:
     """The frames from the innermost, without the client's.
 
-    Three rank in `tier`: the application's innermost frame, its outermost, and the place of the error. The
-    application's other frames follow, and those of libraries come last.
+    Four rank in `tier`: the application's innermost frame, the handler's, the application's outermost, and the
+    place of the error. The application's other frames follow, and those of libraries come last.
     """
+    stack = list(traceback.walk_tb(error.__traceback__))[::-1]
     frames = [
         (frame.f_code, line, str(frame.f_globals.get("__name__")).partition(".")[0])
-        for frame, line in reversed(list(traceback.walk_tb(error.__traceback__)))
+        for frame, line in stack
         if not frame.f_code.co_filename.startswith(_PACKAGE)
     ]
     paths = [code.co_filename for code, _, _ in frames]
+    # The innermost frame that the client has called is the handler or its decorator. Middleware is further out.
+    is_client = (frame.f_code.co_filename.startswith(_PACKAGE) for frame, _ in stack)
+    called = next((len(list(run)) for skipped, run in groupby(is_client) if not skipped), 0) - 1
     own = [
         at
         for at, path in enumerate(paths)
@@ -144,8 +149,9 @@ def _frames(error: BaseException, tier: int) -> list[_Line]:
     if not own and tier == 0:
         # The application is installed like a library, so each package's innermost frame could be the handler's.
         packages = [package for _, _, package in frames]
-        own = sorted({len(frames) - 1, *map(packages.index, set(packages))})
-    essential = [*own[:1], *own[-1:], 0]
+        own = sorted({called, len(frames) - 1, *map(packages.index, set(packages))})
+    handler = [at for at in own if at <= called][-1:]
+    essential = [*own[:1], *handler, *own[-1:], 0]
     lines = []
     for at, (code, line, _) in enumerate(frames):
         rank = (tier, essential.index(at)) if at in essential else (2 if at in own else 3, at)

@@ -95,11 +95,11 @@ class ProcessRunner(Runner):
                 raise fail(task, delivery, outcome, lambda: _run_hook(child, delivery, outcome.error))
             return outcome
         except Aborted as error:
-            # No child could start, for example because the code on disk is broken. The job is not at fault.
+            # No child could run it, for example because the code on disk is broken. The job is not at fault.
             _log.warning("%s: %s is put back: %s", delivery.queue, delivery._label, error)
             raise Snooze(SNOOZE_MIN) from None
         finally:
-            if child.requests >= self._max_jobs:
+            if child.jobs >= self._max_jobs:
                 child.stop(EXIT_TIMEOUT)
             self._idle.put(child)
 
@@ -117,7 +117,7 @@ def _run(child: _Child, task: Definition, delivery: Delivery) -> bytes | None | 
 def _run_hook(child: _Child, delivery: Delivery, error: BaseException) -> None:
     try:
         child.call(delivery, error, HOOK_TIMEOUT)
-    except (TimeoutError, TaskCrashed) as raised:
+    except (TimeoutError, TaskCrashed, Aborted) as raised:
         _log.warning("%s: on_failure of %s has failed: %s", delivery.queue, delivery._label, raised)
 
 
@@ -128,7 +128,9 @@ class _Child:
         self._setup = load, client
         self._process: subprocess.Popen[bytes] | None = None
         self._is_ready = self._is_closed = False
-        self.requests = 0
+        # The tasks that the process has loaded.
+        self._names: set[str] = set()
+        self.jobs = 0
 
     def spawn(self) -> None:
         (self._socket, socket), (lifeline, self._lifeline) = Pipe(), Pipe(duplex=False)
@@ -149,7 +151,7 @@ class _Child:
             if self._process is None and not self._is_closed:
                 self.spawn()
             if not self._is_ready:
-                self._answer(None, START_TIMEOUT)
+                self._names = self._answer(None, START_TIMEOUT)
                 self._is_ready = True
         except (OSError, TaskCrashed) as error:
             raise Aborted(f"cannot start a child process: {error}; see the log for its error") from None
@@ -159,7 +161,10 @@ class _Child:
         self.ensure_ready()
         if delivery.is_lost:
             raise asyncio.CancelledError
-        self.requests += 1
+        if delivery.kind not in self._names:
+            raise Aborted(f"the code on disk no longer has the task {delivery.kind}; restart the worker")
+        if error is None:
+            self.jobs += 1
         # `_answer` finds out why the child does not read.
         with suppress(OSError):
             self._socket.send((delivery.queue, delivery._wire.SerializeToString(), _tracing.headers(), error))
@@ -200,7 +205,7 @@ class _Child:
 
     def stop(self, patience: float) -> int:
         """Kills the process and its group, once it has exited or after `patience` seconds. Returns its code."""
-        process, self._process, self._is_ready, self.requests = self._process, None, False, 0
+        process, self._process, self._is_ready, self.jobs = self._process, None, False, 0
         if process is None:
             return 0
         if patience > 0:
@@ -251,7 +256,7 @@ def serve() -> None:
     load, client = parent.recv()
     tasks = load()
     tasks.client = client
-    parent.send(("done", None))
+    parent.send(("done", set(tasks._definitions)))
     with suppress(EOFError):
         while True:
             queue, wire, trace, error = parent.recv()

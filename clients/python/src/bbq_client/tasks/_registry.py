@@ -272,7 +272,7 @@ class Tasks:
         FailedPrecondition at the start if a queue cannot honour the options of one of its tasks.
         """
         if not self._definitions:
-            raise ValueError("no task is declared; import the modules of the tasks first")
+            raise FailedPrecondition("no task is declared; import the modules of the tasks first")
         counts = concurrency_by_queue(sorted(queues or self.queues), concurrency)
         for queue in counts:
             self._check_queue(queue)

@@ -84,7 +84,8 @@ def fail(
     error, nack = failure
     if nack.snooze:
         return Snooze(nack.delay or 0)
-    if delivery.is_lost or delivery.is_cancelled:
+    # A process that the task has forked also gets here, if it raises.
+    if delivery.is_lost or delivery.is_cancelled or delivery._bridge.process.is_inherited:
         return error
     is_dead = nack.dead_letter or delivery.attempt >= (task.attempts or math.inf)
     if task.on_failure is not None and (is_dead or delivery.last_attempt):

@@ -91,7 +91,7 @@ class _Recorder:
         return job
 
     def job(self, task: Task[..., Result], id: str) -> Job[Any]:
-        for job in reversed(self.jobs):
+        for job in self.jobs[::-1]:
             if (job.queue, job.id) == (task.queue, id):
                 return job
         raise MessageNotFound(f"no job {id!r} was enqueued to {task.queue} in this test")

@@ -1,0 +1,132 @@
+"""The application that test_task_worker.py gives to the worker command.
+
+Its tasks report to the test through files in the worker's directory, one for each job.
+"""
+
+import asyncio
+import ctypes
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from bbq_client import JobContext, Permanent, Snooze, Tasks, current_job
+
+# Longer than any wait of a test, in seconds. It bounds the life of what a failed test leaves behind.
+FOREVER = 200
+
+
+def note(event: object) -> None:
+    with open(current_job().id, "a") as file:
+        file.write(f"{event}\n")
+
+
+def note_attempt(job: JobContext, run: Callable[[], None]) -> None:
+    note(f"attempt {job.attempt}")
+    run()
+
+
+def note_failure(job: JobContext, error: BaseException) -> None:
+    note(f"hook {type(error).__name__} {job.args}")
+
+
+async def broken_hook(job: JobContext, error: BaseException) -> None:
+    note_failure(job, error)
+    raise RuntimeError("the hook has failed")
+
+
+tasks = Tasks(os.environ.get("TASK_QUEUE", "tasks"), middleware=[note_attempt])
+
+
+@dataclass
+class Point:
+    x: int
+    y: int
+
+
+@tasks.task
+async def scale(point: Point, *, by: int) -> Point:
+    note("in the task")
+    return Point(point.x * by, point.y * by)
+
+
+@tasks.task
+def pid() -> int:
+    return os.getpid()
+
+
+@tasks.task
+def not_json() -> object:
+    return object()
+
+
+@tasks.task(attempts=3, backoff=0, retry_on=OSError, on_failure=note_failure)
+def raises(*errors: str) -> str:
+    """Raises the next of `errors` at each run, and succeeds when none is left."""
+    known = {"os": OSError(), "key": KeyError(), "permanent": Permanent(), "snooze": Snooze(0)}
+    runs = len(Path(current_job().id).read_text().splitlines())
+    if runs <= len(errors):
+        raise known[errors[runs - 1]]
+    return "done"
+
+
+@tasks.task(backoff=0, on_failure=broken_hook)
+def exits() -> None:
+    raise SystemExit(0)
+
+
+@tasks.task(backoff=1000)
+def backs_off() -> None:
+    raise OSError
+
+
+@tasks.task(attempts=2, backoff=0, on_failure=note_failure)
+def crashes() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@tasks.task(attempts=1, on_failure=note_failure)
+def waits() -> int:
+    """Runs until it is cancelled, or the test releases it."""
+    job, deadline = current_job(), time.monotonic() + FOREVER
+    job.report_progress("waiting")
+    while not Path(f"{job.id}.released").exists() and time.monotonic() < deadline:
+        job.raise_if_cancelled()
+        time.sleep(0.01)
+    return os.getpid()
+
+
+@tasks.task(attempts=4, backoff=0, timeout=0.2, on_failure=note_failure)
+def hangs() -> None:
+    time.sleep(FOREVER)
+
+
+@tasks.task(attempts=1, timeout=0.2, on_failure=note_failure)
+async def hangs_async() -> None:
+    await asyncio.sleep(FOREVER)
+
+
+@tasks.task(timeout=FOREVER)
+def holds_gil(seconds: int) -> None:
+    # Unlike CDLL, PyDLL keeps the GIL during a call.
+    ctypes.PyDLL(None).sleep(seconds)
+
+
+@tasks.task
+def hangs_with_grandchild() -> None:
+    note(subprocess.Popen(["sleep", str(FOREVER)]).pid)
+    holds_gil(FOREVER)
+
+
+def slow_hook(job: JobContext, error: BaseException) -> None:
+    """Gives a wrong ack the time to overtake the dead letter."""
+    time.sleep(0.5)
+
+
+@tasks.task(attempts=1, timeout=0.2, on_failure=slow_hook)
+def returns_at_timeout() -> None:
+    while not current_job().is_cancelled:
+        time.sleep(0.01)

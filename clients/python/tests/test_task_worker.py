@@ -1,0 +1,333 @@
+"""The worker command runs the tasks of task_app.py against a real server, in threads and in processes."""
+
+import os
+import secrets
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar
+
+import pytest
+import task_app as app
+from bbq_client import CircuitBreaker, Job, JobFailed, Message, ResultLost, Task, proto
+from bbq_client.testing import EphemeralServer
+from servers import TIMEOUT
+
+Parameters = ParamSpec("Parameters")
+Result = TypeVar("Result")
+
+MODES = {"threads": "--concurrency", "processes": "--processes"}
+in_both_modes = pytest.mark.parametrize("mode", MODES.values(), ids=list(MODES))
+
+
+def until(holds: Callable[[], object]) -> None:
+    deadline = time.monotonic() + TIMEOUT
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def has_ended(pid: int) -> bool:
+    """A zombie has ended too: in a container, nothing may reap an orphan."""
+    try:
+        os.kill(pid, 0)
+        return "(zombie)" in Path(f"/proc/{pid}/status").read_text()
+    except ProcessLookupError:
+        return True
+    except FileNotFoundError:
+        return False
+
+
+def error_of(job: Job[Any], state: str = "dead") -> str:
+    with pytest.raises(JobFailed) as failed:
+        job.result(TIMEOUT)
+    assert failed.value.status.state == state
+    return failed.value.status.last_error
+
+
+class Worker:
+    """The command, with a queue and a directory of its own."""
+
+    process: subprocess.Popen[bytes]
+
+    def __init__(self, server: EphemeralServer, directory: Path) -> None:
+        self.client, self.queue, self.log = server.client, f"q{secrets.token_hex(4)}", directory / "log"
+        self._directory, self._profile = directory, server.profile_path
+        (directory / "application.py").symlink_to(app.__file__)
+
+    def start(self, *arguments: str, **settings: Any) -> None:
+        self.client.ensure_queue(self.queue, **settings)
+        command = [sys.executable, "-B", "-m", "bbq_client.tasks", "application", *arguments]
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("BBQ_")}
+        environment |= {
+            "BBQ_PROFILE": self._profile,
+            "TASK_QUEUE": self.queue,
+            "PYTHONDONTWRITEBYTECODE": "1",
+        }
+        with self.log.open("a") as log:
+            self.process = subprocess.Popen(command, cwd=self._directory, env=environment, stderr=log)
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        print(self.log.read_text())
+
+    def enqueue(
+        self, task: Task[Parameters, Result], /, *args: Parameters.args, **kwargs: Parameters.kwargs
+    ) -> Job[Result]:
+        return task.using(queue=self.queue).enqueue(*args, **kwargs)
+
+    def publish(self, kind: str, body: str) -> Job[Any]:
+        """Enqueues as a client in another language would."""
+        self.client.publish(self.queue, message := Message(body, kind=kind, id=secrets.token_hex(4)))
+        return app.not_json.using(queue=self.queue).job(message.id)
+
+    def events(self, job: Job[Any]) -> list[str]:
+        file = self._directory / job.id
+        return file.read_text().splitlines() if file.exists() else []
+
+    def pid_of_next_job(self) -> int:
+        return self.enqueue(app.pid).result(TIMEOUT)
+
+    def start_waiting_job(self) -> Job[int]:
+        job = self.enqueue(app.waits)
+        until(lambda: self.events(job))
+        return job
+
+    def release(self, job: Job[int]) -> None:
+        (self._directory / f"{job.id}.released").touch()
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EphemeralServer]:
+    """A server that gives up on a cancelled job after 1 s instead of 30."""
+    script = tmp_path_factory.mktemp("server") / "serve"
+    binary = shlex.quote(os.environ.get("BBQ_BINARY") or "bbq")
+    script.write_text(f'#!/bin/sh\nexec {binary} "$@" --set broker.cancel_grace_ms=1000\n')
+    script.chmod(0o700)
+    with EphemeralServer(script) as started:
+        app.tasks.client = started.client
+        yield started
+
+
+@pytest.fixture
+def worker(server: EphemeralServer, tmp_path: Path) -> Iterator[Worker]:
+    with closing(Worker(server, tmp_path)) as worker:
+        yield worker
+
+
+@pytest.fixture(scope="module", params=MODES)
+def running(
+    server: EphemeralServer, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
+) -> Iterator[Worker]:
+    """A shared worker with one slot, so that a leak of it shows. No test outlasts its queue's backoff."""
+    with closing(Worker(server, tmp_path_factory.mktemp("worker"))) as worker:
+        worker.start(MODES[request.param], "1", max_attempts=4, retry_backoff=app.FOREVER)
+        yield worker
+
+
+def test_arguments_and_results_keep_their_types(running: Worker) -> None:
+    job = running.enqueue(app.scale, app.Point(1, 2), by=3)
+    assert job.result(TIMEOUT) == app.Point(3, 6)
+    assert running.events(job) == ["attempt 1", "in the task"]
+
+
+def test_a_result_that_is_not_json_does_not_fail_its_job(running: Worker) -> None:
+    with pytest.raises(ResultLost, match="has succeeded"):
+        running.enqueue(app.not_json).result(TIMEOUT)
+
+
+def test_any_publisher_can_enqueue_in_the_wire_format(running: Worker) -> None:
+    body = '{"args": [{"x": 1, "y": 2}], "kwargs": {"by": 2}, "other": 0}'
+    assert running.publish("scale", body).result(TIMEOUT) == {"x": 2, "y": 4}
+    for body in ("", "{}", '{"args": null}'):
+        assert running.publish("raises", body).result(TIMEOUT) == "done"
+
+
+def test_a_body_in_another_format_is_a_dead_letter_at_once(running: Worker) -> None:
+    for body in ("not JSON", "[7]", '{"user": 7}', '{"args": 7}'):
+        job = running.publish("pid", body)
+        assert "InvalidJson" in error_of(job)
+        assert (job.status().attempts, running.events(job)) == (1, [])
+
+
+def test_the_hook_runs_once_after_the_last_attempt(running: Worker) -> None:
+    job = running.enqueue(app.raises, "os", "os", "os")
+    assert ", in raises" in error_of(job)
+    assert running.events(job) == ["attempt 1", "attempt 2", "attempt 3", "hook OSError ['os', 'os', 'os']"]
+
+
+def test_a_snooze_uses_no_attempt_not_even_the_last(running: Worker) -> None:
+    job = running.enqueue(app.raises, "os", "os", "snooze")
+    assert job.result(TIMEOUT) == "done"
+    assert running.events(job) == ["attempt 1", "attempt 2", "attempt 3", "attempt 3"]
+
+
+def test_an_error_that_is_not_retried_runs_the_hook_at_once(running: Worker) -> None:
+    for argument, error in {"key": "KeyError", "permanent": "Permanent"}.items():
+        job = running.enqueue(app.raises, argument)
+        assert error in error_of(job)
+        assert running.events(job) == ["attempt 1", f"hook {error} {[argument]}"]
+
+
+def test_the_queues_last_attempt_runs_the_hook_whose_error_is_only_logged(running: Worker) -> None:
+    job = running.enqueue(app.exits)
+    assert error_of(job).startswith("SystemExit")
+    assert running.events(job)[3:] == ["attempt 4", "hook SystemExit []"]
+    until(lambda: "the hook has failed" in running.log.read_text())
+
+
+def test_the_tasks_backoff_replaces_the_queues(running: Worker) -> None:
+    job = running.enqueue(app.backs_off)
+    until(lambda: job.status().state == "retrying")
+    status = job.status()
+    assert status.ready_at and status.published_at
+    assert 1000 <= (status.ready_at - status.published_at).total_seconds() <= 1500 + TIMEOUT
+
+
+def test_a_running_task_reports_progress_and_stops_at_a_cancel_without_its_hook(running: Worker) -> None:
+    job = running.start_waiting_job()
+    until(lambda: job.status().progress == b"waiting")
+    assert job.cancel().result == "requested"
+    error_of(job, "cancelled")
+    running.pid_of_next_job()
+    assert running.events(job) == ["attempt 1"]
+
+
+def test_a_timeout_frees_the_slot_of_an_async_task(running: Worker) -> None:
+    job = running.enqueue(app.hangs_async)
+    assert error_of(job).startswith("TaskTimeout")
+    assert "hook TaskTimeout []" in running.events(job)
+    running.pid_of_next_job()
+
+
+def test_a_task_that_returns_after_its_timeout_is_not_acked(running: Worker) -> None:
+    assert error_of(running.enqueue(app.returns_at_timeout)).startswith("TaskTimeout")
+
+
+def test_an_unknown_kind_is_snoozed_and_logged(running: Worker) -> None:
+    job = running.publish("newer", "")
+    until(lambda: "has no task 'newer'" in running.log.read_text())
+    until(lambda: (status := job.status()).ready_at and status.attempts == 0)
+
+
+@in_both_modes
+def test_a_crash_of_the_worker_uses_an_attempt_of_the_running_job_only(worker: Worker, mode: str) -> None:
+    worker.start(mode, "1", retry_backoff=0)
+    job, behind = worker.start_waiting_job(), worker.enqueue(app.waits)
+    worker.close()
+    worker.release(behind)
+    worker.start(mode, "1")
+    assert error_of(job).startswith("TaskCrashed")
+    assert worker.events(job) == ["attempt 1", "hook TaskCrashed []"]
+    behind.result(TIMEOUT)
+
+
+def test_the_retries_of_a_hanging_job_do_not_fill_the_threads(worker: Worker) -> None:
+    worker.start("--concurrency", "2")
+    job = worker.enqueue(app.hangs)
+    assert error_of(job).startswith("TaskTimeout")
+    assert (job.status().attempts, worker.events(job)) == (4, ["attempt 1", "hook TaskTimeout []"])
+    assert worker.pid_of_next_job() == worker.process.pid
+
+
+def test_a_child_is_killed_at_its_time_limit(worker: Worker) -> None:
+    worker.start("--processes", "1")
+    child, job = worker.pid_of_next_job(), worker.enqueue(app.hangs)
+    until(lambda: job.status().last_error.startswith("TaskTimeout"))
+    assert has_ended(child)
+
+
+@pytest.mark.parametrize("cause", ["lost lease", "cancel deadline", "end of grace", "killed parent"])
+def test_a_child_that_holds_the_gil_is_killed_with_its_own_children(worker: Worker, cause: str) -> None:
+    # The worker learns of a deleted message when it renews the lease.
+    worker.start("--processes", "1", "--grace", "0", lease_duration=3 if cause == "lost lease" else 30)
+    child, job = worker.pid_of_next_job(), worker.enqueue(app.hangs_with_grandchild)
+    until(lambda: len(worker.events(job)) >= 2)
+    grandchild = int(worker.events(job)[1])
+    assert not has_ended(child) and not has_ended(grandchild)
+    if cause == "lost lease":
+        worker.client.call(proto.DeleteMessagesRequest(queue=worker.queue, sequences=[job.status().sequence]))
+    elif cause == "cancel deadline":
+        job.cancel()
+    else:
+        worker.process.send_signal(signal.SIGKILL if cause == "killed parent" else signal.SIGTERM)
+        worker.process.wait(TIMEOUT)
+        assert not job.status().finished
+    until(lambda: has_ended(child) and has_ended(grandchild))
+    if worker.process.returncode is None:
+        assert worker.pid_of_next_job() != child
+
+
+def test_a_child_is_replaced_after_its_jobs(worker: Worker) -> None:
+    worker.start("--processes", "1", "--max-jobs-per-child", "2")
+    first, second, third, fourth = (worker.pid_of_next_job() for _ in range(4))
+    assert first == second != third == fourth
+    assert has_ended(first)
+
+
+def test_the_crash_of_a_child_fails_only_its_own_job(worker: Worker) -> None:
+    worker.start("--processes", "2")
+    beside, job = worker.start_waiting_job(), worker.enqueue(app.crashes)
+    assert error_of(job).startswith("TaskCrashed: the child process got signal 9")
+    assert worker.events(job) == ["attempt 1", "attempt 2", "hook TaskCrashed []"]
+    worker.release(beside)
+    beside.result(TIMEOUT)
+
+
+def test_the_death_of_an_idle_child_costs_no_attempt(worker: Worker) -> None:
+    worker.start("--processes", "1")
+    os.kill(child := worker.pid_of_next_job(), signal.SIGKILL)
+    until(lambda: has_ended(child))
+    job = worker.enqueue(app.pid)
+    assert job.result(TIMEOUT) != child
+    assert job.status().attempts == 1
+
+
+def test_each_queue_has_its_own_children(worker: Worker) -> None:
+    worker.client.ensure_queue(other := f"{worker.queue}-other")
+    worker.start("--processes", "1", "--queue", worker.queue, "--queue", other)
+    worker.start_waiting_job()
+    app.pid.using(queue=other).enqueue().result(TIMEOUT)
+
+
+def test_a_job_that_holds_the_gil_for_longer_than_its_lease_runs_once(worker: Worker) -> None:
+    worker.start("--processes", "1", lease_duration=3)
+    job = worker.enqueue(app.holds_gil, 5)
+    job.result(TIMEOUT)
+    assert (job.status().attempts, job.status().last_error, worker.events(job)) == (1, "", ["attempt 1"])
+
+
+@in_both_modes
+def test_sigterm_to_every_process_lets_the_running_job_finish(worker: Worker, mode: str) -> None:
+    worker.start(mode, "1")
+    pid, job = worker.pid_of_next_job(), worker.start_waiting_job()
+    for each in {pid, worker.process.pid}:
+        os.kill(each, signal.SIGTERM)
+    worker.release(job)
+    assert job.result(TIMEOUT) == pid
+    assert worker.process.wait(TIMEOUT) == 0
+    assert has_ended(pid)
+
+
+@pytest.mark.parametrize(
+    ("settings", "error"),
+    [
+        ({"max_attempts": 3}, "task hangs has 4 attempts, but its queue's max_attempts is 3"),
+        ({"processing_timeout": 5}, "its queue's processing_timeout is 5 s"),
+        ({"circuit_breaker": CircuitBreaker(5)}, "circuit breaker"),
+        ({"delivery": "at_most_once"}, "is at-most-once"),
+    ],
+)
+def test_options_that_the_queue_cannot_honour_fail_the_start(
+    worker: Worker, settings: dict[str, Any], error: str
+) -> None:
+    worker.start(**settings)
+    assert worker.process.wait(TIMEOUT) == 1
+    assert error in worker.log.read_text()
+    assert "Traceback" not in worker.log.read_text()
