@@ -17,6 +17,7 @@ nav:
   - Tutorial: docs/tutorial.md
   - Guides:
       - docs/guides/README.md
+      - docs/guides/tasks.md
       - docs/guides/*.md
   - Clients:
       - Python:

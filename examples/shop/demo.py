@@ -18,6 +18,8 @@ BBQ, HERE = Path(sys.argv[1]).resolve(), Path(__file__).resolve().parent
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 # These variables could lead the shop to another server.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("BBQ_")}
+# The worker imports office.py by its name, from another directory.
+ENVIRONMENT["PYTHONPATH"] = str(HERE)
 
 
 def free_port():
@@ -70,7 +72,7 @@ with ExitStack() as cleanup:
     print("Ctrl+C stops everything.\n", flush=True)
     start(sys.executable, HERE / "web.py", str(port))
     start(sys.executable, HERE / "payments.py")
-    start(sys.executable, HERE / "office.py")
+    start(sys.executable, "-m", "bbq_client.tasks", "office")
     start("node", HERE / "mails.mjs")
     for customer in itertools.cycle(["alice", "bob", "carol", "dave", "erin", "mallory"]):
         time.sleep(1)

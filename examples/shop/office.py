@@ -1,13 +1,18 @@
-"""The back office: exports, reminders, the search index and the stocktaking. It needs no database of jobs."""
+"""The back office's tasks: exports, reminders, the search index and the stocktaking. `bbq-worker office` runs them."""
 
 import time
 
-from bbq_client import Client, Delivery, Message
+from bbq_client import Message
+from bbq_client.tasks import Tasks, current_job
 
 PAGES = 10
 
+tasks = Tasks()
 
-def export(job: Delivery) -> dict[str, str]:
+
+@tasks.task(queue="exports")
+def export() -> dict[str, str]:
+    job = current_job()
     for page in range(PAGES):
         job.raise_if_cancelled()
         job.report_progress(f"page {page + 1} of {PAGES}")
@@ -15,20 +20,17 @@ def export(job: Delivery) -> dict[str, str]:
     return {"file": f"orders-{job.id}.csv"}
 
 
-def remind(job: Delivery) -> None:
-    job.ack_and_publish("mails", Message.json({"to": job.id, "subject": "Your cart is waiting"}))
+@tasks.task(queue="reminders")
+def remind(customer: str) -> None:
+    tasks.client.publish("mails", Message.json({"to": customer, "subject": "Your cart is waiting"}))
 
 
-def reindex(job: Delivery) -> None:
-    print(f"search: {job.id} is {job.text()!r}", flush=True)
+@tasks.task(queue="search")
+def reindex(product: str, name: str) -> None:
+    print(f"search: {product} is {name!r}", flush=True)
 
 
-def take_stock(job: Delivery) -> None:
+@tasks.task(queue="stock")
+def take_stock() -> None:
     time.sleep(12)
-    print(f"stock: counted, as scheduled for {job.attributes['bbq-scheduled-at']}", flush=True)
-
-
-with Client.connect() as client:
-    # A run outlasts the interval. Because the message has an id, the times in between are skipped.
-    client.ensure_schedule("stocktaking", cron="*/5 * * * * *", queue="stock", message=Message("", id="stocktaking"))
-    client.work({"exports": export, "reminders": remind, "search": reindex, "stock": take_stock})
+    print(f"stock: counted, as scheduled for {current_job().attributes['bbq-scheduled-at']}", flush=True)

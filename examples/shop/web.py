@@ -6,37 +6,37 @@ import uuid
 from datetime import datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from bbq_client import BbqError, Client, InvalidArgument, Message, MessageNotFound
+from bbq_client import BbqError, InvalidArgument, Message, MessageNotFound
+from office import export, reindex, remind, tasks
+
+TASKS_BY_PATH = {"exports": export, "reminders": remind}
 
 
 def answer(method: str, path: list[str], body: str) -> tuple[int, object]:
-    # When `publish` returns, the message is on the disks of a majority of the nodes.
+    # When `publish` or `enqueue` returns, the message is on the disks of a majority of the nodes.
     match method, *path:
         case "POST", "orders":
-            client.publish("payments", Message.json({"id": str(uuid.uuid4()), "customer": body}))
+            tasks.client.publish("payments", Message.json({"id": str(uuid.uuid4()), "customer": body}))
             return 202, {}
         case "POST", "exports":
-            id = uuid.uuid4().hex
-            client.publish("exports", Message("", id=id))
-            return 202, {"id": id}
+            return 202, {"id": export.enqueue().id}
         case "PUT", "reminders", customer:
-            date = datetime.fromisoformat(body)
-            client.publish("reminders", Message("", id=customer, deliver_at=date, replace=True))
+            remind.using(id=customer, deliver_at=datetime.fromisoformat(body), replace=True).enqueue(customer)
             return 202, {}
         case "PUT", "products", product:
             # The newest edit takes the place of one that is waiting.
-            client.publish("search", Message(body, id=product, replace=True))
+            reindex.using(id=product, replace=True).enqueue(product, body)
             return 202, {}
-        case "GET", "exports" | "reminders" as queue, id:
-            status = client.get_message(queue, id)
+        case "GET", "exports" | "reminders" as name, id:
+            status = TASKS_BY_PATH[name].job(id).status()
             return 200, {
                 "state": status.state,
                 "due": status.ready_at and status.ready_at.isoformat(),
                 "progress": status.progress.decode(),
                 "result": status.result_json() if status.result else None,
             }
-        case "DELETE", "exports" | "reminders" as queue, id:
-            return 200, {"cancel": client.cancel_message(queue, id).result}
+        case "DELETE", "exports" | "reminders" as name, id:
+            return 200, {"cancel": TASKS_BY_PATH[name].job(id).cancel().result}
     return 404, {"error": "there is no such page"}
 
 
@@ -62,5 +62,4 @@ class Shop(BaseHTTPRequestHandler):
         pass
 
 
-with Client.connect() as client:
-    ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Shop).serve_forever()
+ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Shop).serve_forever()

@@ -35,7 +35,8 @@ def client(shell):
 def test_the_calls_in_the_python_table_work_as_printed(client):
     client.ensure_queue("mails")
     scope = vars(bbq_client) | {name: getattr(client, name) for name in dir(client)}
-    scope |= dict(queue="jobs", name="jobs", message="one", messages=["two"], body="", tenant="a")
+    scope |= dict(queue="jobs", name="jobs", message="one", messages=["two"], body="", tenant="a", id="later")
+    client.publish("jobs", bbq_client.Message("", id="later", delay=3600))
     calls = [fragment for fragment in table_fragments("python") if fragment.endswith(")")]
     results = {call.partition("(")[0]: eval(call, scope) for call in calls}
     assert [job.body for job in results["receive"]] == [b"one", b"two", b"order 1"]
@@ -59,6 +60,8 @@ def test_the_calls_in_the_typescript_table_work_as_printed(shell, client):
         const client = await Client.connect();
         const body = "body", attributes = { a: "b" }, priority = 0, delayMs = 0, tenant = "a", message = "event";
         const topic = "orders", queue = "routed", pattern = "eu.*", order = 7, Order = { parse: Number };
+        const id = "later";
+        await client.publish(queue, { body, id, delayMs: 3_600_000 });
         let job, result;
     """
     for call in (fragment for fragment in table_fragments("typescript") if fragment.endswith(")")):

@@ -41,6 +41,7 @@ def test_the_shop_follows_replaces_and_cancels_its_jobs(shell):
         with socket.socket() as probe:
             return probe.connect_ex((HOST, port)) == 0
 
+    shell.environment["PYTHONDONTWRITEBYTECODE"] = "1"
     shell.serve()
     shell.run(f"bbq apply -f '{shop}/queues.toml'")
     client = shell.enter_context(Client.connect(shell.directory / "bbq-data/client.toml"))
@@ -58,7 +59,7 @@ def test_the_shop_follows_replaces_and_cancels_its_jobs(shell):
         ask("PUT", "products/7", name)
     export = f"exports/{ask('POST', 'exports')['id']}"
 
-    office = shell.start(f"exec python '{shop}/office.py'")
+    office = shell.start(f"PYTHONPATH='{shop}' exec bbq-worker office")
     eventually("a progress", lambda: ask("GET", export)["progress"].startswith("page"))
     assert eventually("the result", lambda: ask("GET", export)["result"])["file"].endswith(".csv")
     assert client.wait_for_message("reminders", "alice", 60).state == "succeeded"

@@ -9,15 +9,14 @@ from launcher import HOST, eventually, free_port
 
 
 def test_the_tutorial_ends_with_a_deployed_worker(shell):
-    publish, program, retry, deploy = blocks("tutorial.md")
+    program, run, retry, deploy = blocks("tutorial.md")
     shell.serve()
-    shell.run(publish)
-    (shell.directory / "worker.py").write_text(program)
-    worker = shell.start("exec python worker.py", until="sent to ada@example.org")
+    (shell.directory / "mails.py").write_text(program)
+    worker = shell.start(run.replace("bbq-worker", "exec bbq-worker"), until="sent to ada@example.org")
     eventually("a dead letter", lambda: any(it["name"] == "mails.dead" and it["ready"] for it in shell.json("bbq queue list")))
     assert worker.stop(signal.SIGTERM) == 0
     assert "not an address" in shell.run(retry)
-    assert [job["body"] for job in shell.json("bbq peek mails")] == ["nobody"]
+    assert [job["body"] for job in shell.json("bbq peek mails")] == ['{"args":["nobody"]}']
     shell.start(deploy.replace("localhost:6789", shell.address), until="sent to grace@example.org")
 
 

@@ -1,6 +1,35 @@
-"""Behaviour that docs/guides/migrating.md warns of, because other queues differ."""
+"""Runs our side of the tables in docs/guides/migrating.md, and checks behaviour that it warns of."""
 
+import re
+
+from conftest import ROOT
 from launcher import eventually
+
+
+def column(heading):
+    """The code in the last column of the table that has this heading."""
+    table = (ROOT / "docs/guides/migrating.md").read_text().split(f"| {heading} |\n")[1].split("\n\n")[0]
+    return re.findall(r"`([^`]+)` \|$", table, re.MULTILINE)
+
+
+def test_the_calls_beside_celerys_work_as_printed(shell):
+    set_up, declare, *calls, worker, inline = column("BBQ in Python")
+    module = ["from bbq_client.tasks import Tasks", set_up, declare, "def welcome(user_id): return user_id"]
+    imports = ["from bbq_client.testing import run_inline", "from mails import tasks, welcome"]
+    (shell.directory / "mails.py").write_text("\n".join(module))
+    (shell.directory / "calls.py").write_text("\n".join([*imports, *calls, inline, "print(job.status().state)"]))
+    shell.serve()
+    shell.start(f"exec {worker}")
+    assert shell.run("exec python calls.py") == "cancelled\n"
+
+
+def test_the_calls_beside_bullmqs_work_as_printed(shell):
+    start = ['import { Tasks } from "bbq-client"', "const send = async (userId) => userId"]
+    end = ["console.log((await job.status()).state)", "await tasks.close()", "await worker"]
+    (shell.directory / "calls.mjs").write_text(";\n".join([*start, *column("BBQ in TypeScript"), *end]))
+    (shell.directory / "node_modules").symlink_to(ROOT / "target/demo/node_modules")
+    shell.serve()
+    assert shell.run("exec node calls.mjs") == "cancelled\n"
 
 
 def test_drop_oldest_makes_no_dead_letters(shell):

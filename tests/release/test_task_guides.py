@@ -1,24 +1,27 @@
-"""Runs the programs of the task guides against a server of their own, and compares their output with the page's.
+"""Runs the programs of the guides against a server of their own, and compares their output with the page's.
 
 An example is three blocks in a row: the program in Python, the same in TypeScript, and what both print.
-Two guides differ: the testing guide shows test files with their runners' reports, and test_django.py runs Django's.
+Three guides differ: that of tasks has a separate worker, the testing guide shows test files with their runners'
+reports, and test_django.py runs Django's.
 """
 
 import os
 import re
 import shlex
+import signal
 import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from bbq_client import Client
 from conftest import ROOT, blocks
 from launcher import TIMEOUT
 
 GUIDES = ROOT / "docs/guides"
 INDEX = GUIDES / "README.md"
 LISTED = [GUIDES / name for name in re.findall(r"\]\(([\w-]+\.md)\) \|$", INDEX.read_text(), re.MULTILINE)]
-PAGES = [page for page in LISTED if page.stem not in ("django", "testing")]
+PAGES = [page for page in LISTED if page.stem not in ("django", "tasks", "testing")]
 # Where clients/typescript/conformance/prepare builds the client.
 TYPESCRIPT_CLIENT = Path(os.environ.get("BBQ_CLIENTS_TARGET", ROOT / "target/clients")).resolve() / "typescript"
 BLOCK = re.compile(r"^(?P<marker><!-- test:guide -->\n)?```(?P<language>\w*)\n(?P<text>.*?)^```$", re.DOTALL | re.MULTILINE)
@@ -40,6 +43,8 @@ def examples(page):
 EXAMPLES = [example for page in PAGES for example in examples(page)]
 each_example = pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.name)
 PYTHON_TESTS, PYTEST_REPORT, TYPESCRIPT_TESTS, NODE_REPORT = blocks("guides/testing.md")
+MAILS_PY, WORKER_COMMAND, SIGNUP_PY, MAILS_TS, WORKER_TS, SIGNUP_TS, SIGNUP_OUTPUT = blocks("guides/tasks.md")
+PUBLISH_TASK, SCHEDULE_FILE, APPLY_SCHEDULE, TASK_TESTS = blocks("reference/tasks.md")
 
 
 def test_each_page_with_a_typescript_example_is_in_the_index():
@@ -66,6 +71,7 @@ def compiled(tmp_path_factory):
     (directory / "node_modules/bbq-client").symlink_to(TYPESCRIPT_CLIENT)
     (directory / "node_modules/@types").symlink_to(TYPESCRIPT_CLIENT / "node_modules/@types")
     programs = {f"{example.name}.mts": example.typescript for example in EXAMPLES} | {"ship.test.mts": TYPESCRIPT_TESTS}
+    programs |= {"mails.mts": MAILS_TS, "worker.mts": WORKER_TS, "signup.mts": SIGNUP_TS}
     for name, text in programs.items():
         (directory / name).write_text(text)
     options = "--strict --noUncheckedIndexedAccess --verbatimModuleSyntax --skipLibCheck --types node --target es2022 --module nodenext"
@@ -103,3 +109,41 @@ def test_pytest_reports_what_the_testing_guide_says(shell):
 def test_node_reports_what_the_testing_guide_says(shell, compiled):
     report = shell.run(f"exec node --test --test-reporter=spec {shlex.quote(str(compiled.directory / 'ship.test.mjs'))}")
     assert re.findall(r"^(.*) \([\d.]+ms\)$", report, re.MULTILINE) == NODE_REPORT.splitlines()
+
+
+@pytest.fixture(params=["python", "typescript"])
+def task_worker(request, shell, compiled):
+    """A server, and one of the workers of guides/tasks.md."""
+    shell.serve()
+    (shell.directory / "mails.py").write_text(MAILS_PY)
+    commands = {"python": WORKER_COMMAND, "typescript": f"node '{compiled.directory}/worker.mjs'"}
+    return shell.start(f"exec {commands[request.param]}")
+
+
+def test_a_worker_runs_the_tasks_that_either_language_enqueues(shell, compiled, task_worker):
+    (shell.directory / "signup.py").write_text(SIGNUP_PY)
+    shell.environment["BBQ_TOKEN"] = shell.run("bbq queue create tasks >&2; bbq token create app --grant publish:tasks").strip()
+    assert shell.run("exec python signup.py") == SIGNUP_OUTPUT
+    assert shell.run(f"exec node '{compiled.directory}/signup.mjs'") == SIGNUP_OUTPUT
+    assert task_worker.stop(signal.SIGTERM) == 0
+
+
+def test_the_command_line_and_a_schedule_call_a_task(shell, task_worker):
+    (shell.directory / "queues.toml").write_text(SCHEDULE_FILE)
+    shell.run(PUBLISH_TASK + APPLY_SCHEDULE)
+    with Client.connect(shell.directory / "bbq-data/client.toml") as client:
+        ids = "welcome-7", client.get_schedule("morning").spec.message.id
+        results = [client.wait_for_message("tasks", id, TIMEOUT).result_json() for id in ids]
+    assert results == ["welcomed user 7", "welcomed user 8"]
+
+
+@pytest.mark.parametrize("page", ["guides/tasks.md", "../clients/python/README.md"])
+def test_the_first_task_of_a_page_passes_the_tests_of_the_reference_without_a_server(shell, page):
+    (shell.directory / "mails.py").write_text(blocks(page)[0])
+    (shell.directory / "test_mails.py").write_text(TASK_TESTS)
+    assert "2 passed" in shell.run("exec python -m pytest")
+
+
+def test_the_reference_lists_the_flags_of_the_worker_command(shell):
+    listed = re.findall(r"^\| `(--[\w-]+)", (ROOT / "docs/reference/tasks.md").read_text(), re.MULTILINE)
+    assert listed == re.findall(r"^  (--[\w-]+)", shell.run("bbq-worker --help"), re.MULTILINE)
