@@ -7,11 +7,13 @@ import secrets
 import socket
 import subprocess
 import sys
+import threading
 import time
 from contextlib import closing
+from dataclasses import dataclass, field
 from datetime import date
 from pathlib import Path
-from typing import Any, assert_type
+from typing import Any, NamedTuple, assert_type
 
 import pytest
 from bbq_client import (
@@ -26,8 +28,8 @@ from bbq_client import (
     Tasks,
     current_job,
 )
-from bbq_client.tasks._runner import Runner
-from bbq_client.testing import record_jobs, run_inline
+from bbq_client.tasks._runner import Runner, ThreadRunner
+from bbq_client.testing import RecordingDelivery, record_jobs, run_handler, run_inline
 from servers import TIMEOUT, server
 
 DAY = 86_400
@@ -149,12 +151,12 @@ def test_an_unknown_kind_is_snoozed_for_a_day(tasks: Tasks, age: int, snooze: in
     (delivery,) = tasks.client.receive(queue, wait=10)
     delivery._wire.published_at.FromSeconds(int(time.time()) - age)
     with pytest.raises(Snooze if snooze else LookupError) as raised:
-        Runner({})(delivery)
+        Runner({}).handle(delivery)
     assert getattr(raised.value, "delay", None) == pytest.approx(snooze, abs=2)
     # A delay does not count as waiting.
     delivery._wire.message.delay.FromSeconds(age)
     with pytest.raises(Snooze, match="^5"):
-        Runner({})(delivery)
+        Runner({}).handle(delivery)
 
 
 def test_recorded_jobs_are_not_published_and_run_on_request(tasks: Tasks) -> None:
@@ -188,3 +190,47 @@ def test_inline_jobs_get_their_attempts_and_their_hook_without_a_server() -> Non
         with pytest.raises(OSError, match="not yet"):
             succeeds_at.enqueue(4)
     assert failed == [(3, [4])]
+
+
+class Page(NamedTuple):
+    file: Path
+    number: int
+
+
+@dataclass
+class Scan:
+    page: Page
+    mime_type: str = field(default="", init=False)
+
+
+def test_an_annotated_argument_arrives_unchanged_or_fails_the_enqueue(tasks: Tasks) -> None:
+    @tasks.task
+    def read(scan: Scan) -> str:
+        return scan.page.file.suffix
+
+    scan = Scan(Page(Path("a.pdf"), 1))
+    with run_inline(tasks):
+        assert read.enqueue(scan).result() == ".pdf"
+        scan.mime_type = "application/pdf"
+        with pytest.raises(InvalidArgument, match="mime_type would lose its value"):
+            read.enqueue(scan)
+
+
+def test_defaults_apply_unless_overridden_and_middleware_sees_the_value() -> None:
+    seen = []
+    tasks = Tasks(defaults={"attempts": 2}, middleware=[lambda job, run: seen.append(run())])
+    with run_inline(tasks):
+        tasks.task(name="default")(lambda: current_job().last_attempt).enqueue()
+        tasks.task(name="own", attempts=1)(lambda: current_job().last_attempt).enqueue()
+    assert seen == [False, True]
+
+
+def test_a_hanging_hook_does_not_prevent_the_dead_letter(
+    tasks: Tasks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bbq_client.tasks._runner.HOOK_TIMEOUT", 0.01)
+    released = threading.Event()
+    task = tasks.task(name="fails", attempts=1, on_failure=lambda job, error: released.wait())(lambda: 1 / 0)
+    with closing(ThreadRunner(tasks._definitions)) as runner:
+        assert run_handler(runner.handle, RecordingDelivery(task.message())).kind == "dead_lettered"
+    released.set()

@@ -1,6 +1,6 @@
 """Converts between JSON bodies and Python values, guided by type annotations.
 
-Dataclasses and pydantic models are objects. Dates and times (ISO 8601), UUIDs and decimals are strings, and
+Dataclasses and pydantic models are objects. Dates and times (ISO 8601), UUIDs, paths and decimals are strings, and
 an enum is its value. pydantic is recognized by its methods, and never imported.
 
 Invariant: a body that does not fit raises ValueError, and an unsupported annotation raises TypeError.
@@ -17,7 +17,8 @@ from datetime import date, datetime, time
 from decimal import Decimal, InvalidOperation
 from enum import Enum
 from functools import lru_cache
-from types import NoneType, UnionType
+from pathlib import Path
+from types import GenericAlias, NoneType, UnionType
 from typing import Any, NoReturn
 from uuid import UUID
 
@@ -37,7 +38,7 @@ def _simplify(value: Any) -> object:
             return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     if isinstance(value, date | time):
         return value.isoformat()
-    if isinstance(value, UUID) or (isinstance(value, Decimal) and value.is_finite()):
+    if isinstance(value, UUID | Path) or (isinstance(value, Decimal) and value.is_finite()):
         return str(value)
     if isinstance(value, Enum):
         return value.value
@@ -78,6 +79,10 @@ def convert(value: Any, kind: Any, path: str) -> Any:
         return kind.model_validate_json(json.dumps(value))
     if dataclasses.is_dataclass(origin) or typing.is_typeddict(origin):
         return _convert_object(_expect(value, dict, path), origin, path)
+    if isinstance(origin, type) and issubclass(origin, tuple) and hasattr(origin, "_fields"):
+        hints = typing.get_type_hints(origin)
+        plain = GenericAlias(tuple, tuple(hints.get(name, Any) for name in origin._fields))
+        return origin(*convert(value, plain, path))
     if origin in (list, tuple, Sequence):
         items = _expect(value, list, path)
         is_fixed = origin is tuple and bool(arguments) and arguments[-1] is not ...
@@ -144,6 +149,8 @@ def _convert_scalar(value: Any, kind: Any, path: str) -> Any:
     try:
         if kind in (datetime, date, time):
             return kind.fromisoformat(_expect(value, str, path))
+        if kind is Path:
+            return Path(_expect(value, str, path))
         if kind in (UUID, Decimal):
             return kind(str(value))
         if isinstance(kind, type) and issubclass(kind, Enum):

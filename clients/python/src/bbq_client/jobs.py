@@ -163,7 +163,7 @@ def _name(enum: Any, number: int) -> str:
 
 def encode_value(value: object) -> bytes:
     """Encodes a result or a progress: bytes as they are, a str as UTF-8, and anything else as JSON."""
-    if isinstance(value, bytes | bytearray | memoryview):
+    if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
     return value.encode() if isinstance(value, str) else _json.encode(value)
 

@@ -117,7 +117,7 @@ class Message:
     def json(cls, value: object, **options: Unpack[MessageOptions]) -> Message:
         """A message whose body is `value` as JSON, with the attribute `content-type: application/json`.
 
-        Dataclasses and pydantic models become objects, an enum its value, and dates, times, UUIDs and
+        Dataclasses and pydantic models become objects, an enum its value, and dates, times, UUIDs, paths and
         decimals strings. Raises InvalidArgument for anything else that is not JSON, such as NaN or a cycle.
         """
         try:

@@ -3,6 +3,7 @@
 // Invariant: declaring a task reads no profile and opens no connection.
 
 import { randomUUID } from "node:crypto";
+import { setTimeout } from "node:timers/promises";
 
 import { Client } from "../client.js";
 import { BbqError, invalidArgument } from "../error.js";
@@ -24,12 +25,15 @@ export interface TasksOptions {
   profile?: Profile | string;
   /** How long `enqueue`, `status` and `cancel` try to reach the server. Default: 10 s. */
   enqueueTimeoutMs?: number;
+  /** Options for the tasks that do not set them, such as `{ attempts: 3 }`. */
+  defaults?: TaskOptions;
 }
 
 const OPTIONS: Shape<TasksOptions> = {
   queue: "a string",
   profile: "checked by the caller",
   enqueueTimeoutMs: "a number",
+  defaults: "checked by the caller",
 };
 
 /** Options of `Task.using`. The default `id` is random. With an empty one, a job has no status or result. */
@@ -89,7 +93,8 @@ export class Tasks implements AsyncDisposable {
     run: (...args: Args) => Result,
     options: TaskOptions<NoInfer<Args>> = {},
   ): Task<Args, Awaited<Result>> {
-    checkDeclaration(name, run, options);
+    for (const given of [this.#options.defaults ?? {}, options]) checkDeclaration(name, run, given);
+    options = { ...this.#options.defaults, ...options };
     if (this.#definitions.has(name)) throw invalidArgument(`two tasks are named ${name}; rename one of them`);
     const definition = { ...options, name, run, queue: options.queue ?? this.#options.queue ?? "tasks" };
     this.#definitions.set(name, definition);
@@ -108,11 +113,20 @@ export class Tasks implements AsyncDisposable {
       throw invalidArgument('name one or more queues, as in work({ queues: ["mails"] })');
     const { client } = this;
     const handlers = queues.map((queue) => [queue, new Runner(this.#definitions, middleware).handle]);
-    // A `close` during the checks is an ordinary stop.
-    await Promise.all(queues.map((queue) => this.#checkQueue(queue))).catch((error: unknown) => {
-      if (client !== this.#closedClient) throw error;
-    });
-    if (client !== this.#closedClient) await client.work(Object.fromEntries(handlers), rest);
+    // A stop during the checks is an ordinary one.
+    const isStopped = () => client === this.#closedClient || rest.signal?.aborted;
+    while (!isStopped()) {
+      try {
+        await Promise.all(queues.map((queue) => this.#checkQueue(queue)));
+        break;
+      } catch (error) {
+        if (isStopped()) return;
+        if (!(error instanceof BbqError && error.retryable) || error.transport === "misconfigured") throw error;
+        console.error(`bbq: waiting for the server: ${error.message}`);
+        await setTimeout(1_000);
+      }
+    }
+    if (!isStopped()) await client.work(Object.fromEntries(handlers), rest);
   }
 
   /** Stops the workers and closes the client, if there is one; see `Client.close`. */

@@ -20,6 +20,8 @@ const UNKNOWN_KIND_WAIT_MS = 86_400_000;
 const SNOOZE_MIN_MS = 5_000;
 const SNOOZE_MAX_MS = 300_000;
 const LOG_INTERVAL_MS = 60_000;
+/** After this time, a job becomes a dead letter although its hook has not returned. */
+const HOOK_TIMEOUT_MS = 60_000;
 
 /** The failure of an attempt that has exceeded its task's `timeoutMs`. Its `code` is DEADLINE_EXCEEDED. */
 export class TaskTimeout extends BbqError {
@@ -38,8 +40,8 @@ export class TaskCrashed extends Error {
 /** Handles the messages of one queue. */
 export class Runner {
   readonly #run: Run;
-  /** The sequences of the messages whose function is running. */
-  readonly #running = new Set<bigint>();
+  /** The ids, or else the sequences, of the jobs whose function is running. */
+  readonly #running = new Set<string | bigint>();
   readonly #changed = new Condition();
   /** When each unknown kind was logged, oldest first. */
   readonly #loggedAt = new Map<string, number>();
@@ -55,17 +57,18 @@ export class Runner {
     const task = this.tasks.get(delivery.kind);
     if (task === undefined) throw this.#unknownKind(delivery);
     const { attempts = Infinity, timeoutMs = Infinity } = task;
+    const key = delivery.id || delivery.sequence;
     let timedOut: Promise<void> | undefined;
     const stopTimer = after(timeoutMs, () => (timedOut = timeOut(task, delivery)));
     try {
       if (delivery.attempt > attempts)
         throw new TaskCrashed(`attempt ${attempts}, the last, ended with a crash or a lost lease`);
-      while (this.#running.has(delivery.sequence)) await this.#waitForEarlierAttempt(delivery);
-      this.#running.add(delivery.sequence);
+      while (this.#running.has(key)) await this.#waitForEarlierAttempt(key, delivery.signal);
+      this.#running.add(key);
       try {
         await current.run(new JobContext(delivery, attempts), this.#run, delivery);
       } finally {
-        this.#running.delete(delivery.sequence);
+        this.#running.delete(key);
         this.#changed.notify();
       }
       stopTimer();
@@ -80,9 +83,9 @@ export class Runner {
     if (timedOut !== undefined) await timedOut;
   };
 
-  async #waitForEarlierAttempt({ sequence, signal }: Delivery): Promise<void> {
+  async #waitForEarlierAttempt(key: string | bigint, signal: AbortSignal): Promise<void> {
     signal.addEventListener("abort", () => this.#changed.notify());
-    await this.#changed.until(() => signal.aborted || !this.#running.has(sequence));
+    await this.#changed.until(() => signal.aborted || !this.#running.has(key));
     signal.throwIfAborted();
   }
 
@@ -136,11 +139,16 @@ async function fail(task: Definition, delivery: Delivery, error: unknown): Promi
     // A circuit breaker could repeat the queue's last attempt, but not after the hook has called it final.
     isDead = true;
     const job = new JobContext(delivery, task.attempts);
+    let stopTimer = () => {};
+    const overdue = new Promise((_, reject) => {
+      stopTimer = after(HOOK_TIMEOUT_MS, () => reject(new Error(`it still runs after ${HOOK_TIMEOUT_MS} ms`)));
+    });
     try {
-      await current.run(job, task.onFailure, job, error);
+      await Promise.race([current.run(job, task.onFailure, job, error), overdue]);
     } catch (thrown) {
       console.error(`bbq: onFailure of ${delivery.label} has failed: ${stackTrace(thrown)}`);
     }
+    stopTimer();
     if (delivery.cancelled) return;
   }
   const retry = { ...retryDelay(task, delivery.attempt), ...nack };

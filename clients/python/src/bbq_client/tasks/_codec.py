@@ -11,7 +11,7 @@ import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from itertools import chain, repeat
+from datetime import datetime
 from types import SimpleNamespace
 from typing import Any
 
@@ -69,9 +69,11 @@ class Codec:
         return body
 
     def convert(self, args: list[Any], kwargs: dict[str, Any]) -> Arguments:
-        """Raises ValueError if a parsed argument does not fit its annotation."""
-        parameters = chain(self._positional, repeat(self._more_positional))
-        args = [_convert(value, kind, key) for value, (key, kind) in zip(args, parameters)]
+        """Converts in place. Raises ValueError if an argument does not fit its annotation."""
+        for index, value in enumerate(args):
+            key, kind = self._positional[index] if index < len(self._positional) else self._more_positional
+            if type(value) is not kind:
+                args[index] = _convert(value, kind, key)
         for key, value in kwargs.items():
             kwargs[key] = _convert(value, self._named.get(key, self._more_named), key)
         return args, kwargs
@@ -120,9 +122,17 @@ def _check_unchanged(sent: Any, received: Any) -> None:
     elif type(sent) is not type(received):
         raise ValueError(
             f"a {type(sent).__name__} is not JSON, and would arrive as a {type(received).__name__}; "
-            "convert it, or annotate the parameter with its type"
+            "convert it, or annotate the parameter with its type and no other"
         )
     elif is_dataclass(sent):
         for field in fields(sent):
-            if field.init:
-                _check_unchanged(getattr(sent, field.name), getattr(received, field.name))
+            before, after = getattr(sent, field.name, None), getattr(received, field.name, None)
+            if not field.init and before != after:
+                raise ValueError(f"the field {field.name} would lose its value, because it has init=False")
+            _check_unchanged(before, after)
+    elif hasattr(sent, "model_dump"):
+        # Field by field, because equality also covers private attributes.
+        _check_unchanged(dict(sent), dict(received))
+    elif not isinstance(sent, datetime):
+        # A datetime in an hour that summer time repeats is unequal to the same instant with a fixed offset.
+        raise ValueError(f"a {type(sent).__name__} would arrive with another value; pass plain JSON instead")

@@ -37,11 +37,12 @@ class JobContext(Received):
         kwargs: The keyword arguments, likewise.
     """
 
-    _is_timed_out = False
+    __slots__ = ("_attempts", "_is_timed_out", "_lease", "args", "kwargs")
 
     def __init__(self, message: Received, lease: Lease, attempts: int | None) -> None:
         self._wire, self.body, self.queue = message._wire, message.body, message.queue
         self.receipt, self._lease, self._attempts = message.receipt, lease, attempts
+        self._is_timed_out = False
         self.args: list[Any] = []
         self.kwargs: dict[str, Any] = {}
 

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, NamedTuple, TypedDict
 
 from .. import _json, _log, proto
@@ -30,8 +30,8 @@ NAME_BYTES_MAX = 128
 # Seconds between checks of a running job for a timeout, a cancel or a lost lease.
 POLL_INTERVAL = 0.1
 
-TaskMiddleware = Callable[[JobContext, Callable[[], None]], object]
-"""Wraps each attempt, in the task's process. Its second argument runs the task, and raises as that does."""
+TaskMiddleware = Callable[[JobContext, Callable[[], Any]], object]
+"""Wraps each attempt, in the task's process. Its second argument runs the task, and returns its value."""
 
 
 class TaskOptions(TypedDict, total=False):
@@ -137,11 +137,10 @@ class Definition:
 
     def run(self, job: JobContext) -> bytes | None | Failure:
         """Runs one attempt. Returns its encoded result, or its failure."""
-        values: list[object] = []
         token = CURRENT.set(job)
         try:
             self._load_arguments(job)
-            self._call(job, values, 0)
+            value = self._call_wrapped(job, 0) if self.middleware else self._call(job)
         except BaseException as error:
             failure = Failure.of(error)
             # RetryAfter and Snooze have a delay, and ask for a retry whatever `retry_on` says.
@@ -151,7 +150,7 @@ class Definition:
         finally:
             CURRENT.reset(token)
         try:
-            return _json.encode(values[-1]) if values and values[-1] is not None else None
+            return None if value is None else _json.encode(value)
         except Exception as error:
             _log.warning(
                 "%s: the result of %s is not JSON, and is not kept", job.queue, job._label, error=error
@@ -168,22 +167,34 @@ class Definition:
                 raise error
             except BaseException:
                 # In this block, `logging.exception` and error trackers find the error by themselves.
-                _wait_for(self.on_failure(job, error), None)
+                if may_hold_work(value := self.on_failure(job, error)):
+                    _wait_for(value, None)
         except BaseException as raised:
             _log.warning("%s: on_failure of %s has failed", job.queue, job._label, error=raised)
         finally:
             CURRENT.reset(token)
 
     def _load_arguments(self, job: JobContext) -> None:
-        # In two steps, so that the hook sees arguments that do not fit their annotations.
         job.args, job.kwargs = parse_arguments(job.body)
-        job.args, job.kwargs = self.codec.convert(job.args, job.kwargs)
+        self.codec.convert(job.args, job.kwargs)
 
-    def _call(self, job: JobContext, values: list[object], depth: int) -> None:
-        if depth == len(self.middleware):
-            values.append(_wait_for(self.function(*job.args, **job.kwargs), job))
-        elif may_hold_work(self.middleware[depth](job, partial(self._call, job, values, depth + 1))):
+    def _call(self, job: JobContext) -> object:
+        value = self.function(*job.args, **job.kwargs)
+        return _wait_for(value, job) if may_hold_work(value) else value
+
+    def _call_wrapped(self, job: JobContext, depth: int) -> object:
+        """Returns the task's value, whatever the middleware returns."""
+        value = None
+
+        def call_next() -> object:
+            nonlocal value
+            is_last = depth + 1 == len(self.middleware)
+            value = self._call(job) if is_last else self._call_wrapped(job, depth + 1)
+            return value
+
+        if may_hold_work(self.middleware[depth](job, call_next)):
             raise TypeError("the middleware of tasks must be a plain function that calls its second argument")
+        return value
 
 
 def _wait_for(value: object, job: JobContext | None) -> object:
@@ -191,8 +202,6 @@ def _wait_for(value: object, job: JobContext | None) -> object:
 
     It does not run on the client's loop, where a task that blocks would stop the heartbeats.
     """
-    if not may_hold_work(value):
-        return value
     return run_coroutine(_supervise(value, job)).result()
 
 

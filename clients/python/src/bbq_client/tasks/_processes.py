@@ -38,10 +38,10 @@ from ..message import Received
 from ._context import JobContext, TaskCrashed
 from ._definition import POLL_INTERVAL, Definition, Failure
 from ._django import with_fresh_connections
-from ._runner import SNOOZE_MIN, Runner, exhausted, fail, timed_out
+from ._runner import HOOK_TIMEOUT, SNOOZE_MIN, Runner, exhausted, fail, timed_out
 
-# Seconds that a child gets to import the application, to run a hook, and to run its exit handlers.
-START_TIMEOUT, HOOK_TIMEOUT, EXIT_TIMEOUT = 300.0, 60.0, 2.0
+# Seconds that a child gets to import the application, and to run its exit handlers.
+START_TIMEOUT, EXIT_TIMEOUT = 300.0, 2.0
 
 _BOOTSTRAP = f"import sys; sys.path[:] = sys.argv[3:]; from {__name__} import serve; serve()"
 

@@ -9,15 +9,16 @@ import asyncio
 import functools
 import os
 import secrets
+import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from datetime import datetime
 from typing import Any, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
-from .. import _json, proto
+from .. import _json, _log, proto
 from .._handlers import check_handler, is_async
 from ..blocking import Client
-from ..errors import FailedPrecondition, NotFound, PermissionDenied
+from ..errors import DeadlineExceeded, FailedPrecondition, NotFound, PermissionDenied, Unavailable
 from ..jobs import Cancellation, MessageStatus
 from ..message import Message, Seconds, seconds
 from ..profile import Profile
@@ -193,6 +194,7 @@ class Tasks:
         enqueue_timeout: The seconds for which `enqueue`, `status` and `cancel` try to reach the server.
             Default: 10, which outlasts an election.
         middleware: Plain functions around each attempt, the first one outermost.
+        defaults: Options for the tasks that do not set them, such as `{"attempts": 3}`.
 
     Attributes:
         queues: The queues that the tasks name. A missing one is created on first use, if the token may.
@@ -205,8 +207,11 @@ class Tasks:
         profile: Profile | str | os.PathLike[str] | None = None,
         enqueue_timeout: Seconds = 10,
         middleware: Sequence[TaskMiddleware] = (),
+        defaults: TaskOptions | None = None,
     ) -> None:
-        self._queue, self._profile, self._middleware = queue, profile, tuple(middleware)
+        self._profile, self._middleware = profile, tuple(middleware)
+        self._defaults: TaskOptions = {"queue": queue, **(defaults or TaskOptions())}
+        _check_options(self._defaults, TaskOptions)
         self._enqueue_timeout = seconds(enqueue_timeout)
         if not self._enqueue_timeout > 0:
             raise ValueError(f"enqueue_timeout is {enqueue_timeout}; it must be positive")
@@ -249,7 +254,7 @@ class Tasks:
         if function is None:
             return functools.partial(self.task, **options)
         options.setdefault("name", getattr(function, "__name__", ""))
-        options.setdefault("queue", self._queue)
+        options = {**self._defaults, **options}
         definition = Definition(function, self._middleware, **options)
         if (first := self._definitions.setdefault(definition.name, definition)) is not definition:
             raise ValueError(
@@ -284,11 +289,18 @@ class Tasks:
                 else:
                     runners[queue] = pool = ProcessRunner(self._definitions, self.client, processes, count)
                     stack.enter_context(closing(pool)).start()
-            self.client.work(runners, concurrency=counts, grace=grace)
+            handlers = {queue: runner.handle for queue, runner in runners.items()}
+            self.client.work(handlers, concurrency=counts, grace=grace)
 
     def _check_queue(self, queue: str) -> None:
         request = proto.GetQueueRequest(name=queue)
-        settings = self._creating(self.client, queue, lambda: self.client.call(request)).queue.settings
+        client, settings = self.client, None
+        while settings is None:
+            try:
+                settings = self._creating(client, queue, lambda: client.call(request)).queue.settings
+            except (Unavailable, DeadlineExceeded) as error:
+                _log.warning("%s: waiting for the server: %s", queue, error)
+                time.sleep(1)
         if settings.delivery == proto.DELIVERY_MODE_AT_MOST_ONCE:
             raise FailedPrecondition(
                 f"the queue {queue} is at-most-once, so it has no attempts, results or hooks; "

@@ -9,12 +9,12 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import math
 import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
 
 from .. import _log
 from .._failures import Snooze
@@ -29,6 +29,8 @@ from ._django import with_fresh_connections
 UNKNOWN_KIND_WAIT = 86_400
 # Its snooze is a tenth of the time that it has waited, within these bounds in seconds.
 SNOOZE_MIN, SNOOZE_MAX = 5, 300
+# Seconds after which a job becomes a dead letter although its hook has not returned.
+HOOK_TIMEOUT = 60.0
 
 
 class Runner:
@@ -40,7 +42,7 @@ class Runner:
         self._logged: set[str] = set()
         self._logged_minute = 0.0
 
-    def __call__(self, delivery: Delivery) -> bytes | None:
+    def handle(self, delivery: Delivery) -> bytes | None:
         if (task := self._tasks.get(delivery.kind)) is None:
             raise self._unknown_kind(delivery)
         return self._attempt(task, delivery)
@@ -110,8 +112,8 @@ class ThreadRunner(Runner):
 
     def __init__(self, tasks: Mapping[str, Definition]) -> None:
         super().__init__(tasks)
-        # The attempt whose function is running, by the sequence of its message.
-        self._running: dict[int, JobContext] = {}
+        # The attempt whose function is running, by the id of its job, or else the sequence.
+        self._running: dict[str | int, JobContext] = {}
         # Whoever removes an attempt from here settles it: its own thread, or the watchdog.
         self._deadlines: dict[JobContext, tuple[float, Definition, Delivery]] = {}
         self._closed = threading.Event()
@@ -135,20 +137,28 @@ class ThreadRunner(Runner):
 
     def _run_alone(self, task: Definition, job: JobContext) -> bytes | None | Failure:
         """Waits for an earlier attempt that still runs, or one hanging job would take every thread."""
-        sequence = job.sequence
-        while self._running.setdefault(sequence, job) is not job:
+        key = job.id or job.sequence
+        while self._running.setdefault(key, job) is not job:
             time.sleep(POLL_INTERVAL)
             if job.is_cancelled:
                 return Failure.of(asyncio.CancelledError())
         try:
             return with_fresh_connections(task.run, job)
         finally:
-            del self._running[sequence]
+            del self._running[key]
 
     def _fail(self, task: Definition, delivery: Delivery, job: JobContext, failure: Failure) -> BaseException:
-        return fail(
-            task, delivery, failure, partial(with_fresh_connections, task.run_hook, job, failure.error)
-        )
+        def run_hook() -> None:
+            call = with_fresh_connections, task.run_hook, job, failure.error
+            thread = threading.Thread(target=contextvars.copy_context().run, args=call, daemon=True)
+            thread.start()
+            thread.join(HOOK_TIMEOUT)
+            if thread.is_alive():
+                _log.warning(
+                    "%s: on_failure of %s still runs after %g s", job.queue, job._label, HOOK_TIMEOUT
+                )
+
+        return fail(task, delivery, failure, run_hook)
 
     def _watch(self) -> None:
         while not self._closed.wait(POLL_INTERVAL):
