@@ -115,13 +115,14 @@ export class Tasks implements AsyncDisposable {
     const handlers = queues.map((queue) => [queue, new Runner(this.#definitions, middleware).handle]);
     // A stop during the checks is an ordinary one.
     const isStopped = () => client === this.#closedClient || rest.signal?.aborted;
-    while (!isStopped()) {
+    for (;;) {
       try {
         await Promise.all(queues.map((queue) => this.#checkQueue(queue)));
         break;
       } catch (error) {
-        if (isStopped()) return;
+        if (client === this.#closedClient) return;
         if (!(error instanceof BbqError && error.retryable) || error.transport === "misconfigured") throw error;
+        if (isStopped()) return;
         console.error(`bbq: waiting for the server: ${error.message}`);
         await setTimeout(1_000);
       }
