@@ -1,4 +1,4 @@
-# The tasks that need more than Cargo. `make` lists them; `cargo build --release` and `cargo test` need none of them.
+# The tasks that need more than Cargo. `make` lists them; `cargo run` and `cargo test` need none of them.
 #
 # A target installs the tools it needs into BBQ_TOOLS, which all checkouts share. Each tool's directory is named after
 # a checksum of its pinned version in tools/. V=1 shows all output.
@@ -63,10 +63,8 @@ portable = $(or $(if $(filter $(1),$(shell uname -m)),$(BINARY)),$(TARGET)/porta
 PORTABLE_BINARIES := $(foreach architecture,$(ARCHITECTURES),$(call portable,$(architecture)))
 PREPARE := env BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients
 SCENARIOS_BINARY := $(abspath $(TARGET)/debug/bbq-scenarios)
-# The selected packages decide the features of the dependencies. INTEROP gives those of `cargo test`, whose build is
-# reused. With bbq-faults, fuser changes a few, and the client and the transport are compiled again.
+# The selected packages decide the features of the dependencies. These give those of `cargo test`, whose build is reused.
 PACKAGES := --locked --workspace --exclude bbq-benches
-INTEROP := $(PACKAGES) --exclude bbq-faults
 TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) cargo test
 # The long runs optimise the harness too, or it would take the CPU from the server. It does not link the server.
 # Selecting both packages lets them share their dependencies.
@@ -95,6 +93,7 @@ lint: $(BUF) $(CARGO_DENY) ## Check formats, lints, licences, advisories and API
 	$(STEP) 'lint: proto' $(BUF) lint proto
 	$(STEP) 'API as released' $(BUF) breaking proto --against proto/released.binpb
 	$(STEP) 'lock file: fuzz' cargo update --workspace --locked --manifest-path fuzz/Cargo.toml
+	$(STEP) 'shared build' tools/check-features
 	$(STEP) 'licences, sources' $(CARGO_DENY) --locked --workspace check bans licenses sources
 	@tools/advisories $(CARGO_DENY)
 	$(STEP) 'lint: Go' clients/go/lint
@@ -119,12 +118,13 @@ generate: $(BUF) $(DEBUG_BINARY) ## Format proto/, and generate the clients' cod
 test-faults: $(DEBUG_BINARY) ## Short runs of power cuts, kills, full disks and hostile clients; needs root and /dev/fuse
 	$(STEP) 'faults' $(TEST) $(PACKAGES) --test faults -- --skip ::slow:: $(ONLY)
 ifeq ($(ONLY),)
-	$(STEP) 'history checker' cargo test --locked --package bbq-harness
+	@# Repeating the unit tests of bbq costs less than compiling the harness's dependencies with other features.
+	$(STEP) 'history checker' cargo test --locked --package bbq-harness --package bbq --lib
 endif
 
 test-interop: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(ENVOY) ## The five clients, the web page and third-party tools; needs root, Go, Node.js, Python, Java and Maven
 	$(STEP) 'Debian packages' clients/examples/install
-	$(STEP) 'interop' $(TEST) $(INTEROP) --test interop -- --skip ::slow:: $(ONLY)
+	$(STEP) 'interop' $(TEST) $(PACKAGES) --test interop -- --skip ::slow:: $(ONLY)
 ifeq ($(ONLY),)
 	$(STEP) 'SQS: boto3' env SQS_TESTS='test_messages test_fifo Encryption Signatures' SQS_REPEATED_TESTS=Batches \
 		tests/sqs/run $(DEBUG_BINARY) boto3
@@ -137,11 +137,11 @@ test-full: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(N
 	$(STEP) 'all but interop' env BBQ_ACCEPTANCE=1 $(TEST) $(PACKAGES) --exclude bbq-interop --no-fail-fast -- $(ONLY)
 	@# Each of these tests runs many servers and clients. Six at once starve each other past their deadlines.
 	$(STEP) 'interop' env BBQ_ACCEPTANCE=1 BBQ_CLIENTS=full BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) \
-		$(TEST) $(INTEROP) --test interop -- --test-threads 2 --skip clients::network:: $(ONLY)
+		$(TEST) $(PACKAGES) --test interop -- --test-threads 2 --skip clients::network:: $(ONLY)
 
 test-network: $(DEBUG_BINARY) ## Every client on a bad network, with the time goals; SCENARIOS=mtu,slow for some, RTT=100 ms; needs root
 	BBQ_ACCEPTANCE=1 BBQ_NETWORK=$(SCENARIOS) $(if $(RTT),BBQ_NETWORK_RTT_MS=$(RTT)) \
-		$(TEST) $(INTEROP) --test interop -- --nocapture clients::network::
+		$(TEST) $(PACKAGES) --test interop -- --nocapture clients::network::
 
 test-deploy: $(RELEASE_BINARY) $(ENVOY) $(HELM) $(VALIDATE) $(PROMTOOL) ## Run deploy/ on real Kubernetes, Consul, Envoy, Docker and systemd; ONLY=kubernetes for some; needs root, cgroup v1 and micromamba
 	$(STEP) 'Python client' $(PREPARE) clients/python/conformance/prepare
@@ -207,9 +207,8 @@ released: $(BUF) ## Record the API and data directories of `make release`, which
 # Files that the targets need
 
 ifeq ($(BINARY),)
-# `cargo build` would give the dependencies other features than `cargo test` does, and so compile them again.
 $(DEBUG_BINARY): FORCE
-	$(STEP) 'build' cargo test --locked --no-run --test suite
+	$(STEP) 'build' cargo build --locked --bin bbq
 
 $(RELEASE_BINARY): FORCE
 	@tools/provenance record $@ cargo build --locked --release
@@ -219,7 +218,7 @@ $(TARGET)/portable/%/release/bbq: FORCE
 	@tools/provenance record $@ tools/zigbuild build $* --release --target-dir $(TARGET)/portable
 
 $(SCENARIOS_BINARY): FORCE
-	$(STEP) 'build: interop' cargo build $(INTEROP) --bin bbq-scenarios --test interop
+	$(STEP) 'build: interop' cargo build $(PACKAGES) --bin bbq-scenarios --test interop
 
 $(ACTIONLINT) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(CARGO_DENY) $(ENVOY) $(HELM) $(VALIDATE) $(ZENSICAL):
 	$(STEP) 'tool: $(@F)' tools/install $(@F) $(@:/bin/$(@F)=)

@@ -50,7 +50,7 @@ export class ClusterView {
     const { nodes = [], commitIndex = 0 } = this.#cluster;
     if (!nodes.length) {
       return html`<p class="empty">
-        This server is standalone. <code>bbq cluster invite</code> shows how to add a second one.
+        This server is standalone. The setting <code>cluster.peers</code> forms a cluster.
       </p>`;
     }
     return scrollContainer(table("Nodes", columns(Number(commitIndex)), nodes));

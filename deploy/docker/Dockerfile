@@ -2,7 +2,7 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --locked --profile dist --bin bbq
+RUN cargo build --locked --no-default-features --profile dist --bin bbq
 # A quarter of the size, but panics name no lines.
 RUN strip --strip-debug target/dist/bbq
 

@@ -1,45 +1,16 @@
-"""Runs the commands of deploy/README.md, and others, as a user would."""
+"""What the tests of the commands in deploy/README.md share."""
 
 import os
-import re
-import subprocess
-import time
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from pages import STRICT_BASH, Shell
+
 BINARY = os.environ.get("BBQ_BINARY")
 TIMEOUT = 300
 
 
-def blocks(section):
-    """The shell blocks under that second-level heading."""
-    text = (ROOT / "deploy/README.md").read_text().split(f"\n## {section}\n")[1].split("\n## ")[0]
-    return re.findall(r"<!-- test:deploy -->\n```sh\n(.*?)```", text, re.DOTALL)
-
-
-class Shell:
-    """Runs scripts with bash in `directory`, or through `prefix` on another machine."""
-
-    def __init__(self, directory, *prefix):
-        self.directory = directory
-        self._command = [*prefix, "bash"]
-
-    def attempt(self, script):
-        # In braces, bash reads all of the script before a command can consume it.
-        script = f"set -euo pipefail\n{{\n{script}\n}} </dev/null"
-        return subprocess.run(self._command, input=script, cwd=self.directory, text=True, capture_output=True, timeout=TIMEOUT)
-
-    def __call__(self, script):
-        result = self.attempt(script)
-        assert result.returncode == 0, f"{script}\n{result.stdout}{result.stderr}"
-        return result.stdout.strip()
-
-    def until(self, script, text=""):
-        """Repeats `script` until it succeeds and prints `text`."""
-        deadline = time.monotonic() + TIMEOUT
-        while (result := self.attempt(script)).returncode != 0 or text not in result.stdout:
-            assert time.monotonic() < deadline, f"{script} has not printed {text!r}:\n{result.stdout}{result.stderr}"
-            time.sleep(0.5)
+def bash(directory, *prefix):
+    """A shell in `directory`, or through `prefix` on another machine."""
+    return Shell(directory, interpreter=(*prefix, *STRICT_BASH), timeout=TIMEOUT)
 
 
 def list_sqs_queues(url, create_key, curl="curl"):

@@ -8,9 +8,10 @@ import subprocess
 
 import pytest
 from certificates import Authority
-from readme import BINARY, ROOT, Shell, blocks, list_sqs_queues, log_in
+from pages import ROOT, blocks
+from readme import BINARY, bash, list_sqs_queues, log_in
 
-BUILD, RUN, CONNECT, BACKUP, COMPOSE, CLUSTER = blocks("Docker")
+BUILD, RUN, CONNECT, BACKUP, COMPOSE, CLUSTER = blocks("deploy/README.md", "deploy", section="Docker", language="sh")
 
 RUST_IMAGE = r"""FROM debian:bookworm-slim
 COPY authority.pem /etc/ssl/certs/ca-certificates.crt
@@ -27,19 +28,19 @@ def public_ca(tmp_path_factory):
 @pytest.fixture(scope="module")
 def checkout(tmp_path_factory, public_ca):
     """The files that Docker needs, once the image is built."""
-    rust = Shell(public_ca.file.parent)
+    rust = bash(public_ca.file.parent)
     (rust.directory / "Dockerfile").write_text(RUST_IMAGE)
     rust(f"strip -o bbq '{BINARY}'; docker build -t rust:1.95-bookworm .")
     directory = tmp_path_factory.mktemp("checkout")
     shutil.copytree(ROOT / "deploy/docker", directory / "deploy/docker", ignore=shutil.ignore_patterns("secrets"))
-    Shell(directory)(BUILD)
+    bash(directory)(BUILD)
     return directory
 
 
 @pytest.fixture
 def sh(checkout, tmp_path):
     shutil.copytree(checkout, tmp_path, dirs_exist_ok=True)
-    sh = Shell(tmp_path)
+    sh = bash(tmp_path)
     yield sh
     print(sh("docker ps -aq | xargs -rn 1 docker logs --tail 20 2>&1"))
     sh("""docker ps -aq | xargs -r docker rm -f
@@ -107,7 +108,7 @@ def test_the_job_of_a_killed_worker_behind_a_published_port_does_not_wait_for_it
 
 def test_compose_runs_a_server_and_a_worker(sh):
     sh(COMPOSE)
-    sh = Shell(sh.directory / "deploy/docker")
+    sh = bash(sh.directory / "deploy/docker")
     sh.until("docker compose logs worker", "working on hello")
     assert sh.attempt("./create-secrets").returncode != 0
     sh("docker compose down; docker compose up -d; docker compose exec bbq bbq publish jobs again")
@@ -115,7 +116,7 @@ def test_compose_runs_a_server_and_a_worker(sh):
 
 
 def test_three_nodes_form_a_cluster_and_keep_a_message_through_upgrade_and_loss(sh):
-    sh = Shell(sh.directory / "deploy/docker")
+    sh = bash(sh.directory / "deploy/docker")
     compose = "docker compose -f cluster.yaml"
     urls = ",".join(f"https://localhost:{port}" for port in [6789, 6799, 6809])
     bbq = f"BBQ_URL={urls} BBQ_CA_FILE=secrets/ca.pem BBQ_TOKEN_FILE=secrets/app.token '{BINARY}'"

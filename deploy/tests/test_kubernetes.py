@@ -3,9 +3,7 @@
 import base64
 import json
 import os
-import re
 import ssl
-import subprocess
 import time
 import urllib.error
 import urllib.request
@@ -17,16 +15,16 @@ from application import Application
 from bbq_client import Client, Profile, proto
 from certificates import Authority
 from launcher import eventually
+from pages import STRICT_BASH, Shell, blocks
 
 CHART = Path(__file__).parent.parent / "helm/bbq"
-README = (CHART / "README.md").read_text()
 # In seconds. Kubernetes restarts three pods in about two minutes.
 COMMAND_TIMEOUT = 600
 
 
 def guide(heading):
     """The first block of code in a section of the README."""
-    return re.search(rf"^#+ {heading}\n.*?^```\w+\n(.*?)^```", README, re.DOTALL | re.MULTILINE)[1]
+    return blocks("deploy/helm/bbq/README.md", section=heading)[0]
 
 
 class Namespace:
@@ -35,7 +33,8 @@ class Namespace:
     def __init__(self, directory, cleanup):
         self.name, self.directory, self._cleanup = f"test-{os.urandom(3).hex()}", directory, cleanup
         (directory / "kubeconfig").write_bytes(Path(os.environ["KUBECONFIG"]).read_bytes())
-        self._env = os.environ | {"KUBECONFIG": str(directory / "kubeconfig"), "chart": "./chart.tgz", "image": "bbq"}
+        environment = os.environ | {"KUBECONFIG": str(directory / "kubeconfig"), "chart": "./chart.tgz", "image": "bbq"}
+        self._shell = Shell(directory, environment, interpreter=STRICT_BASH, timeout=COMMAND_TIMEOUT)
         self.url, self.admin = f"https://bbq.{self.name}.svc:6789", None
         self.run(f"""
             kubectl create namespace {self.name}
@@ -49,9 +48,7 @@ class Namespace:
     def run(self, commands, succeeds=True):
         """Returns the standard output, or the standard error of commands that must fail."""
         begun = time.monotonic()
-        result = subprocess.run(
-            ["bash", "-euo", "pipefail", "-c", commands], cwd=self.directory, env=self._env, capture_output=True, text=True, timeout=COMMAND_TIMEOUT
-        )
+        result = self._shell.attempt(commands)
         print(f"$ {commands.strip()}\n{result.stdout}{result.stderr}({time.monotonic() - begun:.0f} s)")
         assert (result.returncode == 0) == succeeds
         return result.stdout if succeeds else result.stderr

@@ -20,6 +20,7 @@ from envoy import FILES, RoutingEnvoy, end_mutual_tls, routes
 from issuer import Issuer
 from launcher import HOST, TIMEOUT, Server, eventually
 from network import fetch
+from pages import Shell, blocks
 from servers import Servers
 
 PAGE = (Path(__file__).parents[2] / "docs/operations/scaling.md").read_text()
@@ -269,10 +270,8 @@ def serve_restored(directory, config, cleanup):
 
 
 def test_the_documented_move_loses_and_doubles_nothing(tmp_path, issuer, jwt, cleanup):
-    pause, hold, copy, resume, delete = re.findall(r"<!-- test:deploy -->\n```\w+\n(.*?)```", PAGE, re.DOTALL)
-
-    def run(commands):
-        subprocess.run(["sh", "-eu", "-c", commands], cwd=tmp_path, check=True, timeout=3 * TIMEOUT)
+    pause, hold, copy, resume, delete = blocks("docs/operations/scaling.md", "deploy")
+    run = Shell(tmp_path, timeout=3 * TIMEOUT).run
 
     old = Servers(tmp_path / "old", 1, cleanup, issuer.config + PATIENT)
     url = f"https://{HOST}:{old.nodes[0].port}"
@@ -312,7 +311,8 @@ def test_the_documented_move_loses_and_doubles_nothing(tmp_path, issuer, jwt, cl
     assert list(client.publish_to_topic("shop/orders", "created", "routed")) == [queue]
     (dead,) = client.call(proto.PeekMessagesRequest(queue=f"{queue}.dead")).messages
     assert (dead.message.body, dead.last_failure.error) == (b"rejected", "no such address")
-    assert client.call(proto.PromoteMessagesRequest(queue=queue, sequences=[sequence])).promoted == 1
+    selector = proto.MessageSelector(sequences=[sequence])
+    assert client.call(proto.PromoteMessagesRequest(queue=queue, selector=selector)).promoted == 1
     shop.confirmed += ["retried", "routed", "delayed"]
     shop.handled_each_message_once(new.admin)
     billing.handled_each_message_once(old.admin)

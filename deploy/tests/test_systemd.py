@@ -6,18 +6,19 @@ import subprocess
 
 import pytest
 from certificates import Authority
-from readme import BINARY, ROOT, Shell, blocks, list_sqs_queues, log_in
+from pages import ROOT, blocks
+from readme import BINARY, bash, list_sqs_queues, log_in
 
-INSTALL_TARBALL, START, OWN_CERTIFICATE = blocks("systemd")
+INSTALL_TARBALL, START, OWN_CERTIFICATE = blocks("deploy/README.md", "deploy", section="systemd", language="sh")
 BBQ = "BBQ_PROFILE=/var/lib/bbq/bbq-data/client.toml bbq"
 
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory):
     """A shell on the machine, in a directory with the packages."""
-    here = Shell(tmp_path_factory.mktemp("packages"))
+    here = bash(tmp_path_factory.mktemp("packages"))
     here(f"strip -o bbq '{BINARY}'; '{ROOT}/tools/package-server' bbq .; tar -c *.deb *.tar.gz | machine tar -x")
-    return Shell(here.directory, "machine")
+    return bash(here.directory, "machine")
 
 
 @pytest.fixture(scope="class")

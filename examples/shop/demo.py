@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import secrets
 import shlex
 import signal
 import socket
@@ -39,12 +40,23 @@ def bbq(*arguments):
     return sys.exit(done.stderr) if done.returncode else done.stdout.strip()
 
 
-def start_node(data, *arguments):
-    flags = [f"--data-dir={data}", f"--listen=127.0.0.1:{free_port()}", "--operations-listen=", "--memory=256MiB"]
-    node = start(BBQ, "serve", "--log-level=error", *flags, *arguments, stdout=subprocess.PIPE)
-    if not node.stdout.readline():
+def start_nodes():
+    """Returns the processes by address. The lowest address founds the cluster, and writes the profile."""
+    addresses = set()
+    while len(addresses) < 3:
+        addresses.add(f"127.0.0.1:{free_port()}")
+    secret = Path(directory, "cluster.secret")
+    secret.touch(0o600)
+    secret.write_text(secrets.token_hex(32))
+    flags = ["--log-level=error", "--operations-listen=", "--memory=256MiB"]
+    flags += [f"--set=cluster.peers=[{','.join(addresses)}]", f"--set=cluster.secret_file={secret}"]
+    nodes = {
+        address: start(BBQ, "serve", *flags, f"--data-dir={data}", f"--listen={address}", stdout=subprocess.PIPE)
+        for address, data in zip(sorted(addresses), ["bbq-data", "node-a", "node-b"])
+    }
+    if not all(node.stdout.readline() for node in nodes.values()):
         sys.exit("a node did not start")
-    return node
+    return nodes
 
 
 def stop(*_):
@@ -57,10 +69,8 @@ for number in STOP_SIGNALS:
     signal.signal(number, stop)
 with ExitStack() as cleanup:
     directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="bbq-demo-"))
-    nodes = [start_node("bbq-data")]
-    for name in ("node-2", "node-3"):
-        nodes.append(start_node(name, "--join", json.loads(bbq("cluster", "invite", "--json"))["join_token"]))
-    bbq("cluster", "status", "--wait")
+    nodes = start_nodes()
+    members = [json.loads(line) for line in bbq("cluster", "status", "--wait", "--json").splitlines()]
     # The first node serves the page, so another one is the leader to kill.
     bbq("cluster", "transfer-leader", "2")
     bbq("apply", "-f", HERE / "queues.toml")
@@ -68,7 +78,7 @@ with ExitStack() as cleanup:
     print(f"the page:        {bbq('web', '--no-open')} (logs in once, within a minute)")
     print(f"a new login:     {shlex.quote(str(BBQ))} --profile {shlex.quote(str(directory))}/bbq-data/client.toml web")
     print(f"place an order:  curl -d you http://127.0.0.1:{port}/orders")
-    print(f"kill the leader: kill -9 {nodes[1].pid}")
+    print(f"kill the leader: kill -9 {nodes[members[1]['address']].pid}")
     print("Ctrl+C stops everything.\n", flush=True)
     start(sys.executable, HERE / "web.py", str(port))
     start(sys.executable, HERE / "payments.py")

@@ -4,10 +4,8 @@ use std::io::Write as _;
 
 use anyhow::Result;
 use bbq_cli::output::OutputClosed;
-use clap::{Args, CommandFactory as _};
+use clap::Args;
 use clap_complete::Shell;
-
-use super::Cli;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -24,10 +22,10 @@ pub(super) struct Completions {
 }
 
 impl Completions {
-    pub(super) fn run(self) -> Result<()> {
+    pub(super) fn run(self, mut command: clap::Command) -> Result<()> {
         // The generator panics if a write fails, so it gets a buffer.
         let mut script = Vec::new();
-        clap_complete::generate(self.shell, &mut Cli::command(), "bbq", &mut script);
+        clap_complete::generate(self.shell, &mut command, "bbq", &mut script);
         let mut out = std::io::stdout();
         match out.write_all(&script).and_then(|()| out.flush()) {
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(OutputClosed.into()),

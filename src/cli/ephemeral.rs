@@ -43,7 +43,7 @@ pub(super) async fn serve(flags: Vec<Override>) -> Result<()> {
     let config = config::Config { data_dir, ..sources.load()? };
 
     let served = tokio::select! {
-        served = server::run(config, sources, None, |addresses| announce(addresses, &profile)) => served,
+        served = server::run(config, sources, |addresses| announce(addresses, &profile)) => served,
         () = end_of_input() => Ok(()),
     };
     _ = (0..REMOVAL_ATTEMPTS).any(|_| std::fs::remove_dir_all(directory.path()).is_ok());

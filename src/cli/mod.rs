@@ -16,7 +16,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use bbq_cli::{ClientCommand, ClusterCall, GlobalArgs, TokenCall};
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 /// BBQ, a durable message queue over gRPC on HTTP/3.
 #[derive(Debug, Parser)]
@@ -123,7 +123,7 @@ impl Cli {
             CliCommand::Restore(command) => command.run(global).await,
             CliCommand::Check(command) => command.run(global).await,
             CliCommand::Salvage(command) => command.run(global).await,
-            CliCommand::Completions(command) => command.run(),
+            CliCommand::Completions(command) => command.run(Cli::command()),
         }
     }
 }

@@ -5,9 +5,9 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use bbq_cli::output::OutputClosed;
-use bbq_os::files::{self, Content, Origin};
+use bbq_os::files;
 use clap::Args;
 
 use crate::config::{self, Override};
@@ -31,12 +31,6 @@ pub(super) struct Serve {
     /// machine's memory]
     #[arg(long, value_name = "SIZE")]
     memory: Option<String>,
-    /// Join a cluster with this join token, which `bbq cluster invite` prints
-    #[arg(long, value_name = "JOIN_TOKEN", env = "BBQ_JOIN", hide_env_values = true)]
-    join: Option<String>,
-    /// Like --join, but read the join token from a file
-    #[arg(long, value_name = "FILE", env = "BBQ_JOIN_FILE", conflicts_with = "join")]
-    join_file: Option<PathBuf>,
     /// The log level: error, warn, info, debug, trace, or directives such as info,bbq_store=debug [default:
     /// info]
     #[arg(long, value_name = "LEVEL")]
@@ -68,19 +62,12 @@ impl Serve {
             return print(&config.to_toml());
         }
         let data_dir = config.data_dir.clone();
-        let read_token_file = |file: PathBuf| {
-            files::verify(&file, Origin::Explicit, Content::Secret)?;
-            std::fs::read_to_string(&file)
-                .with_context(|| format!("cannot read {} (--join-file)", file.display()))
-        };
-        let join_token = self.join_file.map(read_token_file).transpose()?.or(self.join);
-        let join_token = join_token.as_deref().map(str::trim);
         let announce = |addresses: &Addresses| {
             // A closed standard output must not stop the server.
             _ = print(&banner(addresses, &data_dir));
             notify_systemd();
         };
-        let served = server::run(config, sources, join_token, announce).await;
+        let served = server::run(config, sources, announce).await;
         served.map_err(|error| server::with_advice(error, &data_dir))
     }
 
@@ -127,6 +114,9 @@ fn banner(addresses: &Addresses, data_dir: &Path) -> String {
     }
     if let Some(sqs) = sqs {
         let _ = writeln!(text, "SQS endpoint at {sqs}");
+    }
+    if cfg!(debug_assertions) {
+        text.push_str("this build is unoptimised; for production and for measuring, build with --release\n");
     }
     let profile = data_dir.join("client.toml");
     text.push_str("next, in another terminal:\n");

@@ -1,6 +1,5 @@
 //! Tests of argument parsing: valid command lines, usage errors and the wording of value errors.
 
-use clap::CommandFactory as _;
 use clap::error::ErrorKind;
 
 use super::*;

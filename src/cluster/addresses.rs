@@ -3,21 +3,12 @@
 //! A member is identified by its key, so it may restart at any address in `cluster.peers`. It tells the others, or
 //! they find it there if they have moved too (see `Members::locate`). Neither needs a leader. The leader then commits the new address.
 
-use std::time::Duration;
-
 use anyhow::bail;
-use bbq_raft::{ConfChange, Node};
 use bbq_transport::nodes::{Dialer, Resolver};
-use tokio::time::sleep;
 
-use super::Cluster;
 use super::members::Members;
 use super::membership::Membership;
 use super::open::NodeContext;
-use crate::service::ClusterError;
-
-/// How often the leader compares the addresses with the configuration.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Takes the address in the settings as this member's own.
 ///
@@ -49,29 +40,4 @@ pub(super) async fn adopt_own(
     }
     members.edit(|own| (own.address, own.listen) = (address, context.listen));
     Ok(())
-}
-
-impl Cluster {
-    /// Commits the addresses at which members were found, if this node is the leader. Never returns.
-    pub(super) async fn keep_addresses_current(&self) {
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            if self.broker_handle().is_some() {
-                // A change that fails is tried again in the next round.
-                _ = self.commit_addresses().await;
-            }
-        }
-    }
-
-    pub(super) async fn commit_addresses(&self) -> Result<(), ClusterError> {
-        let members = &self.peers.members;
-        let config = self.config();
-        let own = members.membership().as_ref().map(Membership::as_node);
-        let has_moved = |node: &Node| config.address(node.id).is_some_and(|old| old != node.address);
-        for node in members.located().into_iter().chain(own).filter(has_moved) {
-            self.commit_conf_change(&ConfChange::Address(node.clone())).await?;
-            tracing::info!(node = node.id, address = node.address, "a member has a new address");
-        }
-        Ok(())
-    }
 }

@@ -1,8 +1,7 @@
-//! The cluster administration calls: status, invite, transfer-leader, remove and rotate-ca.
+//! The cluster administration calls: status, transfer-leader, remove and rotate-ca.
 //!
-//! They run on the leader. The first invitation, or the first peer with the secret, turns a standalone server into a
-//! cluster of one node. A new node joins as a learner (see `admission`); the Raft driver promotes it once it has
-//! caught up.
+//! They run on the leader. The first peer with the secret turns a standalone server into a cluster of one node.
+//! A new node joins as a learner (see `admission`); the Raft driver promotes it once it has caught up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +11,10 @@ use bbq_raft::{ClusterStatus, ConfChange, NodeCommand};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::{CONF_CHANGE_TIMEOUT, Cluster, FIRST_NODE_ID, Membership, Route, admission, open};
+use super::handle::{CONF_CHANGE_TIMEOUT, Cluster};
+use super::membership::{FIRST_NODE_ID, Membership, new_cluster_id};
+use super::open;
+use super::route::Route;
 use crate::service::{self, ClusterError, ClusterReply, RotationStep};
 
 /// How long to wait before a removal, so that the leader notices any node that has just stopped responding.
@@ -38,8 +40,8 @@ impl ClusterAdmin {
         let not_ready_error = |error: &dyn std::fmt::Display| ClusterError::NotReady(error.to_string());
         let address = cluster.context.advertised_address().map_err(|error| not_ready_error(&error))?;
         if cluster.config().cluster_id != 0 {
-            // The join token must have the current addresses.
-            return cluster.commit_addresses().await;
+            // Two peers asked at the same time.
+            return Ok(());
         }
         let ca = cluster.authority()?.to_pem().into();
         // An earlier attempt may have failed after it had saved the identity.
@@ -49,7 +51,7 @@ impl ClusterAdmin {
                 let key = cluster.first_key.clone();
                 let new = Membership::with_key(
                     key,
-                    super::new_cluster_id(),
+                    new_cluster_id(),
                     FIRST_NODE_ID,
                     address,
                     cluster.context.listen,
@@ -66,11 +68,6 @@ impl ClusterAdmin {
             Ok(Err(reason)) => Err(ClusterError::NotReady(reason)),
             Err(_) => Err(ClusterError::Unavailable("the server is shutting down".into())),
         }
-    }
-
-    async fn create_join_token(&self, token_id: String) -> Result<proto::InviteNodeResponse, ClusterError> {
-        self.bootstrap().await?;
-        admission::create(&self.0, token_id).await
     }
 
     /// Transfers leadership to node `to`, or to the best candidate if `to` is 0.
@@ -110,12 +107,9 @@ impl ClusterAdmin {
         ))
     }
 
-    /// Removes a member, or revokes the join token that reserves `id`.
+    /// Removes a member, unless it is the leader or the rest would have no quorum.
     async fn remove_node(&self, id: u64) -> Result<(), ClusterError> {
         let cluster = &self.0;
-        if admission::revoke(cluster, id).await? {
-            return Ok(());
-        }
         // Without this delay, a node that has just died would still count as reachable below.
         sleep(FAILURE_DETECTION_DELAY).await;
         let status = cluster.status().await?;
@@ -172,16 +166,18 @@ impl service::ClusterControl for ClusterAdmin {
                         peer.map_or(0, |node| node.match_index)
                     },
                     disk_free_bytes: peer.map_or(0, |node| node.report.disk_free),
+                    // A node without room for a snapshot runs no Raft, so only its requests report that.
                     disk_low: peer.is_some_and(|peer| {
                         peer.report.disk_low
                             || !peer.is_reachable && self.0.repair_requests.lacks_space(peer.id)
                     }),
                     disk_stalled: peer
                         .is_some_and(|node| node.report.disk_health == bbq_raft::DiskHealth::Stalled),
-                    catching_up: peer.is_some_and(|node| node.is_catching_up || node.is_abstaining),
+                    catching_up: peer.is_some_and(|node| node.is_catching_up),
                     version: peer.map(|node| node.report.version.to_string()).unwrap_or_default(),
                     clock_offset_ms: peer.map_or(0, |node| node.clock_offset_ms),
                     memory_low: peer.is_some_and(|node| node.report.memory_low),
+                    peers_unset: config.nodes.len() > 1 && self.0.peers.members.has_peers_unset(node.id),
                 }
             };
             let nodes = status.config.nodes.iter().map(node).collect();
@@ -192,10 +188,6 @@ impl service::ClusterControl for ClusterAdmin {
                 ca_rotation_in_progress: self.0.authority().is_ok_and(|authority| authority.is_rotating()),
             })
         })
-    }
-
-    fn invite(&self, token_id: String) -> ClusterReply<'_, proto::InviteNodeResponse> {
-        Box::pin(self.create_join_token(token_id))
     }
 
     fn transfer_leader(&self, node: u64) -> ClusterReply<'_, ()> {

@@ -15,7 +15,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use bbq_raft::ClusterConfig;
 use bbq_transport::nodes::{
     self, Admission, Dialer, FramedConnection, NodeHandler, NodeKey, RemoteNode, Resolver,
@@ -26,13 +26,13 @@ use prost::Message as _;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use super::handle::CONF_CHANGE_TIMEOUT;
 use super::membership::Membership;
 use super::open::NodeContext;
 use super::query::{PeerReply, PeerRequest, Query};
 use super::secret::{Direction, Keys, Secret};
 use super::trust::MemberList;
-use super::{CONF_CHANGE_TIMEOUT, join};
-use crate::config::ClusterSection;
+use crate::config::{ClusterSection, Config};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How often the reason for waiting is logged, at most.
@@ -84,14 +84,27 @@ pub async fn form(context: &NodeContext, listener: &TcpListener) -> anyhow::Resu
         error = nodes::serve_queries(listener, Arc::clone(&candidate) as Arc<dyn NodeHandler>) => return Err(error.into()),
     };
 
-    let mut membership = candidate.identity.clone();
-    membership.cluster = cluster;
-    join::take_place_in(&mut membership, members)?;
-    let node = membership.node;
+    let public_key = candidate.identity.key.public_key();
+    let admitted = members.nodes.iter().find(|node| node.public_key == public_key);
+    let node = admitted.context("the leader omitted this node")?.id;
+    let membership = Membership {
+        cluster,
+        node,
+        members: members.nodes,
+        members_index: members.index,
+        ..candidate.identity.clone()
+    };
     let config = Arc::clone(config);
-    spawn_blocking(move || join::initialize(&config, &membership).map(drop)).await??;
+    spawn_blocking(move || initialize(&config, &membership)).await??;
     tracing::info!(node, "joined the cluster");
     Ok(Formed::Member)
+}
+
+/// Creates and locks the data directory, and stores the identity there. Blocks.
+fn initialize(config: &Config, membership: &Membership) -> anyhow::Result<()> {
+    bbq_store::init_directory(&config.data_dir, &config.store)?;
+    let _lock = bbq_store::lock_directory(&config.data_dir)?;
+    membership.save(&config.data_dir)
 }
 
 /// Whether enough of the listed peers are in the cluster for it to serve clients.
@@ -109,6 +122,7 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
     };
 
     let members = those(&|reply| reply.cluster != 0);
+    // A cluster exists, so this server must never found one, even if some peers are silent.
     if !members.is_empty() {
         let clusters: BTreeSet<_> = replies().map(|(_, reply)| reply.cluster).filter(|&id| id != 0).collect();
         return if own.has_data {
@@ -133,6 +147,7 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
         };
     }
 
+    // No peer that answered has a cluster. Founding one needs the agreement of all of them.
     let silent: Vec<_> = others
         .iter()
         .filter_map(|(address, reply)| Some(format!("{address} ({})", reply.as_ref().err()?)))
@@ -140,6 +155,7 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
     let disagreeing = those(&|reply| reply.peers != own.peers);
     let forbidding = those(&|reply| !reply.may_found);
     let with_data = those(&|reply| reply.has_data);
+    // A single server that grows, or a restored backup, must be the founder to keep its data.
     let founder = with_data.first().copied().or(own.peers.first().map(String::as_str)).unwrap_or_default();
     Step::Wait(if !silent.is_empty() {
         format!("no peer has reported a cluster, and founding one needs an answer from {}", silent.join(", "))
@@ -187,6 +203,7 @@ impl Candidate {
                 Step::Found => return Ok(None),
                 Step::Fail(problem) => bail!(problem),
                 Step::Wait(reason) => reason,
+                // Only the leader can admit this server, and any of the members may be the leader.
                 Step::Join(members) => {
                     let mut problems = Vec::new();
                     for (member, reply) in self.ask_all(&dialer, &members, Purpose::Join).await {
@@ -194,6 +211,7 @@ impl Candidate {
                             Ok(PeerReply { cluster, members: Some(list), .. }) => {
                                 return Ok(Some((cluster, list)));
                             }
+                            // The member is a follower, is unreachable, or has refused.
                             Ok(PeerReply { problem, .. }) | Err(problem) => {
                                 problems.push(format!("{member}: {problem}"));
                             }
@@ -249,8 +267,6 @@ impl NodeHandler for Candidate {
     fn key(&self) -> Option<NodeKey> {
         Some(self.identity.key.clone())
     }
-
-    fn on_dialed(&self, _: &str) {}
 
     fn admit<'a>(&'a self, _: &'a RemoteNode) -> BoxFuture<'a, Option<Admission>> {
         Box::pin(async { None })
@@ -320,7 +336,7 @@ mod tests {
     /// partition. Peers restart, and may lose their disks as long as a cluster that has served keeps a majority.
     #[test]
     fn partitions_and_restarts_never_give_two_clusters() {
-        for seed in 0..2000 {
+        for seed in 0..bbq_harness::scaled(200, 2000) {
             let mut rng = StdRng::seed_from_u64(seed);
             let count = [3, 5][rng.random_range(0..2)];
             let settings = settings(count);

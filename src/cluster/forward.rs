@@ -86,6 +86,7 @@ impl Forwarder {
         let mut connection =
             match connected.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())) {
                 Ok(connection) => connection,
+                // Nothing was sent, so the client can safely repeat the call.
                 Err(error) => {
                     let reason = format!(
                         "cannot reach the leader at {} ({error}); try again in a moment",
@@ -121,6 +122,7 @@ impl Forwarder {
                 }
                 response.map(|body| relay_body(Body::new(body), reporter, self.abort_signal.clone()))
             }
+            // The connection broke or the leader changed. The call may have been processed.
             Err(error) => retry_elsewhere_response(&connection_lost_status(&self.leader.address, &error)),
         }
     }

@@ -8,15 +8,15 @@
 //! - A connection ends as soon as its peer is no longer trusted.
 //! - After startup, no member is admitted or dialed until the others have had a moment to report its removal.
 
+use std::collections::HashMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::Context as _;
 use bbq_raft::{ClusterConfig, Node};
 use bbq_transport::nodes::{Admission, Dialer, FramedConnection, RemoteNode, Resolver, Target};
-use bbq_transport::tls::Authority;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::client::conn::http2::SendRequest;
@@ -27,15 +27,14 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use super::membership::Membership;
+use super::membership::{Membership, removed_error};
 use super::peer_log::{Attempt, PeerLog};
 use super::query::Query;
-use super::superseded;
 use super::trust::{MemberList, Trust};
 
 /// The longest time between two rounds of asking the members for their lists.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
-/// The shortest such time. Strangers can trigger a round.
+/// The shortest such time. Non-members can trigger a round.
 const ASK_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// How long a member may take to reply, including a first name look-up.
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,30 +52,16 @@ pub(super) struct Members {
     /// The identity as it was last saved. The lock serializes writes, and is taken only on blocking threads.
     saved: Mutex<Option<Membership>>,
     resolver: Resolver,
-    /// The TLS server name for dialing members; see `superseded`.
-    server_name: watch::Sender<Option<String>>,
+    /// Whether each other member runs without `cluster.peers`, according to its latest query.
+    peers_unset: Mutex<HashMap<u64, bool>>,
     ask_now: Notify,
     /// Signalled (by cancelling it) when connections need not wait for the first round any longer.
     has_asked: CancellationToken,
     pub(super) log: PeerLog,
 }
 
-pub(super) fn target(node: &Node) -> Target<'_> {
+fn target(node: &Node) -> Target<'_> {
     Target { address: &node.address, public_key: &node.public_key }
-}
-
-/// The error with which a removed node exits.
-pub(super) fn removed_error(directory: &Path) -> anyhow::Error {
-    let profile = if directory.join("client.toml").exists() {
-        ". First move client.toml and ca.pem out of it, because they hold an admin's access to the cluster"
-    } else {
-        ""
-    };
-    anyhow!(
-        "this node was removed from its cluster (`bbq cluster remove`), and {} is no longer needed; delete \
-         that directory, or rejoin with a new one{profile}",
-        directory.display()
-    )
 }
 
 impl Members {
@@ -87,25 +72,22 @@ impl Members {
             trust: watch::Sender::default(),
             saved: Mutex::default(),
             resolver: Resolver::default(),
-            server_name: watch::Sender::default(),
+            peers_unset: Mutex::default(),
             ask_now: Notify::new(),
             has_asked: CancellationToken::new(),
             log,
         })
     }
 
-    /// Returns the identity; `None` on a standalone server. The first call reads it, and mends its files.
+    /// Returns the identity; `None` on a standalone server. The first call reads it, and repairs its files.
     ///
     /// # Errors
-    /// If the identity cannot be read, another process uses it, or the node is not or no longer a member.
+    /// If the identity cannot be read, another process uses it, or the node was removed.
     pub(super) async fn open(self: &Arc<Self>) -> anyhow::Result<Option<Membership>> {
         if let Some(membership) = self.membership() {
             return Ok(Some(membership));
         }
         let Some(membership) = Membership::load_to_serve(&self.directory)? else { return Ok(None) };
-        if !membership.has_joined() {
-            bail!("this node has not finished joining its cluster; start it with its join token (--join)");
-        }
         let _lock = bbq_store::lock_directory(&self.directory)?;
         self.adopt(membership.clone()).await?;
         Ok(Some(membership))
@@ -195,8 +177,6 @@ impl Members {
 
     /// Takes the members from this node's committed configuration.
     pub(super) fn set_config(&self, config: &ClusterConfig) {
-        self.server_name
-            .send_replace(Authority::from_pem(&config.ca).ok().as_ref().map(superseded::server_name));
         self.update(|trust| {
             if trust.membership().cluster == config.cluster_id {
                 trust.on_config(MemberList { index: config.index, nodes: config.nodes.clone() });
@@ -302,7 +282,7 @@ impl Members {
         self.has_asked.cancelled().await;
         let key = self.read(|trust| trust.trusts(node).then(|| trust.membership().key.clone())).flatten();
         let key = key.ok_or_else(|| io::Error::other("it is no longer a member"))?;
-        Ok(Dialer::new(key, self.resolver.clone()).with_server_name(self.server_name.borrow().clone()))
+        Ok(Dialer::new(key, self.resolver.clone()))
     }
 
     fn record<T>(&self, node: &Node, connected: io::Result<T>) -> io::Result<T> {
@@ -333,11 +313,25 @@ impl Members {
         Some(list)
     }
 
-    /// Notes where `remote` says that it runs, if it is a member. This node's settings may not have that address.
-    pub(super) fn on_address(&self, remote: &RemoteNode, address: &str) {
-        if crate::config::is_host_and_port(address) {
-            self.update(|trust| trust.on_located(&remote.public_key, address));
+    /// Records what `remote` says about itself, if it is a member. This node's settings may not have its address.
+    pub(super) fn on_query(&self, remote: &RemoteNode, query: &Query) {
+        if crate::config::is_host_and_port(&query.address) {
+            self.update(|trust| trust.on_located(&remote.public_key, &query.address));
         }
+        if let Some(member) = self.peers().iter().find(|peer| peer.public_key == remote.public_key) {
+            self.peers_unset
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(member.id, query.peers_unset);
+        }
+    }
+
+    /// Whether the member `id`, which may be this node, is known to run without `cluster.peers`.
+    pub(super) fn has_peers_unset(&self, id: u64) -> bool {
+        if self.read(|trust| trust.membership().node) == Some(id) {
+            return self.listed.is_empty();
+        }
+        self.peers_unset.lock().unwrap_or_else(PoisonError::into_inner).get(&id) == Some(&true)
     }
 
     /// Starts a round of asking the members for their lists.
@@ -362,7 +356,13 @@ impl Members {
     async fn ask(&self, own: &Membership, peer: &Node) -> bool {
         let peer = &self.with_current_address(peer);
         let address = own.address.clone();
-        let query = Query { cluster: own.cluster, index: own.members_index, address, ..Query::default() };
+        let query = Query {
+            cluster: own.cluster,
+            index: own.members_index,
+            address,
+            peers_unset: self.listed.is_empty(),
+            peer: None,
+        };
         let dialer = Dialer::new(own.key.clone(), self.resolver.clone());
         let reply = dialer.query(target(peer), Bytes::from(query.encode_to_vec()), ASK_TIMEOUT / 4);
         let slow_lookup = |_| Err(io::Error::other("the name look-up has not finished"));

@@ -7,14 +7,22 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow, bail};
-use bbq_store::{MirroredFile, OpenError, StoreOptions};
+use anyhow::{Context as _, anyhow};
+use bbq_store::{MirroredFile, OpenError};
 use bbq_transport::nodes::{NodeKey, ResolvedNames};
 use serde::{Deserialize, Serialize};
 
 /// The advice for when both copies of the identity are damaged.
 pub const IDENTITY_ADVICE: &str = "no other node has this node's key, so remove the node \
                                    (`bbq cluster remove`) and let it join again with an empty data directory";
+
+/// The id of the node that creates a cluster.
+pub const FIRST_NODE_ID: u64 = 1;
+
+/// A random cluster id. Never 0, which means standalone.
+pub(super) fn new_cluster_id() -> u64 {
+    rand::random::<u64>().max(1)
+}
 
 /// A node's identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,18 +38,16 @@ pub struct Membership {
     pub listen: SocketAddr,
     /// The key by which the other nodes authenticate this one. It is never sent to them.
     pub key: NodeKey,
-    /// The last known members. They include this node once it has joined.
+    /// The last known members, including this node.
     pub members: Vec<bbq_raft::Node>,
     /// The [`ClusterConfig::index`](bbq_raft::ClusterConfig::index) at which `members` was current.
     pub members_index: u64,
     /// The last known addresses of the members' host names.
     pub resolved: ResolvedNames,
-    /// Whether this node has ever known another member.
-    pub has_had_peers: bool,
     /// Whether the node was removed from the cluster. It then never starts again.
     pub is_removed: bool,
-    /// The id of the cluster that this node left by [`force_new_cluster`].
-    previous_cluster: Option<u64>,
+    /// Whether `bbq cluster force-new` created this identity.
+    pub(super) is_rescued: bool,
 }
 
 impl Membership {
@@ -67,9 +73,8 @@ impl Membership {
             members: Vec::new(),
             members_index: 0,
             resolved: ResolvedNames::new(),
-            has_had_peers: false,
             is_removed: false,
-            previous_cluster: None,
+            is_rescued: false,
         };
         membership.members.push(membership.as_node());
         membership
@@ -86,22 +91,9 @@ impl Membership {
         self.members.iter().filter(|member| member.id != self.node)
     }
 
-    /// Whether the cluster has accepted this node. The identity is saved before the node asks to join.
-    #[must_use]
-    pub fn has_joined(&self) -> bool {
-        self.is_removed || self.members.iter().any(|member| member.id == self.node)
-    }
-
-    /// Whether this node is or was a member of `cluster`. Former membership counts because the node may still
-    /// be started with the old cluster's join token.
-    #[must_use]
-    pub fn is_or_was_member_of(&self, cluster: u64) -> bool {
-        self.cluster == cluster || self.previous_cluster == Some(cluster)
-    }
-
-    /// Whether [`force_new_cluster`] has made this node the only member, and it still is.
+    /// Whether `bbq cluster force-new` has made this node the only member, and it still is.
     pub(super) fn is_alone_after_rescue(&self) -> bool {
-        self.previous_cluster.is_some() && self.peers().next().is_none()
+        self.is_rescued && self.peers().next().is_none()
     }
 
     /// The path of the [`MirroredFile`] in the data directory `directory`.
@@ -130,12 +122,12 @@ impl Membership {
     /// Also if the node was removed from its cluster.
     pub fn load_to_serve(directory: &Path) -> anyhow::Result<Option<Self>> {
         match Self::load(directory)? {
-            Some(Self { is_removed: true, .. }) => Err(super::members::removed_error(directory)),
+            Some(Self { is_removed: true, .. }) => Err(removed_error(directory)),
             membership => Ok(membership),
         }
     }
 
-    /// Writes both copies durably, which also mends a bad one. No other process may be using `directory`.
+    /// Writes both copies durably, which also repairs a bad one. No other process may be using `directory`.
     /// Blocks.
     ///
     /// # Errors
@@ -154,49 +146,18 @@ fn with_advice(error: OpenError) -> anyhow::Error {
     if error.is_damage() { anyhow!("{error}; {IDENTITY_ADVICE}") } else { error.into() }
 }
 
-/// The result of [`force_new_cluster`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ForcedCluster {
-    /// The id of the new cluster's only node.
-    pub node: u64,
-    /// The index of the last entry in its log.
-    pub last_index: u64,
-}
-
-/// Makes a stopped node the only member of a new cluster, to recover from a permanent loss of quorum.
-/// Blocks.
-///
-/// # Errors
-/// If the node is running, was never in a cluster, or its directory cannot be opened or written.
-pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Result<ForcedCluster> {
-    let path = directory.display();
-    let Some(membership) = Membership::load(directory)? else {
-        let problem =
-            if directory.is_dir() { "not the data directory of a cluster node" } else { "no such directory" };
-        bail!("{path}: {problem}; pass the data directory of a stopped node");
+/// The error with which a removed node exits.
+pub(super) fn removed_error(directory: &Path) -> anyhow::Error {
+    let profile = if directory.join("client.toml").exists() {
+        ". First move client.toml and ca.pem out of it, because they hold an admin's access to the cluster"
+    } else {
+        ""
     };
-    if !bbq_store::has_cluster_config(directory) {
-        bail!(
-            "node {} has no journal, or never received the cluster's state; choose another node",
-            membership.node
-        );
-    }
-    let mut opened = bbq_store::open(directory, options)?;
-    let node = membership.node;
-    let last_index = opened.journal.last_id().index;
-    let cluster = super::new_cluster_id();
-    // The new key makes this node and any returning old member reject each other's connections.
-    let membership = Membership {
-        previous_cluster: Some(membership.cluster),
-        has_had_peers: true,
-        ..Membership::new(cluster, node, membership.address, membership.listen)
-    };
-    membership.save(directory)?;
-    let member = membership.as_node();
-    super::repair::cancel(directory).with_context(|| format!("cannot write to {path}"))?;
-    bbq_raft::force_new_cluster(&mut opened.journal, cluster, member)
-        .with_context(|| format!("cannot update the journal in {path}"))?;
-    Ok(ForcedCluster { node, last_index })
+    anyhow!(
+        "this node was removed from its cluster (`bbq cluster remove`), and {} is no longer needed; delete \
+         that directory, or rejoin with a new one{profile}",
+        directory.display()
+    )
 }
 
 #[cfg(test)]

@@ -49,15 +49,11 @@ impl RepairRequests {
 pub(super) fn explain(status: &ClusterStatus, repairing: &[u64]) -> String {
     let voters = status.config.nodes.iter().filter(|node| status.config.voters.contains(&node.id));
     let problems: Vec<_> = voters
-        .filter_map(|node| {
-            let peer = status.node(node.id)?;
-            let problem = match (peer.is_reachable, peer.is_abstaining) {
-                (false, _) if repairing.contains(&node.id) => "has no usable data and cannot vote",
-                (false, _) => "is unreachable",
-                (true, true) => "may have lost the end of its journal, so it waits for all other nodes",
-                (true, false) => return None,
-            };
-            Some(format!("node {} ({}) {problem}", node.id, node.address))
+        .filter(|node| status.node(node.id).is_some_and(|peer| !peer.is_reachable))
+        .map(|node| {
+            let is_repairing = repairing.contains(&node.id);
+            let problem = if is_repairing { "has no usable data and cannot vote" } else { "is unreachable" };
+            format!("node {} ({}) {problem}", node.id, node.address)
         })
         .collect();
     if problems.is_empty() {

@@ -1,6 +1,6 @@
 //! Writes what other nodes do to the log and the audit log: joins, snapshots, refusals and outages.
 //!
-//! Invariant: strangers can cause only a bounded number of lines per minute in the log, and per second in the
+//! Invariant: non-members can cause only a bounded number of lines per minute in the log, and per second in the
 //! audit log.
 
 use std::collections::HashMap;
@@ -9,6 +9,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use bbq_broker::wall_clock;
 use bbq_raft::Node;
 use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
 use bbq_transport::nodes::RemoteNode;
@@ -58,7 +59,7 @@ impl Throttle {
 
 #[derive(Default)]
 struct State {
-    /// Separate from `warnings`, so that strangers cannot suppress those.
+    /// Separate from `warnings`, so that non-members cannot suppress those.
     refusals: Throttle,
     warnings: Throttle,
     /// Since when connections to a member have failed, by its id and whether it refuses them.
@@ -71,7 +72,7 @@ pub(super) struct PeerLog {
 }
 
 /// The start of a public key, in hex.
-pub(super) fn fingerprint(public_key: &[u8]) -> String {
+fn fingerprint(public_key: &[u8]) -> String {
     public_key.iter().take(8).fold(String::new(), |mut text, byte| {
         _ = write!(text, "{byte:02x}");
         text
@@ -79,7 +80,7 @@ pub(super) fn fingerprint(public_key: &[u8]) -> String {
 }
 
 fn entry<'a>(call: &'a str, peer: &'a str, detail: &'a str) -> AuditEntry<'a> {
-    let time = SystemTime::UNIX_EPOCH + super::unix_time();
+    let time = SystemTime::UNIX_EPOCH + Duration::from_millis(wall_clock().0);
     AuditEntry { peer, detail: Some(detail), ..AuditEntry::new(time, call, "OK") }
 }
 
@@ -167,7 +168,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     #[expect(clippy::disallowed_methods, reason = "the audit log's thread does not use the paused clock")]
-    async fn a_flood_of_strangers_writes_few_lines_and_suppresses_no_other_warning() {
+    async fn a_flood_of_non_members_writes_few_lines_and_suppresses_no_other_warning() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("audit.log");
         let started = std::time::Instant::now();

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use super::membership::Membership;
 use super::open::{self, NodeContext, StartedNode};
 use super::peers::PeerConnections;
-use super::snapshot::{self, FetchError, RETRY_DELAY, Snapshot, SnapshotRequest};
+use super::snapshot::{self, FetchError, Installed, RETRY_DELAY, Snapshot, SnapshotRequest};
 
 /// The directory that keeps the files of the latest repair.
 const DAMAGED_DIRECTORY: &str = "damaged";
@@ -87,7 +87,6 @@ pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyho
     let root = &context.config.data_dir;
     // Data of another format would look damaged, and a repair would replace it.
     bbq_store::check_format_version(root)?;
-    super::superseded::check(root)?;
     let membership = peers.members.open().await?;
     let has_peers = membership.as_ref().is_some_and(|membership| membership.peers().next().is_some());
     match &membership {
@@ -109,6 +108,19 @@ pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyho
         }
         Err(error) => Err(error),
     }
+}
+
+/// Like [`start`], after a snapshot has been installed.
+pub(super) async fn start_from(
+    installed: Installed,
+    context: &NodeContext,
+    peers: &Arc<PeerConnections>,
+) -> anyhow::Result<Startup> {
+    let startup = start(context, peers).await?;
+    if let Startup::Recovered(started) = &startup {
+        installed.pin_journal_until_caught_up(started.1.sync_state.clone());
+    }
+    Ok(startup)
 }
 
 impl Repair {
@@ -170,7 +182,7 @@ impl Repair {
         let installed = snapshot.install(context).await?;
         let cause = self.cause;
         spawn_blocking(move || finish(&root, cause)).await?.context("cannot keep the old data")?;
-        installed.start(context, peers).await
+        start_from(installed, context, peers).await
     }
 
     /// Asks each known member in turn until the leader has sent a snapshot.
@@ -187,6 +199,7 @@ impl Repair {
             let mut failures = Vec::new();
             for peer in &peers.members.peers() {
                 let fetched = match snapshot::request(peers, peer, request).await {
+                    // This peer leads, and has committed the reset, so the old files are no longer needed.
                     Ok(offer) => {
                         let repair = self.clone();
                         let config = Arc::clone(&context.config);
@@ -203,6 +216,7 @@ impl Repair {
                         metrics::gauge!("bbq_cluster_disk_too_small").set(0.0);
                         return Ok(snapshot);
                     }
+                    // The peer is down or a follower, or the download broke off.
                     Err(FetchError::Remote(error)) => failures.push(format!("{}: {error:#}", peer.address)),
                     Err(error @ (FetchError::NoSpace | FetchError::Local(_))) => {
                         // The usual cause is a full disk, and the other nodes have all that these files hold.
@@ -247,7 +261,7 @@ impl Repair {
 fn finish(root: &Path, cause: Cause) -> io::Result<()> {
     let Some(pending) = cause.pending_directory(root) else { return Ok(()) };
     let kept = if cause == Cause::Divergence {
-        let kept = root.join(format!("{LOST_PREFIX}{}", super::unix_time().as_secs()));
+        let kept = root.join(format!("{LOST_PREFIX}{}", bbq_broker::wall_clock().0 / 1000));
         tracing::error!(
             "the cluster has lost confirmed entries. {0} keeps this node's state with them. To read its \
              messages, run `bbq cluster force-new {0}` and start a server on it, at another address",

@@ -10,7 +10,7 @@ use bbq_transport::tls::{Authority, GeneratedCertificate, IdentityError};
 use rustls::pki_types::UnixTime;
 use tokio::task::spawn_blocking;
 
-use super::Cluster;
+use super::handle::Cluster;
 use crate::service::{ClusterError, RotationStep};
 
 /// Makes `certificate` follow the authority in `config`, unless that is a standalone server's.
@@ -48,10 +48,12 @@ impl Cluster {
                 )
             })?,
         };
+        // The first step was repeated.
         if next == current {
             return Ok(next);
         }
         let is_standalone = self.config().cluster_id == 0;
+        // A cluster keeps its authority in the log, and a standalone server in `ca.key`.
         if !is_standalone {
             self.commit_conf_change(&ConfChange::Ca(next.to_pem().into())).await?;
             self.hooks.certificate.follow_cluster(next.clone());

@@ -25,12 +25,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
 use tower::ServiceExt as _;
-use tower::util::BoxCloneSyncService;
 use tower_service::Service;
 
 use super::disconnects::ForwardedStreams;
-use super::forward::{Forwarder, retry_elsewhere_response};
-use super::{Cause, Cluster};
+use super::forward::retry_elsewhere_response;
+use super::handle::Cluster;
+use super::route::{FORMING_MESSAGE, Route, Stack};
 use crate::middleware::admission::{Consumers, claim_connection};
 
 /// How long a call waits for a leader. Elections take about a second.
@@ -39,9 +39,6 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 /// off from the others, so its clients should try another node soon.
 const LEADER_WAIT_AFTER_STEP_DOWN: Duration = Duration::from_millis(300);
 
-pub(super) const FORMING_MESSAGE: &str = "the cluster is forming, and serves once most of the nodes in cluster.peers have \
-    joined; start them, and see their logs";
-
 /// The path prefix of health and reflection.
 const PUBLIC_PREFIX: &str = "/grpc.";
 
@@ -49,26 +46,6 @@ const PUBLIC_PREFIX: &str = "/grpc.";
 const NODES_HEADER: HeaderName = HeaderName::from_static("bbq-nodes");
 /// The maximum number of addresses in [`NODES_HEADER`].
 const NODES_MAX: usize = 16;
-
-/// The middleware and services that handle calls on the leader.
-pub type Stack = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
-
-/// Where this node sends calls.
-#[derive(Clone)]
-pub enum Route {
-    /// No leader is known.
-    NoLeader,
-    /// This node was the leader, and does not know its successor yet.
-    Deposed,
-    /// This node is the leader, but too few of its listed peers have joined.
-    Forming,
-    /// This node has no usable data.
-    Repairing(Cause),
-    /// Another node is the leader.
-    Forward(Arc<Forwarder>),
-    /// This node is the leader.
-    Local(Stack),
-}
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
@@ -87,7 +64,9 @@ pub struct Router {
 }
 
 impl Router {
-    pub(super) fn new(cluster: Arc<Cluster>, public: Stack, pressure: MemoryPressure) -> Self {
+    /// Creates the router of this node. It gives health and reflection to `public`.
+    #[must_use]
+    pub fn new(cluster: Arc<Cluster>, public: Stack, pressure: MemoryPressure) -> Self {
         Self {
             route: cluster.route(),
             nodes_header: cluster.nodes_header.subscribe(),
@@ -106,7 +85,7 @@ impl Router {
         let credentials = authenticator
             .identify_caller(&head.headers, head.extensions.get(), peer.certificate.as_ref())
             .ok()?;
-        authenticator.verify(credentials, &Owner::from_address(peer.address)).await.ok()
+        authenticator.verify(credentials, &peer.owner()).await.ok()
     }
 
     async fn respond(mut self, request: Request<Body>) -> Response<Body> {
@@ -114,6 +93,7 @@ impl Router {
         let (head, body) = request.into_parts();
         let identity = if is_forwarded { None } else { self.identify(&head).await };
         let mut request = Request::from_parts(head, body);
+        // The token is valid, but a limit on connections may still refuse it.
         if let Some(identity) = &identity
             && let Err(rejection) = claim_connection(&mut request, identity, &self.pressure)
         {
@@ -125,9 +105,11 @@ impl Router {
             let wait =
                 if matches!(route, Route::Deposed) { LEADER_WAIT_AFTER_STEP_DOWN } else { LEADER_WAIT };
             match route {
+                // Another node forwarded the call, the stack was not ready, or this node has just been elected.
                 Route::Local(stack) => {
                     return stack.oneshot(request).await.unwrap_or_else(|never| match never {});
                 }
+                // A client has called this follower.
                 Route::Forward(forwarder) if !is_forwarded => {
                     let owner = identity.map(|identity| identity.owner.clone());
                     let admit = |owner| self.forwarded_consumers.admit(&request, owner);
@@ -139,6 +121,7 @@ impl Router {
                     let Some(permit) = permit else { return response };
                     return response.map(|body| guard_until_end(body, permit));
                 }
+                // Repairing and forming can take minutes, so the call does not wait for them.
                 Route::Repairing(cause) => {
                     return retry_elsewhere_response(&no_leader(&self.cluster.repair_message(cause)));
                 }
@@ -148,6 +131,7 @@ impl Router {
                 Route::Forward(_) => {
                     return retry_elsewhere_response(&no_leader("the leader has changed; try again"));
                 }
+                // An election is probably under way.
                 Route::NoLeader | Route::Deposed => {}
             }
             if !matches!(timeout_at(started + wait, self.route.changed()).await, Ok(Ok(()))) {
@@ -194,9 +178,10 @@ impl Service<Request<Body>> for Router {
             return Box::pin(Stack::clone(&self.public).oneshot(request));
         }
         let slot = request.extensions().get::<Arc<ConnectionSlot>>();
-        let stranger = slot.filter(|slot| !slot.is_authenticated()).cloned();
+        let unauthenticated = slot.filter(|slot| !slot.is_authenticated()).cloned();
         let mut registration = None;
         if is_forwarded(&request) {
+            // The request is a follower's report of how a client disconnected, not a client's call.
             if self.forwarded_streams.accept_report(&request) {
                 return Box::pin(std::future::ready(Ok(tonic::Status::ok("").into_http())));
             }
@@ -215,13 +200,15 @@ impl Service<Request<Body>> for Router {
             |stack: &mut Stack| stack.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();
         let response: ResponseFuture =
             match local_stack.and_then(|mut stack| is_ready(&mut stack).then_some(stack)) {
+                // The common case: a client has called the leader.
                 Some(mut stack) => stack.call(request),
+                // The call must wait, must be forwarded, or came from a follower.
                 None => {
                     let router = self.clone();
                     Box::pin(Guarded::new(async move { Ok(router.respond(request).await) }, registration))
                 }
             };
-        let response = match stranger {
+        let response = match unauthenticated {
             Some(slot) => authenticate_on_success(response, slot),
             None => response,
         };

@@ -7,27 +7,25 @@
 //! it has caught up.
 //!
 //! The follower sends a [`SnapshotRequest`]. The leader sends the cluster configuration, a backup in chunks,
-//! and an empty frame. Any other node closes the connection.
+//! and an empty frame. Any other node closes the connection. The leader's side is in `inbound`.
 
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use bbq_raft::{ConfChange, SyncState};
-use bbq_store::{BackupRequest, RestoreError};
-use bbq_transport::nodes::{FramedConnection, RemoteNode, set_patience};
+use bbq_broker::Leadership;
+use bbq_raft::SyncState;
+use bbq_store::RestoreError;
+use bbq_transport::nodes::{FramedConnection, set_patience};
 use bytes::{Buf as _, Bytes};
 use futures_util::{SinkExt as _, StreamExt as _};
 use prost::Message as _;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::open::{self, NodeContext};
 use super::peers::{PeerConnections, Purpose};
-use super::repair::{self, Startup};
-use super::{Cluster, Leadership, NodeCommand};
-use crate::service;
 
 /// The delay before retrying when the other node did not provide a snapshot.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -36,7 +34,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 const LOCAL_ERROR_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// How long a receiver waits for the next frame. A peer whose disk hangs keeps the connection open. A
 /// download also outlasts a break of the network of this length.
-const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many frames may wait to be unpacked.
 const QUEUED_FRAMES_MAX: usize = 2;
 /// How often a long download logs its progress.
@@ -113,52 +111,8 @@ impl FetchError {
 }
 
 /// The next frame; `None` if the connection ends or stalls.
-async fn next_frame(connection: &mut FramedConnection) -> Option<Bytes> {
+pub(super) async fn next_frame(connection: &mut FramedConnection) -> Option<Bytes> {
     Some(timeout(FRAME_TIMEOUT, connection.next()).await.ok()??.ok()?.freeze())
-}
-
-/// Sends a snapshot to node `to` if this node is the leader. Then retains the journal until the follower
-/// closes the connection.
-pub(super) async fn serve(
-    cluster: &Cluster,
-    to: u64,
-    remote: &RemoteNode,
-    mut connection: FramedConnection,
-) -> anyhow::Result<()> {
-    let request = SnapshotRequest::decode(next_frame(&mut connection).await.context("no request came")?)?;
-    set_patience(&connection, FRAME_TIMEOUT)?;
-    cluster.repair_requests.record(to, request);
-    if request.has_no_data {
-        if cluster.broker_handle().is_none() {
-            return Ok(());
-        }
-        let member = cluster.config().nodes.into_iter().find(|node| node.id == to);
-        cluster.commit_conf_change(&ConfChange::Reset(member.context("it is not a member")?)).await?;
-        tracing::info!(node = to, "a node has no usable data; it is a learner until it has caught up");
-    }
-    let journal_pin = Arc::new(());
-    let (reply, exported) = oneshot::channel();
-    cluster.send_command(NodeCommand::Snapshot(BackupRequest {
-        data_pin: Arc::new(()),
-        journal_pin: Some(Arc::clone(&journal_pin)),
-        created_at: super::wall_clock(),
-        cluster_id: cluster.config().cluster_id,
-        messages_bytes: 0,
-        reply,
-    }));
-    let Ok(exported) = exported.await else { return Ok(()) };
-    let mut chunks = Box::pin(service::backup_chunks(exported?, || ()));
-    // Read the configuration only now, so that it includes every change that the checkpoint covers.
-    let cluster_config = cluster.status().await?.config;
-    cluster.peers.members.log.sending_snapshot(to, remote);
-    connection.send(Bytes::from(cluster_config.encode_to_vec())).await?;
-    while let Some(chunk) = chunks.next().await {
-        connection.send(chunk?).await?;
-    }
-    connection.send(Bytes::new()).await?;
-    connection.next().await;
-    drop(journal_pin);
-    Ok(())
 }
 
 /// Asks `peer` for a snapshot.
@@ -216,6 +170,7 @@ impl Offer {
             let frame =
                 frame.flatten().ok_or_else(|| FetchError::Remote(anyhow!("the download was interrupted")))?;
             bytes += frame.len();
+            // The caller learns of a failed unpacking from that task.
             if frame.is_empty() || unpacking.send(frame).await.is_err() {
                 return Ok(());
             }
@@ -301,22 +256,11 @@ impl Snapshot {
 }
 
 impl Installed {
-    /// Starts a node from the installed state.
-    pub(super) async fn start(
-        self,
-        context: &NodeContext,
-        peers: &Arc<PeerConnections>,
-    ) -> anyhow::Result<Startup> {
-        let startup = repair::start(context, peers).await?;
-        if let Startup::Recovered(started) = &startup {
-            let mut sync_state = started.1.sync_state.clone();
-            tokio::spawn(async move {
-                // The wait also ends if the node stops. Closing the connection lets the leader purge its
-                // journal.
-                _ = sync_state.wait_for(|sync_state| *sync_state == SyncState::CaughtUp).await;
-                drop(self.0);
-            });
-        }
-        Ok(startup)
+    /// Keeps the leader from purging its journal until the restarted node has caught up, or has stopped.
+    pub(super) fn pin_journal_until_caught_up(self, mut sync_state: watch::Receiver<SyncState>) {
+        tokio::spawn(async move {
+            _ = sync_state.wait_for(|sync_state| *sync_state == SyncState::CaughtUp).await;
+            drop(self.0);
+        });
     }
 }

@@ -81,7 +81,6 @@ impl Trust {
         if list.index < membership.members_index || membership.is_removed {
             return;
         }
-        membership.has_had_peers |= list.nodes.len() > 1;
         membership.is_removed = list.nodes.iter().all(|node| node.id != membership.node);
         membership.resolved.retain(|name, _| list.nodes.iter().any(|node| node.address == *name));
         // An address that the configuration has changed is at least as new.
@@ -192,7 +191,7 @@ mod tests {
         let mut trust = knowing(&[1, 2, 3]);
         trust.on_report(2, list(9, &[1, 2]));
         trust.on_report(8, list(99, &[1, 8]));
-        assert_eq!(trusted(&trust), [2, 3], "an older list and that of a stranger do not count");
+        assert_eq!(trusted(&trust), [2, 3], "an older list and that of a non-member do not count");
         trust.on_report(2, list(20, &[1, 2, 4]));
         assert_eq!(trusted(&trust), [2, 4]);
         assert_eq!(trust.membership().members, list(10, &[1, 2, 3]).nodes);

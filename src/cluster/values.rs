@@ -53,6 +53,7 @@ pub(super) async fn repair_when_needed(
         let Ok(Ok(requests)) = spawn_blocking(move || store.requests()).await else { return };
         let mut unrepaired = Vec::new();
         for request in requests {
+            // A local repair is tried once. After that, only a peer can help.
             if waiting.contains(request.key()) || !correct(repair, &request).await {
                 unrepaired.push(request);
             }
@@ -64,6 +65,7 @@ pub(super) async fn repair_when_needed(
         if waiting.is_empty() {
             warn_at = None;
         } else if Instant::now() >= *warn_at.get_or_insert(Instant::now() + WARNING_INTERVAL) {
+            // No peer has supplied a good copy for a whole interval.
             warn_at = None;
             let queues: BTreeSet<_> =
                 unrepaired.iter().map(|request| &request.queue).filter(|it| !it.is_empty()).collect();

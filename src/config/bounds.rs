@@ -1,11 +1,12 @@
-//! The allowed range of every numeric setting, except those in `[store]`, which the store checks itself.
+//! Validates a configuration. A table has the allowed range of every numeric setting, except those in `[store]`,
+//! which the store checks itself.
 //!
 //! A test fails if a numeric setting is missing from the table.
 
 use bbq_types::MemoryBudget;
 use toml::{Table, Value};
 
-use super::{Config, InvalidSetting};
+use super::sections::{Config, InvalidSetting};
 use crate::service::RequestLimits;
 
 /// A key with its minimum and maximum, both inclusive.
@@ -46,7 +47,7 @@ const BOUNDS: &[Bound] = &[
 ];
 
 /// Returns the first setting that is out of range or conflicts with another.
-pub(super) fn check(config: &Config) -> Result<(), InvalidSetting> {
+fn check_bounds(config: &Config) -> Result<(), InvalidSetting> {
     let values = to_table(config)?;
     for &(key, min, max) in BOUNDS {
         match integer_at(&values, key) {
@@ -97,6 +98,28 @@ fn integer_at(values: &Table, key: &str) -> Option<i64> {
     parts.try_fold(first, |value, part| value.get(part)).and_then(Value::as_integer)
 }
 
+impl Config {
+    /// Returns the first invalid setting.
+    pub fn check(&self) -> Result<(), InvalidSetting> {
+        check_bounds(self)?;
+        if self.data_dir.as_os_str().is_empty() {
+            return Err(InvalidSetting {
+                key: "data_dir",
+                reason: "is empty; specify a directory, or `.` for the current directory".into(),
+            });
+        }
+        self.cluster.check()?;
+        self.tls.check()?;
+        self.quotas.check()?;
+        self.jwt.check().map_err(|(key, reason)| InvalidSetting { key, reason: reason.to_owned() })?;
+        self.tracing.check().map_err(|reason| InvalidSetting { key: "tracing.otlp_endpoint", reason })?;
+        self.log.check().map_err(|error| {
+            let text = error.to_string();
+            InvalidSetting { key: "log.level", reason: text.trim_start_matches("log.level ").to_owned() }
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -120,14 +143,14 @@ mod tests {
         integer_keys.sort();
         bounded_keys.sort();
         assert_eq!(integer_keys, bounded_keys);
-        assert_eq!(check(&Config::default()), Ok(()));
+        assert_eq!(check_bounds(&Config::default()), Ok(()));
     }
 
     #[test]
     fn a_number_out_of_its_bounds_is_named() {
         let mut config = Config::default();
         config.limits.batch_items = 0;
-        let invalid = check(&config).unwrap_err();
+        let invalid = check_bounds(&config).unwrap_err();
         assert_eq!(
             (invalid.key, invalid.reason.as_str()),
             ("limits.batch_items", "is 0, it must be 1 to 100000")

@@ -16,7 +16,8 @@ use figment::util::nest;
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 
-use super::{AuthSettings, AvailableMemory, ClusterSection, Config, InvalidSetting, Tls};
+use super::memory::AvailableMemory;
+use super::sections::{AuthSettings, ClusterSection, Config, InvalidSetting, Tls};
 
 /// The default configuration file. It is optional.
 const DEFAULT_FILE: &str = "bbq.toml";
@@ -209,8 +210,7 @@ fn describe_error(source: &ConfigSource, error: &figment::Error) -> ConfigError 
 
 const PREFIX: &str = "BBQ_";
 /// Variables that are not settings: they stand for CLI flags, or configure clients and their test helpers.
-const OTHER_VARIABLES: [&str; 9] =
-    ["config", "join", "join_file", "profile", "url", "ca_file", "token", "token_file", "binary"];
+const OTHER_VARIABLES: [&str; 7] = ["config", "profile", "url", "ca_file", "token", "token_file", "binary"];
 /// A variable name that is a prefix of a key is reported as a misspelling if it has at least this length.
 const TRUNCATED_LEN_MIN: usize = 3;
 

@@ -1,5 +1,10 @@
+use std::path::PathBuf;
+
+use bbq_telemetry::logs;
+
 use super::load::merge_sources;
 use super::*;
+use crate::service::RequestLimits;
 
 /// Loads a configuration from the text of a `bbq.toml`, variables and `--set` arguments.
 fn loaded(file: &str, variables: &[(&str, &str)], sets: &[&str]) -> Result<Config, String> {
@@ -56,7 +61,6 @@ fn every_kind_of_value_comes_from_the_environment() {
             ("BBQ_TOKEN", "secret"),
             ("BBQ_BINARY", "bbq"),
             ("BBQ_CONFIG", "other.toml"),
-            ("BBQ_JOIN", "bbq-join-A"),
             ("LISTEN", "not ours"),
         ],
         &[],

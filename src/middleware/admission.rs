@@ -392,7 +392,8 @@ fn pin_connection(
         return Err(Rejection::NoMemoryForMore { resource: "connections", owner: owner.clone(), low });
     }
     if identity.is_admin() {
-        // An admin is served even beyond its share, so the limits on strangers must end in any case.
+        // An admin is served even beyond its share, so the limits on unauthenticated connections must end in
+        // any case.
         slot.authenticate(owner);
     }
     slot.pin(owner, identity.abort_signal.token()).map_err(|usage| Rejection::ShareExceeded {

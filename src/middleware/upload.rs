@@ -6,8 +6,8 @@
 //! Invariants:
 //! - A reservation lasts until the response starts, because a request that waits for the broker still uses
 //!   memory. A stalled upload is aborted, because its reservation would otherwise last forever.
-//! - A call without an identity reserves nothing, so strangers cannot use up the pools. Its service accepts
-//!   only small requests, and the number of such calls is limited.
+//! - A call without an identity reserves nothing, so unauthenticated callers cannot use up the pools. Its
+//!   service accepts only small requests, and the number of such calls is limited.
 //! - Small requests have pools of their own, one for publishes and long polls and one for all other calls.
 //!   Acks and extensions therefore do not wait behind those, not even those of the same caller.
 

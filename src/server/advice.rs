@@ -46,9 +46,13 @@ impl DirectoryOwner {
     #[must_use]
     pub fn damage_advice(self) -> &'static str {
         match self {
-            Self::Standalone | Self::OnlyMember => {
+            Self::Standalone => {
                 "check the disk, and restore a backup into a new directory (`bbq restore`), or a copy of the \
                  directory from before the damage"
+            }
+            Self::OnlyMember => {
+                "check the disk, and restore a backup into a new directory (`bbq restore`). If the journal has \
+                 only lost its last entries, `bbq cluster force-new DIR` continues without them"
             }
             Self::Member => {
                 "this node restores itself from its peers when it is started; don't put a backup or an old \

@@ -1,7 +1,8 @@
 //! Decides which calls the audit log records, and collects their fields on the way through the stack.
 //!
 //! Invariants:
-//! - A call that did not reach its handler is rate limited, whatever its outcome. That covers all strangers.
+//! - A call that did not reach its handler is rate limited, whatever its outcome. That covers all
+//!   unauthenticated callers.
 //! - A call that has read or changed something is never rate limited, even if it then loses its permission.
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -22,7 +22,7 @@ macro_rules! methods {
 }
 
 /// Every RPC, with its required permissions.
-pub(super) const METHODS: [RequiredPermissions; 59] = methods! {
+pub(super) const METHODS: [RequiredPermissions; 56] = methods! {
     "bbq.v1.QueueService":
         PUBLISH { "Publish" }
         CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" "Heartbeat" }
@@ -36,12 +36,12 @@ pub(super) const METHODS: [RequiredPermissions; 59] = methods! {
             "CreateQueue" "UpdateQueue" "DeleteQueue" "PurgeQueue" "PeekMessages" "ListLeases"
             "ExplainDelivery" "DeleteMessages" "PromoteMessages" "RedriveMessages"
             "CreateTopic" "DeleteTopic" "CreateBinding" "DeleteBinding"
-            "ListConsumers" "ListFailures" "RetryFailures" "DeleteFailures" "ListOutcomes"
+            "ListConsumers" "ListFailures" "ListOutcomes"
             "CreateSchedule" "GetSchedule" "ListSchedules" "UpdateSchedule" "DeleteSchedule" "RunSchedule"
         }
         ADMIN { "CreateToken" "ListTokens" "RotateToken" "RevokeToken" "Backup" };
     "bbq.v1.ClusterService":
-        ADMIN { "GetCluster" "InviteNode" "TransferLeader" "RemoveNode" "RotateCa" };
+        ADMIN { "GetCluster" "TransferLeader" "RemoveNode" "RotateCa" };
     "externalscaler.ExternalScaler":
         NONE { "IsActive" "StreamIsActive" "GetMetricSpec" "GetMetrics" };
     "grpc.health.v1.Health":
@@ -64,7 +64,7 @@ pub(super) const READS: [&str; 5] = [
 ];
 
 /// The other audited RPCs: administrative changes, and backups.
-pub(super) const CHANGES: [&str; 25] = [
+pub(super) const CHANGES: [&str; 22] = [
     "/bbq.v1.AdminService/CreateQueue",
     "/bbq.v1.AdminService/UpdateQueue",
     "/bbq.v1.AdminService/DeleteQueue",
@@ -76,8 +76,6 @@ pub(super) const CHANGES: [&str; 25] = [
     "/bbq.v1.AdminService/DeleteTopic",
     "/bbq.v1.AdminService/CreateBinding",
     "/bbq.v1.AdminService/DeleteBinding",
-    "/bbq.v1.AdminService/RetryFailures",
-    "/bbq.v1.AdminService/DeleteFailures",
     "/bbq.v1.AdminService/CreateSchedule",
     "/bbq.v1.AdminService/UpdateSchedule",
     "/bbq.v1.AdminService/DeleteSchedule",
@@ -86,18 +84,16 @@ pub(super) const CHANGES: [&str; 25] = [
     "/bbq.v1.AdminService/RotateToken",
     "/bbq.v1.AdminService/RevokeToken",
     BACKUP,
-    "/bbq.v1.ClusterService/InviteNode",
     "/bbq.v1.ClusterService/TransferLeader",
     "/bbq.v1.ClusterService/RemoveNode",
     "/bbq.v1.ClusterService/RotateCa",
 ];
 
 /// The long-lived RPCs: streams and the long polls. They are aborted when their token becomes invalid.
-pub(super) const STREAMING: [&str; 6] = [
+pub(super) const STREAMING: [&str; 5] = [
     "/bbq.v1.QueueService/Subscribe",
     "/bbq.v1.QueueService/Receive",
     GET_MESSAGE,
-    "/bbq.v1.AdminService/RedriveMessages",
     "/bbq.v1.AdminService/WatchStats",
     BACKUP,
 ];

@@ -52,7 +52,7 @@ use tokio::task::{JoinHandle, JoinSet};
 pub(crate) use crate::cluster::is_damage;
 use crate::cluster::{
     self, BuildStack, Cause, Cluster, ClusterAdmin, Formed, Hooks, Membership, NodeContext, PeerConnections,
-    Route, Startup,
+    Route, Router, Startup,
 };
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, ConfigSources, PlaintextAddress};
@@ -89,15 +89,14 @@ pub struct Addresses {
 ///
 /// It reloads the quotas from `sources`, from which `config` was loaded.
 ///
-/// With a `join_token`, it first joins that cluster. It calls `ready` once the listeners are running, and
-/// installs the process-wide logger, metrics recorder and signal handlers.
+/// It calls `ready` once the listeners are running, and installs the process-wide logger, metrics recorder
+/// and signal handlers.
 ///
 /// # Errors
 /// If the server cannot start, or the store fails.
 pub async fn run(
     config: Config,
     sources: ConfigSources,
-    join_token: Option<&str>,
     ready: impl FnOnce(&Addresses),
 ) -> anyhow::Result<()> {
     let _log_guard = bbq_telemetry::logs::install(&config.log)?;
@@ -127,7 +126,7 @@ pub async fn run(
 
     let membership = Membership::load_to_serve(&config.data_dir)?;
     // Bind first, so that a port conflict is reported before a possibly long recovery.
-    let (sockets, config) = ports::bind(config, join_token.is_some(), membership.as_ref())?;
+    let (sockets, config) = ports::bind(config, membership.as_ref())?;
     let grpc_address = sockets.address()?;
     // A closed port makes clients fall back to HTTP/2 at once.
     let udp_socket = (!config.mesh).then_some(sockets.udp);
@@ -150,16 +149,13 @@ pub async fn run(
     let peers = PeerConnections::new(&config, audit.clone());
     let joining = async {
         context.check_listed()?;
-        match join_token {
-            Some(join_token) => cluster::join(&context, join_token).await.map(|()| true),
-            None if membership.is_some() || config.cluster.peers.is_empty() => Ok(membership.is_some()),
-            None => {
-                readiness.set(Phase::Forming);
-                let formed = cluster::form(&context, &sockets.tcp).await?;
-                readiness.set(Phase::Starting);
-                Ok(formed == Formed::Member)
-            }
+        if membership.is_some() || config.cluster.peers.is_empty() {
+            return Ok(membership.is_some());
         }
+        readiness.set(Phase::Forming);
+        let formed = cluster::form(&context, &sockets.tcp).await?;
+        readiness.set(Phase::Starting);
+        anyhow::Ok(formed == Formed::Member)
     };
     let is_member = tokio::select! {
         biased;
@@ -222,7 +218,8 @@ pub async fn run(
     let on_peer_connection = cluster.peer_connection_handler();
     let web_address = web_listener.as_ref().map(TcpListener::local_addr).transpose()?;
     let logins = Arc::new(Logins::new(web_address, methods::forbidden_to_web_sessions(), audit.clone()));
-    let router = IssueCodes::new(cluster.router(public, pressure.clone()), Arc::clone(&logins));
+    let router =
+        IssueCodes::new(Router::new(Arc::clone(&cluster), public, pressure.clone()), Arc::clone(&logins));
     let mut route = cluster.route();
     let mut broker_task: BrokerTask = tokio::spawn(Arc::clone(&cluster).run(started));
     let admin_tokens = AdminTokenIssuer {

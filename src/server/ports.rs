@@ -1,7 +1,7 @@
 //! Chooses and binds the server's ports.
 //!
-//! Several cluster nodes can run on one machine with the default configuration: a joining node moves to the
-//! next free block of ports, and reuses it after a restart. An explicitly configured port is never changed.
+//! Several cluster nodes can run on one machine with only `listen` set, because they derive their other ports
+//! from it. An explicitly configured port is never changed.
 
 use std::net::{SocketAddr, TcpListener};
 
@@ -11,16 +11,9 @@ use bbq_transport::{BindError, BoundPair, bind_pair};
 use crate::cluster::{FIRST_NODE_ID, Membership};
 use crate::config::{Config, Listen};
 
-/// The distance between the port blocks of two nodes.
-const PORT_BLOCK_STRIDE: u16 = 10;
-/// The number of port blocks to try. If all are in use, the OS picks a port. Another process may have taken
-/// that port by the time this node restarts.
-const PORT_BLOCKS_MAX: u16 = 20;
-
 /// Binds the gRPC port, and returns the configuration with the other addresses resolved.
 pub(super) fn bind(
     mut config: Config,
-    is_joining: bool,
     membership: Option<&Membership>,
 ) -> Result<(BoundPair, Config), BindError> {
     let defaults = Config::default();
@@ -34,18 +27,9 @@ pub(super) fn bind(
         // The listen address is unchanged, so the advertised address is still valid.
         config.advertise.clone_from(&membership.address);
     }
-    let any_port = SocketAddr::new(config.listen.ip(), 0);
-    let sockets = match bind_pair(config.listen) {
-        Err(_) if is_joining && membership.is_none() && uses_default_listen => {
-            let candidates = (1..=PORT_BLOCKS_MAX)
-                .filter_map(|node| config.listen.port().checked_add(node * PORT_BLOCK_STRIDE));
-            let mut candidates = candidates.map(|port| bind_pair(SocketAddr::new(any_port.ip(), port)));
-            candidates.find_map(Result::ok).map_or_else(|| bind_pair(any_port), Ok)?
-        }
-        sockets => sockets?,
-    };
+    let sockets = bind_pair(config.listen)?;
     if let Ok(grpc_address) = sockets.address()
-        && (is_joining || membership.is_some() || !config.cluster.peers.is_empty())
+        && (membership.is_some() || !config.cluster.peers.is_empty())
     {
         // The first node keeps the default operations and web ports. The other nodes derive these ports from
         // their gRPC port, so the result does not depend on which nodes are running.
@@ -94,30 +78,28 @@ mod tests {
 
     #[tokio::test]
     async fn a_joined_node_keeps_its_ports() {
-        // Occupy the default ports. If binding fails, they are occupied already.
-        let defaults = Config::default();
-        let _calls = bind_pair(defaults.listen);
-        let _operations = std::net::TcpListener::bind(defaults.operations_listen.0.unwrap());
-        let (bound, first) = bind(Config::default(), true, None).unwrap();
+        let mut joining = Config { listen: bbq_harness::ports::non_ephemeral_address(), ..Config::default() };
+        joining.cluster.peers = vec![joining.listen.to_string()];
+        let (bound, _) = bind(joining, None).unwrap();
         let membership = Membership::new(1, 2, "a:1".into(), bound.address().unwrap());
         drop(bound);
-        let (_bound, second) = bind(Config::default(), false, Some(&membership)).unwrap();
-        assert_eq!(first.operations_listen, second.operations_listen);
-        assert_eq!(second.operations_listen.0.unwrap().port(), membership.listen.port() + 1);
-        assert_eq!((membership.listen.port() - defaults.listen.port()) % PORT_BLOCK_STRIDE, 0);
+        let (bound, restarted) = bind(Config::default(), Some(&membership)).unwrap();
+        assert_eq!(bound.address().unwrap(), membership.listen);
+        // 0 if another process has the derived port.
+        assert!([membership.listen.port() + 1, 0].contains(&restarted.operations_listen.0.unwrap().port()));
     }
 
     #[tokio::test]
     async fn the_advertised_address_is_kept_while_the_listen_address_is_unchanged() {
         let (bound, _) =
-            bind(Config { listen: "0.0.0.0:0".parse().unwrap(), ..Config::default() }, false, None).unwrap();
+            bind(Config { listen: "0.0.0.0:0".parse().unwrap(), ..Config::default() }, None).unwrap();
         let listen = SocketAddr::new("0.0.0.0".parse().unwrap(), bound.address().unwrap().port());
         drop(bound);
         let membership = Membership::new(1, 2, "10.0.0.2:6789".into(), listen);
-        let (bound, config) = bind(Config::default(), false, Some(&membership)).unwrap();
+        let (bound, config) = bind(Config::default(), Some(&membership)).unwrap();
         assert_eq!((config.listen, &*config.advertise), (listen, "10.0.0.2:6789"));
         drop(bound);
         let moved = Config { listen: "0.0.0.0:0".parse().unwrap(), ..Config::default() };
-        assert_eq!(bind(moved, false, Some(&membership)).unwrap().1.advertise, "");
+        assert_eq!(bind(moved, Some(&membership)).unwrap().1.advertise, "");
     }
 }

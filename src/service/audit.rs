@@ -8,12 +8,11 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bbq_api::proto;
 use bbq_types::{
     DeliveryMode, Durability, Duration, Ordering, Overflow, QueueName, QueueSettings, RetryBackoff,
     SettingsField, each_setting,
 };
-
-use super::proto;
 
 /// The maximum length of an object's name, in characters. Longer names are truncated.
 const NAME_CHARS_MAX: usize = 300;
@@ -127,16 +126,23 @@ pub(super) fn attribute_keys(attributes: &HashMap<String, String>) -> String {
     labelled("attributes", &keys.join(" "))
 }
 
-pub(super) fn state(state: i32) -> String {
+fn state(state: i32) -> String {
     let known = proto::MessageState::try_from(state).ok().filter(|_| state != 0);
     labelled("state", known.map_or("", |state| state.as_str_name().trim_start_matches("MESSAGE_STATE_")))
 }
 
-/// The messages that a request selects.
-pub(super) fn selection(numbers: &[u64], filter: Option<&proto::MessageFilter>) -> Vec<String> {
-    let filter =
-        filter.into_iter().flat_map(|filter| [state(filter.state), attribute_keys(&filter.attributes)]);
-    [sequences(numbers)].into_iter().chain(filter).collect()
+/// The messages that a request selects. The search text can be part of a body, so it is left out.
+pub(super) fn selector(selector: &proto::MessageSelector) -> String {
+    join(&[
+        sequences(&selector.sequences),
+        state(selector.state),
+        attribute_keys(&selector.attributes),
+        labelled("kind", &selector.kind),
+        labelled("group", &selector.group_id),
+        if selector.search.is_empty() { "" } else { "search" }.to_owned(),
+        labelled("source", &selector.source_queue),
+        if selector.failed { "failed" } else { "" }.to_owned(),
+    ])
 }
 
 /// The values of `fields`: `paused=true`.

@@ -10,8 +10,9 @@
 
 use std::sync::Arc;
 
+use bbq_api::status;
 use bbq_auth::identity::{Grant, Identity, QueuePattern};
-use bbq_broker::{BrokerError, IfMissing, Precondition, Routed};
+use bbq_broker::{BrokerError, Routed};
 use bbq_transport::PeerInfo;
 pub(super) use bbq_types::Permission;
 use bbq_types::{QueueName, QueueOrigin, TopicName};
@@ -20,7 +21,6 @@ use tonic::{Request, Status};
 
 use super::attempts::Attempts;
 use super::audit::AuditContext;
-use super::{Services, status};
 
 /// The caller of an RPC. Every authenticated request has one in its extensions.
 #[derive(Clone)]
@@ -127,7 +127,12 @@ impl Caller {
 }
 
 /// Whether `identity` has one of the permissions on `queue`, given who created it.
-fn allows(identity: &Identity, any_of: &[Permission], queue: &QueueName, origin: QueueOrigin) -> bool {
+pub(super) fn allows(
+    identity: &Identity,
+    any_of: &[Permission],
+    queue: &QueueName,
+    origin: QueueOrigin,
+) -> bool {
     let allows_name = |name| any_of.iter().any(|&permission| identity.allows(permission, name));
     let Some(source) = queue.without_dead_letter_suffix().filter(|_| origin == QueueOrigin::Server) else {
         return allows_name(queue.as_str());
@@ -137,94 +142,6 @@ fn allows(identity: &Identity, any_of: &[Permission], queue: &QueueName, origin:
             && any_of.iter().any(|&permission| grant.permission.covers(permission))
     };
     allows_name(source) || identity.grants.iter().any(is_exact_grant)
-}
-
-impl Services {
-    /// Fails with `PERMISSION_MISSING` unless the caller has one of the permissions on `queue`.
-    ///
-    /// For a name that ends in `.dead`, that can depend on who created the queue. Only the broker knows, so
-    /// the later calls through `self` carry a precondition, and fail with the same status if it does not
-    /// hold.
-    pub(super) fn authorize(
-        &mut self,
-        caller: &Caller,
-        any_of: &[Permission],
-        queue: &QueueName,
-    ) -> Result<(), Status> {
-        caller.enter(queue.as_str(), queue.namespace())?;
-        self.authorize_identity(&caller.identity, any_of, queue, IfMissing::Pass)
-    }
-
-    /// Parses and authorizes the `queue` field of a request in which it may be empty.
-    pub(super) fn authorize_optional(
-        &mut self,
-        caller: &Caller,
-        any_of: &[Permission],
-        queue: &str,
-    ) -> Result<Option<QueueName>, Status> {
-        if queue.is_empty() {
-            return Ok(None);
-        }
-        let queue = super::validate::queue_name("queue", queue)?;
-        self.authorize(caller, any_of, &queue)?;
-        Ok(Some(queue))
-    }
-
-    /// Like [`Self::authorize`], for a call that creates `queue` or refers to it before it exists. Only a
-    /// user can create it then, so the grants for `NAME` do not cover a missing `NAME.dead`.
-    pub(super) fn authorize_new(
-        &mut self,
-        caller: &Caller,
-        any_of: &[Permission],
-        queue: &QueueName,
-    ) -> Result<(), Status> {
-        caller.enter(queue.as_str(), queue.namespace())?;
-        self.authorize_identity(&caller.identity, any_of, queue, IfMissing::Fail)
-    }
-
-    /// Has the server create `queue` if it is a missing default dead-letter queue, and the caller would have
-    /// `permission` on it.
-    pub(super) async fn ensure_dead_letter_queue(
-        &self,
-        caller: &Caller,
-        permission: Permission,
-        queue: &QueueName,
-    ) -> Result<(), Status> {
-        if queue.without_dead_letter_suffix().is_some()
-            && allows(&caller.identity, &[permission], queue, QueueOrigin::Server)
-        {
-            self.broker.ensure_dead_letter_queue(queue.clone()).await?;
-        }
-        Ok(())
-    }
-
-    /// `if_missing` applies if the identity's grants cover `queue` only as a default dead-letter queue.
-    pub(super) fn authorize_identity(
-        &mut self,
-        identity: &Identity,
-        any_of: &[Permission],
-        queue: &QueueName,
-        if_missing: IfMissing,
-    ) -> Result<(), Status> {
-        let if_from_user = allows(identity, any_of, queue, QueueOrigin::User);
-        let if_from_server = match queue.without_dead_letter_suffix() {
-            Some(_) => allows(identity, any_of, queue, QueueOrigin::Server),
-            None => if_from_user,
-        };
-        let denied = || BrokerError::Denied {
-            token: identity.name.clone(),
-            any_of: any_of.iter().map(|permission| permission.as_str()).collect(),
-            queue: queue.clone(),
-        };
-        let (origin, if_missing) = match (if_from_user, if_from_server) {
-            (true, true) => return Ok(()),
-            (false, false) => return Err(denied().into()),
-            (true, false) => (QueueOrigin::User, IfMissing::Pass),
-            (false, true) => (QueueOrigin::Server, if_missing),
-        };
-        self.broker.require(Precondition { queue: queue.clone(), origin, if_missing, error: denied() });
-        Ok(())
-    }
 }
 
 impl Caller {

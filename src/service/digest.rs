@@ -5,12 +5,11 @@
 //! - A hash that stands in for its input is SHA-256, so that nobody can construct a second input for it.
 //! - These hashes are stored. Changing one makes the server forget ids and reject retries across an upgrade.
 
+use bbq_api::proto::{AckRequest, PublishRequest};
 use bbq_broker::{Part, Target};
 use bbq_types::{Content, Envelope, PublisherId, first_128_bits};
 use ring::digest::{Context, SHA256};
 use xxhash_rust::xxh3::Xxh3;
-
-use super::proto::{AckRequest, PublishRequest};
 
 /// A hash function, with the encoding of its input.
 trait Digest {

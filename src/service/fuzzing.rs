@@ -29,7 +29,7 @@ use super::tokens::{Tokens, now};
 use super::{Caller, RequestLimits, Services};
 
 /// The fuzzed RPCs. The first byte of an input indexes this list, so appending keeps the corpus valid.
-const CALLS: [&str; 47] = [
+const CALLS: [&str; 45] = [
     "QueueService/Publish",
     "QueueService/Ack",
     "QueueService/Nack",
@@ -63,8 +63,8 @@ const CALLS: [&str; 47] = [
     "AdminService/RotateToken",
     "AdminService/ListConsumers",
     "AdminService/ListFailures",
-    "AdminService/RetryFailures",
-    "AdminService/DeleteFailures",
+    "AdminService/ListOutcomes",
+    "AdminService/RunSchedule",
     "AdminService/CreateSchedule",
     "AdminService/GetSchedule",
     "AdminService/ListSchedules",
@@ -75,8 +75,6 @@ const CALLS: [&str; 47] = [
     "QueueService/Heartbeat",
     "QueueService/GetMessage",
     "QueueService/CancelMessage",
-    "AdminService/ListOutcomes",
-    "AdminService/RunSchedule",
 ];
 
 /// The prefix of the names on which the restricted caller has no permission.
@@ -203,8 +201,8 @@ fn check_accepted(call: &str, request: &[u8]) {
             let request = proto::RedriveMessagesRequest::decode(request).expect("the service accepted it");
             let name = |name: &str| name.parse::<QueueName>().expect("the service accepted it");
             let queue = name(&request.queue);
-            if !request.source_queue.is_empty() {
-                name(&request.source_queue);
+            if let Some(selector) = request.selector.filter(|it| !it.source_queue.is_empty()) {
+                name(&selector.source_queue);
             }
             if !request.target_queue.is_empty() {
                 let target = name(&request.target_queue);

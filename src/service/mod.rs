@@ -1,7 +1,7 @@
 //! The gRPC services, which translate between protobuf and the broker.
 //!
 //! Each service has a folder: `queue` with Publish, Subscribe, Ack and Nack, `admin`, `cluster`, and `autoscaler`
-//! for KEDA. The files beside them are shared. A handler authorizes the caller (`caller`), validates the request
+//! for KEDA. The files beside them are shared. A handler authorizes the caller (`authorize`), validates the request
 //! (`validate`) and then calls the broker.
 //!
 //! Invariants: every field is validated once, here. An unsupported value is rejected, never ignored.
@@ -9,6 +9,7 @@
 mod admin;
 mod attempts;
 mod audit;
+mod authorize;
 mod autoscaler;
 mod caller;
 mod cluster;
@@ -18,129 +19,22 @@ pub(crate) mod fuzzing;
 mod queue;
 mod response;
 mod sending;
+mod services;
 mod settings;
+pub mod stubs;
 pub mod tokens;
 mod validate;
+mod waiting_calls;
 mod wire;
-
-use std::sync::Arc;
 
 pub use admin::backup::backup_chunks;
 pub use attempts::Attempts;
 pub use audit::{AuditContext, AuditFields};
 use bbq_api::{proto, status};
-use bbq_broker::Handle;
-use bbq_limits::{FairSemaphore, Permit};
-use bbq_transport::body;
-use bbq_types::FairShare;
 pub use caller::{Caller, NAMESPACE_HEADER};
 pub use cluster::{ClusterControl, ClusterError, ClusterReply, ClusterServer, RotationStep};
-pub(crate) use queue::jobs::WaitingCalls;
 pub use response::attach_guards;
+pub use services::Services;
 pub use settings::RequestLimits;
-use stubs::admin_service_server::AdminServiceServer;
-use stubs::queue_service_server::QueueServiceServer;
-use tokens::Tokens;
-use tonic::{Request, Response, Status};
-
-use self::response::with_body;
-
-/// The service traits and their servers, which `build.rs` generates from `proto/`.
-#[allow(clippy::all, clippy::pedantic, reason = "generated code")]
-pub mod stubs {
-    tonic::include_proto!("bbq.v1");
-}
-
-/// The maximum number of calls in progress that read topics or messages, across all callers.
-const READS_MAX: u64 = 32;
-/// The memory to reserve for a page of messages or topics, and for a page of queues or leases.
-const LARGE_PAGE_BYTES: u32 = 4 << 20;
-const LIST_PAGE_BYTES: u32 = 256 << 10;
-
-/// Implements `QueueService`, `AdminService` and the KEDA scaler on top of one broker.
-#[derive(Clone)]
-pub struct Services {
-    pub(crate) broker: Handle,
-    pub(crate) limits: Arc<RequestLimits>,
-    pub(crate) tokens: Arc<Tokens>,
-    read_permits: FairSemaphore<Arc<str>>,
-    waiting_calls: WaitingCalls,
-}
-
-impl Services {
-    #[must_use]
-    pub fn new(broker: Handle, limits: RequestLimits, tokens: Tokens) -> Self {
-        Self {
-            broker,
-            waiting_calls: WaitingCalls::new(limits.calls),
-            limits: Arc::new(limits),
-            tokens: Arc::new(tokens),
-            read_permits: FairSemaphore::new(FairShare::new(READS_MAX)),
-        }
-    }
-
-    /// Returns the caller, and a copy of `self` whose broker requests count against the caller's fair share.
-    fn for_caller<T>(&self, request: &Request<T>) -> Result<(Self, Caller), Status> {
-        let caller = Caller::from_request(request)?;
-        let broker = self.broker.for_caller(&caller.identity.name);
-        Ok((Self { broker, ..self.clone() }, caller))
-    }
-
-    fn read_permit(&self, caller: &Caller) -> Result<Permit<Arc<str>>, Status> {
-        let name: Arc<str> = caller.identity.name.as_str().into();
-        self.read_permits.try_acquire(&name, 1).map_err(|_| status::too_many_reads(&name))
-    }
-
-    /// Runs a call that reads messages, but has a small response.
-    async fn with_read_permit<T>(
-        &self,
-        caller: &Caller,
-        build: impl Future<Output = Result<T, Status>>,
-    ) -> Result<Response<T>, Status> {
-        let _permit = self.read_permit(caller)?;
-        build.await.map(Response::new)
-    }
-
-    /// Builds a page of messages or topics.
-    async fn large_page<T: prost::Message>(
-        &self,
-        caller: &Caller,
-        build: impl Future<Output = Result<T, Status>>,
-    ) -> Result<Response<T>, Status> {
-        let _permit = self.read_permit(caller)?;
-        self.page(caller, LARGE_PAGE_BYTES, build).await
-    }
-
-    /// Builds a response once `reserved_bytes` of memory are free. Its real size counts until it is sent.
-    async fn page<T: prost::Message>(
-        &self,
-        caller: &Caller,
-        reserved_bytes: u32,
-        build: impl Future<Output = Result<T, Status>>,
-    ) -> Result<Response<T>, Status> {
-        let permit = self.broker.reserve_response(reserved_bytes).await;
-        let permit = permit.ok_or_else(|| status::too_many_reads(&caller.identity.name))?;
-        let page = build.await?;
-        let permit = permit.resized(u32::try_from(page.encoded_len()).unwrap_or(u32::MAX));
-        Ok(with_body(page, |encoded| {
-            let unsent = Arc::clone(permit.counters());
-            sending::evictable(body::guard_until_end(sending::in_chunks(encoded), permit), unsent)
-        }))
-    }
-
-    /// The data plane.
-    #[must_use]
-    pub fn queue_service(&self) -> QueueServiceServer<Self> {
-        QueueServiceServer::new(self.clone())
-            .max_decoding_message_size(self.limits.request_bytes)
-            .max_encoding_message_size(usize::MAX)
-    }
-
-    /// The control plane.
-    #[must_use]
-    pub fn admin_service(&self) -> AdminServiceServer<Self> {
-        AdminServiceServer::new(self.clone())
-            .max_decoding_message_size(self.limits.request_bytes)
-            .max_encoding_message_size(usize::MAX)
-    }
-}
+#[cfg(test)]
+pub(crate) use waiting_calls::WaitingCalls;

@@ -10,6 +10,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
+use bbq_api::proto::{Delivery, ReceiveResponse, SubscribeResponse};
+use bbq_api::status;
 use bbq_broker::{LeaseGuard, UnsentCounters};
 use bbq_transport::body::{self, FramePoll};
 use bytes::{Buf as _, Bytes};
@@ -21,7 +23,6 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use tonic::body::Body;
 use tonic::{Response, Status};
 
-use super::proto::{Delivery, ReceiveResponse, SubscribeResponse};
 use super::response::{keep_leases_at_end, with_body};
 
 /// The size of the pieces that a transport gets.
@@ -201,7 +202,7 @@ impl HttpBody for EvictableBody {
         let Self { inner, unsent, has_ended } = self.get_mut();
         let mut inner = inner.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(inner) = inner.as_mut() else {
-            return Poll::Ready((!std::mem::replace(has_ended, true)).then(|| Err(super::status::evicted())));
+            return Poll::Ready((!std::mem::replace(has_ended, true)).then(|| Err(status::evicted())));
         };
         let polled = body::poll(inner, context);
         match polled {

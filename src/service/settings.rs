@@ -4,10 +4,9 @@
 //! *shared* limit is divided between callers, which are identified by the name of their access token. A
 //! caller may use at most as much as remains free, so a lone caller gets half of the limit.
 
+use bbq_api::proto;
 use bbq_types::{MemoryBudget, cap};
 use serde::{Deserialize, Serialize};
-
-use super::proto;
 
 /// Limits on requests and concurrent calls.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]

@@ -5,7 +5,8 @@
 use std::collections::HashMap;
 
 use bbq_api::bounds::{self, FIELDS_MAX, STRING_BYTES_MAX, Unbounded};
-use bbq_api::{ATTRIBUTE_BYTES_MAX, is_server_attribute};
+use bbq_api::status::InvalidField;
+use bbq_api::{ATTRIBUTE_BYTES_MAX, is_server_attribute, proto};
 use bbq_broker::{BrokerError, PageRequest, Refusal};
 use bbq_types::{
     Attributes, Content, Duration, Envelope, FairnessKey, IdClaim, IdHash, LEASE_MAX, LEASE_MIN,
@@ -15,9 +16,8 @@ use bbq_types::{
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::digest;
 use super::settings::RequestLimits;
-use super::status::InvalidField;
-use super::{digest, proto};
 
 /// The maximum number of items in a page.
 pub(super) const PAGE_SIZE_MAX: u32 = 1000;

@@ -2,6 +2,7 @@
 //!
 //! The broker's timestamps are on its own clock, so conversions take a `ClockView` to map them to wall time.
 
+use bbq_api::proto;
 use bbq_broker::{
     CircuitView, ClockView, Depth, LeaseView, MessageState, PeekedMessage, dead_letter_attribute,
 };
@@ -9,8 +10,6 @@ use bbq_types::{
     CircuitState, DeliveryState, DeliveryStatus, Duration, LeaseOwner, REASON_DISK_DAMAGE, Sequence, WallTime,
 };
 use prost_types::{Duration as WireDuration, Timestamp as WireTimestamp};
-
-use super::proto;
 
 /// Builds a queue's statistics. `oldest_published_at` is left unset, because finding it may need a disk read.
 pub(super) fn queue_stats(
@@ -97,7 +96,7 @@ pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) 
         last_failure: lost.or(last_failure).or_else(earlier_failure),
         sequence: message.sequence.0,
         state: state.into(),
-        attempt: earlier_attempts.unwrap_or(attempts),
+        attempts: earlier_attempts.unwrap_or(attempts),
         published_at: Some(timestamp(clock.wall(message.first_published_at()))),
         message: message.content.message(),
     }
@@ -127,11 +126,6 @@ pub(super) fn page_token(next: Option<Sequence>) -> String {
 pub(super) fn timestamp(at: WallTime) -> WireTimestamp {
     let seconds = i64::try_from(at.0 / 1000).unwrap_or(i64::MAX);
     WireTimestamp { seconds, nanos: subsecond_nanos(at.0) }
-}
-
-/// Formats a time as RFC 3339, truncated to seconds.
-pub(super) fn format_rfc3339(at: WallTime) -> String {
-    timestamp(WallTime(at.0 / 1000 * 1000)).to_string()
 }
 
 pub(super) fn duration(duration: Duration) -> WireDuration {

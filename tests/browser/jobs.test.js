@@ -38,7 +38,7 @@ test("a job is found by its ID, and followed through a failure and its progress 
     await inState(page, "retrying");
     assert.equal(await page.getByLabel("Last error").textContent(), nack.reason);
 
-    await call("AdminService/PromoteMessages", { queue, sequences: [first.sequence] });
+    await call("AdminService/PromoteMessages", { queue, selector: { sequences: [first.sequence] } });
     const [{ receipt }] = await receive(queue);
     await story(page).getByText("A worker is on attempt 2.").waitFor();
     for (const progress of ["10 of 80 rows", "70 of 80 rows"]) {

@@ -91,7 +91,7 @@ async fn a_leader_whose_disk_hangs_hands_over_says_why_and_forwards_calls() {
         assert!(status.stderr.contains(expected), "{}", status.stderr);
     }
     // A change of the configuration, which the node cannot save, does not keep it from forwarding.
-    cluster.invite().await;
+    cluster.client_of(cluster.leader().await).begin_ca_rotation().await.unwrap();
     cluster.client_of(0).publish("jobs", "b").await.unwrap();
 
     drop(frozen);

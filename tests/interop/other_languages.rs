@@ -63,9 +63,9 @@ mod slow {
         for part in ["clients", "target"] {
             symlink(root().join(part), shell.directory.path().join(part)).unwrap();
         }
-        let commands = block(&page(PAGE), "cpp", "sh");
+        let commands = block(&page(PAGE), "cpp");
         let printed = shell.run(&commands, &[]).await.ok();
-        let expected = block(&page(PAGE), "cpp-output", "text");
+        let expected = block(&page(PAGE), "cpp-output");
         assert!(printed.ends_with(&expected), "{printed}\nis not\n{expected}");
         assert_eq!(shell.counts("cpp-example").await, (0, 0));
         // The example also works on an existing queue, and prints the server's error message.
@@ -86,8 +86,7 @@ mod slow {
         let listed = String::from_utf8(output.stdout).unwrap();
         let by_script_files = files(&by_script);
         assert_eq!(listed.lines().count(), by_script_files.len());
-        std::fs::write(directory.path().join("buf.gen.yaml"), block(&page(PAGE), "buf.gen.yaml", "yaml"))
-            .unwrap();
+        std::fs::write(directory.path().join("buf.gen.yaml"), block(&page(PAGE), "buf.gen.yaml")).unwrap();
         let output = Command::new(tool("buf"))
             .arg("generate")
             .arg(root().join("proto"))

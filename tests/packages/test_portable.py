@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from launcher import TIMEOUT, Server, clean_environment
+from pages import Shell, blocks
 
-ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = Path(os.environ["BBQ_PACKAGES"])
 DEBIAN_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 LARGEST_PAGE_BYTES = {"x86_64": 4096, "aarch64": 65536}
@@ -42,7 +42,7 @@ def binary(architecture, tmp_path_factory):
 def emulated(architecture, binary, tmp_path):
     """A script that runs the binary, in the place where the README expects it."""
     sysroot = Path(os.environ["BBQ_SYSROOTS"]) / f"{architecture}-conda-linux-gnu/sysroot"
-    script = tmp_path / "target/release/bbq"
+    script = tmp_path / "target/debug/bbq"
     script.parent.mkdir(parents=True)
     # Without LD_LIBRARY_PATH, the loader would find this machine's libraries through /etc/ld.so.cache.
     qemu = f"qemu-{architecture} -L '{sysroot}' -E 'LD_LIBRARY_PATH={sysroot}/lib64'"
@@ -52,9 +52,9 @@ def emulated(architecture, binary, tmp_path):
 
 
 def test_the_quick_start_ends_with_hello(emulated, tmp_path):
-    script = re.search(r"<!-- test:quick-start -->\n```sh\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[1]
+    [script] = blocks("README.md", "quick-start")
     with Server(emulated, tmp_path):
-        assert run("sh", "-ec", script, cwd=tmp_path, env=clean_environment()) == "queue jobs is ready\n1\nhello\n"
+        assert Shell(tmp_path, clean_environment()).run(script) == "queue jobs is ready\n1\nhello\n"
 
 
 def test_the_binary_needs_only_glibc_2_17(binary):

@@ -10,6 +10,7 @@ import itertools
 import os
 import random
 import re
+import secrets
 import signal
 import socket
 import subprocess
@@ -23,6 +24,7 @@ TIMEOUT = 120
 READY_BANNER = "next, in another terminal:"
 # Below the ephemeral range, so that no outgoing connection takes the port of a restarting server.
 _PORTS = itertools.count(random.randrange(10_000, 19_000))
+_CLUSTER_SECRET = secrets.token_hex(32)
 
 
 def eventually(what, check):
@@ -47,6 +49,20 @@ def free_port():
 def clean_environment():
     """This process's environment, without the variables that configure BBQ or a proxy."""
     return {name: value for name, value in os.environ.items() if not re.match(r"BBQ_|.*_proxy$", name, re.IGNORECASE)}
+
+
+def secret_setting(directory):
+    """Writes the secret that all nodes share into `directory`, and returns the setting for a server that runs there."""
+    file = directory / "cluster.secret"
+    file.touch(0o600)
+    file.write_text(_CLUSTER_SECRET)
+    return f"cluster.secret_file={file.name}"
+
+
+def peers_setting(ports):
+    """The setting for nodes at `ports`. A list of two gets a third node, which never starts."""
+    absent = [1] if len(ports) == 2 else []
+    return f"cluster.peers=[{','.join(f'{HOST}:{port}' for port in [*ports, *absent])}]"
 
 
 class Process(subprocess.Popen):

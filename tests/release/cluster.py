@@ -9,7 +9,7 @@ import socket
 from contextlib import suppress
 
 from conftest import BINARY
-from launcher import HOST, TIMEOUT, eventually
+from launcher import HOST, TIMEOUT, eventually, free_port, peers_setting, secret_setting
 
 # The port of each node.
 NODES = {node: 61780 + node for node in (1, 2, 3)}
@@ -21,19 +21,30 @@ def try_lock_ports():
         return socket.create_server((HOST, 61780))
 
 
+def serve_as_cluster(shell):
+    """Like `shell.serve()`, but the server is the only member of a cluster."""
+    command = f"bbq serve --set {secret_setting(shell.directory)}"
+    ports = [free_port(), free_port()]
+    server = shell.serve(command, port=ports[0])
+    shell.serve(f"{command} --data-dir peer --set {peers_setting(ports)}", port=ports[1]).stop()
+    shell.run("bbq cluster remove 2")
+    return server
+
+
 class Cluster:
     def __init__(self, shell, flags=""):
-        self._shell, self._flags, self._processes = shell, flags, {}
+        self._shell, self._processes = shell, {}
+        self._flags = f"--set {secret_setting(shell.directory)} --set {peers_setting(NODES.values())} {flags}"
         shell.enter_context(eventually("another run to release the ports", try_lock_ports))
         urls = ",".join(f"https://{HOST}:{port}" for port in NODES.values())
         shell.environment |= {"BBQ_PROFILE": "node-1/client.toml", "BBQ_URL": urls}
 
     def create(self, binary=BINARY):
-        self.start(1, binary)
+        # The first node starts alone and admits the others in turn, so that the ids match the directories.
+        self.start(1, binary, "--set cluster.peers=[]")
         eventually("the admin's profile", (self._shell.directory / "node-1/client.toml").exists)
         for node in (2, 3):
-            [invitation] = self._shell.json(f"'{binary}' cluster invite")
-            self.start(node, binary, f"--join {invitation['join_token']}")
+            self.start(node, binary)
         self.wait_until_healthy()
 
     def open(self):

@@ -2,11 +2,9 @@
 
 import json
 import os
-import re
 import shlex
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -19,29 +17,26 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "tests/python"))
 
-from launcher import HOST, TIMEOUT, Process, Server, clean_environment, free_port
+import pages
+from launcher import HOST, Process, Server, clean_environment, free_port
 
 BINARY = Path(os.environ["BBQ_BINARY"])
 
 
 def blocks(page):
-    return re.findall(r"<!-- test:guide -->\n```\w+\n(.*?)```", (ROOT / "docs" / page).read_text(), re.DOTALL)
+    return pages.blocks(f"docs/{page}", "guide")
 
 
-class Shell(ExitStack):
+class Shell(pages.Shell, ExitStack):
     """Runs commands in one directory, with `bbq` and this Python on the PATH. Kills them at its end."""
 
     def __init__(self, directory):
-        super().__init__()
+        ExitStack.__init__(self)
         (directory / "bin").mkdir()
         (directory / "bin/bbq").symlink_to(BINARY)
-        self.directory = directory
-        self.environment = {name: value for name, value in clean_environment().items() if not name.startswith("PG")}
-        self.environment["PATH"] = f"{directory}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
-
-    def run(self, script):
-        options = {"cwd": self.directory, "env": self.environment, "text": True, "timeout": TIMEOUT}
-        return subprocess.check_output(["sh", "-ec", script], stdin=subprocess.DEVNULL, **options)
+        environment = {name: value for name, value in clean_environment().items() if not name.startswith("PG")}
+        environment["PATH"] = f"{directory}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
+        pages.Shell.__init__(self, directory, environment)
 
     def json(self, command):
         return [json.loads(line) for line in self.run(f"{command} --json").splitlines()]

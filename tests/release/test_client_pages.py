@@ -12,6 +12,7 @@ from bbq_client import Client, Profile, ProfileError
 from bbq_client.testing import EphemeralServer
 from conftest import ROOT
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
+from pages import blocks
 
 
 def page(language):
@@ -92,7 +93,7 @@ def test_the_python_tracing_example_exports_the_trace_of_its_message(shell, clie
     port = collector.add_insecure_port("127.0.0.1:0")
     collector.start()
     shell.callback(collector.stop, None)
-    (shell.directory / "traced.py").write_text(re.search(r"## Tracing.*?```python\n(.*?)```", page("python"), re.DOTALL)[1])
+    (shell.directory / "traced.py").write_text(blocks("clients/python/README.md", section="Tracing", language="python")[0])
     shell.run(f"no_proxy=127.0.0.1 OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:{port} python traced.py")
     [order] = [span for span in spans if span.name == "order"]
     [send] = [span for span in spans if span.parent_span_id == order.span_id]

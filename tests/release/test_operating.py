@@ -1,14 +1,14 @@
 """Checks promises of the pages on scaling, production, compatibility and tools."""
 
-import re
 from contextlib import closing
 from dataclasses import replace
 from http.client import HTTPConnection
 
 import pytest
 from bbq_client import Client, Nack, PermissionDenied, Profile, Unauthenticated, proto
-from conftest import ROOT
+from cluster import serve_as_cluster
 from launcher import TIMEOUT, eventually
+from pages import blocks
 
 
 def connect(shell, directory="bbq-data", **overrides):
@@ -22,9 +22,8 @@ def create_token(shell, grants):
 
 
 def test_a_copied_cluster_keeps_the_tokens_but_shares_no_later_token_or_revocation(shell):
-    shell.serve()
-    # The first invitation turns the server into a cluster.
-    shell.run("bbq queue create shop/mails; bbq cluster invite")
+    serve_as_cluster(shell)
+    shell.run("bbq queue create shop/mails")
     earlier = create_token(shell, "--grant publish")
     shell.run("bbq backup old.backup; bbq restore old.backup --data-dir second --force-new-cluster --keep-tokens")
     later = create_token(shell, "--grant publish")
@@ -37,11 +36,10 @@ def test_a_copied_cluster_keeps_the_tokens_but_shares_no_later_token_or_revocati
 
 
 def test_the_old_cluster_can_take_a_namespace_back_after_the_new_one_has_resumed_it(shell):
-    page = (ROOT / "docs/operations/scaling.md").read_text().replace("old.toml", "bbq-data/client.toml")
-    pause, copy, resume, _ = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
-    shell.serve()
-    # The first invitation turns the server into a cluster.
-    shell.run("bbq queue create shop/mails; bbq publish shop/mails rejected waiting; bbq cluster invite")
+    steps = blocks("docs/operations/scaling.md", language="sh")
+    pause, copy, resume, _ = (step.replace("old.toml", "bbq-data/client.toml") for step in steps)
+    serve_as_cluster(shell)
+    shell.run("bbq queue create shop/mails; bbq publish shop/mails rejected waiting")
     old = connect(shell)
     [job] = old.receive("shop/mails", wait=60)
     old.nack("shop/mails", [job.receipt], Nack(dead_letter=True))
@@ -114,11 +112,12 @@ def test_failures_beyond_the_first_page_are_listed_retried_and_deleted(shell):
         client.nack("jobs", [job.receipt], Nack(delay=3600, reason=reason))
 
     def pages(request, search):
-        first = client.call(request(queue="jobs", filter={"search": search}))
-        last = client.call(request(queue="jobs", filter={"search": search}, page_token=first.next_page_token))
+        selector = {"search": search, "failed": True}
+        first = client.call(request(queue="jobs", selector=selector))
+        last = client.call(request(queue="jobs", selector=selector, page_token=first.next_page_token))
         assert first.next_page_token and not last.next_page_token
         return first, last
 
     assert [page.groups[0].retrying for page in pages(proto.ListFailuresRequest, "busy")] == [1, 1]
-    assert [page.promoted for page in pages(proto.RetryFailuresRequest, "busy")] == [1, 1]
-    assert [page.deleted for page in pages(proto.DeleteFailuresRequest, "gone")] == [1, 1]
+    assert [page.promoted for page in pages(proto.RedriveMessagesRequest, "busy")] == [1, 1]
+    assert [page.deleted for page in pages(proto.DeleteMessagesRequest, "gone")] == [1, 1]

@@ -4,7 +4,7 @@ import os
 import signal
 import tempfile
 
-from cluster import Cluster
+from cluster import Cluster, serve_as_cluster
 from launcher import eventually
 
 NOBODY = 65534
@@ -23,8 +23,9 @@ def test_clients_keep_their_ca_and_token_after_a_restore_with_the_saved_key(shel
 def test_root_works_on_a_data_directory_as_its_owner(shell):
     assert os.geteuid() == 0, "this test needs root, because it changes the owner of files"
     server = shell.serve()
-    shell.run("bbq queue create jobs; bbq publish jobs hello; bbq backup backup; bbq cluster invite")
+    shell.run("bbq queue create jobs; bbq publish jobs hello; bbq backup backup")
     server.stop()
+    serve_as_cluster(shell).stop()
     # As under systemd, only root may enter the parent directory.
     shell.run(f"chmod 700 .; mkdir -m 1777 open; mkdir restored service open/planted")
     shell.run(f"chown -R {NOBODY}:{NOBODY} bbq-data restored service open/*")

@@ -17,6 +17,7 @@ import pytest
 from bbq_client import Client
 from conftest import ROOT, blocks
 from launcher import TIMEOUT
+from pages import parse
 
 GUIDES = ROOT / "docs/guides"
 INDEX = GUIDES / "README.md"
@@ -24,7 +25,6 @@ LISTED = [GUIDES / name for name in re.findall(r"\]\(([\w-]+\.md)\) \|$", INDEX.
 PAGES = [page for page in LISTED if page.stem not in ("django", "tasks", "testing")]
 # Where clients/typescript/conformance/prepare builds the client.
 TYPESCRIPT_CLIENT = Path(os.environ.get("BBQ_CLIENTS_TARGET", ROOT / "target/clients")).resolve() / "typescript"
-BLOCK = re.compile(r"^(?P<marker><!-- test:guide -->\n)?```(?P<language>\w*)\n(?P<text>.*?)^```$", re.DOTALL | re.MULTILINE)
 
 
 class Example(NamedTuple):
@@ -35,7 +35,7 @@ class Example(NamedTuple):
 
 
 def examples(page):
-    texts = [block["text"] for block in BLOCK.finditer(page.read_text())]
+    texts = [block.text for block in parse(page)]
     triples = zip(texts[0::3], texts[1::3], texts[2::3])
     return [Example(f"{page.stem}-{number}", *triple) for number, triple in enumerate(triples, 1)]
 
@@ -53,9 +53,9 @@ def test_each_page_with_a_typescript_example_is_in_the_index():
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_all_blocks_of_a_guide_belong_to_examples(page):
-    found = list(BLOCK.finditer(page.read_text()))
-    assert [block["language"] for block in found] == ["python", "ts", "text"] * max(len(examples(page)), 1)
-    assert all(block["marker"] for block in found)
+    found = parse(page)
+    assert [block.language for block in found] == ["python", "ts", "text"] * max(len(examples(page)), 1)
+    assert all(block.marker == "guide" for block in found)
 
 
 class Compiled(NamedTuple):

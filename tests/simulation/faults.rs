@@ -38,7 +38,8 @@ impl FaultPlan {
             let after = self.up_to(5) - 1;
             disk.inject_backup_error(after, self.error_kind());
         }
-        if !self.0.random_ratio(1, 3) {
+        // A planted bug that hides errors shows only after one, so its runs always get one.
+        if of.is_none() && !self.0.random_ratio(1, 3) {
             return false;
         }
         let (of, at) = match (of, self.0.random_range(0..4)) {

@@ -63,7 +63,7 @@ pub struct RaftBugs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RepairBug {
-    /// A node votes although its journal may have lost its tail.
+    /// A node votes although its journal ends before its durable mark.
     TrustsTail,
     /// A node with damaged data starts again as a voter with an empty disk.
     SkipsReset,
@@ -114,10 +114,10 @@ struct Model {
     last_committed: Vec<Option<LogId>>,
     /// The index of each node's last entry.
     last_indexes: BTreeMap<u64, u64>,
-    /// The nodes that were damaged and are not yet voters without doubt again.
+    /// The nodes that were damaged and are not yet up-to-date voters again.
     repairs: BTreeMap<u64, Repair>,
-    /// The nodes that abstain from elections.
-    abstaining: BTreeSet<u64>,
+    /// The index up to which each node may have acknowledged entries.
+    durable_indexes: BTreeMap<u64, u64>,
     /// The nodes whose disks are nearly full.
     full_disks: BTreeSet<u64>,
     /// Each node's ticks since the phase began or a node last stopped.
@@ -237,6 +237,8 @@ struct World {
     repaired: u64,
     /// The nodes that stay down in [`Phase::Minority`].
     down: BTreeSet<u64>,
+    /// The nodes that have lost power since they last ran, so that their marks may be stale.
+    lost_power: BTreeSet<u64>,
     served_by_majority: u64,
 }
 
@@ -274,6 +276,7 @@ impl World {
             damaged: 0,
             repaired: 0,
             down: BTreeSet::new(),
+            lost_power: BTreeSet::new(),
             served_by_majority: 0,
         }
     }
@@ -335,19 +338,12 @@ impl World {
                 return Ok(self.stats(&incarnations));
             }
         }
-        let stats = self.stats(&incarnations);
         let model = self.model.lock().unwrap();
-        // With damage on one node and a torn tail or damage on another, the cluster may wait for an operator.
-        let unsure: BTreeSet<_> = model.repairs.keys().chain(&model.abstaining).collect();
-        if !model.repairs.is_empty() && unsure.len() > self.images.len() / 2 {
-            return Ok(stats);
-        }
         Err(format!(
-            "the nodes did not converge: {:?}, with {} committed entries; repairs {:?}, abstaining {:?}",
+            "the nodes did not converge: {:?}, with {} committed entries; repairs {:?}",
             model.last_committed,
             model.committed.len(),
-            model.repairs,
-            model.abstaining
+            model.repairs
         ))
     }
 
@@ -357,14 +353,14 @@ impl World {
         let mut model = model.lock().unwrap();
         model.turn = turn;
         let size = self.images.len() as u64;
-        let unsound: BTreeSet<u64> = model.repairs.keys().chain(&model.abstaining).copied().collect();
+        let unsound: BTreeSet<u64> = model.repairs.keys().copied().collect();
         match model.phase.clone() {
             Phase::Faulty if turn == FAULTY_TURNS => self.impair_minority(&mut model, unsound),
             Phase::Minority { impaired, last_index } => {
-                let sound = || (1..=size).filter(|node| !impaired.contains(node) && !unsound.contains(node));
+                let sound = || (1..=size).filter(|node| !impaired.contains(node));
                 let has_served = model.acknowledged.last().is_some_and(|id| id.index > last_index);
                 self.served_by_majority += u64::from(has_served);
-                if has_served || sound().count() as u64 <= size / 2 {
+                if has_served {
                     self.partition = (0, 0);
                     self.down.clear();
                     model.full_disks.clear();
@@ -506,6 +502,7 @@ impl World {
         if let Some(config) = granted {
             (self.images[node], self.initial_configs[node]) = (Some(Image::default()), config);
             self.model.lock().unwrap().repairs.insert(id, Repair::Unnoticed);
+            self.model.lock().unwrap().durable_indexes.remove(&id);
             self.repaired += 1;
         }
         let crash = if self.rng.random_bool(0.6) { Crash::PowerCut } else { Crash::Kill };
@@ -517,23 +514,40 @@ impl World {
         let scheduler = Scheduler::new(self.rng.random(), 0);
         let started = Node::start(id, self, &disk, &scheduler);
         if disk.has_crashed() {
-            self.images[node] = Some(disk.end(crash));
+            self.keep_image(node, disk.end(crash), crash);
             return Ok(None);
         }
         match started {
             Ok(started) => scheduler.spawn(started.run()),
             Err(failure) => {
-                self.images[node] = Some(disk.end(crash));
+                self.keep_image(node, disk.end(crash), crash);
                 return self.model.lock().unwrap().on_failure(id, failure).map(|()| None);
             }
         }
+        self.lost_power.remove(&id);
         Ok(Some(Incarnation { drive: scheduler.drive(u64::MAX, &never), disk, crash }))
+    }
+
+    fn keep_image(&mut self, node: usize, image: Image, crash: Crash) {
+        self.images[node] = Some(image);
+        if matches!(crash, Crash::PowerCut) {
+            self.lost_power.insert(node as u64 + 1);
+        }
+    }
+
+    /// Whether damage has removed synced entries after `last` from a node whose mark a power cut left stale.
+    /// That is the one loss that a node need not notice.
+    fn has_undetectable_loss(&self, node_id: u64, last: LogId) -> bool {
+        let model = self.model.lock().unwrap();
+        self.lost_power.contains(&node_id)
+            && model.repairs.contains_key(&node_id)
+            && model.durable_indexes.get(&node_id).is_some_and(|durable| last.index < *durable)
     }
 
     fn end(&mut self, node: usize, incarnation: Option<Incarnation>) {
         let Some(Incarnation { drive, disk, crash }) = incarnation else { return };
         drop(drive);
-        self.images[node] = Some(disk.end(crash));
+        self.keep_image(node, disk.end(crash), crash);
         self.crashes += 1;
         let mut model = self.model.lock().unwrap();
         model.inboxes[node].clear();
@@ -590,12 +604,14 @@ impl Node {
         disk: &SimDisk,
         scheduler: &Scheduler,
     ) -> Result<Self, Failure> {
-        let options = StoreOptions { journal_keep_bytes: 1 << 40, ..options(scheduler) };
+        let accepts_lost_tail = world.bugs.repair == Some(RepairBug::TrustsTail);
+        let options = StoreOptions { journal_keep_bytes: 1 << 40, accepts_lost_tail, ..options(scheduler) };
         let opened = bbq_store::open_with_env(&host(disk, scheduler), &options);
-        let Opened { mut journal, store, snapshot, replay, mut events } =
+        let Opened { journal, store, snapshot, replay, mut events } =
             opened.map_err(|error| Failure::new(error.is_damage(), &error))?;
-        if world.bugs.repair == Some(RepairBug::TrustsTail) {
-            journal.clear_doubt();
+        if world.has_undetectable_loss(node_id, journal.last_id()) {
+            // Reporting it for the node keeps every check in force for the rest of the run.
+            return Err(Failure::Damage("a synced entry beyond the mark is damaged".to_owned()));
         }
         let checkpoint = snapshot.applied.index;
         let (mut replica, _) = Replica::recover(journal, store, (snapshot, replay), &mut events, None)
@@ -740,15 +756,8 @@ impl Node {
         {
             *repair = Repair::Granted(Box::new(config.clone()));
         }
-        if self.raft.is_abstaining(self.node_id) {
-            model.abstaining.insert(self.node_id);
-        } else {
-            model.abstaining.remove(&self.node_id);
-            if config.voters.contains(&self.node_id)
-                && self.raft.commit_index() >= model.committed.len() as u64
-            {
-                model.repairs.remove(&self.node_id);
-            }
+        if config.voters.contains(&self.node_id) && self.raft.commit_index() >= model.committed.len() as u64 {
+            model.repairs.remove(&self.node_id);
         }
     }
 
@@ -758,6 +767,7 @@ impl Node {
         let mut model = model.lock().unwrap();
         model.outbox.extend(self.raft.take_messages());
         self.report_repairs(&mut model);
+        model.durable_indexes.insert(self.node_id, self.replica.journal.durable_index());
         model.last_indexes.insert(self.node_id, self.raft.last_index());
         let committed = self.raft.commit_index();
         for index in model.committed.len() as u64 + 1..=committed {

@@ -15,7 +15,8 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "tests/python"))
 
 import launcher
-from launcher import HOST, TIMEOUT, Process, Server, eventually
+from launcher import HOST, TIMEOUT, Process, Server, eventually, peers_setting, secret_setting
+from pages import blocks
 
 BINARY = os.environ["BBQ_BINARY"]
 
@@ -28,14 +29,13 @@ def clean_environment():
 
 def doc_block(name):
     """The text of the code block that follows `<!-- test:NAME -->` in docs/guides/sqs.md."""
-    page = (ROOT / "docs/guides/sqs.md").read_text()
-    return re.search(rf"<!-- test:{re.escape(name)} -->\n```\w*\n(.*?)```", page, re.DOTALL).group(1)
+    return blocks("docs/guides/sqs.md", name)[0]
 
 
 class Node(Server):
     """A running server. Node 0 has the documentation's ports, and each further one adds 10 to them."""
 
-    def __init__(self, index=0, settings=(), join_token=None):
+    def __init__(self, index=0, settings=()):
         directory = Path(tempfile.mkdtemp(prefix="bbq-test-"))
         operations = f"{HOST}:{6790 + 10 * index}"
         self.data = directory / "bbq-data"
@@ -43,8 +43,8 @@ class Node(Server):
         self.sqs_port = 9324 + 10 * index
         self.url = f"http://{HOST}:{self.sqs_port}"
         defaults = [f"sqs.listen={HOST}:{self.sqs_port}", f"operations_listen={operations}", "store.segment_bytes=16777216"]
-        super().__init__(BINARY, directory, port=6789 + 10 * index, settings=[*defaults, *settings])
-        self.start(*(["--join", join_token] if join_token else []))
+        super().__init__(BINARY, directory, port=6789 + 10 * index, settings=[*defaults, secret_setting(directory), *settings])
+        self.start()
 
     def close(self):
         self.stop()
@@ -58,8 +58,9 @@ class Cluster:
         self.nodes = []
         try:
             self.nodes.append(Node(first_index, settings))
+            peers = peers_setting([6789 + 10 * index for index in range(first_index, first_index + count)])
             for index in range(first_index + 1, first_index + count):
-                self.nodes.append(Node(index, settings, self.json("cluster", "invite")["join_token"]))
+                self.nodes.append(Node(index, [*settings, peers]))
             if count > 1:
                 eventually("all nodes to vote", lambda: "learner" not in self.cli("cluster", "status").lower())
         except BaseException:

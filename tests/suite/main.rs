@@ -8,4 +8,5 @@ mod cli;
 mod client;
 mod cluster;
 mod docs;
+mod imports;
 mod server;

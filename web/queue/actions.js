@@ -3,10 +3,25 @@
 // A selection is `{ sequences }` or `{ filter }`. An action on a filter, and every deletion, asks for
 // confirmation first. Each action pages through the server's results until nothing is left.
 
-import { call, session, stream } from "../api.js";
+import { call, session } from "../api.js";
 import { count, plural } from "../format.js";
 import { confirmAction, showError, showProgress, showSuccess } from "../ui.js";
 import { PROMOTABLE_STATES, stateName } from "./message.js";
+
+const ACTIONS = {
+  retry: { method: "AdminService/RedriveMessages", progressLabel: "Retrying", doneLabel: "Retried" },
+  promote: { method: "AdminService/PromoteMessages", progressLabel: "Promoting", doneLabel: "Promoted" },
+  delete: { method: "AdminService/DeleteMessages", progressLabel: "Deleting", doneLabel: "Deleted" },
+};
+
+const SKIP_REASONS = {
+  SKIP_REASON_LEASED: "taken by a consumer",
+  SKIP_REASON_NOT_DELAYED: "neither scheduled nor retrying",
+  SKIP_REASON_ID_CONFLICT: "a newer or unfinished message has the same id",
+  SKIP_REASON_NO_SOURCE: "not a dead letter",
+  SKIP_REASON_SOURCE_DELETED: "the source queue is gone",
+  SKIP_REASON_DISK_DAMAGE: "destroyed by disk damage",
+};
 
 export class Actions {
   #queue;
@@ -21,35 +36,26 @@ export class Actions {
   async retry(selection) {
     const text = "They return to their source queues.";
     if (selection.filter && !(await confirmAction(`Retry ${describe(selection)}?`, text, "Retry"))) return;
-    await this.#change("Retrying", "Retried", redrive, selection);
+    await this.#change("retry", selectorsOf(selection));
   }
 
   async promote(selection) {
     const question = `Promote ${describe(selection, "scheduled and retrying ")}?`;
     const text = "They become deliverable now.";
     if (selection.filter && !(await confirmAction(question, text, "Promote"))) return;
-    await this.#change("Promoting", "Promoted", promote, selection);
+    const { filter } = selection;
+    const byState = PROMOTABLE_STATES.map((state) => ({ ...filter, state }));
+    await this.#change("promote", filter && !filter.state ? byState : selectorsOf(selection));
   }
 
   async delete(selection) {
     const text = `This can't be undone. Other messages of ${this.#queue} stay.`;
     if (!(await confirmAction(`Delete ${describe(selection)}?`, text, "Delete"))) return;
-    await this.#change("Deleting", "Deleted", deleteMessages, selection);
+    await this.#change("delete", selectorsOf(selection));
   }
 
-  async #change(progressLabel, doneLabel, run, selection) {
-    try {
-      const number = await run(this.#queue, selection, (number) =>
-        showProgress(`${progressLabel} messages: ${count(number)} so far`),
-      );
-      const unchanged = (selection.sequences?.length ?? 0) - number;
-      let text = `${doneLabel} ${plural(number, "message")}.`;
-      if (unchanged > 0) text += ` ${count(unchanged)} had left the queue or did not qualify.`;
-      else if (!number) text += " None qualified.";
-      showSuccess(text);
-    } catch (error) {
-      showError(`${progressLabel} messages failed`, error);
-    }
+  async #change(action, selectors) {
+    await applyAction(action, this.#queue, selectors);
     this.#changed();
   }
 }
@@ -68,73 +74,42 @@ const batchSize = () => Math.min(1000, Number(session.server.limits.batchItems))
 export const hasFilter = ({ state, attributes }) =>
   Boolean(state) || Object.keys(attributes ?? {}).length > 0;
 
-/** Like `promote` and `redrive`, reports to `progress(count)` and resolves to the number of messages. */
-const deleteMessages = (queue, selection, progress) =>
-  applyToAll("AdminService/DeleteMessages", "deleted", queue, selection, progress);
-
-async function promote(queue, { sequences, filter }, progress) {
-  const run = (selection, progress) =>
-    applyToAll("AdminService/PromoteMessages", "promoted", queue, selection, progress);
-  if (sequences || filter.state) return run({ sequences, filter }, progress);
-  let sum = 0;
-  for (const state of PROMOTABLE_STATES) {
-    sum += await run({ filter: { ...filter, state } }, (number) => progress(sum + number));
-  }
-  return sum;
-}
-
-/** Moves dead letters back to their source queues. */
-async function redrive(queue, { sequences, filter }, progress) {
-  if (sequences) return inBatches(sequences, (batch) => move({ queue, sequences: batch }, progress));
-  if (!hasFilter(filter)) return move({ queue }, progress);
-  // RedriveMessages has no filter, so look up the matching messages first.
-  let [pageToken, sum] = ["", 0];
-  do {
-    const page = await call("AdminService/PeekMessages", {
-      queue,
-      ...filter,
-      pageToken,
-      pageSize: batchSize(),
-    });
-    const found = (page.messages ?? []).map((message) => message.sequence);
-    if (found.length) sum += await move({ queue, sequences: found }, (moved) => progress(sum + moved));
-    pageToken = page.nextPageToken ?? "";
-  } while (pageToken);
-  return sum;
-}
-
-async function applyToAll(method, countField, queue, { sequences, filter }, progress) {
-  const change = async (request) => {
-    const response = await call(method, { queue, ...request });
-    return [Number(response[countField] ?? 0), response.nextPageToken ?? ""];
-  };
-  if (sequences) return inBatches(sequences, async (batch) => (await change({ sequences: batch }))[0]);
-  let [pageToken, sum, number] = ["", 0, 0];
-  do {
-    [number, pageToken] = await change({ filter, pageToken });
-    sum += number;
-    progress(sum);
-  } while (pageToken);
-  return sum;
-}
-
-async function inBatches(sequences, run) {
-  let sum = 0;
+/** The `MessageSelector`s of a selection: several if it has more sequences than one request may. */
+function selectorsOf({ sequences, filter }) {
+  if (!sequences) return [filter];
+  const selectors = [];
   for (let from = 0; from < sequences.length; from += batchSize()) {
-    sum += await run(sequences.slice(from, from + batchSize()));
+    selectors.push({ sequences: sequences.slice(from, from + batchSize()) });
   }
-  return sum;
+  return selectors;
 }
 
-async function move(request, progress) {
-  let moved = 0;
-  for await (const response of stream(
-    "AdminService/RedriveMessages",
-    request,
-    new AbortController().signal,
-  )) {
-    moved = Number(response.moved ?? 0);
-    progress(moved);
+/** Applies one of `ACTIONS` to every page of each selector, and shows the progress and the result. */
+export async function applyAction(action, queue, selectors) {
+  const { method, progressLabel, doneLabel } = ACTIONS[action];
+  const skipped = new Map();
+  let [changed, missing] = [0, 0];
+  try {
+    for (const selector of selectors) {
+      let pageToken = "";
+      do {
+        showProgress(`${progressLabel} messages: ${count(changed)} so far`);
+        const page = await call(method, { queue, selector, pageToken });
+        changed += Number(page.promoted ?? 0) + Number(page.moved ?? 0) + Number(page.deleted ?? 0);
+        missing += page.missing?.length ?? 0;
+        for (const entry of page.skipped ?? []) {
+          skipped.set(entry.reason, (skipped.get(entry.reason) ?? 0) + Number(entry.count));
+        }
+        pageToken = page.nextPageToken ?? "";
+      } while (pageToken);
+    }
+    let text = `${doneLabel} ${plural(changed, "message")}.`;
+    if (missing) text += ` ${count(missing)} had left the queue.`;
+    for (const [reason, number] of skipped) {
+      text += ` Skipped ${count(number)}: ${SKIP_REASONS[reason] ?? reason}.`;
+    }
+    showSuccess(text);
+  } catch (error) {
+    showError(`${progressLabel} messages failed`, error);
   }
-  return moved;
 }

@@ -10,17 +10,9 @@ import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission } from "../api.js";
 import { age, count, dateTime, oneLine, plural, since, until } from "../format.js";
 import { currentRoute, routes } from "../navigation.js";
-import {
-  confirmAction,
-  dimmed,
-  errorMessage,
-  requestRender,
-  showError,
-  showProgress,
-  showSuccess,
-} from "../ui.js";
+import { confirmAction, dimmed, errorMessage, requestRender, showError } from "../ui.js";
 import { workerName } from "../workers.js";
-import { Actions } from "./actions.js";
+import { Actions, applyAction } from "./actions.js";
 import { jobLink, jobName, preview, reasonText } from "./message.js";
 
 /** The least time between two scans that the user did not ask for, in milliseconds. */
@@ -61,7 +53,7 @@ export class Scan {
   /** Reads the next pages. */
   async advance(signal) {
     for (let pages = 0; pages === 0 || (this.hasMore && pages < PAGES_STEP); pages++) {
-      const request = { queue: this.#queue, filter: this.filter, pageToken: this.#pageToken };
+      const request = { queue: this.#queue, selector: this.filter, pageToken: this.#pageToken };
       this.#merge(await call("AdminService/ListFailures", request, signal));
     }
     return this;
@@ -206,7 +198,7 @@ export class Failures {
       filter.search && `whose error, body or key contains “${oneLine(filter.search)}”`,
     ].filter(Boolean);
     return {
-      filter: { ...filter, groupId: group?.id },
+      filter: { ...filter, groupId: group?.id, failed: true },
       number: `${hasMore || isTruncated ? "at least " : ""}${plural(sizeOf(counts), "failed message")}`,
       text: html`All failed messages of ${this.#queue} <bdi>${conditions.join(", and ")}</bdi>`,
       counts: `At the last scan: ${describe(counts)}.`,
@@ -217,29 +209,15 @@ export class Failures {
     const { filter, number, text, counts } = this.#selection(group);
     if (!(await confirmAction(`Retry ${number}?`, html`${text} become ready now. ${counts}`, "Retry")))
       return;
-    await this.#change("AdminService/RetryFailures", filter, "Retrying", "Retried");
+    await applyAction("retry", this.#queue, [filter]);
+    this.#changed();
   }
 
   async #delete(group) {
     const { filter, number, text, counts } = this.#selection(group);
     const warning = html`${text} will be deleted permanently. ${counts}`;
     if (!(await confirmAction(`Delete ${number}?`, warning, "Delete"))) return;
-    await this.#change("AdminService/DeleteFailures", filter, "Deleting", "Deleted");
-  }
-
-  async #change(method, filter, progressLabel, doneLabel) {
-    let [pageToken, sum] = ["", 0];
-    try {
-      do {
-        showProgress(`${progressLabel} messages: ${count(sum)} so far`);
-        const page = await call(method, { queue: this.#queue, filter, pageToken });
-        sum += Number(page.promoted ?? 0) + Number(page.redriven ?? 0) + Number(page.deleted ?? 0);
-        pageToken = page.nextPageToken ?? "";
-      } while (pageToken);
-      showSuccess(`${doneLabel} ${plural(sum, "message")}.`);
-    } catch (error) {
-      showError(`${progressLabel} messages stopped`, error);
-    }
+    await applyAction("delete", this.#queue, [filter]);
     this.#changed();
   }
 

@@ -36,7 +36,7 @@ export const stateOf = (peeked) =>
   isDeadLetter(peeked) && peeked.state === "MESSAGE_STATE_READY" ? "dead letter" : stateName(peeked.state);
 
 /** The attempts that the message has used: here, or else in the queue where it died. */
-export const attemptsOf = ({ attempt, deadLetter }) => attempt || deadLetter?.attempts || 0;
+export const attemptsOf = ({ attempts, deadLetter }) => attempts || deadLetter?.attempts || 0;
 
 /** Whether an ExplainDelivery response says only that there is no consumer, as is normal for dead letters. */
 export const lacksConsumer = (response) => response?.blockedReason === "BLOCKED_REASON_NO_CONSUMER";

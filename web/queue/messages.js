@@ -141,7 +141,7 @@ export class Messages {
   async #page(pageToken, signal) {
     let messages = [];
     do {
-      const request = { queue: this.#queue, ...this.#filter, pageToken, pageSize: PAGE_SIZE };
+      const request = { queue: this.#queue, selector: this.#filter, pageToken, pageSize: PAGE_SIZE };
       const page = await call("AdminService/PeekMessages", request, signal);
       messages = page.messages ?? [];
       pageToken = page.nextPageToken ?? "";

@@ -1,5 +1,7 @@
 //! BBQ: servers with default settings, and the Rust client.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +10,6 @@ use anyhow::{Context as _, Result, bail};
 use bbq_client::{Client, Message, Profile, Subscription};
 use bytes::Bytes;
 use rustix::process::Signal;
-use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -53,17 +54,22 @@ impl Bbq {
         let profile = directory.join("1/data/client.toml");
         let mut servers = Vec::new();
         let mut urls = Vec::new();
-        for number in 1..=nodes.count() {
+        let ports = free_ports(2 * nodes.count())?;
+        let (ports, plaintext_ports) = ports.split_at(nodes.count().into());
+        let peers: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let secret = directory.join("cluster.secret");
+        std::fs::write(&secret, "the secret of a benchmark on loopback")?;
+        std::fs::set_permissions(&secret, Permissions::from_mode(0o600))?;
+        for (number, (&port, plaintext)) in (1..).zip(ports.iter().zip(plaintext_ports)) {
             let own = directory.join(number.to_string());
             std::fs::create_dir(&own)?;
             let mut command = Command::new(program);
             command.current_dir(&own).args(["serve", "--operations-listen", "", "--log-level", "warn"]);
+            command.args(["--set", "cluster.secret_file=../cluster.secret"]);
+            // The first node starts alone and admits the others, so that it is the leader.
             if number > 1 {
-                let invited: Value =
-                    serde_json::from_slice(&ask(program, &profile, &["invite", "--json"]).await?)?;
-                command.arg("--join").arg(invited["join_token"].as_str().context("bbq invited nobody")?);
+                command.args(["--set", &format!("cluster.peers=[{}]", peers.join(","))]);
             }
-            let [port, plaintext] = free_ports(2)?[..] else { bail!("no two ports are free") };
             command.args(["--listen", &format!("127.0.0.1:{port}"), "--data-dir", "data"]);
             if transport == Transport::Plaintext {
                 command.args(["--set", &format!("plaintext.listen=127.0.0.1:{plaintext}")]);

@@ -3,13 +3,9 @@
 //!
 //! ```sh
 //! cargo build --release
-//! cargo run --release -p bbq-scenarios -- backlog
+//! cargo run --release -p bbq-scenarios -- shapes
 //! ```
 
-mod backlog;
-mod cancel;
-mod delayed;
-mod idle;
 mod mixed;
 mod shapes;
 
@@ -32,16 +28,8 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Scenario {
-    /// Measure the time from cancelling a stream to the redelivery of its messages
-    Cancel(cancel::Cancel),
-    /// Fill a queue, restart the server, drain the queue
-    Backlog(backlog::Backlog),
-    /// Fill a queue with delayed messages, kill the server, consume them as they fall due
-    Delayed(delayed::Delayed),
     /// Measure small publishes beside large uploads on the same connection
     Mixed(mixed::Mixed),
-    /// Measure the server's CPU time for idle workers, without and with a lease
-    Idle(idle::Idle),
     /// Measure the server's cost per message with retries, keys, delays, priorities and times to live
     Shapes(shapes::Shapes),
 }
@@ -51,10 +39,6 @@ async fn main() -> Result<()> {
     let Arguments { global, scenario } = Arguments::parse();
     let mut output = Output::new(&global);
     match scenario {
-        Scenario::Backlog(backlog) => backlog.run(&global, &mut output).await,
-        Scenario::Cancel(cancel) => cancel.run(&global, &mut output).await,
-        Scenario::Delayed(delayed) => delayed.run(&global, &mut output).await,
-        Scenario::Idle(idle) => idle.run(&global, &mut output).await,
         Scenario::Mixed(mixed) => mixed.run(&global, &mut output).await,
         Scenario::Shapes(shapes) => shapes.run(&global, &mut output).await,
     }

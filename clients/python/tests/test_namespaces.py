@@ -24,7 +24,7 @@ from bbq_client._namespaces import namespace_of
         (proto.TransactRequest(publishes=[proto.PublishRequest(topic="b/t")]), "b"),
         (proto.CreateScheduleRequest(name="a/s"), "a"),
         (proto.ListSchedulesRequest(queue="a/q"), "a"),
-        (proto.RetryFailuresRequest(queue="a/q"), "a"),
+        (proto.RedriveMessagesRequest(queue="a/q"), "a"),
         (proto.TransactRequest(), ""),
         (proto.CreateTokenRequest(name="a/b"), ""),
         (proto.GetServerRequest(), ""),

@@ -252,7 +252,8 @@ def test_a_child_that_holds_the_gil_is_killed_with_its_own_children(worker: Work
     grandchild = int(worker.events(job)[1])
     assert not has_ended(child) and not has_ended(grandchild)
     if cause == "lost lease":
-        worker.client.call(proto.DeleteMessagesRequest(queue=worker.queue, sequences=[job.status().sequence]))
+        selector = proto.MessageSelector(sequences=[job.status().sequence])
+        worker.client.call(proto.DeleteMessagesRequest(queue=worker.queue, selector=selector))
     elif cause == "cancel deadline":
         job.cancel()
     else:

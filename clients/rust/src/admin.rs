@@ -194,11 +194,11 @@ impl Client {
         state: proto::MessageState,
         page: PageRequest,
     ) -> Result<Page<proto::PeekedMessage>, Error> {
-        self.peek_matching(queue, proto::MessageFilter { state: state.into(), ..Default::default() }, page)
+        self.peek_matching(queue, proto::MessageSelector { state: state.into(), ..Default::default() }, page)
             .await
     }
 
-    /// One page of the messages that match `filter`, sorted by sequence, without leasing them. An empty page
+    /// One page of the messages that match `selector`, sorted by sequence, without leasing them. An empty page
     /// is not necessarily the last.
     ///
     /// # Errors
@@ -206,15 +206,14 @@ impl Client {
     pub async fn peek_matching(
         &self,
         queue: &str,
-        filter: proto::MessageFilter,
+        selector: proto::MessageSelector,
         page: PageRequest,
     ) -> Result<Page<proto::PeekedMessage>, Error> {
         let request = proto::PeekMessagesRequest {
             queue: queue.to_owned(),
-            state: filter.state,
+            selector: Some(selector),
             page_size: page.size,
             page_token: page.token,
-            attributes: filter.attributes,
         };
         let response = call!(self.rpc, admin_service, peek_messages, request).await?;
         Ok(Page { items: response.messages, next_page_token: response.next_page_token })
@@ -296,7 +295,7 @@ impl Client {
         call!(self.rpc, admin_service, explain_delivery, request).await
     }
 
-    /// Deletes messages in any state, by sequence or by filter.
+    /// Deletes one page of the selected messages, in any state.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, and those of any call.
@@ -307,7 +306,7 @@ impl Client {
         call!(self.rpc, admin_service, delete_messages, request).await
     }
 
-    /// Makes scheduled and retrying messages ready now, by sequence or by filter.
+    /// Makes one page of the selected messages ready now, if they are scheduled or retrying.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, and those of any call.
@@ -318,17 +317,16 @@ impl Client {
         call!(self.rpc, admin_service, promote_messages, request).await
     }
 
-    /// Moves dead-lettered messages back to their source queues, and streams the progress. Not safe to repeat
+    /// Moves one page of the selected messages to their source queues or a target. Not safe to repeat
     /// with `max_messages` set, because each call moves up to that many.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, and those of any call.
-    pub async fn redrive(
+    pub async fn redrive_messages(
         &self,
         request: proto::RedriveMessagesRequest,
-    ) -> Result<Responses<proto::RedriveMessagesResponse>, Error> {
-        let open = |route, request| async move { admin_service(route).redrive_messages(request).await };
-        Ok(Responses { stream: self.rpc.open_stream(request, open).await?, is_heartbeat: |_| false })
+    ) -> Result<proto::RedriveMessagesResponse, Error> {
+        call!(self.rpc, admin_service, redrive_messages, request).await
     }
 
     /// Creates a topic. Succeeds if it already exists.
@@ -605,14 +603,6 @@ impl Client {
     /// Those of any call.
     pub async fn cluster(&self) -> Result<proto::GetClusterResponse, Error> {
         call!(self.rpc, cluster_service, get_cluster, proto::GetClusterRequest {}).await
-    }
-
-    /// Creates a join token for one new node.
-    ///
-    /// # Errors
-    /// [`Error::FailedPrecondition`] if the server can't be part of a cluster, and those of any call.
-    pub async fn invite_node(&self) -> Result<proto::InviteNodeResponse, Error> {
-        call!(self.rpc, cluster_service, invite_node, proto::InviteNodeRequest {}).await
     }
 
     /// Transfers leadership to `node`. With 0, the leader chooses its successor.

@@ -6,19 +6,19 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use crate::proto::{self, FailureFilter, FailureGroup};
+use crate::proto::{self, FailureGroup, MessageSelector};
 use crate::rpc::call;
 use crate::{Client, Error};
 
 /// The number of examples that the server returns for each group.
 const EXAMPLES_MAX: usize = 3;
-/// The number of examples that it returns if the filter selects one group.
+/// The number of examples that it returns if the selector selects one group.
 const GROUP_EXAMPLES_MAX: usize = 50;
 
 /// The result of [`Client::failures`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Failures {
-    /// The groups, largest first. Each has its latest examples: up to 3, or up to 50 if the filter has a
+    /// The groups, largest first. Each has its latest examples: up to 3, or up to 50 if the selector has a
     /// `group_id`.
     pub groups: Vec<FailureGroup>,
     /// The queue's dead-letter queue. Empty if it has none yet, or the caller may not manage it.
@@ -35,16 +35,16 @@ pub struct Retried {
 }
 
 impl Client {
-    /// Groups the failed messages that match `filter` by their error. The default filter matches all.
+    /// Groups the failed messages that match `selector` by their error. The default selector matches all.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, and those of any call.
-    pub async fn failures(&self, queue: &str, filter: FailureFilter) -> Result<Failures, Error> {
-        let examples_max = if filter.group_id.is_empty() { EXAMPLES_MAX } else { GROUP_EXAMPLES_MAX };
+    pub async fn failures(&self, queue: &str, selector: MessageSelector) -> Result<Failures, Error> {
+        let examples_max = if selector.group_id.is_empty() { EXAMPLES_MAX } else { GROUP_EXAMPLES_MAX };
         let mut groups = MergedGroups { by_id: BTreeMap::new(), examples_max };
         let mut request = proto::ListFailuresRequest {
             queue: queue.to_owned(),
-            filter: Some(filter),
+            selector: Some(MessageSelector { failed: true, ..selector }),
             page_token: String::new(),
         };
         loop {
@@ -60,24 +60,24 @@ impl Client {
         }
     }
 
-    /// Retries the failed messages that match `filter` now: ends their backoff, or moves them back from the
+    /// Retries the failed messages that match `selector` now: ends their backoff, or moves them back from the
     /// dead-letter queue. Calling it again also retries those that have failed again meanwhile.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, [`Error::ResourceExhausted`] when it is full, and those of
     /// any call. Some messages may have been retried by then.
-    pub async fn retry_failures(&self, queue: &str, filter: FailureFilter) -> Result<Retried, Error> {
-        let mut request = proto::RetryFailuresRequest {
+    pub async fn retry_failures(&self, queue: &str, selector: MessageSelector) -> Result<Retried, Error> {
+        let mut request = proto::RedriveMessagesRequest {
             queue: queue.to_owned(),
-            filter: Some(filter),
-            page_token: String::new(),
+            selector: Some(MessageSelector { failed: true, ..selector }),
+            ..Default::default()
         };
         let mut retried = Retried::default();
         loop {
-            let page = call!(self.rpc, admin_service, retry_failures, request).await;
+            let page = call!(self.rpc, admin_service, redrive_messages, request).await;
             let page = page.map_err(|error| scan_error(error, &request.page_token))?;
             retried.promoted += page.promoted;
-            retried.redriven += page.redriven;
+            retried.redriven += page.moved;
             if page.next_page_token.is_empty() {
                 return Ok(retried);
             }
@@ -85,21 +85,21 @@ impl Client {
         }
     }
 
-    /// Deletes the failed messages that match `filter` from the queue and its dead-letter queue, and returns
+    /// Deletes the failed messages that match `selector` from the queue and its dead-letter queue, and returns
     /// how many.
     ///
     /// # Errors
-    /// [`Error::InvalidArgument`] if the filter is empty, [`Error::NotFound`] without such a queue, and those
+    /// [`Error::InvalidArgument`] if the selector is empty, [`Error::NotFound`] without such a queue, and those
     /// of any call. Some messages may have been deleted by then.
-    pub async fn delete_failures(&self, queue: &str, filter: FailureFilter) -> Result<u64, Error> {
-        let mut request = proto::DeleteFailuresRequest {
+    pub async fn delete_failures(&self, queue: &str, selector: MessageSelector) -> Result<u64, Error> {
+        let mut request = proto::DeleteMessagesRequest {
             queue: queue.to_owned(),
-            filter: Some(filter),
+            selector: Some(MessageSelector { failed: true, ..selector }),
             page_token: String::new(),
         };
         let mut deleted = 0;
         loop {
-            let page = call!(self.rpc, admin_service, delete_failures, request).await;
+            let page = call!(self.rpc, admin_service, delete_messages, request).await;
             let page = page.map_err(|error| scan_error(error, &request.page_token))?;
             deleted += page.deleted;
             if page.next_page_token.is_empty() {

@@ -44,7 +44,7 @@ mod job;
 mod json;
 mod message;
 mod namespace;
-#[cfg(not(feature = "opentelemetry"))]
+#[cfg(not(any(feature = "opentelemetry", all(feature = "__opentelemetry-in-debug", debug_assertions))))]
 mod no_spans;
 mod pacing;
 mod panic;
@@ -61,9 +61,12 @@ mod rpc;
 mod schedule;
 mod session;
 mod settlement;
-#[cfg(feature = "opentelemetry")]
+#[cfg(any(feature = "opentelemetry", all(feature = "__opentelemetry-in-debug", debug_assertions)))]
 mod spans;
-#[cfg(not(feature = "opentelemetry"))]
+#[cfg(not(any(
+    feature = "opentelemetry",
+    all(feature = "__opentelemetry-in-debug", debug_assertions)
+)))]
 use no_spans as spans;
 mod subscription;
 pub mod testing;
@@ -86,8 +89,8 @@ pub use message::Message;
 pub use panic::Panic;
 pub use profile::{Pem, Profile, Transport};
 pub use proto::{
-    CancelResult, CircuitBreaker, DeliveryMode, Durability, FailureFilter, JobState, MessageStatus, Ordering,
-    Overflow, RateLimit, ScheduleSpec,
+    CancelResult, CircuitBreaker, DeliveryMode, Durability, JobState, MessageSelector, MessageStatus,
+    Ordering, Overflow, RateLimit, ScheduleSpec,
 };
 pub use publish::Published;
 pub use publisher::{Confirmation, Publisher, PublisherOptions};

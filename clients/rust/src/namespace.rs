@@ -48,7 +48,7 @@ macro_rules! unnamed {
 named_by!(queue: SubscribeRequest, ReceiveRequest, AckRequest, NackRequest, ExtendRequest, HeartbeatRequest);
 named_by!(queue: PeekMessagesRequest, ListLeasesRequest, ListConsumersRequest, DeleteMessagesRequest);
 named_by!(queue: PromoteMessagesRequest, RedriveMessagesRequest, GetStatsHistoryRequest);
-named_by!(queue: ListFailuresRequest, RetryFailuresRequest, DeleteFailuresRequest, ListSchedulesRequest);
+named_by!(queue: ListFailuresRequest, ListSchedulesRequest);
 named_by!(queue: GetMessageRequest, CancelMessageRequest, ListOutcomesRequest);
 named_by!(name: CreateScheduleRequest, GetScheduleRequest, UpdateScheduleRequest, DeleteScheduleRequest);
 named_by!(name: CreateQueueRequest, GetQueueRequest, UpdateQueueRequest, DeleteQueueRequest);
@@ -56,7 +56,7 @@ named_by!(name: PurgeQueueRequest, CreateTopicRequest, DeleteTopicRequest, RunSc
 named_by!(topic: CreateBindingRequest, DeleteBindingRequest);
 named_by!(prefix: ListQueuesRequest);
 unnamed!(GetServerRequest, ListTopicsRequest, CreateTokenRequest, ListTokensRequest, RotateTokenRequest);
-unnamed!(RevokeTokenRequest, GetClusterRequest, InviteNodeRequest, TransferLeaderRequest, RemoveNodeRequest);
+unnamed!(RevokeTokenRequest, GetClusterRequest, TransferLeaderRequest, RemoveNodeRequest);
 unnamed!(BackupRequest, RotateCaRequest, CreateWebLoginRequest);
 
 impl Named for proto::WatchStatsRequest {

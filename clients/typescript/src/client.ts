@@ -21,7 +21,7 @@ import {
   type Target,
   wireMessages,
 } from "./message.js";
-import { allPages, checkFilter, type FailureFilter, mergeGroups } from "./pages.js";
+import { allPages, type FailureFilter, failureSelector, mergeGroups } from "./pages.js";
 import { findProfile, type Profile, profileFor } from "./profile.js";
 import { Publisher, type PublisherOptions } from "./publisher.js";
 import { ensureSchedule, type ScheduleSettings } from "./schedules.js";
@@ -390,8 +390,8 @@ export class Client implements AsyncDisposable {
 
   /** A queue's waiting retries and dead letters, grouped by error, largest group first. */
   async listFailures(queue: string, filter: FailureFilter = {}): Promise<FailureGroup[]> {
-    checkFilter(filter);
-    const pages = await allPages((pageToken) => this.admin.listFailures({ queue, filter, pageToken }));
+    const selector = failureSelector(filter);
+    const pages = await allPages((pageToken) => this.admin.listFailures({ queue, selector, pageToken }));
     return mergeGroups(pages.flatMap((page) => page.groups));
   }
 
@@ -400,15 +400,15 @@ export class Client implements AsyncDisposable {
    * It is not atomic: after an error, such as `QUEUE_FULL`, some may have been retried.
    */
   async retryFailures(queue: string, filter: FailureFilter = {}): Promise<number> {
-    checkFilter(filter);
-    const pages = await allPages((pageToken) => this.admin.retryFailures({ queue, filter, pageToken }));
-    return pages.reduce((sum, page) => sum + Number(page.promoted + page.redriven), 0);
+    const selector = failureSelector(filter);
+    const pages = await allPages((pageToken) => this.admin.redriveMessages({ queue, selector, pageToken }));
+    return pages.reduce((sum, page) => sum + Number(page.promoted + page.moved), 0);
   }
 
   /** Deletes failed messages, not atomically, and returns their number. The filter must not be empty. */
   async deleteFailures(queue: string, filter: FailureFilter): Promise<number> {
-    checkFilter(filter);
-    const pages = await allPages((pageToken) => this.admin.deleteFailures({ queue, filter, pageToken }));
+    const selector = failureSelector(filter);
+    const pages = await allPages((pageToken) => this.admin.deleteMessages({ queue, selector, pageToken }));
     return pages.reduce((sum, page) => sum + Number(page.deleted), 0);
   }
 

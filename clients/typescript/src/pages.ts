@@ -18,8 +18,9 @@ export interface FailureFilter {
 }
 
 /** Throws INVALID_ARGUMENT for an unknown key, which would otherwise select more messages than meant. */
-export function checkFilter(filter: FailureFilter): void {
+export function failureSelector(filter: FailureFilter): FailureFilter & { failed: true } {
   checkShape("the filter", filter, { groupId: "a string", search: "a string", kind: "a string" });
+  return { ...filter, failed: true };
 }
 
 /** Repeats `call` until its last page. */

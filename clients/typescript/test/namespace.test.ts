@@ -42,7 +42,7 @@ test("every call that names a namespace repeats it in a header", TIMEOUT, async 
     (queue) => client.listConsumers(queue),
     (prefix) => admin.listQueues({ prefix }),
     (queue) => admin.peekMessages({ queue }),
-    (queue) => first(admin.redriveMessages({ queue })),
+    (queue) => admin.redriveMessages({ queue }),
     (prefix) => first(admin.watchStats({ prefix })),
   ];
   const namespaces = { "A-1_.b/q": "A-1_.b", "a/": "a", a: undefined, "/q": undefined, "ü\n/q": undefined };

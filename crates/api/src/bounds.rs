@@ -137,8 +137,8 @@ fn take_payload<'a>(encoded: &mut &'a [u8]) -> Option<&'a [u8]> {
 mod tests {
     use super::*;
     use crate::proto::{
-        AckRequest, CreateScheduleRequest, DeleteMessagesRequest, Message, PublishRequest, ScheduleSpec,
-        TransactRequest,
+        AckRequest, CreateScheduleRequest, DeleteMessagesRequest, Message, MessageSelector, PublishRequest,
+        ScheduleSpec, TransactRequest,
     };
 
     fn check_encoded<T: Name>(request: &T) -> Result<(), Unbounded> {
@@ -176,8 +176,10 @@ mod tests {
 
     #[test]
     fn the_items_of_a_packed_list_count_as_fields() {
-        let delete =
-            |count| DeleteMessagesRequest { sequences: vec![300; count], ..DeleteMessagesRequest::default() };
+        let delete = |count| DeleteMessagesRequest {
+            selector: Some(MessageSelector { sequences: vec![300; count], ..MessageSelector::default() }),
+            ..DeleteMessagesRequest::default()
+        };
         assert_eq!(check_encoded(&delete(100_000)), Ok(()));
         assert_eq!(check_encoded(&delete(FIELDS_MAX)), Err(Unbounded::TooManyFields));
     }

@@ -11,7 +11,7 @@ use bbq_types::Owner;
 pub use bbq_types::Permission;
 use serde::{Deserialize, Serialize};
 
-use crate::AbortSignal;
+use crate::signal::AbortSignal;
 
 /// The queues that a grant applies to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

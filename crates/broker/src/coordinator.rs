@@ -12,7 +12,7 @@ use bbq_raft::PeerDiskSpace;
 use bbq_raft::replica::Replica;
 use bbq_types::{ClockOffset, Command, Duration, FoundIds, Timestamp};
 
-use super::admin::explain::{Explainer, explain_route, unroutable_topics};
+use super::admin::explain::{Explainer, explain_missing, explain_route};
 use super::admin::{peek, tokens, topics};
 use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
 use super::cron::CronIndex;
@@ -22,7 +22,6 @@ use super::dispatch::streams::{self, Streams};
 use super::dispatch::unsent::UnsentShares;
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
-use super::faults::{Call, PageFaults, ReadyCall};
 use super::inbox::{Request, SharedInbox};
 use super::jobs::budget::OutcomeBudget;
 use super::jobs::held_acks::HeldAcks;
@@ -32,6 +31,7 @@ use super::maintenance::dead_letters::{DeadLetters, ensure_default};
 use super::maintenance::expiry::Expiry;
 use super::maintenance::purge::Purges;
 use super::maintenance::trim::Trimmer;
+use super::page_faults::{Call, PageFaults, ReadyCall};
 use super::paging::Pager;
 use super::publish::Publisher;
 use super::settings::BrokerSettings;
@@ -277,6 +277,7 @@ impl Coordinator {
                     reply,
                 ) {
                     Some(rejection) => rejection,
+                    // The call is now a consumer, and is answered by a delivery or by its timeout.
                     None => return,
                 }
             }
@@ -297,6 +298,7 @@ impl Coordinator {
                 });
                 prepare_response(reply, cancelled)
             }
+            // During a shutdown, calls that would stay open are refused: this one, backups and watches.
             Request::GetJob { wait_for: Some(_), reply, .. } if self.streams.is_draining() => {
                 prepare_response(reply, Err(BrokerError::Draining))
             }
@@ -322,6 +324,7 @@ impl Coordinator {
                 prepare_response(reply, admin::update(state, batch, queue, &patch, mode))
             }
             Request::Delete { queue, reply } => {
+                // Look the id up first: the name no longer resolves after the deletion.
                 let id = state.queue_id(&queue);
                 let result = admin::delete(state, batch, queue.clone());
                 if let (Ok(id), Ok(_)) = (id, &result) {
@@ -329,6 +332,7 @@ impl Coordinator {
                 }
                 prepare_response(reply, result)
             }
+            // A purge can take several steps, so it sends its own response.
             Request::Purge { queue, reply } => return self.purges.purge(state, batch, queue, reply),
             Request::Show { queue, reply } => {
                 prepare_response(reply, state.queue_by_name(&queue).map(|queue| state.queue_view(queue)))
@@ -355,14 +359,11 @@ impl Coordinator {
                 });
                 prepare_response(reply, reason)
             }
-            Request::RecentPast { queue, reply } => {
-                prepare_response(reply, state.queue_id(&queue).map(|id| state.recent_past(id, batch.now)))
+            Request::ExplainMissing { queue, sequence, reply } => {
+                prepare_response(reply, explain_missing(state, &queue, sequence, batch.now))
             }
             Request::ExplainRoute { topic, key, attributes, reply } => {
                 prepare_response(reply, explain_route(state, &topic, &key, attributes))
-            }
-            Request::UnroutableTopics { queue, reply } => {
-                prepare_response(reply, unroutable_topics(state, &queue))
             }
             Request::Consumers { queue, after, count, reply } => prepare_response(
                 reply,
@@ -443,6 +444,7 @@ impl Coordinator {
             }
             Request::StartWatch { reply } => prepare_response(reply, Ok(batch.now)),
         };
+        // Reads and errors wait too, because they may reflect commands that are not yet durable.
         batch.send_after_commit(response);
     }
 

@@ -189,8 +189,7 @@ impl Listener {
                 assert!((1..=PAGE_MAX).contains(&page_request.count));
             }
             Request::ExplainRoute { topic, .. } => self.check_topic(&topic),
-            Request::UnroutableTopics { queue, .. }
-            | Request::RecentPast { queue, .. }
+            Request::ExplainMissing { queue, .. }
             | Request::ScheduleMessage { queue, .. }
             | Request::DeleteSchedule { queue, .. } => {
                 self.check_queue(&queue);

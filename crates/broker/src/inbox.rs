@@ -22,7 +22,8 @@ use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::admin::consumers::{ConsumerPosition, ConsumerView};
-use super::admin::explain::{BlockedReason, ExplainTarget, RouteExplanation, UnroutableTopic};
+use super::admin::explain::{ExplainTarget, RouteExplanation};
+use super::admin::explanation::Explanation;
 use super::admin::peek::waiting_since;
 use super::batch::{Batch, prepare_response};
 use super::clock::ClockView;
@@ -38,7 +39,6 @@ use super::history::StatsHistory;
 use super::jobs::status::JobStatus;
 use super::jobs::watchers::{Changed, WaitFor};
 use super::jobs::{Cancellation, JobRef};
-use super::recent::RecentPast;
 use super::stats::{QueueMetrics, Watch};
 use super::types::{
     Atomicity, ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult,
@@ -182,15 +182,13 @@ requests! {
     PromoteMessages => pub fn promote_messages(queue: QueueName, sequences: Vec<Sequence>) -> u64;
 
     /// Explains why a message or, given `None`, the whole queue is not being delivered.
-    Explain => pub fn explain(queue: QueueName, message: Option<ExplainTarget>) -> BlockedReason;
-    /// What has gone wrong in a queue in the last minutes.
-    RecentPast => pub fn recent_past(queue: QueueName) -> RecentPast;
+    Explain => pub fn explain(queue: QueueName, message: Option<ExplainTarget>) -> Explanation;
+    /// Explains a message that is not in its queue.
+    ExplainMissing => pub fn explain_missing(queue: QueueName, sequence: Sequence) -> Explanation;
     /// Finds where a topic would route a message.
     ExplainRoute => pub fn explain_route(
         topic: TopicName, key: RoutingKey, attributes: PackedAttributes
     ) -> RouteExplanation;
-    /// The first topics that a queue is bound to, and that have dropped messages which matched no binding.
-    UnroutableTopics => pub fn unroutable_topics(queue: QueueName) -> Vec<UnroutableTopic>;
     /// Lists up to `count` consumers of one queue or of all, by queue name.
     Consumers => pub fn consumers(
         queue: Option<QueueName>, after: Option<ConsumerPosition>, count: usize

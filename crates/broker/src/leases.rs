@@ -43,6 +43,8 @@ pub(crate) fn settle(
             ("ack", Command::Ack { queue: id, lease_refs })
         }
         Settlement::AckAnyAttempt => {
+            // The lease may have expired, and the message been delivered again. Where that is safe, the old
+            // receipt acks the new attempt.
             let lease_refs =
                 lease_refs.into_iter().map(|it| latest_attempt(queue, it).unwrap_or(it)).collect();
             ("ack", Command::Ack { queue: id, lease_refs })
@@ -57,6 +59,7 @@ pub(crate) fn settle(
         Settlement::Extend(duration) => ("extend", Command::Extend { queue: id, lease_refs, duration }),
     };
     let mut failures = Vec::new();
+    // No command is logged if none of the receipts is valid for this queue.
     if requested > 0
         && let Outcome::ReceiptsApplied(rejected) = state.apply(batch, command)
     {

@@ -30,7 +30,7 @@ pub const REPAIR_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// How far a read has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
+pub(crate) enum ReadStatus {
     Running,
     /// It has met damaged data. The repair can take as long as a peer is down.
     AwaitingRepair,
@@ -48,13 +48,13 @@ fn lock<T>(result: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl<T> Pending<T> {
-    pub(crate) fn progress(&self) -> Progress {
+    pub(crate) fn status(&self) -> ReadStatus {
         if self.is_finished() {
-            Progress::Finished
+            ReadStatus::Finished
         } else if self.has_met_damage.load(Ordering::Relaxed) {
-            Progress::AwaitingRepair
+            ReadStatus::AwaitingRepair
         } else {
-            Progress::Running
+            ReadStatus::Running
         }
     }
 
@@ -70,7 +70,7 @@ impl<T> Pending<T> {
 
 /// A read that a [`ReadSlot`] can hold.
 pub(crate) trait QueueRead {
-    fn progress(&self) -> Progress;
+    fn status(&self) -> ReadStatus;
 }
 
 /// Lets a component read for one queue at a time. Reads that await a repair don't count.
@@ -84,7 +84,7 @@ impl<R> Default for ReadSlot<R> {
 
 impl<R: QueueRead> ReadSlot<R> {
     pub(crate) fn is_free(&self) -> bool {
-        self.0.iter().all(|(_, read)| read.progress() == Progress::AwaitingRepair)
+        self.0.iter().all(|(_, read)| read.status() == ReadStatus::AwaitingRepair)
     }
 
     /// Whether `queue` has a read already. It must not start another.
@@ -106,7 +106,7 @@ impl<R: QueueRead> ReadSlot<R> {
     }
 
     fn finished(&self) -> Option<usize> {
-        self.0.iter().position(|(_, read)| read.progress() == Progress::Finished)
+        self.0.iter().position(|(_, read)| read.status() == ReadStatus::Finished)
     }
 }
 

@@ -1,4 +1,4 @@
-//! What has gone wrong in each queue in the last minutes, so that `explain` can name a cause that has left no
+//! The problems of each queue in the last minutes, so that `explain` can name a cause that has left no
 //! trace in the queue: a worker that has crashed, or a message that has died.
 //!
 //! The record is local to the leader, and nothing but explanations depends on it.
@@ -82,11 +82,11 @@ impl RecentPast {
         self.events.iter().rev().filter(|event| event.acked == self.acked)
     }
 
-    /// The message and the kind of the latest failure, unless an ack has followed it.
+    /// The kind of the latest failure, unless an ack has followed it.
     #[must_use]
-    pub fn last_failure(&self) -> Option<(Sequence, FailureKind)> {
+    pub fn last_failure(&self) -> Option<FailureKind> {
         self.since_last_ack().find_map(|event| match event.last {
-            QueueEvent::Failed { sequence, kind, .. } => Some((sequence, kind)),
+            QueueEvent::Failed { kind, .. } => Some(kind),
             _ => None,
         })
     }

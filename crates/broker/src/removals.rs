@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use bbq_types::{CircuitState, Duration, QueueName, RoutingKey, Timestamp, TopicName};
+use bbq_types::{CircuitState, Duration, QueueName, Timestamp, TopicName};
 
 /// The counter for the whole node. Unlike the per-queue counters, it ignores `broker.queues_in_metrics`.
 const TOTAL_METRIC: &str = "bbq_messages_dropped_total";
@@ -40,7 +40,8 @@ impl RemovalReason {
         }
     }
 
-    fn advice(self) -> &'static str {
+    /// The cause and the remedy, for the log and for `explain`.
+    pub(crate) fn advice(self) -> &'static str {
         match self {
             Self::Expired => "their time to live ended; set dead_letter_expired to keep them",
             Self::Overflow => "the queue is full (DROP_OLDEST); add consumers, or raise its limit",
@@ -76,9 +77,8 @@ impl Dropped {
 
 /// Counts and logs removals.
 pub(crate) struct RemovalLog {
-    /// For each topic, the number of messages that matched no binding since this node became leader, and the
-    /// routing key and time of the last.
-    unroutable: HashMap<TopicName, (u64, String, Timestamp)>,
+    /// For each topic, the number of messages that matched no binding since this node became leader.
+    unroutable: HashMap<TopicName, u64>,
     warnings: WarningLimiter,
 }
 
@@ -114,16 +114,8 @@ impl RemovalLog {
     }
 
     /// Records that `messages` were published to `topic` and matched no binding.
-    pub(crate) fn record_unroutable(
-        &mut self,
-        now: Timestamp,
-        topic: &TopicName,
-        key: &RoutingKey,
-        messages: u64,
-    ) {
-        let (total, last_key, last_at) = self.unroutable.entry(topic.clone()).or_default();
-        *last_at = now;
-        key.as_str().clone_into(last_key);
+    pub(crate) fn record_unroutable(&mut self, now: Timestamp, topic: &TopicName, messages: u64) {
+        let total = self.unroutable.entry(topic.clone()).or_default();
         *total += messages;
         metrics::counter!(TOTAL_METRIC, "reason" => UNROUTABLE).increment(messages);
         if self.warnings.allows(now, UNROUTABLE, topic.as_str()) {
@@ -135,12 +127,7 @@ impl RemovalLog {
     }
 
     pub(crate) fn unroutable(&self, topic: &TopicName) -> u64 {
-        self.unroutable.get(topic).map_or(0, |&(total, ..)| total)
-    }
-
-    /// The routing key and time of the last message that matched no binding of `topic`.
-    pub(crate) fn last_unroutable(&self, topic: &TopicName) -> Option<(&str, Timestamp)> {
-        self.unroutable.get(topic).map(|(_, key, at)| (key.as_str(), *at))
+        self.unroutable.get(topic).copied().unwrap_or(0)
     }
 
     /// Logs that the circuit of `queue` has opened or closed.

@@ -30,8 +30,8 @@ pub struct BrokerSettings {
     /// copy separately. Default: 256 MiB.
     #[serde(skip)]
     pub routed_bytes: u64,
-    /// The maximum number of sub-queues that one call may write to, beyond one of each queue. Each takes
-    /// several KiB until a checkpoint has saved it. Default: no limit.
+    /// The maximum number of sub-queues (a queue's storage for one priority) that one call may write to, not
+    /// counting the first of each queue. Each takes several KiB until the next checkpoint. Default: no limit.
     #[serde(skip)]
     pub routed_sub_queues: usize,
     /// The maximum number of log entries that may await their commit at the same time. A larger value hides
@@ -49,8 +49,8 @@ pub struct BrokerSettings {
     /// is shared out by namespace. Default: 4 GiB.
     #[serde(skip)]
     pub state_bytes: u64,
-    /// A bound on the parts of `state_bytes` that leases, the look-ahead and tombstones may each take, with
-    /// which tests reach those limits after a few messages. Default: none.
+    /// For tests: caps each of the memory pools for leases, look-ahead and tombstones, so that a few messages
+    /// fill them. Default: no limit.
     #[serde(skip)]
     pub tracked_bytes_max: u64,
     /// The part of `state_bytes` that ready and delayed messages may take before they are paged out to disk.
@@ -58,8 +58,8 @@ pub struct BrokerSettings {
     /// out that is not needed within seconds. Default: 32 MiB, or 100,000 messages.
     #[serde(skip)]
     pub paging_threshold_bytes: u64,
-    /// The least memory, in bytes, that messages keep which are needed within seconds, whatever the
-    /// threshold. Tests lower it to page those out too. Default: 1 MiB.
+    /// The minimum memory budget for messages that are due soon, in bytes. It applies if
+    /// `paging_threshold_bytes` is lower. Tests reduce it to page out those messages too. Default: 1 MiB.
     #[serde(skip)]
     pub paging_target_bytes_min: u64,
     /// The most messages that one command pages out. Tests lower it to get small pages. Default: 2048.
@@ -91,10 +91,12 @@ pub struct BrokerSettings {
     /// The namespace quotas, which follow `[quotas.namespaces]`.
     #[serde(skip)]
     pub quotas: Reloadable<NamespaceQuotas>,
-    /// The budget for outcomes, which follows `quotas.outcome_bytes`. 0 leaves it as it is.
+    /// The disk budget for the outcomes of finished jobs, from `quotas.outcome_bytes`. With 0, the budget in
+    /// the replicated state applies, or else the default for this disk.
     #[serde(skip)]
     pub outcome_bytes: Reloadable<u64>,
-    /// How many epochs the first term skips, because it begins a new history.
+    /// How many epochs to skip when this node first leads. Nonzero for a new or rescued store, so that
+    /// receipts from a previous cluster, which contain its epoch, are not valid here. Default: 0.
     #[serde(skip)]
     pub skipped_epochs: u32,
 }
@@ -135,7 +137,8 @@ impl BrokerSettings {
     pub fn fit(&mut self, budget: MemoryBudget) {
         cap(&mut self.inbox_bytes, budget.requests() / 2);
 
-        // The copies share their memory, but other publishers wait until a checkpoint has written them all.
+        // `routed_bytes` may exceed the memtable, because the copies of a routed message share memory. It is
+        // still capped, because other publishers wait until a checkpoint has written every copy.
         cap(&mut self.routed_bytes, budget.memtable().saturating_mul(4));
         cap(&mut self.routed_sub_queues, budget.memtable() / (8 << 10));
         cap(&mut self.read_ahead_total_bytes, budget.deliveries() / 3);

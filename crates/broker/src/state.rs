@@ -37,7 +37,7 @@ pub(crate) struct State {
     recent: RecentEvents,
     watchers: Watchers,
     consumers: Consumers,
-    /// What DROP_OLDEST queues have stored since the trimmer last looked.
+    /// The amounts that DROP_OLDEST queues have stored since the trimmer last looked.
     inflow: Vec<(QueueId, Excess)>,
     peer_disk_space: PeerDiskSpace,
     /// The free bytes that a majority of the voters has. `None` on a standalone server, or while unknown.
@@ -98,6 +98,7 @@ impl State {
             self.waits.wake(Wake::Catalog);
         }
         if self.engine().leased_suspects().count() < suspects_before {
+            // The worker that held the suspect may now take one from any of its queues.
             self.waits.wake(Wake::SuspectReleased);
         }
         let memory = self.engine().memory();
@@ -114,6 +115,7 @@ impl State {
             self.watchers.on_changes(&effects.changes);
         }
         let settled = effects.changes.iter().filter(|change| matches!(change, Change::Settled { .. }));
+        // An ack that settles a message without ending a lease has come after the lease expired.
         let has_late_ack = is_ack && effects.ended_leases.len() < settled.count();
         self.consumers.follow_leases(&self.replica.engine, batch, &effects);
         for change in &effects.changes {
@@ -122,6 +124,7 @@ impl State {
                     self.consumers.on_late_ack(queue, sequence);
                 }
                 Change::Stored { queue, messages, .. } if self.drops_oldest(*queue) => {
+                    // The trimmer may have to drop older messages for these.
                     let bytes = messages.iter().map(|content| u64::from(content.size())).sum();
                     self.inflow.push((*queue, Excess { messages: messages.len() as u64, bytes }));
                 }
@@ -247,15 +250,9 @@ impl State {
     }
 
     /// Counts and logs that `messages` matched no binding of `topic`.
-    pub(crate) fn record_unroutable(
-        &mut self,
-        now: Timestamp,
-        topic: &TopicName,
-        key: &bbq_types::RoutingKey,
-        messages: u64,
-    ) {
+    pub(crate) fn record_unroutable(&mut self, now: Timestamp, topic: &TopicName, messages: u64) {
         if messages > 0 {
-            self.removals.record_unroutable(now, topic, key, messages);
+            self.removals.record_unroutable(now, topic, messages);
         }
     }
 

@@ -205,6 +205,7 @@ impl Broker {
             let mut started = Instant::now();
             let mut batch = self.begin_step(wake)?;
             if self.is_deposed() {
+                // The event that began this step has ended this node's leadership.
                 break;
             }
             let is_long = last_step >= LONG_STEP || self.coordinator.has_long_work();
@@ -217,6 +218,7 @@ impl Broker {
                     self.send_committed();
                     let_others_run().await;
                 } else {
+                    // With work pending, `wait` returns at once, so other tasks would not get to run.
                     tokio::task::yield_now().await;
                 }
                 started += paused.elapsed();
@@ -227,6 +229,7 @@ impl Broker {
             last_step = started.elapsed();
             gauges::record_step(last_step);
             if is_long && !pauses_first {
+                // The batch already had a command, so the pause had to wait until after the step.
                 let_others_run().await;
             }
         }
@@ -356,6 +359,7 @@ impl Broker {
             && batch.has_budget()
             && Instant::now() < inbox_deadline
         {
+            // Take one of each kind per round, so that no kind starves the others.
             let event = self.inbox.events.try_recv();
             let request = self.inbox.calls.next_request();
             let publish = self.coordinator.next_publish(&self.inbox.calls, batch);
@@ -401,6 +405,7 @@ impl Broker {
             after_commit.append(&mut after_write);
         }
         if has_entry {
+            // Only the confirms of BUFFERED queues are sent before the fsync.
             let notify_on = if after_write.is_empty() { NotifyOn::Durable } else { NotifyOn::Written };
             let replica = self.coordinator.replica_mut();
             let next_id = self.driver.next_log_id(replica);
@@ -423,6 +428,7 @@ impl Broker {
         );
         self.send_committed();
         self.coordinator.replica_mut().store.check_disk_if_due();
+        // During a shutdown, a checkpoint saves the next start from replaying the journal.
         if self.replica().checkpoint_due() || self.is_stopping {
             self.coordinator.begin_checkpoint();
         }

@@ -289,7 +289,7 @@ pub struct MessageMove {
     pub if_replaced: IfReplaced,
 }
 
-/// What a move does with a dead letter whose id has since passed to a newer message.
+/// The policy for moving a dead letter whose id has since passed to a newer message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IfReplaced {
     Skip,

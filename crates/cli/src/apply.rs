@@ -15,13 +15,13 @@ use bbq_types::SettingsField;
 use clap::Args;
 use serde_json::{Map, Value, json};
 
-use super::GlobalArgs;
-use super::connection::with_client;
-use super::declaration::{Declaration, DeclaredQueue, DeclaredTopic};
-use super::output::{Output, confirm_on_terminal, print_stderr};
-use super::record::{count_with_noun, unquoted};
-use super::schedule::{SpecArgs, changed_fields, default_spec, spec_json};
-use super::settings::{merge_parts, parts_as_flags, settings_json, with_defaults};
+use crate::connection::with_client;
+use crate::declaration::{Declaration, DeclaredQueue, DeclaredTopic};
+use crate::global_args::GlobalArgs;
+use crate::output::{Output, confirm_on_terminal, print_stderr};
+use crate::record::{count_with_noun, unquoted};
+use crate::schedule::{SpecArgs, changed_fields, default_spec, spec_json};
+use crate::settings::{merge_parts, parts_as_flags, settings_json, with_defaults};
 
 /// The number of messages after which counting those that a shorter time to live would delete stops.
 const COUNT_MAX: u64 = 100_000;

@@ -107,6 +107,7 @@ pub(super) fn time(text: &str) -> Result<SystemTime, String> {
         let (local, zone) = text.split_at_checked(text.len().checked_sub("+00:00".len())?)?;
         let local = humantime::parse_rfc3339(&format!("{local}Z")).ok()?;
         let (sign, offset) = zone.split_at_checked(1)?;
+        // Parse the `HH:MM` offset as a time on 1970-01-01, so that it equals the time since the epoch.
         let offset = humantime::parse_rfc3339(&format!("1970-01-01T{offset}:00Z")).ok()?;
         let offset = offset.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         match sign {
@@ -121,13 +122,13 @@ pub(super) fn time(text: &str) -> Result<SystemTime, String> {
     })
 }
 
-/// Parses the delay of a nack. The server would shorten a longer one without a word.
+/// Parses the delay of a nack. Rejects one above `RETRY_DELAY_MAX`, which the server would silently clamp.
 pub(super) fn nack_delay(text: &str) -> Result<Duration, String> {
     let delay = Some(wait(text)?).filter(|&delay| delay <= RETRY_DELAY_MAX.into());
     delay.ok_or_else(|| "give at most 30days".to_owned())
 }
 
-/// Parses the duration of an extended lease. The server would clamp it without a word.
+/// Parses a lease extension. Rejects one out of range, which the server would silently clamp.
 pub(super) fn lease_extension(text: &str) -> Result<Duration, String> {
     let bounds: RangeInclusive<Duration> = LEASE_MIN.into()..=LEASE_MAX.into();
     Some(duration(text)?).filter(|lease| bounds.contains(lease)).ok_or_else(|| "give 1s to 12h".to_owned())

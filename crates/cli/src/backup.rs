@@ -15,10 +15,10 @@ use clap::Args;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::GlobalArgs;
-use super::connection::{cancel_on_signal, with_client};
-use super::output::{Output, byte_progress_bar};
-use super::record::{count_with_noun, format_time};
+use crate::connection::{cancel_on_signal, with_client};
+use crate::global_args::GlobalArgs;
+use crate::output::{Output, byte_progress_bar};
+use crate::record::{count_with_noun, format_time};
 
 #[derive(Debug, Args)]
 pub struct BackupArgs {

@@ -1,22 +1,20 @@
-//! `bbq cluster invite|status|transfer-leader|remove|rotate-ca`: the calls of `ClusterService`.
+//! `bbq cluster status|transfer-leader|remove|rotate-ca`: the calls of `ClusterService`.
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bbq_client::proto::{self, NodeRole};
-use bbq_os::files::restrict_new_stdout;
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 use indicatif::HumanBytes;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::GlobalArgs;
-use super::argument::duration;
-use super::connection::{lazy_client, with_client};
-use super::output::{Column, Output, print_stderr};
-use super::record::{format_timestamp, json_object};
+use crate::argument::duration;
+use crate::connection::{lazy_client, with_client};
+use crate::global_args::GlobalArgs;
+use crate::output::{Column, Output, print_stderr};
+use crate::record::json_object;
 
 /// How often `status --wait` polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,8 +31,6 @@ const CLOCK_SKEW_SECONDS_MIN: u64 = 5;
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCall {
-    /// Print the command with which a new node joins; its join token is valid once, for an hour
-    Invite,
     /// Show the nodes, and how many failures the cluster tolerates
     Status {
         /// Wait until all nodes are healthy and have what is committed now, and one of them may fail
@@ -49,7 +45,7 @@ pub enum ClusterCall {
         /// The node's id, as shown by `status` [default: chosen by the leader]
         node: Option<u64>,
     },
-    /// Remove a node from the cluster permanently, or revoke its unused join token
+    /// Remove a node from the cluster permanently
     Remove {
         /// The node's id, as shown by `status`
         node: u64,
@@ -82,7 +78,6 @@ impl ClusterCall {
             return print_status(&status, &mut output);
         }
         with_client(global, async |client| match self {
-            Self::Invite => invite(&client, &mut output).await,
             Self::Status { .. } => {
                 print_status(&client.with_deadline(STATUS_DEADLINE).cluster().await?, &mut output)
             }
@@ -145,28 +140,16 @@ async fn remove(client: &bbq_client::Client, node: u64) -> Result<(), bbq_client
     }
 }
 
-async fn invite(client: &bbq_client::Client, output: &mut Output) -> Result<()> {
-    let proto::InviteNodeResponse { join_token, expires_at, node } = client.invite_node().await?;
-    print_stderr(format_args!(
-        "run this on the new node within an hour; the join token lets one node join and read all data, so \
-         keep it secret (`bbq cluster remove {node}` revokes it):"
-    ));
-    let command = format!("bbq serve --data-dir {} --join {join_token}", suggest_data_dir(node));
-    let json = json_object([
-        ("join_token", join_token.into()),
-        ("node", node.into()),
-        ("expires_at", format_timestamp(expires_at).into()),
-    ]);
-    restrict_new_stdout();
-    output.print_result(command, &json.into())
-}
-
 fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Result<()> {
     let rows =
         status.nodes.iter().map(|node| (table_cells(node), node_json(node).into())).collect::<Vec<_>>();
     let columns =
         ["NODE", "ADDRESS", "ROLE", "VERSION", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
-    output.print_table(columns, &rows, "this server is standalone; `bbq cluster invite` starts a cluster")?;
+    output.print_table(
+        columns,
+        &rows,
+        "this server is standalone; the setting cluster.peers forms a cluster",
+    )?;
     if !rows.is_empty() {
         status.nodes.iter().filter_map(describe_problem).for_each(print_stderr);
         status.nodes.iter().flat_map(describe_risks).for_each(print_stderr);
@@ -181,15 +164,6 @@ fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Resu
         );
     }
     Ok(())
-}
-
-/// Suggests an unused data directory name for a new node. The obvious name may be taken, because a removed
-/// node may have left its directory on this machine.
-fn suggest_data_dir(node: u64) -> String {
-    let base_name = format!("node-{node}");
-    let mut names =
-        std::iter::once(base_name.clone()).chain((2..100).map(|suffix| format!("{base_name}-{suffix}")));
-    names.find(|name| !Path::new(name).exists()).unwrap_or(base_name)
 }
 
 /// Waits until all nodes are healthy and have the entries that were committed at the start, and the cluster
@@ -260,14 +234,22 @@ fn describe_risks(node: &proto::ClusterNode) -> impl Iterator<Item = String> {
     let direction = if node.clock_offset_ms > 0 { "ahead" } else { "behind" };
     let clock = (seconds >= CLOCK_SKEW_SECONDS_MIN).then(|| format!("its clock is {seconds} s {direction}"));
     let memory = node.memory_low.then(|| "its memory is too small; give it as much as the others".to_owned());
-    clock.into_iter().chain(memory).map(|risk| format!("node {} ({}): {risk}", node.id, node.address))
+    let peers = node.peers_unset.then(|| {
+        "it has no cluster.peers, and would serve alone after losing its data; restart it with that setting".to_owned()
+    });
+    clock
+        .into_iter()
+        .chain(memory)
+        .chain(peers)
+        .map(|risk| format!("node {} ({}): {risk}", node.id, node.address))
 }
 
 /// Describes the first thing that `--wait` is still waiting for. Every node needs entry `required_index`.
 fn pending_condition(status: &proto::GetClusterResponse, required_index: u64) -> Option<String> {
     if status.nodes.is_empty() {
         return Some(
-            "more voters: this server is standalone, and `bbq cluster invite` starts a cluster".to_owned(),
+            "more voters: this server is standalone, and the setting cluster.peers forms a cluster"
+                .to_owned(),
         );
     }
     let problem = status.nodes.iter().find_map(|node| {
@@ -327,6 +309,7 @@ fn node_json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::V
         ("disk_low", node.disk_low.into()),
         ("disk_stalled", node.disk_stalled.into()),
         ("memory_low", node.memory_low.into()),
+        ("peers_unset", node.peers_unset.into()),
         ("clock_offset_ms", node.clock_offset_ms.into()),
     ])
 }

@@ -13,7 +13,7 @@ use bbq_os::files::{self, Content, Origin};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::GlobalArgs;
+use crate::global_args::GlobalArgs;
 
 /// Connects with the profile, runs `work`, and closes the connection.
 pub(super) async fn with_client(

@@ -71,7 +71,7 @@ The body is on standard input. The environment has
 keys map to one name, such as a-b and a_b, the last in byte order wins: a_b. A value with a NUL byte is \
 omitted.";
 
-/// What becomes of a command's standard output.
+/// The destination of a command's standard output.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StdoutUse {
     Print,

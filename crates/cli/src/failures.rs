@@ -1,22 +1,20 @@
 //! `bbq failures QUEUE`: shows a queue's failed messages grouped by error, and retries or deletes them.
 //!
 //! A failed message waits for a retry in the queue, or is a dead letter in its dead-letter queue. The same
-//! filter selects what is shown and what is changed, so a listing previews `--retry` and `--delete`.
+//! flags select what is shown and what is changed, so a listing previews `--retry` and `--delete`.
 
-use anyhow::{Result, anyhow};
-use bbq_client::{Client, Error, FailureFilter, PageRequest, Retried, proto};
-use clap::builder::NonEmptyStringValueParser;
-use clap::{ArgGroup, Args};
+use anyhow::{Result, ensure};
+use bbq_client::{Client, Error, MessageSelector, PageRequest, proto};
+use clap::Args;
 use serde_json::{Value, json};
 
-use super::GlobalArgs;
-use super::connection::with_client;
-use super::inspect::{failure_json, failure_origin, preview};
-use super::output::{
-    Column::{self, Number, Text},
-    Output, confirm_on_terminal, escape, escape_lines, is_interactive, print_stderr,
-};
-use super::record::{bytes_json, count_with_noun, format_timestamp, json_object, message_label, text_json};
+use crate::connection::with_client;
+use crate::global_args::GlobalArgs;
+use crate::inspect::{failure_json, failure_origin, preview};
+use crate::output::Column::{self, Number, Text};
+use crate::output::{Output, confirm_on_terminal, escape, escape_lines, is_interactive, print_stderr};
+use crate::record::{bytes_json, count_with_noun, format_timestamp, json_object, message_label, text_json};
+use crate::selector::{Action, SelectorArgs};
 
 const COLUMNS: [Column; 6] = [
     Text("GROUP"),
@@ -28,24 +26,16 @@ const COLUMNS: [Column; 6] = [
 ];
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("filter").multiple(true))]
 pub struct Failures {
     /// The queue in which the messages failed
     queue: String,
-    /// Only messages whose error, body or fairness key contains this text, ignoring case
-    #[arg(long, value_name = "TEXT", group = "filter", value_parser = NonEmptyStringValueParser::new())]
-    search: Option<String>,
-    /// Only messages of exactly this kind
-    #[arg(long, group = "filter", value_parser = NonEmptyStringValueParser::new())]
-    kind: Option<String>,
-    /// Only this group; shows its latest messages, each with its worker and stack trace
-    #[arg(long, value_name = "ID", group = "filter", value_parser = NonEmptyStringValueParser::new())]
-    group: Option<String>,
+    #[command(flatten)]
+    selector: SelectorArgs,
     /// Retry the messages now: end their backoff, or move them back from the dead-letter queue
     #[arg(long, conflicts_with = "delete")]
     retry: bool,
-    /// Delete the messages that --group, --kind or --search selects; on a terminal, ask first
-    #[arg(long, requires = "filter")]
+    /// Delete the messages that a flag such as --group selects; on a terminal, ask first
+    #[arg(long, requires = "selector")]
     delete: bool,
     /// Do not ask
     #[arg(short, long)]
@@ -80,24 +70,33 @@ impl Failures {
         }
     }
 
-    fn filter(&self) -> FailureFilter {
-        FailureFilter {
-            group_id: self.group.clone().unwrap_or_default(),
-            search: self.search.clone().unwrap_or_default(),
-            kind: self.kind.clone().unwrap_or_default(),
-        }
+    fn selector(&self) -> Result<MessageSelector> {
+        let selector = self.selector.to_proto()?;
+        ensure!(
+            selector.sequences.is_empty() || !selector.source_queue.is_empty(),
+            "a number can name a retry or a dead letter; add `--source {}` for a dead letter, or use \
+             `bbq message` for a retry",
+            self.queue
+        );
+        Ok(MessageSelector { failed: true, ..selector })
+    }
+
+    fn selects_all(&self) -> bool {
+        self.selector.to_proto().is_ok_and(|selector| selector == MessageSelector::default())
     }
 
     async fn list(&self, client: &Client, output: &mut Output) -> Result<()> {
         let queue = &self.queue;
-        let groups = client.failures(queue, self.filter()).await?.groups;
-        if let (Some(_), [group]) = (&self.group, groups.as_slice()) {
+        let groups = client.failures(queue, self.selector()?).await?.groups;
+        if let [group] = groups.as_slice()
+            && group.id == self.selector()?.group_id
+        {
             return output.print_result(group_text(group), &group_json(group));
         }
         let rows: Vec<_> = groups.iter().map(|group| (table_cells(group), group_json(group))).collect();
         let empty_hint = if let Some(source) = self.dead_letter_source(client, &groups).await {
             format!("{queue} holds the dead letters of {source}; `bbq failures {source}` groups them")
-        } else if self.filter() == FailureFilter::default() {
+        } else if self.selects_all() {
             format!("{queue} has no failed messages")
         } else {
             format!("no failed message of {queue} matches; `bbq failures {queue}` shows all")
@@ -118,8 +117,9 @@ impl Failures {
     }
 
     async fn retry(&self, client: &Client, output: &mut Output) -> Result<()> {
-        let retried = client.retry_failures(&self.queue, self.filter()).await;
-        let Retried { promoted, redriven } = retried.map_err(|error| self.interrupted(error))?;
+        let action = Action::Redrive { target: String::new(), count: None };
+        let totals = action.apply(client, &self.queue, &self.selector()?).await?;
+        let (promoted, redriven) = (totals.promoted, totals.changed);
         let text = format!(
             "{} retried: {promoted} waiting for a retry, {}",
             count_with_noun(promoted + redriven, "message"),
@@ -128,41 +128,35 @@ impl Failures {
         if promoted + redriven == 0 {
             self.explain_no_effect("waits for a backoff or is a dead letter that can be redriven");
         }
-        output.print_result(text, &json!({"queue": self.queue, "promoted": promoted, "redriven": redriven}))
+        output
+            .print_result(text, &json!({"queue": self.queue, "promoted": promoted, "redriven": redriven}))?;
+        totals.report(&self.queue)
     }
 
     async fn delete(&self, client: &Client, output: &mut Output) -> Result<()> {
         if !self.yes && is_interactive() {
-            let groups = client.failures(&self.queue, self.filter()).await?.groups;
+            let groups = client.failures(&self.queue, self.selector()?).await?.groups;
             let count: u64 = groups.iter().map(|group| group.retrying + group.dead).sum();
             let messages = count_with_noun(count, "failed message");
             confirm_on_terminal(format_args!("delete {messages} of {}?", self.queue))?;
         }
-        let deleted = client.delete_failures(&self.queue, self.filter()).await;
-        let deleted = deleted.map_err(|error| self.interrupted(error))?;
+        let totals = Action::Delete.apply(client, &self.queue, &self.selector()?).await?;
+        let deleted = totals.changed;
         if deleted == 0 {
             self.explain_no_effect("has failed");
         }
         let json = json!({"queue": self.queue, "deleted": deleted});
-        output.print_result(format_args!("{} deleted", count_with_noun(deleted, "message")), &json)
+        output.print_result(format_args!("{} deleted", count_with_noun(deleted, "message")), &json)?;
+        totals.report(&self.queue)
     }
 
     /// Says that no selected message meets the `condition` of a retry or a deletion.
     fn explain_no_effect(&self, condition: &str) {
         let queue = &self.queue;
-        let matching = if self.filter() == FailureFilter::default() { "" } else { "matching " };
+        let matching = if self.selects_all() { "" } else { "matching " };
         print_stderr(format_args!(
             "no {matching}message of {queue} {condition}; `bbq failures {queue}` shows the failed ones"
         ));
-    }
-
-    /// Adds a hint to an error that can end a retry or a deletion halfway.
-    fn interrupted(&self, error: Error) -> anyhow::Error {
-        if error.is_retryable() {
-            anyhow!("{error}; `bbq failures {}` shows the messages that are left", self.queue)
-        } else {
-            error.into()
-        }
     }
 }
 

@@ -4,19 +4,18 @@
 
 use anyhow::Result;
 use bbq_client::{Client, Error, Message, Page, PageRequest, proto};
-use clap::{Args, ValueEnum};
+use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use super::GlobalArgs;
-use super::argument::{attribute, check_one_value_per_key, integer};
-use super::connection::with_client;
-use super::layout::ellipsize;
-use super::output::{
-    Column::{self, Number, Text},
-    Output, escape, escape_lines, print_stderr,
-};
-use super::record::{self, format_timestamp, json_object, message_label, text_json};
+use crate::argument::integer;
+use crate::connection::with_client;
+use crate::global_args::GlobalArgs;
+use crate::layout::ellipsize;
+use crate::output::Column::{self, Number, Text};
+use crate::output::{Output, escape, escape_lines, print_stderr};
+use crate::record::{self, format_timestamp, json_object, message_label, text_json};
+use crate::selector::SelectorArgs;
 
 /// The server's largest page size.
 const PAGE_MAX: u32 = 1000;
@@ -67,12 +66,8 @@ const WORKER_COLUMNS: [Column; 10] = [
 pub struct Peek {
     /// The queue
     queue: String,
-    /// Only messages in this state
-    #[arg(long, value_enum)]
-    state: Option<StateFlag>,
-    /// Only messages with this attribute; may be repeated
-    #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
-    attributes: Vec<(String, String)>,
+    #[command(flatten)]
+    selector: SelectorArgs,
     /// The maximum number of messages to show
     #[arg(long, value_name = "COUNT", default_value_t = 10,
         value_parser = integer::<u32>(1..=u32::MAX.into()),
@@ -98,22 +93,11 @@ pub struct Workers {
     queue: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum StateFlag {
-    Ready,
-    Scheduled,
-    Retrying,
-    Leased,
-    Blocked,
-    Dead,
-}
-
 impl Peek {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
-        check_one_value_per_key("--attr", &self.attributes)?;
-        let filter = message_filter(self.state, self.attributes);
+        let selector = self.selector.to_proto()?;
         with_client(global, async |client| {
-            let fetch_page = async |page| client.peek_matching(&self.queue, filter.clone(), page).await;
+            let fetch_page = async |page| client.peek_matching(&self.queue, selector.clone(), page).await;
             let Page { items, next_page_token } =
                 collect_pages(self.count, self.page_token, fetch_page).await?;
             let rows = items.iter().map(peeked_row).collect::<Vec<_>>();
@@ -125,6 +109,9 @@ impl Peek {
             } else {
                 output.print_table(PEEK_COLUMNS, &rows, "no such messages")?;
             }
+            if items.iter().filter_map(|it| it.dead_letter.as_ref()).any(|it| it.source_queue == self.queue) {
+                print_stderr("the sequence numbers of dead letters are those of the dead-letter queue");
+            }
             if !next_page_token.is_empty() {
                 print_stderr(format_args!(
                     "there may be more: continue with --page-token {next_page_token} or raise --count"
@@ -134,22 +121,6 @@ impl Peek {
         })
         .await
     }
-}
-
-pub(super) fn message_filter(
-    state: Option<StateFlag>,
-    attributes: Vec<(String, String)>,
-) -> proto::MessageFilter {
-    let state = match state {
-        None => proto::MessageState::Unspecified,
-        Some(StateFlag::Ready) => proto::MessageState::Ready,
-        Some(StateFlag::Scheduled) => proto::MessageState::Scheduled,
-        Some(StateFlag::Retrying) => proto::MessageState::Retrying,
-        Some(StateFlag::Leased) => proto::MessageState::Leased,
-        Some(StateFlag::Blocked) => proto::MessageState::Blocked,
-        Some(StateFlag::Dead) => proto::MessageState::Dead,
-    };
-    proto::MessageFilter { state: state.into(), attributes: attributes.into_iter().collect() }
 }
 
 impl Leases {
@@ -202,7 +173,7 @@ fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 13], Value) {
     let mut json = json_object([
         ("sequence", peeked.sequence.into()),
         ("state", record::state_name(peeked).into()),
-        ("attempt", peeked.attempt.into()),
+        ("attempts", peeked.attempts.into()),
         ("published_at", published.clone().into()),
         ("ready_at", ready_at.clone().into()),
         ("dead_letter", dead_letter.map(dead_letter_json).into()),
@@ -214,7 +185,7 @@ fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 13], Value) {
         message.kind.clone(),
         message.id.clone(),
         record::state_text(peeked),
-        peeked.attempt.to_string(),
+        peeked.attempts.to_string(),
         published.unwrap_or_default(),
         ready_at.unwrap_or_default(),
         preview(record::message_key(&message).as_bytes()),
@@ -369,7 +340,7 @@ mod tests {
         let (cells, json) = peeked_row(&proto::PeekedMessage {
             sequence: 7,
             state: proto::MessageState::Leased.into(),
-            attempt: 2,
+            attempts: 2,
             published_at: None,
             message: Some(Message::new("hello").ordering_key("k").priority(3).into()),
             last_failure: Some(proto::Failure {
@@ -383,7 +354,7 @@ mod tests {
         let failure = "no\\troute (mailer, 1970-01-01T00:00:00.000Z)";
         assert_eq!(cells, ["7", "", "", "leased", "2", "", "", "k", "3", "", "", failure, "hello"]);
         let expected = json!({
-            "sequence": 7, "state": "leased", "attempt": 2, "body": "hello",
+            "sequence": 7, "state": "leased", "attempts": 2, "body": "hello",
             "ordering_key": "k", "priority": 3,
             "last_failure": {
                 "error": "no\troute\n  at send", "consumer_name": "mailer", "peer": "10.0.0.1:5",

@@ -10,15 +10,13 @@ use bbq_client::{CancelResult, Cancellation, Client, JobState, MessageStatus, Pa
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Map, Value};
 
-use super::GlobalArgs;
-use super::argument::{duration, integer};
-use super::connection::with_client;
-use super::inspect::{collect_pages, preview, summary};
-use super::output::{
-    Column::{self, Number, Text},
-    Output, escape, escape_lines, print_stderr,
-};
-use super::record::{
+use crate::argument::{duration, integer};
+use crate::connection::with_client;
+use crate::global_args::GlobalArgs;
+use crate::inspect::{collect_pages, preview, summary};
+use crate::output::Column::{self, Number, Text};
+use crate::output::{Output, escape, escape_lines, print_stderr};
+use crate::record::{
     bytes_json, enum_name, field_line, format_duration, format_timestamp, json_object, message_json,
     text_json,
 };

@@ -48,7 +48,7 @@ pub(super) fn fit(columns: &[Placed], priorities: &Priorities, available: usize)
 }
 
 /// Splits `columns` into lines of at most `available` cells, so that the terminal does not break a line
-/// inside a value. Lines after the first are indented by [`GAP`]. One that is too wide gets its own line.
+/// inside a value. Lines after the first are indented by [`GAP`]. An oversized column gets its own line.
 pub(super) fn fold(columns: Vec<Placed>, available: usize) -> Vec<Vec<Placed>> {
     let mut lines: Vec<Vec<Placed>> = Vec::new();
     let mut used = 0;

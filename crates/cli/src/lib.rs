@@ -14,6 +14,7 @@ mod declaration;
 mod exec;
 mod failures;
 mod field;
+mod global_args;
 mod inspect;
 mod job;
 mod layout;
@@ -24,6 +25,7 @@ mod queue;
 pub mod record;
 mod redrive;
 mod schedule;
+mod selector;
 mod server_info;
 mod settings;
 mod settle;
@@ -33,31 +35,14 @@ mod topic;
 mod watch;
 mod web;
 
-use std::path::PathBuf;
-
 use anyhow::Result;
 pub use apply::DryRunFoundChanges;
 pub use backup::backup_json;
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 pub use cluster::ClusterCall;
 use futures_util::future::LocalBoxFuture;
+pub use global_args::GlobalArgs;
 pub use token::TokenCall;
-
-/// The options of every client command.
-#[derive(Clone, Debug, Args)]
-pub struct GlobalArgs {
-    /// Print one JSON object per line
-    #[arg(long, global = true, help_heading = "Client options")]
-    pub json: bool,
-    /// The file with the server's address and credentials [default: $BBQ_PROFILE, else none if $BBQ_URL is
-    /// set, else ./bbq-data/client.toml]. Without this flag, $BBQ_URL, $BBQ_CA_FILE and $BBQ_TOKEN replace
-    /// the file's values
-    #[arg(long, value_name = "FILE", global = true, help_heading = "Client options")]
-    pub profile: Option<PathBuf>,
-    /// Use HTTP/2 instead of HTTP/3, like BBQ_TRANSPORT=http2
-    #[arg(long, global = true, help_heading = "Client options")]
-    pub http2: bool,
-}
 
 /// The commands that only call a server.
 #[derive(Debug, Subcommand)]

@@ -14,8 +14,8 @@ use anyhow::{Result, anyhow};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::Value;
 
-use super::GlobalArgs;
-use super::layout::{GAP, Placed, Priorities, clip, display_width, fit, fold};
+use crate::global_args::GlobalArgs;
+use crate::layout::{GAP, Placed, Priorities, clip, display_width, fit, fold};
 
 /// Standard output was closed, for example by `head`. The process exits quietly.
 #[derive(Debug, thiserror::Error)]

@@ -26,11 +26,11 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::GlobalArgs;
-use super::argument::{attribute, check_one_value_per_key, duration, integer, time, wait};
-use super::connection::with_client;
-use super::output::{Output, print_stderr};
-use super::record::{count_with_noun, count_with_verb, json_object};
+use crate::argument::{attribute, check_one_value_per_key, duration, integer, time, wait};
+use crate::connection::with_client;
+use crate::global_args::GlobalArgs;
+use crate::output::{Output, print_stderr};
+use crate::record::{count_with_noun, count_with_verb, json_object};
 
 /// The maximum size of a body that is read from a file or standard input. No server accepts a larger message,
 /// and the limit keeps input without line breaks from filling the memory.

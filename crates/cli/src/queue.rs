@@ -11,19 +11,17 @@ use clap::{ArgGroup, Args, Subcommand};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use super::GlobalArgs;
-use super::argument::{attribute, check_one_value_per_key};
-use super::connection::with_client;
-use super::declaration::{Declaration, DeclaredQueue};
-use super::output::{
-    Column::{self, Number, Text},
-    Output, confirm_on_terminal, is_interactive, print_stderr,
-};
-use super::record::{
+use crate::argument::{attribute, check_one_value_per_key};
+use crate::connection::with_client;
+use crate::declaration::{Declaration, DeclaredQueue};
+use crate::global_args::GlobalArgs;
+use crate::output::Column::{self, Number, Text};
+use crate::output::{Output, confirm_on_terminal, is_interactive, print_stderr};
+use crate::record::{
     circuit_state_name, count_with_noun, count_with_verb, empty_list_hint, field_line, format_timestamp,
     json_object, queue_state,
 };
-use super::settings::{
+use crate::settings::{
     SettingsArgs, check_complete, flag_names, has_parts, merge_parts, settings_json, split_into_flags,
 };
 

@@ -13,15 +13,13 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
-use super::GlobalArgs;
-use super::argument::{attribute, check_one_value_per_key, duration, integer, to_proto_duration};
-use super::connection::with_client;
-use super::field;
-use super::output::{
-    Column::{self, Number, Text},
-    Output, escape, print_stderr,
-};
-use super::record::{
+use crate::argument::{attribute, check_one_value_per_key, duration, integer, to_proto_duration};
+use crate::connection::with_client;
+use crate::field;
+use crate::global_args::GlobalArgs;
+use crate::output::Column::{self, Number, Text};
+use crate::output::{Output, escape, print_stderr};
+use crate::record::{
     count_with_noun, enum_name, field_line, format_proto_duration, format_timestamp, json_object,
     message_json,
 };

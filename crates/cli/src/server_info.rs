@@ -7,10 +7,10 @@ use bbq_client::proto;
 use clap::Args;
 use indicatif::{BinaryBytes, HumanCount};
 
-use super::GlobalArgs;
-use super::connection::with_client;
-use super::output::Output;
-use super::record::{self, json_object};
+use crate::connection::with_client;
+use crate::global_args::GlobalArgs;
+use crate::output::Output;
+use crate::record::{self, json_object};
 
 #[derive(Debug, Args)]
 pub struct ServerInfoArgs {}

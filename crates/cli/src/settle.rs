@@ -11,10 +11,11 @@ use bbq_client::{FailedReceipt, ReceiptFailure};
 use clap::Args;
 use serde_json::json;
 
-use super::argument::{duration, integer, lease_extension, nack_delay, wait};
-use super::connection::with_client;
-use super::output::Output;
-use super::{GlobalArgs, record};
+use crate::argument::{duration, integer, lease_extension, nack_delay, wait};
+use crate::connection::with_client;
+use crate::global_args::GlobalArgs;
+use crate::output::Output;
+use crate::record;
 
 #[derive(Debug, Args)]
 struct ReceiptArgs {

@@ -17,12 +17,12 @@ use bbq_client::{Client, Delivery, Error, Nack, Subscription};
 use clap::Args;
 use tokio_util::sync::CancellationToken;
 
-use super::GlobalArgs;
-use super::argument::{command, duration, integer};
-use super::connection::{cancel_on_signal, cancel_on_signals, lazy_client, with_client};
-use super::exec::{CommandRunner, EXEC_HELP, SettlementTracker, StdoutUse};
-use super::output::{Output, print_stderr};
-use super::record::{self, count_with_verb};
+use crate::argument::{command, duration, integer};
+use crate::connection::{cancel_on_signal, cancel_on_signals, lazy_client, with_client};
+use crate::exec::{CommandRunner, EXEC_HELP, SettlementTracker, StdoutUse};
+use crate::global_args::GlobalArgs;
+use crate::output::{Output, print_stderr};
+use crate::record::{self, count_with_verb};
 
 /// The long-poll time of one Receive call.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(20);

@@ -12,11 +12,11 @@ use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use serde_json::{Map, Value, json};
 
-use super::GlobalArgs;
-use super::argument::{duration, grant, to_proto_duration};
-use super::connection::with_client;
-use super::output::{Column, Output, print_stderr};
-use super::record::{self, format_timestamp, json_object};
+use crate::argument::{duration, grant, to_proto_duration};
+use crate::connection::with_client;
+use crate::global_args::GlobalArgs;
+use crate::output::{Column, Output, print_stderr};
+use crate::record::{self, format_timestamp, json_object};
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCall {

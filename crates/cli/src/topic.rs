@@ -7,11 +7,11 @@ use bbq_client::{Client, proto};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::GlobalArgs;
-use super::argument::{attribute, check_one_value_per_key};
-use super::connection::with_client;
-use super::output::{Column, Output};
-use super::record::{empty_list_hint, format_timestamp, json_object};
+use crate::argument::{attribute, check_one_value_per_key};
+use crate::connection::with_client;
+use crate::global_args::GlobalArgs;
+use crate::output::{Column, Output};
+use crate::record::{empty_list_hint, format_timestamp, json_object};
 
 #[derive(Debug, Subcommand)]
 pub enum TopicCommand {

@@ -13,15 +13,13 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::GlobalArgs;
-use super::argument::{duration, integer, to_proto_duration};
-use super::connection::{cancel_on_signal, with_client};
-use super::layout::Priorities;
-use super::output::{
-    Column::{self, Number, Text},
-    Output,
-};
-use super::record::{circuit_state_name, format_duration, format_timestamp, json_object, queue_state};
+use crate::argument::{duration, integer, to_proto_duration};
+use crate::connection::{cancel_on_signal, with_client};
+use crate::global_args::GlobalArgs;
+use crate::layout::Priorities;
+use crate::output::Column::{self, Number, Text};
+use crate::output::Output;
+use crate::record::{circuit_state_name, format_duration, format_timestamp, json_object, queue_state};
 
 /// The delay before reconnecting.
 const RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -17,10 +17,10 @@ use bbq_os::{files, platform};
 use clap::Args;
 use tokio::process::Command;
 
-use super::GlobalArgs;
-use super::connection::with_client;
-use super::output::{Output, print_stderr};
-use super::record::json_object;
+use crate::connection::with_client;
+use crate::global_args::GlobalArgs;
+use crate::output::{Output, print_stderr};
+use crate::record::json_object;
 
 /// The name of the redirect file, which is created in the client profile's directory.
 const REDIRECT_FILE: &str = "web.html";

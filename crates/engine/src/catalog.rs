@@ -1,4 +1,4 @@
-//! Creating, updating and deleting queues.
+//! Creating, updating and deleting queues and topics.
 //!
 //! Invariants:
 //! - The dead-letter queues, named or default, form no cycle.
@@ -8,10 +8,15 @@
 
 use std::sync::Arc;
 
-use bbq_types::{Change, QueueId, QueueName, QueueOrigin, QueueRecord, QueueSettings, RowKey, Timestamp};
+use bbq_types::{
+    Binding, BindingKey, Change, Fanout, PackedAttributes, QueueId, QueueName, QueueOrigin, QueueRecord,
+    QueueSettings, RoutingKey, RowKey, Timestamp, TopicCommand, TopicName,
+};
 
-use super::outcome::{Created, Effects, Outcome, Updated};
-use super::{Engine, Queue};
+use crate::engine::Engine;
+use crate::outcome::{Created, Effects, Outcome, TopicOutcome, Updated};
+use crate::queue::Queue;
+use crate::topic::{RouteBudget, RouteError, Topic};
 
 /// The number of tracked messages above which a deleted queue is slow to drop. Such a queue is handed to the
 /// caller as [`crate::Garbage`].
@@ -243,5 +248,60 @@ impl Engine {
             self.queue_by_name(name).is_some_and(|queue| queue.record().origin == QueueOrigin::Server)
         };
         name.default_dead_letter_queue().filter(|default| is_from_server(default) && !is_from_server(name))
+    }
+}
+
+impl Engine {
+    /// Restores topics and bindings from a checkpoint.
+    #[must_use]
+    pub fn with_topics(
+        mut self,
+        topics: impl IntoIterator<Item = (TopicName, Timestamp)>,
+        bindings: impl IntoIterator<Item = (BindingKey, Binding)>,
+    ) -> Self {
+        topics.into_iter().for_each(|(name, at)| self.topics.insert_topic(name, at));
+        bindings.into_iter().for_each(|(key, binding)| self.topics.insert(key, binding));
+        self
+    }
+
+    #[must_use]
+    pub fn topic(&self, name: &TopicName) -> Option<&Topic> {
+        self.topics.by_name.get(name)
+    }
+
+    /// The topics whose name is `first` or sorts after it, in name order.
+    pub fn topics_from(&self, first: &str) -> impl Iterator<Item = (&TopicName, &Topic)> {
+        self.topics.by_name.range::<str, _>((std::ops::Bound::Included(first), std::ops::Bound::Unbounded))
+    }
+
+    /// Assigns messages to queues, given the attributes of each message. Subtracts the cost from `budget`.
+    ///
+    /// # Errors
+    /// The topic does not exist, or the cost exceeds the budget.
+    pub fn route(
+        &self,
+        topic: &TopicName,
+        key: &RoutingKey,
+        messages: &[PackedAttributes],
+        budget: &mut RouteBudget,
+    ) -> Result<Vec<Fanout>, RouteError> {
+        self.topic(topic).ok_or(RouteError::NoTopic)?.route(key, messages, budget)
+    }
+
+    pub(super) fn change_topic(&mut self, command: TopicCommand, now: Timestamp) -> Outcome {
+        let outcome = match command {
+            TopicCommand::Create(name) => self.topics.create(name, now),
+            TopicCommand::Delete(name) => self.topics.delete(name),
+            TopicCommand::Bind(name, binding) => {
+                let queue = self.queues.get(&binding.queue);
+                if queue.is_some_and(|queue| queue.record().name.namespace() == name.namespace()) {
+                    self.topics.bind(name, binding)
+                } else {
+                    TopicOutcome::NoQueue
+                }
+            }
+            TopicCommand::Unbind(name, binding) => self.topics.unbind(name, &binding),
+        };
+        Outcome::Topic(outcome)
     }
 }

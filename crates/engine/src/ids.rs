@@ -9,58 +9,15 @@
 //!   the id back.
 //! - The lease of a cancelled message does not outlast its deadline.
 
-use std::collections::BTreeMap;
-
 use bbq_types::{
     AckResult, Change, Content, DeliveryState, DeliveryStatus, Duration, Envelope, ExpiryKey, History,
     IdChange, IdHash, IdHolder, IdKey, IdKind, IdRecord, Location, MessageOutcome, OutcomeKind, Position,
     PurgedRange, QueueId, Sequence, SubQueue, TakenIds, Withdrawal,
 };
 
-use super::outcome::{Cancelled, Effects, Outcome};
-use super::{Engine, Queue};
-
-/// The index of the withdrawn messages, derived from their delivery states.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Withdrawn {
-    by_id: BTreeMap<(QueueId, IdHash), Sequence>,
-    /// The id of each successor.
-    successors: BTreeMap<(QueueId, Sequence), IdHash>,
-}
-
-impl Withdrawn {
-    pub(super) fn insert(&mut self, queue: QueueId, sequence: Sequence, state: &DeliveryState) {
-        if let Some(Withdrawal { id, successor, .. }) = state.withdrawal() {
-            self.by_id.insert((queue, id), sequence);
-            self.successors.extend(successor.map(|successor| ((queue, successor.sequence), id)));
-        }
-    }
-
-    pub(super) fn remove(&mut self, queue: QueueId, state: &DeliveryState) {
-        if let Some(Withdrawal { id, successor, .. }) = state.withdrawal() {
-            self.by_id.remove(&(queue, id));
-            successor.inspect(|&successor| _ = self.successors.remove(&(queue, successor.sequence)));
-        }
-    }
-
-    pub(super) fn remove_queue(&mut self, deleted: QueueId) {
-        self.by_id.retain(|&(queue, _), _| queue != deleted);
-        self.successors.retain(|&(queue, _), _| queue != deleted);
-    }
-
-    /// The state that a successor gets in place of its first lease. `None` for any other message.
-    pub(super) fn hold_if_successor(
-        &self,
-        queue: QueueId,
-        sequence: Sequence,
-        leased: &DeliveryState,
-    ) -> Option<DeliveryState> {
-        self.successors.contains_key(&(queue, sequence)).then(|| DeliveryState {
-            key: leased.key,
-            ..DeliveryState::unleased(leased.size, leased.sub_queue, DeliveryStatus::Successor)
-        })
-    }
-}
+use crate::engine::Engine;
+use crate::outcome::{Cancelled, Effects, Outcome};
+use crate::queue::Queue;
 
 impl Queue {
     /// Whether the message may have an id of either kind. Has false positives.

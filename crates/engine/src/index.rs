@@ -1,4 +1,5 @@
-//! Secondary indexes over leased and delayed messages: leases by owner, suspects by worker, and timers by deadline.
+//! Secondary indexes over leased and delayed messages: leases by owner, suspects by worker, timers by
+//! deadline, and withdrawn messages by id.
 //!
 //! The *owner* of a lease is the `Subscribe` stream or `Receive` call that holds it. Owner ids are reused
 //! after each restart or leader change, which begins a new *epoch*. A lease can outlive its epoch, so an
@@ -13,7 +14,8 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bbq_types::{
-    DeliveryState, Epoch, Lease, LeaseOwner, LeaseOwnerId, QueueId, Sequence, SessionId, Timestamp,
+    DeliveryState, DeliveryStatus, Epoch, IdHash, LapsedLease, Lease, LeaseOwner, LeaseOwnerId, QueueId,
+    Sequence, SessionId, Timestamp, Withdrawal,
 };
 
 pub(super) fn owner_key(lease: &Lease) -> (Epoch, LeaseOwnerId) {
@@ -326,4 +328,55 @@ impl Timers {
         }
         timers
     }
+}
+
+/// The index of the withdrawn messages, derived from their delivery states.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Withdrawn {
+    pub(crate) by_id: BTreeMap<(QueueId, IdHash), Sequence>,
+    /// The id of each successor.
+    pub(crate) successors: BTreeMap<(QueueId, Sequence), IdHash>,
+}
+
+impl Withdrawn {
+    pub(super) fn insert(&mut self, queue: QueueId, sequence: Sequence, state: &DeliveryState) {
+        if let Some(Withdrawal { id, successor, .. }) = state.withdrawal() {
+            self.by_id.insert((queue, id), sequence);
+            self.successors.extend(successor.map(|successor| ((queue, successor.sequence), id)));
+        }
+    }
+
+    pub(super) fn remove(&mut self, queue: QueueId, state: &DeliveryState) {
+        if let Some(Withdrawal { id, successor, .. }) = state.withdrawal() {
+            self.by_id.remove(&(queue, id));
+            successor.inspect(|&successor| _ = self.successors.remove(&(queue, successor.sequence)));
+        }
+    }
+
+    pub(super) fn remove_queue(&mut self, deleted: QueueId) {
+        self.by_id.retain(|&(queue, _), _| queue != deleted);
+        self.successors.retain(|&(queue, _), _| queue != deleted);
+    }
+
+    /// The state that a successor gets in place of its first lease. `None` for any other message.
+    pub(super) fn hold_if_successor(
+        &self,
+        queue: QueueId,
+        sequence: Sequence,
+        leased: &DeliveryState,
+    ) -> Option<DeliveryState> {
+        self.successors.contains_key(&(queue, sequence)).then(|| DeliveryState {
+            key: leased.key,
+            ..DeliveryState::unleased(leased.size, leased.sub_queue, DeliveryStatus::Successor)
+        })
+    }
+}
+
+pub(crate) fn lapsed_lease(state: &DeliveryState) -> Option<&LapsedLease> {
+    state.history.as_ref()?.lapsed.as_ref()
+}
+
+/// The lease of a message's latest attempt, if it is running or can be restored.
+pub(super) fn latest_lease(state: &DeliveryState) -> Option<&Lease> {
+    state.lease().or_else(|| Some(&lapsed_lease(state)?.lease))
 }

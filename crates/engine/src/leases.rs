@@ -17,12 +17,11 @@ use bbq_types::{
     OutcomeKind, QueueId, QueueSettings, Receipt, ReceiptFailure, Retry, Sequence, SubQueue, Timestamp,
 };
 
-use super::index::owner_key;
-use super::outcome::SettledMessage;
-use super::outcome::{Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, RestoredLease};
-
-use super::requeue::RequeueCause;
-use super::{Engine, Queue};
+use crate::engine::Engine;
+use crate::index::{lapsed_lease, latest_lease, owner_key};
+use crate::outcome::{Effects, EndedLease, GrantedLease, LeaseEnd, Outcome, RestoredLease, SettledMessage};
+use crate::queue::Queue;
+use crate::requeue::RequeueCause;
 
 impl Engine {
     pub(super) fn grant_leases(
@@ -44,6 +43,7 @@ impl Engine {
         for &candidate in candidates {
             let sequence = candidate.sequence;
             let Some(index) = candidate.terms_index else {
+                // The dispatcher skips this message to reach later ones, because its key must wait.
                 let blocked_state = match queue.is_ordered() {
                     true => block_candidate(queue, candidate, effects),
                     false => set_aside(queue, candidate, effects),
@@ -61,7 +61,9 @@ impl Engine {
                 ..new_lease(queue.settings(), terms, now, epoch)
             });
             let state = lease.and_then(|lease| start_attempt(queue, candidate, lease, effects));
+            // The allowance is used up, or the message is not available to this lease owner.
             let Some(state) = state else { continue };
+            // A successor is held instead of leased while the message that it replaces still runs.
             let state = self.withdrawn.hold_if_successor(id, sequence, &state).unwrap_or_else(|| {
                 let counted_attempts = state.counted_attempts();
                 granted.push(GrantedLease { sequence, attempt: state.attempt, counted_attempts });
@@ -214,6 +216,7 @@ impl Engine {
             lapsed_lease(&old).ok_or(ReceiptFailure::Expired)?;
         let was_replaced = queue.settings().single_active_consumer && self.lease_owners.has_rival(id, &lease);
         if was_replaced || !queue.may_restore(sequence, &lease) {
+            // Another consumer has become the active one, or the lease would break the queue's order.
             return Err(ReceiptFailure::Expired);
         }
         let (epoch, lease_owner) = owner_key(&lease);
@@ -236,6 +239,7 @@ impl Engine {
             status: DeliveryStatus::Leased(lease),
             ..old
         };
+        // Owner ids are reused in each epoch, so only a current one identifies a consumer.
         if epoch == self.record.epoch {
             let size = state.size;
             effects.restored_leases.push(RestoredLease { queue: id, sequence, lease_owner, size });
@@ -464,15 +468,6 @@ fn orphan_id((epoch, id): (Epoch, LeaseOwnerId)) -> LeaseOwnerId {
     if id.0 & ORPHAN == 0 { LeaseOwnerId(ORPHAN | (u64::from(epoch.0) << 40 ^ id.0)) } else { id }
 }
 
-fn lapsed_lease(state: &DeliveryState) -> Option<&LapsedLease> {
-    state.history.as_ref()?.lapsed.as_ref()
-}
-
-/// The lease of a message's latest attempt, if it is running or can be restored.
-pub(super) fn latest_lease(state: &DeliveryState) -> Option<&Lease> {
-    state.lease().or_else(|| Some(&lapsed_lease(state)?.lease))
-}
-
 /// Starts the next attempt on `candidate`. `None` if the message is not available to this lease's owner.
 fn start_attempt(
     queue: &mut Queue,
@@ -485,21 +480,25 @@ fn start_attempt(
     if !queue.may_lease(candidate.sequence, key, &lease)
         || queue.is_deleted(candidate.priority, candidate.sequence)
     {
+        // The queue's order forbids this lease, or the message has been deleted.
         return None;
     }
     let mut uncounted = 0;
     let mut history = History::default();
     let mut lane = Lane { priority: candidate.priority, kind: LaneKind::Common };
     let (attempt, size, sub_queue) = if queue.is_next_untracked(candidate.priority, candidate.sequence) {
+        // A first delivery from the backlog, unless the queue's `delay` still holds the message back.
         if queue.is_held_back(candidate.sequence) {
             return None;
         }
         effects.settle_all(queue.advance_cursor(candidate.priority, candidate.sequence, candidate.size));
         (Attempt(1), candidate.size, SubQueue::of(candidate.priority))
     } else if let Some((blocked_key, size)) = queue.unblock(candidate.sequence) {
+        // A first delivery of a message that was blocked behind its ordering key.
         key = Some(blocked_key);
         (Attempt(1), size, SubQueue::default())
     } else {
+        // The message is already tracked: it was requeued, was delayed, or waited in a lane.
         let state = queue.delivery_state(candidate.sequence).filter(|state| state.is_ready())?;
         key = state.key;
         uncounted = state.uncounted;

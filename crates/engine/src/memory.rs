@@ -3,18 +3,13 @@
 //! A cost includes the item's index entries, the usual slack of the collections, and what the leader and the
 //! store keep for the item. The engine only counts. The leader compares the counts with its own budget, so
 //! that the replicated state depends on no node's settings.
-//!
-//! Invariant: after each command, the engine's total is the sum of the queues' [`Footprint`]s.
 
-use bbq_types::{Binding, DeliveryState, DeliveryStatus, QueueId, QueueRecord, TopicName};
-
-use super::outcome::Effects;
-use super::{Engine, Queue};
+use bbq_types::{Binding, QueueRecord, TopicName};
 
 /// A queue, without its name and description.
 const QUEUE_BYTES: u64 = 2048;
 /// The first nodes of a queue's indexes, which exist while it has tracked messages.
-const INDEX_ROOTS_BYTES: u64 = 768;
+pub(super) const INDEX_ROOTS_BYTES: u64 = 768;
 /// A range in a queue's record.
 const RECORD_ENTRY_BYTES: u64 = 48;
 /// The record of a publish that its queue's `delay` holds back.
@@ -28,19 +23,19 @@ pub const TRACKED_BYTES: u64 = 512;
 /// The length of error text that [`TRACKED_BYTES`] includes.
 pub const SHORT_TEXT_BYTES: usize = 64;
 /// The description of a consumer that has failed, without its name.
-const FAILED_CONSUMER_BYTES: u64 = 128;
+pub(super) const FAILED_CONSUMER_BYTES: u64 = 128;
 /// A message that is blocked behind its ordering key.
 pub const BLOCKED_BYTES: u64 = 128;
 /// A lane, without its messages and pages.
-const LANE_BYTES: u64 = 512;
+pub(super) const LANE_BYTES: u64 = 512;
 /// The record of a message that was deleted while untracked.
 pub const TOMBSTONE_BYTES: u64 = 48;
 /// The record of a page, which stands for up to 512 messages.
 pub const PAGE_RECORD_BYTES: u64 = 384;
 /// The first nodes of the indexes of a queue's pages.
-const PAGE_ROOTS_BYTES: u64 = 768;
+pub(super) const PAGE_ROOTS_BYTES: u64 = 768;
 /// A stream or call that holds leases, with the description of its consumer.
-const LEASE_OWNER_BYTES: u64 = 640;
+pub(super) const LEASE_OWNER_BYTES: u64 = 640;
 /// A topic without bindings and without its name.
 const TOPIC_BYTES: u64 = 1536;
 const BINDING_BYTES: u64 = 576;
@@ -56,7 +51,7 @@ pub struct Footprint {
     /// The queue itself, with its record.
     pub queue: u64,
 
-    /// The resident messages that can be paged out; see [`Queue::is_pageable`]. Includes dead messages.
+    /// The resident messages that can be paged out; see [`Queue::is_pageable`](crate::Queue::is_pageable). Includes dead messages.
     /// The leader's pager bounds their total.
     pub pageable: u64,
     /// The records of pages, which is all that paged messages cost.
@@ -67,7 +62,7 @@ pub struct Footprint {
     pub delayed_runs: u64,
     /// Leased messages, with the error texts of their earlier attempts.
     pub leased: u64,
-    /// What waits in memory and cannot be paged out: messages that are blocked behind their ordering key, and
+    /// Waiting messages that cannot be paged out: those that are blocked behind their ordering key, and
     /// the retries of ordered queues.
     pub look_ahead: u64,
     pub tombstones: u64,
@@ -161,99 +156,4 @@ pub(super) fn binding_bytes(binding: &Binding) -> u64 {
     let maps = if attributes > 0 { ATTRIBUTE_MAPS_BYTES } else { 0 };
     // The routing trie has copies of the pattern's words and of the first attribute.
     BINDING_BYTES + 2 * binding.bytes() as u64 + maps + attributes * ATTRIBUTE_BYTES
-}
-
-impl Queue {
-    /// The footprint of a resident message in `state`.
-    #[must_use]
-    pub fn footprint_of(&self, state: &DeliveryState) -> Footprint {
-        let excess = |text: &str| text.len().saturating_sub(SHORT_TEXT_BYTES) as u64;
-        let failure = state.last_failure().map_or(0, |failure| {
-            FAILED_CONSUMER_BYTES + failure.consumer.name.len() as u64 + excess(&failure.error)
-        });
-        let reason = if let DeliveryStatus::Dead { reason } = &state.status { excess(reason) } else { 0 };
-        if self.is_pageable(state) {
-            let base =
-                if state.attempt.0 == 0 && state.history.is_none() { SCHEDULED_BYTES } else { TRACKED_BYTES };
-            return Footprint { pageable: base + failure + reason, ..Footprint::default() };
-        }
-        let bytes = TRACKED_BYTES + failure;
-        if state.lease().is_some() {
-            Footprint { leased: bytes, ..Footprint::default() }
-        } else {
-            Footprint { look_ahead: bytes, ..Footprint::default() }
-        }
-    }
-
-    /// The memory that the queue takes. Takes constant time.
-    #[must_use]
-    pub fn footprint(&self) -> Footprint {
-        let index_roots = if self.tracked_count() > 0 { INDEX_ROOTS_BYTES } else { 0 };
-        let pages = self.page_count() as u64;
-        self.tracked_footprint.plus(Footprint {
-            queue: queue_bytes(self.record()) + index_roots + self.own_lane_count() as u64 * LANE_BYTES,
-
-            pageable: 0,
-            pages: if pages > 0 { PAGE_ROOTS_BYTES + pages * PAGE_RECORD_BYTES } else { 0 },
-            retry_page_count: self.paged().pages_with_receipts,
-            delayed_runs: self.record().delayed_runs.len() as u64 * DELAYED_RUN_BYTES,
-            leased: 0,
-            tombstones: self.deleted_count() as u64 * TOMBSTONE_BYTES,
-            look_ahead: self.blocked_count() * BLOCKED_BYTES,
-        })
-    }
-}
-
-impl Engine {
-    /// The memory that the state takes, in bytes. Takes constant time.
-    #[must_use]
-    pub fn memory_bytes(&self) -> u64 {
-        self.memory().total()
-    }
-
-    /// [`Self::memory_bytes`], by what the memory is used for.
-    #[must_use]
-    pub fn memory(&self) -> StateMemory {
-        StateMemory {
-            queues: self.footprint,
-            topics: self.topics.memory_bytes(),
-            retained_results: self.producers.bytes(),
-            opaque_rows: self.opaque_rows.memory_bytes(),
-            lease_owners: self.lease_owners.len() as u64 * LEASE_OWNER_BYTES,
-        }
-    }
-
-    /// Updates the total after a queue has changed.
-    pub(super) fn recount(&mut self, id: QueueId) {
-        if let Some(recounted) = &mut self.recounted {
-            recounted.push(id);
-        }
-        if let Some(queue) = self.queues.get_mut(&id) {
-            let footprint = queue.footprint();
-            let before = std::mem::replace(&mut queue.counted_footprint, footprint);
-            self.footprint = self.footprint.plus(footprint).minus(before);
-        }
-    }
-
-    /// Updates the total for the queues of `effects.changes[first..]`.
-    pub(super) fn recount_changed(&mut self, effects: &Effects, first: usize) {
-        let mut last = None;
-        for id in effects.changes[first..].iter().map(bbq_types::Change::queue) {
-            if last.replace(id) != Some(id) {
-                self.recount(id);
-            }
-        }
-    }
-
-    pub(super) fn verify_memory(&self) {
-        let mut total = Footprint::default();
-        for queue in self.queues.values() {
-            let messages = queue.tracked().map(|(_, state)| queue.footprint_of(state));
-            let messages = messages.fold(Footprint::default(), Footprint::plus);
-            assert_eq!(queue.tracked_footprint, messages, "wrong footprint of tracked messages");
-            assert_eq!(queue.counted_footprint, queue.footprint(), "a queue was not recounted");
-            total = total.plus(queue.footprint());
-        }
-        assert_eq!(self.footprint, total, "wrong total footprint");
-    }
 }

@@ -7,18 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 
-use bbq_types::{DirtyRecords, Labels, QueueId, RowChange, RowKey, RowKind, RowTable};
+use bbq_types::{RowChange, RowKey, RowKind, RowTable};
 use bytes::Bytes;
-
-use super::Engine;
-use super::outcome::Outcome;
 
 #[derive(Debug, Default)]
 pub(super) struct OpaqueRows {
     tables: BTreeMap<RowKind, Table>,
     /// Stands for the table of a kind that never had a row.
     empty: RowTable,
-    /// The rows that changed since the last [`Engine::take_dirty`].
+    /// The rows that changed since the last [`Self::take_dirty`].
     dirty: BTreeSet<RowKey>,
 }
 
@@ -39,6 +36,22 @@ impl Table {
 }
 
 impl OpaqueRows {
+    pub(super) fn rows(&self, kind: RowKind) -> &RowTable {
+        self.tables.get(&kind).map_or(&self.empty, |table| &table.rows)
+    }
+
+    pub(super) fn memory_bytes_of(&self, kind: RowKind) -> u64 {
+        self.tables.get(&kind).map_or(0, |table| table.memory_bytes)
+    }
+
+    pub(super) fn take_dirty(&mut self) -> BTreeSet<RowKey> {
+        std::mem::take(&mut self.dirty)
+    }
+
+    pub(super) fn apply(&mut self, change: RowChange) {
+        self.tables.entry(change.key.kind).or_default().apply(change);
+    }
+
     pub(super) fn memory_bytes(&self) -> u64 {
         self.tables.values().map(|table| table.memory_bytes).sum()
     }
@@ -61,69 +74,14 @@ impl Hash for OpaqueRows {
     }
 }
 
-impl Engine {
-    /// Restores the opaque rows from a checkpoint.
-    #[must_use]
-    pub fn with_opaque_rows(mut self, rows: impl IntoIterator<Item = (RowKey, Bytes)>) -> Self {
-        for (key, value) in rows {
-            self.write_row(RowChange { key, value: Some(value) });
-        }
-        self
-    }
-
-    /// The rows of a kind. Empty for labels, which are in [`QueueRecord`](bbq_types::QueueRecord).
-    #[must_use]
-    pub fn rows(&self, kind: RowKind) -> &RowTable {
-        self.opaque_rows.tables.get(&kind).map_or(&self.opaque_rows.empty, |table| &table.rows)
-    }
-
-    /// The memory that [`Self::rows`] takes, in bytes.
-    #[must_use]
-    pub fn rows_memory_bytes(&self, kind: RowKind) -> u64 {
-        self.opaque_rows.tables.get(&kind).map_or(0, |table| table.memory_bytes)
-    }
-
-    pub(super) fn change_rows(&mut self, changes: Vec<RowChange>) -> Outcome {
-        for change in changes {
-            self.opaque_rows.mark_dirty(change.key.clone());
-            self.write_row(change);
-        }
-        Outcome::RowsChanged
-    }
-
-    /// Moves the rows that changed since the last call into `records`.
-    pub(super) fn take_dirty_rows(&mut self, records: &mut DirtyRecords) {
-        for key in std::mem::take(&mut self.opaque_rows.dirty) {
-            let value = match key.labelled_queue() {
-                Some(id) => self.queues.get(&id).and_then(|queue| queue.record().labels.to_row()),
-                None => self.rows(key.kind).get(&key.name).cloned(),
-            };
-            records.opaque_rows.insert(key, value);
-        }
-    }
-
-    fn write_row(&mut self, change: RowChange) {
-        match change.key.labelled_queue() {
-            Some(id) => self.set_labels(id, change.value.as_deref()),
-            None => self.opaque_rows.tables.entry(change.key.kind).or_default().apply(change),
-        }
-    }
-
-    fn set_labels(&mut self, id: QueueId, row: Option<&[u8]>) {
-        let Some(queue) = self.queues.get_mut(&id) else { return };
-        queue.set_labels(row.and_then(Labels::from_row).unwrap_or_default());
-        self.recount(id);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::hash::DefaultHasher;
 
-    use bbq_types::{Command, QueueSettings, Timestamp};
+    use bbq_types::{Command, DirtyRecords, Labels, QueueId, QueueSettings, Timestamp};
 
     use super::*;
-    use crate::Effects;
+    use crate::{Effects, Engine};
 
     const QUEUE: QueueId = QueueId(0);
 

@@ -15,8 +15,8 @@ use bbq_types::{
     PageRecord, PageSummary, Position, QueueId, Sequence,
 };
 
-use super::Engine;
-use super::outcome::{Effects, Outcome};
+use crate::engine::Engine;
+use crate::outcome::{Effects, Outcome};
 
 /// The space that a page leaves for the store's header.
 const HEADER_BYTES: usize = 256;

@@ -18,8 +18,7 @@ use bbq_types::{
     ProducerId, ProducerName, ProducerRequest, PublishResult, RETAINED_BYTES_MAX, Timestamp,
 };
 
-use super::Engine;
-use super::outcome::PriorResult;
+use crate::outcome::PriorResult;
 
 /// The usual maximum number of old requests that are evicted for one new request. Eviction continues beyond
 /// this number only until it has freed as many bytes as the new request takes.
@@ -121,6 +120,7 @@ impl Producers {
         let old_rank = eviction_rank(name.id, producer);
         producer.first_unconfirmed_sequence =
             producer.first_unconfirmed_sequence.max(first_unconfirmed_sequence);
+        // The producer has received these confirms, so it will not retry their requests.
         while let Some(confirmed) = producer
             .requests
             .pop_front_if(|first| first.request_sequence < producer.first_unconfirmed_sequence)
@@ -130,6 +130,7 @@ impl Producers {
         }
         insert_request(producer, completed);
         owner_producers.request_count += 1;
+        // A coarse `last_seen` avoids reordering `eviction_order` on every request.
         if now.since(producer.last_seen) >= LAST_SEEN_RESOLUTION {
             producer.last_seen = now;
         }
@@ -138,6 +139,7 @@ impl Producers {
             owner_producers.eviction_order.remove(&old_rank);
             owner_producers.eviction_order.insert(new_rank);
         }
+        // The owner is charged the difference between the new result and the dropped ones.
         if added_bytes > removed_bytes {
             self.shares.add(Arc::clone(&name.owner), added_bytes - removed_bytes);
         } else {
@@ -145,6 +147,7 @@ impl Producers {
         }
         self.evict(&name.owner, added_bytes);
         if is_new {
+            // Prune faster than producers arrive, so that expired ones cannot accumulate.
             (0..PRUNED_PER_NEW_PRODUCER).for_each(|_| _ = self.prune_one(&name.owner, now));
         }
         self.dirty.insert(name);
@@ -219,7 +222,7 @@ impl Producers {
     }
 
     /// Loads producers from a checkpoint.
-    fn restore(&mut self, producers: impl IntoIterator<Item = (ProducerName, Producer)>) {
+    pub(super) fn restore(&mut self, producers: impl IntoIterator<Item = (ProducerName, Producer)>) {
         for (ProducerName { owner, id }, producer) in producers {
             self.shares.add(Arc::clone(&owner), producer_bytes(&producer));
             let owner_producers = self.owners.entry(owner).or_default();
@@ -318,20 +321,12 @@ impl Hash for Producers {
     }
 }
 
-impl Engine {
-    /// Restores producers from a checkpoint.
-    #[must_use]
-    pub fn with_producers(mut self, producers: impl IntoIterator<Item = (ProducerName, Producer)>) -> Self {
-        self.producers.restore(producers);
-        self
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use bbq_types::{Command, Fanout, Published, QueueId, Sequence};
 
     use super::*;
+    use crate::engine::Engine;
 
     fn request(
         owner: &str,

@@ -13,8 +13,9 @@ use bbq_types::{
     Timestamp,
 };
 
-use super::outcome::{Effects, Outcome, PriorResult, PublishError, StaleAck};
-use super::{Engine, Queue};
+use crate::engine::Engine;
+use crate::outcome::{Effects, Outcome, PriorResult, PublishError, StaleAck};
+use crate::queue::Queue;
 
 type RemovalsByQueue = BTreeMap<QueueId, Removals>;
 
@@ -257,6 +258,7 @@ impl Engine {
         let queue = self.queues.get_mut(&id)?;
         let Deduplicated { duplicates, with_ids, mut sub_queues, delays, last_with_ttl, .. } =
             queue.deduplicate(&messages, taken);
+        // Duplicates are reported to the publisher, but get no sequence.
         if !duplicates.is_empty() {
             let mut index = 0;
             messages.retain(|_| {
@@ -265,12 +267,14 @@ impl Engine {
             });
         }
         let mut states = Vec::new();
+        // Only a message with an envelope can need a delivery state from the start.
         if messages.iter().any(|content| content.envelope().is_some()) {
             let mut opened = BTreeSet::new();
             let mut delays = delays.into_iter().peekable();
             for (index, content) in (0..).zip(&messages) {
                 let Some(envelope) = content.envelope() else { continue };
                 if let Some(state) = queue.inherit_place(&envelope, content.size(), taken) {
+                    // The message replaces a ready one, and takes its place in the delivery order.
                     states.push((index, state));
                     continue;
                 }
@@ -279,6 +283,7 @@ impl Engine {
                 let lane_key = key.and_then(|key| queue.choose_lane(envelope.priority, key, &mut opened));
                 let delay = delays.next_if(|&(other, _)| other == index).map(|(_, delay)| delay);
                 if lane_key.is_some() || delay.is_some() {
+                    // The message waits for its key's turn or for its own delay, so it must be tracked.
                     let ready_at = now.after(delay.unwrap_or(queue.settings().delay));
                     states.push((index, initial_state(content, envelope.priority, lane_key, ready_at, now)));
                 }
@@ -301,6 +306,7 @@ impl Engine {
             (IdHolder::new(first.plus(index.into()), &content, sub_queue, now), content)
         };
         let holders: Vec<_> = with_ids.into_iter().map(holder_at).collect();
+        // Nothing is left to store if the whole batch consisted of duplicates.
         if !messages.is_empty() {
             effects.changes.push(Change::Stored {
                 queue: id,
@@ -383,6 +389,7 @@ impl Queue {
         };
         let mut in_batch: HashMap<IdKey, Sequence> = HashMap::new();
         for (index, content) in (0_u32..).zip(messages) {
+            // A message without an envelope has no id, delay or priority.
             let Some(envelope) = content.envelope() else { continue };
             let stored_index = index.saturating_sub(u32::try_from(result.duplicates.len()).unwrap_or(index));
             let key_of = |(kind, hash)| IdKey { queue: self.record().id, kind, hash };
@@ -390,14 +397,19 @@ impl Queue {
                 || envelope.ids().filter(|&(kind, _)| kind == IdKind::Message || has_window).map(key_of);
             let keeps_original = envelope.id.is_some_and(|id| id.claim == IdClaim::Keep);
             let original = keys().find_map(|key| match key.kind {
+                // The publisher has not asked to keep an older message with this id.
                 IdKind::Message if !keeps_original => None,
+                // An earlier message of this batch has the id.
                 _ if in_batch.contains_key(&key) => in_batch.get(&key).copied(),
+                // A message id is taken only until its message ends.
                 IdKind::Message => {
                     taken.get(&key).filter(|&&it| self.is_unfinished(it)).map(|it| it.sequence)
                 }
+                // A deduplication id stays taken for the whole window.
                 IdKind::Deduplication | IdKind::DeadLetter => taken.get(&key).map(|holder| holder.sequence),
             });
             if let Some(original) = original {
+                // A duplicate is not stored, so it does not count towards the limits.
                 result.duplicates.push((index, original));
                 result.messages -= 1;
                 result.bytes -= u64::from(content.size());
@@ -407,6 +419,7 @@ impl Queue {
                 let is_first = in_batch.insert(key, next.plus(u64::from(stored_index))).is_none();
                 if let Some(replaced) = taken.get(&key).filter(|&&holder| is_first && self.is_waiting(holder))
                 {
+                    // A waiting message has the id. Replacing it frees its space, once per batch.
                     result.replaced.messages += 1;
                     result.replaced.bytes += u64::from(replaced.size);
                 }
@@ -417,6 +430,7 @@ impl Queue {
             }
             let is_delayed = self.supports_delays() && envelope.delay > Duration::default();
             if is_delayed {
+                // The message has its own delay, which cannot shorten the queue's.
                 result.delays.push((stored_index, envelope.delay.max(self.settings().delay)));
             }
             let priority = envelope.priority;

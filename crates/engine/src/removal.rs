@@ -14,15 +14,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bbq_types::{
-    Change, DeliveryState, DeliveryStatus, IdClaim, IdHolder, Location, MessageRef, MoveEntry, MoveKind,
-    MoveTarget, OrderingKey, OutcomeKind, Priority, QueueId, REASON_DISK_DAMAGE, REASON_TIME_TO_LIVE,
-    Sequence, SubQueue, TakenIds,
+    Change, DelayCause, DeliveryState, DeliveryStatus, IdClaim, IdHolder, Location, MessageRef, MoveEntry,
+    MoveKind, MoveTarget, OrderingKey, OutcomeKind, Priority, QueueId, REASON_DISK_DAMAGE,
+    REASON_TIME_TO_LIVE, Sequence, SubQueue, TakenIds, Timestamp,
 };
 
-use super::outcome::SettledMessage;
-use super::outcome::{Effects, LeaseEnd, Outcome};
-use super::publish::{KeyLanes, initial_state};
-use super::{Engine, Queue};
+use crate::engine::Engine;
+use crate::outcome::{Effects, LeaseEnd, Outcome, SettledMessage};
+use crate::publish::{KeyLanes, initial_state};
+use crate::queue::Queue;
 
 impl Engine {
     pub(super) fn delete_messages(
@@ -353,11 +353,20 @@ impl Engine {
                 }
                 continue;
             };
+            // A scheduled message must not run early. A backoff ends, because the attempts start anew.
+            let state = self.queues.get(&id).and_then(|queue| queue.delivery_state(sequence));
+            let scheduled_for = state.and_then(|state| match state.status {
+                DeliveryStatus::Delayed { until } if state.delay_cause() == Some(DelayCause::Scheduled) => {
+                    Some(until)
+                }
+                _ => None,
+            });
             if let Some(sub_queue) = self.take_for_move(id, kind, message, effects) {
                 // A dead-letter queue is rarely consumed, so lanes would only cost memory there.
                 let key_lanes = if kind == MoveKind::Dead { KeyLanes::Avoid } else { KeyLanes::Use };
                 let claim = target.content.envelope().and_then(|envelope| Some(envelope.id?.claim));
-                let location = self.store_moved(target, sub_queue.priority(), key_lanes, effects);
+                let location =
+                    self.store_moved(target, sub_queue.priority(), scheduled_for, key_lanes, effects);
                 if let Some(location) = location.filter(|_| claim == Some(IdClaim::DeadLetter)) {
                     self.link_dead_letter(id, sequence, location, effects);
                 }
@@ -382,7 +391,8 @@ impl Engine {
             let sub_queue = state.sub_queue;
             let is_allowed = match kind {
                 MoveKind::Dead => state.is_dead(),
-                MoveKind::Ready | MoveKind::Selected | MoveKind::Expired => state.is_ready(),
+                MoveKind::Ready | MoveKind::Expired => state.is_ready(),
+                MoveKind::Selected => state.lease().is_none(),
             };
             if is_allowed {
                 self.settle(id, sequence, outcome, effects);
@@ -406,12 +416,12 @@ impl Engine {
         Some(sub_queue)
     }
 
-    /// Stores a moved message. It keeps its priority unless the target queue is ordered.
+    /// Stores a moved message. It keeps its priority and its scheduled time unless the target queue is ordered.
     fn store_moved(
         &mut self,
         MoveTarget { queue: id, content }: MoveTarget,
         priority: Priority,
-
+        scheduled_for: Option<Timestamp>,
         key_lanes: KeyLanes,
         effects: &mut Effects,
     ) -> Option<Location> {
@@ -419,8 +429,10 @@ impl Engine {
         let queue = self.queues.get_mut(&id)?;
         let key = content.fairness_key().filter(|_| key_lanes == KeyLanes::Use && queue.has_key_lanes());
         let lane_key = key.and_then(|key| queue.choose_lane(priority, key, &mut BTreeSet::new()));
-        let ready_at = now.after(queue.settings().delay);
-        let state = lane_key.map(|key| initial_state(&content, priority, Some(key), ready_at, now));
+        let scheduled_for = scheduled_for.filter(|_| !queue.is_ordered());
+        let ready_at = now.after(queue.settings().delay).max(scheduled_for.unwrap_or(now));
+        let is_tracked = lane_key.is_some() || scheduled_for.is_some();
+        let state = is_tracked.then(|| initial_state(&content, priority, lane_key, ready_at, now));
         let sub_queue = state.as_ref().map_or_else(|| queue.sub_queue_for(priority), |state| state.sub_queue);
         let sub_queues = if sub_queue == SubQueue::default() { Vec::new() } else { vec![(0, sub_queue)] };
         let messages = vec![content.clone()];

@@ -19,9 +19,9 @@ use bbq_types::{
     Sequence, Timestamp,
 };
 
-use super::Engine;
-use super::outcome::{Effects, FailedAttempt, FailureKind, LeaseEnd, Outcome};
-use super::queue::QUEUE_DELAY_TIMER;
+use crate::engine::Engine;
+use crate::outcome::{Effects, FailedAttempt, FailureKind, LeaseEnd, Outcome};
+use crate::queue::QUEUE_DELAY_TIMER;
 
 /// Why a lease ends without an ack.
 #[derive(Clone, Copy, Debug)]
@@ -129,6 +129,7 @@ impl Engine {
         let Some(lease) = old.lease() else { return 0 };
         let ran_out = matches!(cause, RequeueCause::Expired | RequeueCause::TimedOut);
         let is_streamed = matches!(lease.lease_owner, LeaseOwner::Stream(_));
+        // A withdrawn or at-most-once message is removed instead of retried.
         if let Some(kind) = outcome_without_retry(&old) {
             // Revoking final leases would remove their messages too.
             let revokes = is_streamed && ran_out && !lease.is_final;
@@ -145,8 +146,10 @@ impl Engine {
         let now = self.record.now;
         let mut was_counted = cause.counts_as_attempt(&old);
         let mut wait_min = Duration(0);
+        // The circuit breaker decides whether the message or an outage caused the failure.
         if cause.may_be_outage() && queue.settings().circuit_breaker.is_some() {
             if let FailureCost::Wait(wait) = queue.record_failure(sequence, now, effects) {
+                // During an outage, the message waits without using up an attempt.
                 was_counted = false;
                 wait_min = wait;
             }
@@ -171,6 +174,7 @@ impl Engine {
             now,
             seed,
         );
+        // Dead messages and suspects have lanes of their own, whatever their fairness key.
         if let Some(key) = lease.fairness_key.filter(|_| !state.is_dead() && !state.is_suspect()) {
             state.lane_key = queue.choose_lane(state.sub_queue.priority(), key, &mut BTreeSet::new());
             self.dirty_queues.insert(id);
@@ -184,6 +188,7 @@ impl Engine {
         self.report_lease_end(id, sequence, &old, cause.lease_end(), effects);
         self.set_delivery_state(id, sequence, state, effects);
         if is_discarded {
+            // No attempt is left, and the queue keeps no dead letters.
             self.settle(id, sequence, OutcomeKind::Discarded, effects);
             effects.discarded.push(id);
         }
@@ -282,13 +287,16 @@ fn state_after(
     let attempts = old.attempt.0.saturating_sub(uncounted);
     let backoff = || settings.retry_backoff.map_or(Duration(0), |backoff| backoff.delay(attempts, seed));
     let retry_delay = match cause {
+        // The consumer chose the delay.
         RequeueCause::Nack(Retry::After(delay) | Retry::Snooze(delay), _) => Some(delay),
+        // The attempt failed or ran out of time, so the queue's backoff applies.
         RequeueCause::Nack(Retry::Backoff, _)
         | RequeueCause::Expired
         | RequeueCause::TimedOut
         | RequeueCause::Stall => Some(backoff()),
         // A lost machine delays nothing, but a message that keeps crashing consumers does so less often.
         RequeueCause::Crash | RequeueCause::CrashAlone => old.is_suspect().then(backoff),
+        // The message gets no retry, or came back without having failed.
         RequeueCause::Nack(Retry::Never | Retry::Unstarted, _)
         | RequeueCause::Unclaimed
         | RequeueCause::Returned => None,
@@ -300,9 +308,12 @@ fn state_after(
         reason: if reason.is_empty() { default.into() } else { reason.into() },
     };
     let status = match (cause, ready_at) {
+        // The consumer rejected the message for good.
         (RequeueCause::Nack(Retry::Never, reason), _) => dead(reason, REASON_NACK),
+        // The attempts are used up. A nack's reason takes precedence over the default.
         (RequeueCause::Nack(_, reason), _) if is_last_attempt => dead(reason, REASON_MAX_ATTEMPTS),
         _ if is_last_attempt => dead("", REASON_MAX_ATTEMPTS),
+        // The message will be delivered again, after its delay if it has one.
         (_, Some(until)) if until > now => DeliveryStatus::Delayed { until },
         _ => DeliveryStatus::Ready,
     };
@@ -310,6 +321,7 @@ fn state_after(
     let History { crashes: crashes_before, last_failure, is_retry: was_retry, .. } =
         old.history.as_deref().cloned().unwrap_or_default();
     let crashes = match cause {
+        // The consumer died or stalled while it held the message.
         RequeueCause::Crash | RequeueCause::CrashAlone | RequeueCause::Stall => {
             crashes_before.saturating_add(1)
         }

@@ -13,11 +13,12 @@ use bbq_types::{
     SessionId, StreamEnd,
 };
 
-use super::index::OwnerKey;
-use super::leases::{latest_lease, new_lease};
-use super::outcome::{Effects, Outcome, Resumed};
-use super::requeue::RequeueCause;
-use super::{Engine, Queue};
+use crate::engine::Engine;
+use crate::index::{OwnerKey, latest_lease};
+use crate::leases::new_lease;
+use crate::outcome::{Effects, Outcome, Resumed};
+use crate::queue::Queue;
+use crate::requeue::RequeueCause;
 
 impl Engine {
     /// Whether sessions of earlier epochs still hold leases.

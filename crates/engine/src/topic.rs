@@ -12,14 +12,14 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bbq_types::{
     BINDINGS_MAX, Binding, BindingKey, DirtyRecords, Fanout, PackedAttributes, QueueId, RoutingKey,
-    Timestamp, TopicCommand, TopicName,
+    Timestamp, TopicName,
 };
 
-use super::Engine;
-use super::boxed_map::BoxedMap;
-use super::memory::{PATTERN_NODE_BYTES, binding_bytes, topic_bytes};
-use super::outcome::{Outcome, TopicOutcome};
-use super::routing::{MatchedNodes, RoutingTrie};
+use crate::boxed_map::BoxedMap;
+use crate::memory::{PATTERN_NODE_BYTES, binding_bytes, topic_bytes};
+use crate::outcome::TopicOutcome;
+use crate::queue::Queue;
+use crate::routing::{MatchedNodes, RoutingTrie};
 
 /// Why messages could not be routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,9 +61,9 @@ pub struct Topic {
 /// All topics.
 #[derive(Debug, Default)]
 pub(super) struct Topics {
-    by_name: BTreeMap<TopicName, Topic>,
+    pub(super) by_name: BTreeMap<TopicName, Topic>,
     /// The bindings that refer to each queue.
-    bindings_by_queue: BTreeMap<QueueId, BTreeSet<BindingKey>>,
+    pub(super) bindings_by_queue: BTreeMap<QueueId, BTreeSet<BindingKey>>,
     /// The sum of [`Topic::memory_bytes`].
     memory_bytes: u64,
     dirty_topics: BTreeSet<TopicName>,
@@ -155,7 +155,7 @@ impl Topic {
 
     /// Assigns messages to queues. Consecutive messages for the same queue are combined into one range (a
     /// fan-out). Fails if the work exceeds the budget.
-    fn route(
+    pub(super) fn route(
         &self,
         key: &RoutingKey,
         messages: &[PackedAttributes],
@@ -216,7 +216,7 @@ impl Topics {
         Some((topic.clone(), self.by_name.get(topic)?.bindings.get(binding_id)?.clone()))
     }
 
-    fn insert(&mut self, (topic, binding_id): BindingKey, binding: Binding) {
+    pub(super) fn insert(&mut self, (topic, binding_id): BindingKey, binding: Binding) {
         let Some(target) = self.by_name.get_mut(&topic) else { return };
         let queue = binding.queue;
         self.memory_bytes -= target.memory_bytes();
@@ -240,7 +240,7 @@ impl Topics {
         self.dirty_bindings.insert(key.clone());
     }
 
-    fn create(&mut self, name: TopicName, now: Timestamp) -> TopicOutcome {
+    pub(super) fn create(&mut self, name: TopicName, now: Timestamp) -> TopicOutcome {
         if self.by_name.contains_key(&name) {
             return TopicOutcome::Unchanged;
         }
@@ -249,13 +249,13 @@ impl Topics {
         TopicOutcome::Done
     }
 
-    fn insert_topic(&mut self, name: TopicName, created_at: Timestamp) {
+    pub(super) fn insert_topic(&mut self, name: TopicName, created_at: Timestamp) {
         let topic = Topic::new(&name, created_at);
         self.memory_bytes += topic.memory_bytes();
         self.by_name.insert(name, topic);
     }
 
-    fn delete(&mut self, name: TopicName) -> TopicOutcome {
+    pub(super) fn delete(&mut self, name: TopicName) -> TopicOutcome {
         let Some(topic) = self.by_name.get(&name) else { return TopicOutcome::NoTopic };
         for binding_id in topic.bindings.keys().copied().collect::<Vec<_>>() {
             self.remove_binding(&(name.clone(), binding_id));
@@ -265,7 +265,7 @@ impl Topics {
         TopicOutcome::Done
     }
 
-    fn bind(&mut self, name: TopicName, binding: Binding) -> TopicOutcome {
+    pub(super) fn bind(&mut self, name: TopicName, binding: Binding) -> TopicOutcome {
         let Some(topic) = self.by_name.get(&name) else { return TopicOutcome::NoTopic };
         if topic.find(&binding).is_some() {
             return TopicOutcome::Unchanged;
@@ -279,7 +279,7 @@ impl Topics {
         TopicOutcome::Done
     }
 
-    fn unbind(&mut self, name: TopicName, binding: &Binding) -> TopicOutcome {
+    pub(super) fn unbind(&mut self, name: TopicName, binding: &Binding) -> TopicOutcome {
         let Some(topic) = self.by_name.get(&name) else { return TopicOutcome::NoTopic };
         let Some(binding_id) = topic.find(binding) else { return TopicOutcome::NoBinding };
         self.remove_binding(&(name, binding_id));
@@ -302,7 +302,7 @@ impl Topics {
         }
     }
 
-    pub(super) fn verify(&self, queues: &BoxedMap<QueueId, super::Queue>) {
+    pub(super) fn verify(&self, queues: &BoxedMap<QueueId, Queue>) {
         let memory_bytes = self.by_name.values().map(Topic::memory_bytes).sum::<u64>();
         assert_eq!(self.memory_bytes, memory_bytes, "wrong memory of topics");
         let mut bindings_by_queue: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
@@ -330,65 +330,5 @@ impl Topics {
 impl Hash for Topics {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.by_name.hash(state);
-    }
-}
-
-impl Engine {
-    /// Restores topics and bindings from a checkpoint.
-    #[must_use]
-    pub fn with_topics(
-        mut self,
-        topics: impl IntoIterator<Item = (TopicName, Timestamp)>,
-        bindings: impl IntoIterator<Item = (BindingKey, Binding)>,
-    ) -> Self {
-        topics.into_iter().for_each(|(name, at)| self.topics.insert_topic(name, at));
-        bindings.into_iter().for_each(|(key, binding)| self.topics.insert(key, binding));
-        self
-    }
-
-    #[must_use]
-    pub fn topic(&self, name: &TopicName) -> Option<&Topic> {
-        self.topics.by_name.get(name)
-    }
-
-    /// The topics whose name is `first` or sorts after it, in name order.
-    pub fn topics_from(&self, first: &str) -> impl Iterator<Item = (&TopicName, &Topic)> {
-        self.topics.by_name.range::<str, _>((std::ops::Bound::Included(first), std::ops::Bound::Unbounded))
-    }
-
-    /// Assigns messages to queues, given the attributes of each message. Subtracts the cost from `budget`.
-    ///
-    /// # Errors
-    /// The topic does not exist, or the cost exceeds the budget.
-    pub fn route(
-        &self,
-        topic: &TopicName,
-        key: &RoutingKey,
-        messages: &[PackedAttributes],
-        budget: &mut RouteBudget,
-    ) -> Result<Vec<Fanout>, RouteError> {
-        self.topic(topic).ok_or(RouteError::NoTopic)?.route(key, messages, budget)
-    }
-
-    /// The topic of each binding of `queue`, in name order.
-    pub fn topics_bound_to(&self, queue: QueueId) -> impl Iterator<Item = &TopicName> {
-        self.topics.bindings_by_queue.get(&queue).into_iter().flatten().map(|(topic, _)| topic)
-    }
-
-    pub(super) fn change_topic(&mut self, command: TopicCommand, now: Timestamp) -> Outcome {
-        let outcome = match command {
-            TopicCommand::Create(name) => self.topics.create(name, now),
-            TopicCommand::Delete(name) => self.topics.delete(name),
-            TopicCommand::Bind(name, binding) => {
-                let queue = self.queues.get(&binding.queue);
-                if queue.is_some_and(|queue| queue.record().name.namespace() == name.namespace()) {
-                    self.topics.bind(name, binding)
-                } else {
-                    TopicOutcome::NoQueue
-                }
-            }
-            TopicCommand::Unbind(name, binding) => self.topics.unbind(name, &binding),
-        };
-        Outcome::Topic(outcome)
     }
 }

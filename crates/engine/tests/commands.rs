@@ -1,4 +1,4 @@
-//! What the engine does with commands that no client can cause at will: invalid or outdated ones, and single
+//! Tests of commands that no client can cause at will: invalid or outdated ones, and single
 //! steps of long operations. The broker's scripts cover what a client can see.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
@@ -37,7 +37,7 @@ struct Fixture {
     engine: Engine,
     effects: Effects,
     now: Timestamp,
-    /// What was last published.
+    /// The content of the last publish.
     content: Content,
 }
 

@@ -11,7 +11,10 @@ use bytes::Bytes;
 use h3::error::Code;
 use h3::quic::{self, ConnectionErrorIncoming, RecvStream as _, StreamErrorIncoming, StreamId};
 
-use crate::{FrameGuard, RequestStream, StreamFailure, close};
+use crate::close::close;
+use crate::failure::StreamFailure;
+use crate::guard::FrameGuard;
+use crate::stream::RequestStream;
 
 /// The QUIC connection for h3's client or server.
 pub struct Connection {

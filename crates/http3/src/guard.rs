@@ -14,7 +14,7 @@ use h3::error::Code;
 use h3::proto::varint::VarInt;
 use h3::quic::StreamErrorIncoming;
 
-use crate::StreamFailure;
+use crate::failure::StreamFailure;
 
 const DATA: u64 = 0x00;
 /// CANCEL_PUSH, PUSH_PROMISE, GOAWAY and MAX_PUSH_ID, whose payloads begin with an id.

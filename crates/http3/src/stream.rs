@@ -13,7 +13,9 @@ use bytes::{Buf as _, Bytes};
 use h3::error::Code;
 use h3::quic::{self, StreamErrorIncoming, StreamId, WriteBuf};
 
-use crate::{FrameGuard, StreamFailure, quic_code};
+use crate::close::quic_code;
+use crate::failure::StreamFailure;
+use crate::guard::FrameGuard;
 
 /// How much of a frame is copied for one write. h3 only lends its bytes, and quinn must own them.
 const WRITE_BYTES_MAX: usize = 64 << 10;

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bbq_types::remaining_share;
 
-use super::ShareExhausted;
+use crate::semaphore::ShareExhausted;
 
 /// A table of slots for occupants `T` of owners `K`. Clones share the table.
 #[derive(Debug)]

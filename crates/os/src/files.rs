@@ -3,8 +3,8 @@
 //! A file that another user can write could send a client, with its token, to a malicious server, or make the
 //! server accept that user's certificates.
 //!
-//! Invariant: a new file appears complete or not at all. It is never an existing file or the target of a
-//! symbolic link, so nobody else can have it open.
+//! Invariant: a new file appears complete or not at all. Writes go to a fresh temporary file, never through a
+//! symbolic link or into an existing file that another process may have open.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata, Permissions};
@@ -93,13 +93,14 @@ impl User {
         owner: u32,
         directory: Option<Inode>,
     ) -> Result<(), UntrustedFile> {
-        let is_open =
+        let allows_planting =
             |directory: Inode| directory.mode & OTHERS_WRITE_BIT != 0 && directory.owner.uid != owner;
         if [self.uid, 0].contains(&owner) {
             Ok(())
         } else if origin == Origin::DefaultPath {
             Err(UntrustedFile::OtherOwner { path: path.to_owned(), owner })
-        } else if directory.is_some_and(is_open) {
+        } else if directory.is_some_and(allows_planting) {
+            // The directory is world-writable, like /tmp, and does not belong to the file's owner.
             Err(UntrustedFile::Planted { path: path.to_owned(), owner })
         } else {
             Ok(())

@@ -1,4 +1,4 @@
-//! The replicated cluster configuration: members, certificate authority and invitations.
+//! The replicated cluster configuration: members and certificate authority.
 //!
 //! A [`ConfChange`] is a log entry whose first byte is a tag. It takes effect when the entry is committed,
 //! as in raft-rs and etcd. (In §6 of the Raft paper, it takes effect when it is appended.) Each node stores
@@ -10,12 +10,10 @@ use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeV2, ConfState};
 
-use super::log::MEMBERS_TAG;
+use super::entry::MEMBERS_TAG;
 
 /// First byte of an entry that replaces the certificate authority.
 const CA_TAG: u8 = 5;
-/// First byte of an entry that holds an [`InvitationChange`].
-const INVITATIONS_TAG: u8 = 6;
 
 /// All replicated state other than the engine's.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -47,9 +45,6 @@ pub struct ClusterConfig {
     /// The certificate authority that clients trust, with its private key, as PEM. Must not be logged.
     #[prost(bytes = "bytes", tag = "14")]
     pub ca: Bytes,
-    /// The join tokens that are neither used nor revoked. Some may have expired.
-    #[prost(message, repeated, tag = "15")]
-    pub invitations: Vec<Invitation>,
 }
 
 /// A member of the cluster.
@@ -64,34 +59,6 @@ pub struct Node {
     /// The Ed25519 public key by which the other nodes authenticate it.
     #[prost(bytes = "vec", tag = "3")]
     pub public_key: Vec<u8>,
-}
-
-/// The cluster's record of a join token.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Invitation {
-    /// The id that is reserved for the new node.
-    #[prost(uint64, tag = "1")]
-    pub node: u64,
-    /// The Ed25519 public key of the token's secret. It verifies a join, but cannot make one.
-    #[prost(bytes = "vec", tag = "2")]
-    pub public_key: Vec<u8>,
-    /// When the token expires, in milliseconds since the Unix epoch.
-    #[prost(uint64, tag = "3")]
-    pub expires_at_ms: u64,
-    /// The ID of the access token that created it, without which it is void. Empty for a JWT.
-    #[prost(string, tag = "4")]
-    pub created_by: String,
-}
-
-/// A change to [`ClusterConfig::invitations`].
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct InvitationChange {
-    /// A new invitation. It is ignored if its node id has been given out in the meantime.
-    #[prost(message, optional, tag = "1")]
-    pub add: Option<Invitation>,
-    /// The node ids of the invitations to delete.
-    #[prost(uint64, repeated, tag = "2")]
-    pub delete: Vec<u64>,
 }
 
 /// The member list after a membership change. Travels in the change's `context`.
@@ -145,12 +112,8 @@ pub enum ConfChange {
     /// majority has every entry that the node may have acknowledged, and refuses any candidate that the node
     /// may have voted for.
     Reset(Node),
-    /// Adds an invited node as a learner, and deletes its invitation.
-    Join(Node),
     /// Gives a member a new address, and keeps its role.
     Address(Node),
-    /// Creates or deletes invitations.
-    Invitations(InvitationChange),
     /// Replaces [`ClusterConfig::ca`].
     Ca(Bytes),
 }
@@ -189,18 +152,7 @@ impl ClusterConfig {
         (self.voters_outgoing, self.learners_next) =
             (conf_state.voters_outgoing.clone(), conf_state.learners_next.clone());
         if let Some(MemberList { nodes, next_node_id, .. }) = nodes {
-            self.invitations.retain(|invitation| nodes.iter().all(|node| node.id != invitation.node));
-            // An invitation may have reserved a higher id after this change was proposed.
-            (self.nodes, self.next_node_id) = (nodes, next_node_id.max(self.next_node_id));
-        }
-    }
-
-    /// Applies a committed change of the invitations.
-    pub(super) fn apply_invitations(&mut self, InvitationChange { add, delete }: InvitationChange) {
-        self.invitations.retain(|invitation| !delete.contains(&invitation.node));
-        if let Some(invitation) = add.filter(|invitation| invitation.node >= self.next_node_id) {
-            self.next_node_id = invitation.node.saturating_add(1);
-            self.invitations.push(invitation);
+            (self.nodes, self.next_node_id) = (nodes, next_node_id);
         }
     }
 }
@@ -210,9 +162,8 @@ impl ConfChange {
     /// older than the previous membership change.
     pub(super) fn is_outdated(&self, config: &ClusterConfig) -> bool {
         match self {
-            Self::Join(node) => config.invitations.iter().all(|invitation| invitation.node != node.id),
             Self::Reset(node) | Self::Address(node) => config.address(node.id).is_none(),
-            _ => false,
+            Self::Members(_) | Self::Ca(_) => false,
         }
     }
 
@@ -221,17 +172,12 @@ impl ConfChange {
     /// ```text
     /// | 2 u8 | WireConfChange as protobuf, or nothing to end joint consensus |
     /// | 5 u8 | the certificate authority as PEM |
-    /// | 6 u8 | InvitationChange as protobuf |
     /// ```
     pub(super) fn encode_payload(&self, config: &ClusterConfig) -> Bytes {
         let (tag, bytes) = match self {
             Self::Members(changes) if changes.is_empty() => (MEMBERS_TAG, Vec::new()),
             Self::Members(changes) => (MEMBERS_TAG, encode_members(config, changes, 0)),
             Self::Ca(ca) => (CA_TAG, ca.to_vec()),
-            Self::Invitations(change) => (INVITATIONS_TAG, change.encode_to_vec()),
-            Self::Join(node) => {
-                (MEMBERS_TAG, encode_members(config, &[(node.clone(), Some(Role::Learner))], 0))
-            }
             Self::Address(node) => {
                 let role = if config.voters.contains(&node.id) { Role::Voter } else { Role::Learner };
                 (MEMBERS_TAG, encode_members(config, &[(node.clone(), Some(role))], 0))
@@ -300,9 +246,4 @@ pub(super) fn decode_members(data: &Bytes) -> io::Result<(Vec<ConfChangeV2>, Opt
 /// The new certificate authority, if `payload` is such an entry.
 pub(super) fn decode_ca(payload: &Bytes) -> Option<Bytes> {
     payload.strip_prefix(&[CA_TAG]).map(Bytes::copy_from_slice)
-}
-
-/// The change of the invitations, if `payload` is such an entry.
-pub(super) fn decode_invitations(payload: &Bytes) -> Option<InvitationChange> {
-    InvitationChange::decode(payload.strip_prefix(&[INVITATIONS_TAG])?).ok()
 }

@@ -12,9 +12,9 @@ use prost::Message as _;
 use raft::RawNode;
 use raft::eraftpb::{Entry, EntryType};
 
-use super::config::{decode_ca, decode_invitations, decode_members};
+use super::config::{ClusterConfig, Node, decode_ca, decode_members};
+use super::error::RaftError;
 use super::log::Log;
-use super::{ClusterConfig, Node, RaftError};
 
 pub(super) struct ConfigStore {
     pub(super) config: ClusterConfig,
@@ -53,8 +53,6 @@ impl ConfigStore {
                 if let Err(error) = self.apply_members(entry, raft) {
                     tracing::error!(entry = entry.index, %error, "skipping an invalid membership change");
                 }
-            } else if let Some(change) = decode_invitations(&entry.data) {
-                self.config.apply_invitations(change);
             } else if let Some(ca) = decode_ca(&entry.data) {
                 self.config.ca = ca;
             } else {
@@ -77,12 +75,11 @@ impl ConfigStore {
 }
 
 /// Rewrites the stored configuration so that `node` is the only member of the new cluster `cluster_id`, like
-/// etcd's `--force-new-cluster`. Every entry in the journal then counts as committed, and a lost tail is
-/// accepted.
+/// etcd's `--force-new-cluster`. Every entry in the journal then counts as committed.
 ///
 /// # Errors
 /// If the journal has no stored configuration, or on an I/O error.
-pub fn force_new_cluster(journal: &mut Journal, cluster_id: u64, node: Node) -> io::Result<()> {
+pub fn force_new_cluster(journal: &Journal, cluster_id: u64, node: Node) -> io::Result<()> {
     let reader = journal.reader();
     let (mut file, stored) = reader.open_cluster_config()?;
     let missing = || io::Error::new(io::ErrorKind::NotFound, "the cluster configuration is missing");
@@ -102,6 +99,5 @@ pub fn force_new_cluster(journal: &mut Journal, cluster_id: u64, node: Node) -> 
         }
     }
     file.write(&config.encode_to_vec())?;
-    journal.clear_doubt();
     Ok(())
 }

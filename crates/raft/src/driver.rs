@@ -20,10 +20,12 @@ use super::clocks::{AgreedClock, PeerClocks, system_time_us};
 use super::stall::{DiskHealth, DiskProgress, StallDetector};
 use super::status::{self, ClusterStatus};
 use super::voters::{self, PeerDiskSpace, best_transferee};
+use crate::config::{ClusterConfig, ConfChange};
+use crate::error::{ProposeError, RaftError};
+use crate::message::RaftMessage;
+use crate::node::{RaftNode, RaftOptions};
+use crate::peers::SyncState;
 use crate::replica::Replica;
-use crate::{
-    ClusterConfig, ConfChange, ProposeError, RaftError, RaftMessage, RaftNode, RaftOptions, SyncState,
-};
 
 /// The length of a Raft tick. The leader sends a heartbeat on every tick.
 const TICK: Duration = Duration::from_millis(100);
@@ -300,9 +302,12 @@ impl RaftDriver {
     }
 
     pub fn on_command(&mut self, replica: &mut Replica, command: NodeCommand) {
+        // `self.node` is `None` on a standalone server.
         match (command, &mut self.node) {
             (NodeCommand::Stop, _) => self.is_stopping = true,
             (NodeCommand::Bootstrap(options, reply), None) => {
+                // The server becomes a cluster. It was alone so far, so all its durable entries are
+                // committed.
                 let durable_index = replica.journal.durable_index();
                 let created = RaftNode::new(options, replica, durable_index);
                 let result = created.map(|node| self.enable_raft(node)).map_err(|error| error.to_string());
@@ -313,6 +318,7 @@ impl RaftDriver {
                 _ = reply.send(Err("this node is already in a cluster".into()));
             }
             (NodeCommand::ProposeConfChange(change, reply), Some(node)) => match node.propose(&change) {
+                // The reply waits until the fate of the entry is known.
                 Ok(id) => self.pending_proposals.push((id, reply)),
                 Err(error) => _ = reply.send(Err(error)),
             },

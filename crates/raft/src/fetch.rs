@@ -11,8 +11,8 @@ use bbq_store::{CatchUpReader, EntryBatch, JournalReader, OpenError};
 use bbq_types::LogId;
 use raft::eraftpb::Entry;
 
-use super::RaftError;
-use super::log::to_raft_entry;
+use super::entry::to_raft_entry;
+use super::error::RaftError;
 use super::replica::RecoveryError;
 use super::worker::{Spawner, Worker};
 

@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 use bbq_types::MemoryBudget;
 use raft::{Progress, ProgressState, Raft, StateRole, Storage};
 
-use super::RaftMessage;
+use super::message::RaftMessage;
 
 /// The maximum number of unacknowledged append messages per follower.
 pub(super) const INFLIGHT_APPENDS_MAX: usize = 16;

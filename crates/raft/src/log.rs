@@ -15,17 +15,15 @@ use std::io;
 use bbq_store::{Journal, Vote};
 use bbq_types::LogId;
 use bytes::Bytes;
-use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
+use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
+use super::entry::{entry_id, is_config_change, to_raft_entry};
+use super::error::RaftError;
 use super::fetch::{Fetcher, read_error};
+use super::flow::ReplicationLimits;
+use super::replica::RecoveryError;
 use super::worker::Spawner;
-use super::{RaftError, ReplicationLimits};
-
-/// First byte of a journal entry that holds commands.
-const COMMANDS_TAG: u8 = 1;
-/// First byte of a journal entry that changes the membership.
-pub(super) const MEMBERS_TAG: u8 = 2;
 
 /// The memory around a cached payload: its record header or the rest of its message, and its allocation.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
@@ -49,36 +47,6 @@ pub(super) struct Log {
     pub(super) conf_state: ConfState,
 }
 
-/// Converts a journal record to a raft-rs entry.
-pub(super) fn to_raft_entry(LogId { term, index }: LogId, payload: &Bytes) -> Entry {
-    let mut entry = Entry { term, index, ..Entry::default() };
-    if payload.first() == Some(&MEMBERS_TAG) {
-        entry.set_entry_type(EntryType::EntryConfChangeV2);
-        entry.data = payload.slice(1..);
-    } else {
-        entry.data = payload.clone();
-    }
-    entry
-}
-
-/// The journal payload for `entry`: the inverse of [`to_raft_entry`].
-pub(super) fn to_journal_payload(entry: &Entry) -> Bytes {
-    if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
-        [&[MEMBERS_TAG], &entry.data[..]].concat().into()
-    } else {
-        entry.data.clone()
-    }
-}
-
-pub(super) fn entry_id(entry: &Entry) -> LogId {
-    LogId { term: entry.term, index: entry.index }
-}
-
-fn is_config_change(entry: &Entry) -> bool {
-    entry.get_entry_type() == EntryType::EntryConfChangeV2
-        || entry.data.first().is_some_and(|tag| *tag != COMMANDS_TAG)
-}
-
 fn memory_size(entry: &Entry) -> usize {
     size_of::<Entry>() + ENTRY_OVERHEAD_BYTES + entry.data.len()
 }
@@ -97,7 +65,7 @@ fn take_entries<'a>(entries: impl Iterator<Item = &'a Entry>, until: u64, max_by
 fn read_changes(journal: &Journal, committed: u64) -> std::result::Result<BTreeMap<u64, Entry>, RaftError> {
     let mut changes = BTreeMap::new();
     if committed < journal.durable_index() {
-        let records = journal.read(committed + 1).map_err(super::RecoveryError::Journal)?;
+        let records = journal.read(committed + 1).map_err(RecoveryError::Journal)?;
         for record in records {
             let (id, payload) = record.map_err(read_error)?;
             changes
@@ -314,6 +282,7 @@ mod tests {
     use bbq_store::{NotifyOn, Opened, StoreOptions};
 
     use super::*;
+    use crate::entry::{COMMANDS_TAG, MEMBERS_TAG};
 
     const ENTRIES: u64 = 400;
     const ENTRY_BYTES: usize = 64 << 10;

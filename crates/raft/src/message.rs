@@ -10,7 +10,8 @@ use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use raft::eraftpb::{ConfState, Message, MessageType};
 
-use super::{DiskHealth, log};
+use super::entry;
+use super::stall::DiskHealth;
 
 /// The version of a node's binary. The default, all zeros, means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,25 +73,8 @@ pub struct RaftMessage {
     leader_time: Timestamp,
     /// The sender's wall clock, in milliseconds since the Unix epoch.
     pub(super) wall_ms: Option<u64>,
-    /// If set, `message` holds only the sender, the recipient and the sender's term, and is not for raft-rs.
-    pub(super) probe: Option<Probe>,
-}
-
-/// Asks a peer where its log ends, or answers that. See [`Abstention`](super::abstention::Abstention).
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(super) struct Probe {
-    /// Chosen by the node that asks, and repeated in the response.
-    #[prost(uint64, tag = "1")]
-    pub(super) nonce: u64,
-    #[prost(bool, tag = "2")]
-    pub(super) is_response: bool,
-    #[prost(uint64, tag = "3")]
-    pub(super) last_term: u64,
-    #[prost(uint64, tag = "4")]
-    pub(super) last_index: u64,
-    /// In a leader's response, the last index that the asking node has acknowledged to it.
-    #[prost(uint64, optional, tag = "5")]
-    pub(super) match_index: Option<u64>,
+    /// If set, `message` holds only the sender and the recipient, and is not for raft-rs.
+    pub(super) is_ping: bool,
 }
 
 /// The encoding of a [`RaftMessage`]. Tags 1 to 14 hold fields of the raft-rs `Message`.
@@ -128,8 +112,8 @@ struct WireMessage {
     priority: i64,
     #[prost(uint64, tag = "15")]
     leader_time: u64,
-    #[prost(message, optional, tag = "30")]
-    probe: Option<Probe>,
+    #[prost(bool, tag = "16")]
+    is_ping: bool,
     #[prost(bool, tag = "17")]
     disk_low: bool,
     #[prost(uint64, tag = "18")]
@@ -172,12 +156,12 @@ struct WireSnapshot {
 
 impl RaftMessage {
     pub(super) fn new(message: Message, report: NodeReport) -> Self {
-        Self { message, report, leader_time: Timestamp::default(), wall_ms: None, probe: None }
+        Self { message, report, leader_time: Timestamp::default(), wall_ms: None, is_ping: false }
     }
 
-    /// A probe or its response. `header` gives the sender, the recipient and the term.
-    pub(super) fn probe(header: Message, probe: Probe, report: NodeReport) -> Self {
-        Self { probe: Some(probe), ..Self::new(header, report) }
+    /// A message that only shows that node `from` is up.
+    pub(super) fn ping(from: u64, to: u64, report: NodeReport) -> Self {
+        Self { is_ping: true, ..Self::new(Message { to, from, ..Message::default() }, report) }
     }
 
     /// A local notification that node `from` closed its connection, usually because its process exited.
@@ -223,7 +207,7 @@ impl RaftMessage {
     /// the follower rejects them and the leader sends the entries again.
     #[must_use]
     pub fn is_append(&self) -> bool {
-        self.probe.is_none() && self.message.get_msg_type() == MessageType::MsgAppend
+        self.message.get_msg_type() == MessageType::MsgAppend
     }
 
     /// The total size of the message's log entries.
@@ -278,9 +262,10 @@ impl RaftMessage {
             ..
         } = self.message;
         let to_wire_entry = |entry| {
-            let LogId { term, index } = log::entry_id(entry);
-            WireEntry { term, index, payload: log::to_journal_payload(entry) }
+            let LogId { term, index } = entry::entry_id(entry);
+            WireEntry { term, index, payload: entry::to_journal_payload(entry) }
         };
+        // Only the metadata is sent. The follower downloads the snapshot's data separately.
         let snapshot = (self.message.get_msg_type() == MessageType::MsgSnapshot).then(|| {
             let metadata = self.message.get_snapshot().get_metadata();
             let conf_state = metadata.get_conf_state();
@@ -304,7 +289,7 @@ impl RaftMessage {
             context: self.message.context.clone(),
             priority,
             leader_time: self.leader_time.0,
-            probe: self.probe,
+            is_ping: self.is_ping,
             disk_low: self.report.disk_low,
             disk_free: self.report.disk_free,
             disk_health: self.report.disk_health as u32,
@@ -321,7 +306,7 @@ impl RaftMessage {
     pub fn decode(bytes: Bytes) -> Option<Self> {
         let wire = WireMessage::decode(bytes).ok()?;
         let mut message = Message::default();
-        if wire.probe.is_none() {
+        if !wire.is_ping {
             message.set_msg_type(peer_message_type(wire.kind)?);
         }
         (message.to, message.from, message.term) = (wire.to, wire.from, wire.term);
@@ -330,7 +315,7 @@ impl RaftMessage {
         (message.reject, message.reject_hint) = (wire.reject, wire.reject_hint);
         (message.context, message.priority) = (wire.context, wire.priority);
         let from_wire_entry =
-            |WireEntry { term, index, payload }| log::to_raft_entry(LogId { term, index }, &payload);
+            |WireEntry { term, index, payload }| entry::to_raft_entry(LogId { term, index }, &payload);
         message.entries = wire.entries.into_iter().map(from_wire_entry).collect::<Vec<_>>().into();
         if let Some(WireSnapshot { term, index, voters, learners }) = wire.snapshot {
             let metadata = message.mut_snapshot().mut_metadata();
@@ -350,13 +335,13 @@ impl RaftMessage {
             message_bytes: wire.message_bytes,
             is_established: wire.is_established,
         };
-        let is_valid = wire.probe.is_some() || is_well_formed(&message);
+        let is_valid = wire.is_ping || is_well_formed(&message);
         is_valid.then_some(Self {
             message,
             report,
             leader_time: Timestamp(wire.leader_time),
             wall_ms: wire.wall_ms,
-            probe: wire.probe,
+            is_ping: wire.is_ping,
         })
     }
 }
@@ -369,7 +354,7 @@ fn is_well_formed(message: &Message) -> bool {
         _ if message.term == 0 => false,
         MessageType::MsgAppend => {
             let previous = LogId { term: message.log_term, index: message.index };
-            let last = message.entries.iter().map(log::entry_id).try_fold(previous, |previous, id| {
+            let last = message.entries.iter().map(entry::entry_id).try_fold(previous, |previous, id| {
                 (id.term >= previous.term && Some(id.index) == previous.index.checked_add(1)).then_some(id)
             });
             last.is_some_and(|last| last.term <= message.term)
@@ -480,7 +465,7 @@ mod tests {
         let mut message = Message { term: 2, index: 6, ..Message::default() };
         message.set_msg_type(MessageType::MsgAppend);
         for (index, payload) in (7..).zip(&payloads) {
-            message.entries.push(log::to_raft_entry(LogId { term: 2, index }, payload));
+            message.entries.push(entry::to_raft_entry(LogId { term: 2, index }, payload));
         }
         let parts = RaftMessage::new(message.clone(), NodeReport::default()).encode_in_parts();
         assert_eq!(parts[1].as_ptr(), payloads[1].as_ptr());

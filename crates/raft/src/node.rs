@@ -16,27 +16,41 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
 use tokio::sync::Notify;
 
-use super::abstention::{Abstention, PROBE_TICKS};
+use super::config::{ClusterConfig, ConfChange, Node, Role};
 use super::config_store::ConfigStore;
 use super::election::{ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
+use super::entry;
+use super::error::{ProposeError, RaftError};
 use super::flow::{INFLIGHT_APPENDS_MAX, ReplicationLimits, SendWindows, send_appends};
-use super::log::{self, Log};
+use super::log::Log;
 use super::logger;
-use super::message::{NodeReport, Probe, RaftMessage, Version};
-use super::peers::{PeerTracker, SyncState, UNREACHABLE_TICKS, UNREACHABLE_TICKS_NOT_LEADER};
+use super::message::{NodeReport, RaftMessage, Version};
+use super::peers::{PeerTracker, RecentCommits, SyncState, UNREACHABLE_TICKS, UNREACHABLE_TICKS_NOT_LEADER};
 use super::pending::{ApplyQueue, OutgoingMessages};
+use super::stall::DiskHealth;
 use super::state_writer::StateWriter;
-use super::voters::{RecentCommits, promotable_learners};
 use super::worker::Spawner;
-use super::{ClusterConfig, ConfChange, DiskHealth, ProposeError, RaftError, RaftOptions};
 use crate::replica::Replica;
 
 /// The interval between the leader's heartbeats.
 const HEARTBEAT_TICKS: usize = 1;
+/// The interval between the pings of a node that has no leader.
+const PING_TICKS: u64 = 3;
 /// The size limit of one append message.
 const APPEND_BYTES_MAX: u64 = 256 << 10;
 /// A state with fewer bytes of messages is not what fills a disk.
 const GAIN_BYTES_MIN: u64 = 1 << 20;
+
+/// The parameters of a [`RaftNode`].
+#[derive(Clone, Debug)]
+pub struct RaftOptions {
+    /// This node's id, starting at 1.
+    pub id: u64,
+    /// The configuration to use if none is stored yet.
+    pub initial_config: ClusterConfig,
+    /// Seeds the randomized election timeout. The seed must differ between nodes.
+    pub seed: u64,
+}
 
 /// A member of a Raft cluster.
 ///
@@ -50,13 +64,11 @@ pub struct RaftNode {
     recent_commits: RecentCommits,
     config_store: ConfigStore,
     peers: PeerTracker,
-    /// Set while this node's journal may have lost its tail.
-    abstention: Option<Abstention>,
     /// Nodes that were elected although they lack an entry that this node has committed, each with this node's
     /// commit index at that time. See [`Self::is_from_rival`].
     rivals: BTreeMap<u64, u64>,
-    /// Probes and their responses that wait for `take_messages`.
-    probes: Vec<RaftMessage>,
+    /// Pings that wait for `take_messages`.
+    pings: Vec<RaftMessage>,
     /// The commit index that the journal had recorded before this start.
     recorded_commit_index: u64,
     /// Whether a tick has passed since the commit index was last recorded.
@@ -111,9 +123,6 @@ impl RaftNode {
             check_quorum: true,
             ..Config::default()
         };
-        let doubtful_tail = replica.journal.doubtful_tail();
-        let last = replica.last_id();
-        let lost_entries = doubtful_tail.filter(|floor| *floor > last);
         let mut node = Self {
             raft: RawNode::new(&config, log, &logger::to_tracing())?,
             state_writer: StateWriter::start(&spawner, vote_file, config_file)?,
@@ -121,16 +130,10 @@ impl RaftNode {
             recent_commits: RecentCommits::default(),
             config_store,
             peers: PeerTracker::new(),
-            abstention: doubtful_tail.map(|floor| Abstention::new(floor, seed)),
             rivals: BTreeMap::new(),
-            probes: Vec::new(),
+            pings: Vec::new(),
             has_ticked: false,
-            // After a loss, entries from before a truncation may have reappeared.
-            recorded_commit_index: if lost_entries.is_some() {
-                0
-            } else {
-                replica.journal.recorded_commit_index()
-            },
+            recorded_commit_index: replica.journal.recorded_commit_index(),
             fatal_error: None,
             report: NodeReport { version: Version::current(), ..NodeReport::default() },
             election: ElectionTimeout::new(seed),
@@ -141,9 +144,6 @@ impl RaftNode {
             confirmed_read_id: 0,
         };
         if node.config().voters == [id] {
-            if let Some(floor) = lost_entries {
-                return Err(RaftError::LostEntries { acknowledged: floor.index, last: last.index });
-            }
             // The only voter need not wait for an election timeout.
             node.raft.campaign()?;
         }
@@ -162,126 +162,67 @@ impl RaftNode {
             self.election.tick(&mut self.raft);
         }
         if self.term_if_leader().is_some() && !waits_for_disk {
-            let change = if self.config().is_joint() { Some(Vec::new()) } else { promotable_learners(self) };
+            let change = if self.config().is_joint() { Some(Vec::new()) } else { self.promotable_learners() };
             // A rejected proposal is retried on the next tick.
             _ = change.map(|change| self.propose(&ConfChange::Members(change)));
         }
-        let probe = match &self.abstention {
-            Some(abstention) => Some(Probe { nonce: abstention.nonce(), ..Probe::default() }),
-            // A response that nobody has asked for only shows that this node is up. Without it, a node that
-            // does not campaign would be reported as unreachable.
-            None => self.leader().is_none().then(|| Probe { is_response: true, ..Probe::default() }),
-        };
-        if let Some(probe) = probe.filter(|_| self.peers.ticks() % PROBE_TICKS == 1) {
+        if self.leader().is_none() && self.peers.ticks() % PING_TICKS == 1 {
+            // Otherwise a node that does not campaign, such as a learner, would be reported as unreachable.
             let peers = self.config().nodes.iter().map(|node| node.id).filter(|node| *node != self.id());
-            let probes: Vec<_> = peers.map(|to| self.probe(to, probe)).collect();
-            self.probes.extend(probes);
+            self.pings = peers.map(|to| RaftMessage::ping(self.id(), to, self.report)).collect();
         }
     }
 
-    fn probe(&self, to: u64, probe: Probe) -> RaftMessage {
-        let header = Message { to, from: self.id(), term: self.raft.raft.term, ..Message::default() };
-        RaftMessage::probe(header, probe, self.report)
-    }
-
-    /// Answers a peer's probe, or takes note of the response to this node's.
-    fn on_probe(&mut self, Message { from, term, .. }: Message, probe: Probe) {
-        let own_last = self.last_id();
-        if !probe.is_response {
-            self.peers.on_probe(from);
-            let match_index = self.progress(from).map(|(matched, _)| matched);
-            let response = Probe {
-                is_response: true,
-                last_term: own_last.term,
-                last_index: own_last.index,
-                match_index,
-                ..probe
-            };
-            return self.probes.push(self.probe(from, response));
-        }
-        let Some(abstention) = self.abstention.as_mut().filter(|own| own.nonce() == probe.nonce) else {
-            return;
+    /// The caught-up learners to promote, chosen so that the number of voters stays odd. Two voters are less
+    /// available than one, because both must be up.
+    fn promotable_learners(&self) -> Option<Vec<(Node, Option<Role>)>> {
+        let config = self.config();
+        // The learner must have the entry that made it a learner. An acknowledgement from before it lost its data
+        // cannot reach that far.
+        let is_caught_up = |node: &&Node| {
+            config.learners.contains(&node.id)
+                && !self.is_catching_up(node.id)
+                && !self.is_disk_stalled(node.id)
+                && self
+                    .progress(node.id)
+                    .is_some_and(|(matched, reachable)| reachable && matched >= config.index)
         };
-        let last = LogId { term: probe.last_term, index: probe.last_index };
-        abstention.on_peer_log(from, last);
-        match probe.match_index.filter(|_| term >= self.raft.raft.term) {
-            // This leader would never send the lost entries again.
-            Some(acknowledged) if acknowledged > own_last.index => {
-                self.fatal_error = Some(RaftError::LostEntries { acknowledged, last: own_last.index });
-            }
-            Some(_) => abstention.on_leader_log(term, last),
-            None => {}
+        let mut caught_up: Vec<_> = config.nodes.iter().filter(is_caught_up).cloned().collect();
+        if (config.voters.len() + caught_up.len()).is_multiple_of(2) {
+            caught_up.pop();
         }
-    }
-
-    fn last_id(&self) -> LogId {
-        let log = &self.raft.raft.raft_log;
-        LogId { term: log.last_term(), index: log.last_index() }
-    }
-
-    /// Whether this node may help to elect a candidate, possibly itself, whose log ends at `candidate`.
-    fn may_elect(&self, candidate: LogId) -> bool {
-        let ClusterConfig { voters, voters_outgoing, .. } = self.config();
-        let other_voters = voters.iter().chain(voters_outgoing).copied().filter(|voter| *voter != self.id());
-        self.abstention.as_ref().is_none_or(|abstention| abstention.allows(candidate, other_voters))
-    }
-
-    /// Ends the abstention once this node has every committed entry that it may have lost.
-    fn end_abstention_if_caught_up(&mut self, replica: &mut Replica) {
-        let Some(abstention) = &self.abstention else { return };
-        let log = &self.raft.raft.raft_log;
-        let has_target = abstention.target().is_some_and(|LogId { term, index }| {
-            replica.journal.durable_index() >= index
-                && (log.committed >= index || log.match_term(index, term))
-        });
-        if has_target || self.next_log_id(replica).is_some() {
-            tracing::info!("this node has all committed entries, and takes part in elections again");
-            self.abstention = None;
-            replica.journal.clear_doubt();
-        }
-    }
-
-    /// Whether `node`, which may be this node, abstains from elections because of a doubtful journal.
-    #[must_use]
-    pub fn is_abstaining(&self, node: u64) -> bool {
-        if node == self.id() { self.abstention.is_some() } else { self.peers.is_abstaining(node) }
+        (!caught_up.is_empty()).then(|| caught_up.into_iter().map(|node| (node, Some(Role::Voter))).collect())
     }
 
     /// Handles a message from another node. Call [`RaftNode::advance`] afterwards.
-    pub fn step(&mut self, RaftMessage { message, report, probe, .. }: RaftMessage) {
+    pub fn step(&mut self, RaftMessage { message, report, is_ping, .. }: RaftMessage) {
         if self.fatal_error.is_some() {
             return;
         }
-        if let Some(probe) = probe {
-            self.peers.on_message(message.from, report);
-            return self.on_probe(message, probe);
-        }
-        if !report.is_established && self.is_from_rival(&message) {
+        // These messages only show that their sender is up.
+        if is_ping || !report.is_established && self.is_from_rival(&message) {
             return self.peers.on_message(message.from, report);
         }
         match self.detect_data_loss(&message) {
+            // The sender has another history, but no majority follows it yet.
             Some(error @ RaftError::ConflictingCommit { .. }) if !report.is_established => {
                 tracing::warn!(node = message.from, "ignoring a leader that no majority follows: {error}");
                 self.rivals.insert(message.from, self.commit_index());
                 return;
             }
+            // This node has lost entries, or the majority has. Either way, this node needs a repair.
             Some(error) => return self.fatal_error = Some(error),
             None => {}
         }
         let log = &self.raft.raft.raft_log;
         if self.must_shed(&message) {
+            // This node's disk is stalled, or too many entries are waiting for it.
             self.peers.on_message(message.from, report);
             return self.answer_without_disk(message);
         }
         let mut append = None;
         match message.get_msg_type() {
             MessageType::MsgUnreachable => return self.on_disconnect(message.from),
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-                if !self.may_elect(LogId { term: message.log_term, index: message.index }) =>
-            {
-                return;
-            }
-            MessageType::MsgTimeoutNow if !self.may_elect(self.last_id()) => return,
             // No honest follower acknowledges entries that this leader does not have.
             MessageType::MsgAppendResponse
                 if message.term == self.raft.raft.term && message.index > log.last_index() =>
@@ -297,6 +238,8 @@ impl RaftNode {
                 }
             }
             MessageType::MsgAppend => append = Some((message.index, message.log_term, message.commit)),
+            // A heartbeat's commit index never exceeds what this node has acknowledged, so its whole log is
+            // committed.
             MessageType::MsgHeartbeat if message.commit == log.last_index() => self.peers.on_heartbeat(),
             _ => {}
         }
@@ -305,11 +248,13 @@ impl RaftNode {
         // raft-rs rejects responses from nodes that are not members, which is harmless.
         _ = self.raft.step(message);
         if self.raft.raft.state == StateRole::Candidate && self.raft.raft.term != term {
+            // This message has started an election: it completed a pre-vote, or it transfers leadership.
             metrics::counter!("bbq_cluster_elections_total").increment(1);
             self.election.raise_term(&mut self.raft);
         }
         let log = &self.raft.raft.raft_log;
         if let Some((_, _, leader_commit)) = append.filter(|&(index, term, _)| log.match_term(index, term)) {
+            // The append fits this node's log, so its commit index shows how far the node is behind.
             self.peers.on_append(leader_commit.saturating_sub(log.last_index()));
         }
     }
@@ -387,20 +332,13 @@ impl RaftNode {
             }
             MessageType::MsgAppend => {
                 let previous = LogId { term: message.log_term, index: message.index };
-                let ids = [previous].into_iter().chain(message.entries.iter().map(log::entry_id));
+                let ids = [previous].into_iter().chain(message.entries.iter().map(entry::entry_id));
                 ids.take_while(|id| id.index <= commit_index).find_map(conflict)
             }
             MessageType::MsgSnapshot => {
                 let snapshot = message.get_snapshot().get_metadata();
                 let purged = LogId { term: snapshot.term, index: snapshot.index };
-                match self.abstention.as_ref().map(Abstention::floor) {
-                    _ if purged.index <= commit_index => conflict(purged),
-                    // Installing the snapshot would end the abstention without restoring the lost entries.
-                    Some(floor) if floor > purged.max(self.last_id()) => {
-                        Some(RaftError::LostEntries { acknowledged: floor.index, last })
-                    }
-                    _ => None,
-                }
+                if purged.index <= commit_index { conflict(purged) } else { None }
             }
             _ => None,
         }
@@ -493,10 +431,10 @@ impl RaftNode {
         // raft-rs would replace such a proposal with an empty entry.
         let must_wait = match change {
             ConfChange::Members(changes) if changes.is_empty() => raft.has_pending_conf(),
-            ConfChange::Members(_) | ConfChange::Reset(_) | ConfChange::Join(_) | ConfChange::Address(_) => {
+            ConfChange::Members(_) | ConfChange::Reset(_) | ConfChange::Address(_) => {
                 raft.has_pending_conf() || self.config().is_joint()
             }
-            _ => false,
+            ConfChange::Ca(_) => false,
         };
         if must_wait {
             return Err(ProposeError::Pending);
@@ -505,7 +443,7 @@ impl RaftNode {
             return Err(ProposeError::Outdated);
         }
         let id = LogId { term: raft.term, index: raft.raft_log.last_index() + 1 };
-        self.propose_entry(log::to_raft_entry(id, &change.encode_payload(&self.config_store.config)))
+        self.propose_entry(entry::to_raft_entry(id, &change.encode_payload(&self.config_store.config)))
             .map_err(|_| ProposeError::Pending)?;
         Ok(id)
     }
@@ -645,7 +583,6 @@ impl RaftNode {
         if std::mem::take(&mut self.has_ticked) {
             replica.journal.record_commit_index();
         }
-        self.end_abstention_if_caught_up(replica);
         // A leader is about to send its uncommitted entries, and has only a few.
         let evictable_index = if self.term_if_leader().is_some() { self.commit_index() } else { u64::MAX };
         self.raft.mut_store().evict(replica.journal.durable_index(), evictable_index, applied_index);
@@ -753,11 +690,7 @@ impl RaftNode {
         self.send_windows.adjust(&mut self.raft.raft, self.peers.ticks());
         // Requests for a term that `raise_term` has skipped would only cost the voters a write.
         messages.retain(|it| !it.is_vote_request() || it.message.term >= self.raft.raft.term);
-        if self.abstention.is_some() && !self.may_elect(self.last_id()) {
-            // The election timer keeps running, because it also makes the node forget a silent leader.
-            messages.retain(|message| !message.is_vote_request());
-        }
-        messages.append(&mut self.probes);
+        messages.append(&mut self.pings);
         messages
     }
 

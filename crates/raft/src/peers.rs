@@ -3,7 +3,7 @@
 //!
 //! Time is counted in Raft ticks, which keeps it deterministic.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::message::NodeReport;
 
@@ -38,8 +38,6 @@ pub(super) struct PeerTracker {
     idle_heartbeats: u32,
     /// The tick of that append.
     last_append: u64,
-    /// The tick of each peer's latest probe. Only a node that abstains from elections sends probes.
-    last_probe: BTreeMap<u64, u64>,
 }
 
 impl PeerTracker {
@@ -51,7 +49,6 @@ impl PeerTracker {
             sync_state: SyncState::CatchingUp,
             idle_heartbeats: 0,
             last_append: 0,
-            last_probe: BTreeMap::new(),
         }
     }
 
@@ -102,15 +99,6 @@ impl PeerTracker {
         self.ticks
     }
 
-    pub(super) fn on_probe(&mut self, node: u64) {
-        self.last_probe.insert(node, self.ticks);
-    }
-
-    /// Whether `node` has recently said that it abstains from elections.
-    pub(super) fn is_abstaining(&self, node: u64) -> bool {
-        self.last_probe.get(&node).is_some_and(|tick| tick + UNREACHABLE_TICKS_NOT_LEADER > self.ticks)
-    }
-
     /// Whether `node` sent a message in the last `window_ticks` ticks.
     pub(super) fn had_contact_within(&self, node: u64, window_ticks: u64) -> bool {
         self.last_contact.get(&node).is_some_and(|tick| tick + window_ticks > self.ticks)
@@ -118,5 +106,26 @@ impl PeerTracker {
 
     pub(super) fn report(&self, node: u64) -> Option<NodeReport> {
         self.reports.get(&node).copied()
+    }
+}
+
+/// A node is catching up if it lacks an entry that was committed this many ticks ago. Unlike a number of
+/// entries, a time does not depend on their size.
+const LAG_TICKS_MAX: usize = 10;
+
+/// The commit index at each of the last [`LAG_TICKS_MAX`] ticks.
+#[derive(Default)]
+pub(super) struct RecentCommits(VecDeque<u64>);
+
+impl RecentCommits {
+    pub(super) fn record(&mut self, commit_index: u64) {
+        if self.0.len() == LAG_TICKS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(commit_index);
+    }
+
+    pub(super) fn oldest(&self) -> u64 {
+        self.0.front().copied().unwrap_or_default()
     }
 }

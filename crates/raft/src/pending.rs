@@ -8,7 +8,8 @@ use std::collections::VecDeque;
 use bbq_types::LogId;
 use raft::eraftpb::{Entry, Message, MessageType};
 
-use super::{RaftError, log};
+use super::entry;
+use super::error::RaftError;
 use crate::replica::Replica;
 
 /// How many bytes of entries are applied at a time. In between, the node answers heartbeats.
@@ -39,7 +40,7 @@ impl ApplyQueue {
     /// Removes from `entries` those that this leader has already applied.
     pub(super) fn filter_unapplied(&mut self, entries: Vec<Entry>) -> Vec<Entry> {
         let is_already_applied = |entry: &Entry| {
-            self.already_applied.pop_front_if(|applied_id| *applied_id == log::entry_id(entry)).is_some()
+            self.already_applied.pop_front_if(|applied_id| *applied_id == entry::entry_id(entry)).is_some()
         };
         entries.into_iter().skip_while(is_already_applied).collect()
     }
@@ -66,9 +67,9 @@ impl ApplyQueue {
             && let Some(entry) = self.to_apply.pop_front()
         {
             bytes += entry.data.len();
-            let id = log::entry_id(&entry);
+            let id = entry::entry_id(&entry);
             replica
-                .apply_and_append(id, &log::to_journal_payload(&entry))
+                .apply_and_append(id, &entry::to_journal_payload(&entry))
                 .map_err(|error| RaftError::Entry { id, error })?;
         }
         Ok(())

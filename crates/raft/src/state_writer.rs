@@ -11,8 +11,9 @@ use bbq_store::{ClusterConfigFile, Vote, VoteFile};
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
+use super::config::ClusterConfig;
+use super::error::RaftError;
 use super::worker::{Spawner, Worker};
-use super::{ClusterConfig, RaftError};
 
 struct Files {
     vote: VoteFile,

@@ -3,8 +3,11 @@
 //! Only the leader knows every member's progress. A follower reports the configuration and its own log.
 
 use crate::clocks::PeerClocks;
+use crate::config::ClusterConfig;
+use crate::message::NodeReport;
+use crate::node::RaftNode;
 use crate::replica::Replica;
-use crate::{ClusterConfig, DiskHealth, NodeReport, RaftNode};
+use crate::stall::DiskHealth;
 
 /// The cluster as one node sees it.
 #[derive(Clone, Debug)]
@@ -33,8 +36,6 @@ pub struct NodeStatus {
     /// Whether the node lacks entries that were committed about a second ago; false unless this node is the
     /// leader.
     pub is_catching_up: bool,
-    /// Whether the node stays out of elections, because it may have lost the end of its journal.
-    pub is_abstaining: bool,
     /// How many milliseconds its wall clock is ahead of the cluster's; 0 if unknown.
     pub clock_offset_ms: i64,
     /// The node's latest report.
@@ -122,7 +123,6 @@ fn node_statuses(raft: &RaftNode, clocks: &PeerClocks) -> impl Iterator<Item = N
             match_index,
             is_reachable,
             is_catching_up: raft.is_catching_up(node),
-            is_abstaining: raft.is_abstaining(node),
             clock_offset_ms: clocks.offset_ms(raft.id(), node),
             report: raft.peer_report(node).unwrap_or_default(),
         }

@@ -1,10 +1,9 @@
-//! The leader's policies: which learners to promote, and to which voter to transfer leadership.
+//! The leader's policies: to which voter to transfer leadership, and whether a quorum has disk space.
 //!
-//! Both depend on the peers' replication progress, which only the leader knows.
+//! Both depend on the peers' progress and reports, which only the leader knows.
 
-use std::collections::VecDeque;
-
-use crate::{DiskHealth, Node, RaftNode, Role};
+use crate::node::RaftNode;
+use crate::stall::DiskHealth;
 
 /// Whether the other nodes have disk space. The leader uses it to decide how to reject publishes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,34 +17,9 @@ pub enum PeerDiskSpace {
     Exhausted,
 }
 
-/// A node is catching up if it lacks an entry that was committed this many ticks ago. Unlike a number of
-/// entries, a time does not depend on their size.
-const LAG_TICKS_MAX: usize = 10;
-
-/// The commit index at each of the last [`LAG_TICKS_MAX`] ticks.
-#[derive(Default)]
-pub(super) struct RecentCommits(VecDeque<u64>);
-
-impl RecentCommits {
-    pub(super) fn record(&mut self, commit_index: u64) {
-        if self.0.len() == LAG_TICKS_MAX {
-            self.0.pop_front();
-        }
-        self.0.push_back(commit_index);
-    }
-
-    pub(super) fn oldest(&self) -> u64 {
-        self.0.front().copied().unwrap_or_default()
-    }
-}
-
 /// The other voters that take part in elections.
 fn candidates(raft: &RaftNode) -> impl Iterator<Item = u64> {
-    raft.config()
-        .voters
-        .iter()
-        .copied()
-        .filter(move |&node| node != raft.id() && !raft.is_disk_stalled(node) && !raft.is_abstaining(node))
+    raft.config().voters.iter().copied().filter(move |&node| node != raft.id() && !raft.is_disk_stalled(node))
 }
 
 /// The best of `nodes` to take over as leader. Prefers voters that are reachable, then those with disk space,
@@ -76,25 +50,6 @@ pub(super) fn faster_voter(raft: &RaftNode, durable_index: u64) -> Option<u64> {
             && raft.progress(*node).is_some_and(|(matched, reachable)| reachable && matched >= required_index)
     };
     best_of(raft, candidates(raft).filter(is_faster))
-}
-
-/// The caught-up learners to promote, chosen so that the number of voters stays odd. Two voters are less
-/// available than one, because both must be up.
-pub(super) fn promotable_learners(raft: &RaftNode) -> Option<Vec<(Node, Option<Role>)>> {
-    let config = raft.config();
-    // The learner must have the entry that made it a learner. An acknowledgement from before it lost its data
-    // cannot reach that far.
-    let is_caught_up = |node: &&Node| {
-        config.learners.contains(&node.id)
-            && !raft.is_catching_up(node.id)
-            && !raft.is_disk_stalled(node.id)
-            && raft.progress(node.id).is_some_and(|(matched, reachable)| reachable && matched >= config.index)
-    };
-    let mut caught_up: Vec<_> = config.nodes.iter().filter(is_caught_up).cloned().collect();
-    if (config.voters.len() + caught_up.len()).is_multiple_of(2) {
-        caught_up.pop();
-    }
-    (!caught_up.is_empty()).then(|| caught_up.into_iter().map(|node| (node, Some(Role::Voter))).collect())
 }
 
 /// The free bytes that the disks of a majority of the voters have. `None` if too few are reachable and have

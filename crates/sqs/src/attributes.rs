@@ -11,14 +11,14 @@ use bbq_api::proto;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Call;
-use super::error::{Error, ErrorKind, echo};
-use super::input::Text;
-use super::queue_config::{
-    MESSAGE_BYTES_MAX, Name, QueueConfig, duration, label, label_key, seconds, short_name,
+use crate::call::Call;
+use crate::error::{Error, ErrorKind, echo};
+use crate::input::Text;
+use crate::queue_config::{
+    DELAY_MAX, MESSAGE_BYTES_MAX, Name, QueueConfig, WAIT_MAX, duration, label, label_key, seconds,
+    short_name,
 };
-use super::receive::{VISIBILITY_TIMEOUT_MAX, WAIT_MAX};
-use super::send::DELAY_MAX;
+use crate::receive::VISIBILITY_TIMEOUT_MAX;
 
 const DAY: u32 = 24 * 60 * 60;
 const RETENTION_DEFAULT: u32 = 4 * DAY;

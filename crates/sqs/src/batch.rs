@@ -3,9 +3,8 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::error::{Error, ErrorKind};
-use super::input::Text;
-use super::queues::is_identifier;
+use crate::error::{Error, ErrorKind};
+use crate::input::{Text, is_identifier};
 
 /// The most entries of a batch, and the most messages of a receive.
 pub(super) const ENTRIES_MAX: u32 = 10;

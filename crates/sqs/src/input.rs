@@ -17,8 +17,10 @@ use serde::de::{self, DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
-use super::error::{Error, ErrorKind, echo};
-use super::queue_config::ACCOUNT;
+use crate::error::{Error, ErrorKind, echo};
+use crate::queue_config::ACCOUNT;
+
+pub(crate) const NAME_BYTES_MAX: usize = 80;
 
 /// The header that names the action in the JSON protocol.
 pub(super) const TARGET_HEADER: &str = "x-amz-target";
@@ -271,6 +273,12 @@ pub(super) fn number(
 /// The value of a parameter that must be present and not empty.
 pub(super) fn required(name: &str, value: Option<String>) -> Result<String, Error> {
     value.filter(|value| !value.is_empty()).ok_or_else(|| Error::missing(name))
+}
+
+/// Whether a name may be that of a queue, of a batch entry or of a permission.
+pub(super) fn is_identifier(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@
 mod attributes;
 mod batch;
 mod body;
+mod call;
 mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -21,6 +22,7 @@ mod move_tasks;
 mod output;
 mod policy;
 mod queue_config;
+mod queue_lookup;
 mod queues;
 mod receive;
 mod rpc;
@@ -28,34 +30,34 @@ mod send;
 mod signature;
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bbq_api::local::LocalClient;
 use bbq_auth::Authenticator;
-use bbq_auth::identity::Identity;
 use bbq_auth::tokens::SigningKey;
 use bbq_limits::Permit;
 use bbq_telemetry::operations::Readiness;
 use bbq_transport::{ConnectionSlot, Drain, PeerInfo};
 use bbq_types::{Owner, SignedBy};
+pub use body::Buffers;
+use body::Sender;
+pub use call::Options;
+use call::{Call, Endpoint};
+use error::{Error, ErrorKind};
 use futures_util::future::BoxFuture;
-use http::header::{AUTHORIZATION, HOST};
+use http::header::AUTHORIZATION;
 use http::request::Parts;
-use http::{Extensions, HeaderMap, Method, Request, Response};
+use http::{Extensions, Method, Request, Response};
 use http_body_util::Full;
+use input::{Input, Protocol};
+use queue_config::{ACCOUNT, ConfigCache};
 use serde_json::{Value, json};
+use signature::{Signature, SignedFor};
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 use tower_service::Service;
-
-pub use self::body::Buffers;
-use self::body::Sender;
-use self::error::{Error, ErrorKind};
-use self::input::{Input, Protocol};
-use self::queue_config::{ACCOUNT, ConfigCache};
-use self::signature::{Signature, SignedFor};
 
 /// How long a request waits for a key that this node does not know yet. A follower learns of a new token
 /// shortly after its creator does, and clients do not retry a failed authentication.
@@ -65,41 +67,6 @@ const NEW_KEY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The HTTP service of the SQS listener. Cheap to clone.
 #[derive(Clone)]
 pub struct Sqs(Arc<Endpoint>);
-
-/// The properties of the server that the endpoint reports to its clients.
-#[derive(Clone, Copy, Debug)]
-pub struct Options {
-    /// The listener's scheme, `http` or `https`. It appears in queue URLs.
-    pub scheme: &'static str,
-    /// Whether the operator has declared the disks encrypted, which allows `SqsManagedSseEnabled`.
-    pub is_disk_encrypted: bool,
-}
-
-struct Endpoint {
-    client: LocalClient,
-    authenticator: Arc<Authenticator>,
-    buffers: Buffers,
-    drain: Drain,
-    readiness: Readiness,
-    options: Options,
-    configs: ConfigCache,
-}
-
-/// An authenticated request, with what its action needs to make calls and to build URLs.
-struct Call {
-    endpoint: Arc<Endpoint>,
-    identity: Arc<Identity>,
-    /// The key's namespace followed by `/`; empty for the default namespace.
-    prefix: String,
-    /// The region that the client has signed for. It only appears in ARNs.
-    region: String,
-    signed_for: SignedFor,
-    headers: HeaderMap,
-    /// The extensions of each gRPC call: the peer, its connection and the signer.
-    extensions: Extensions,
-    /// The memory that is reserved for a large response.
-    response_permit: Mutex<Option<Permit<Sender>>>,
-}
 
 impl Sqs {
     #[must_use]
@@ -273,43 +240,5 @@ impl Call {
             "ListMessageMoveTasks" => Box::pin(self.list_message_move_tasks(input.parse()?)),
             _ => return Err(Error::invalid_action(action)),
         })
-    }
-
-    fn replace_response_permit(&self, permit: Option<Permit<Sender>>) -> Option<Permit<Sender>> {
-        std::mem::replace(&mut *self.response_permit.lock().unwrap_or_else(PoisonError::into_inner), permit)
-    }
-
-    fn header(&self, name: &str) -> Option<&str> {
-        self.headers.get(name)?.to_str().ok()
-    }
-
-    /// The URL of a queue, as this client reaches it. A proxy that ends TLS says so in `x-forwarded-proto`.
-    fn queue_url(&self, name: &queue_config::Name) -> String {
-        let is_https = self.header("x-forwarded-proto").is_some_and(|scheme| scheme.starts_with("https"));
-        let scheme = if is_https { "https" } else { self.endpoint.options.scheme };
-        let host = self.header(HOST.as_str()).unwrap_or("localhost");
-        format!("{scheme}://{host}/{ACCOUNT}/{}", name.short())
-    }
-
-    /// The wall clock, in milliseconds since the Unix epoch.
-    fn now_ms(&self) -> u64 {
-        let since_epoch = (self.endpoint.authenticator.clock)().duration_since(std::time::UNIX_EPOCH);
-        u64::try_from(since_epoch.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
-    }
-
-    /// A copy for work that outlives the request. It does not keep the client's connection slot.
-    fn detached(&self) -> Self {
-        let mut extensions = self.extensions.clone();
-        extensions.remove::<Arc<ConnectionSlot>>();
-        Self {
-            endpoint: Arc::clone(&self.endpoint),
-            identity: Arc::clone(&self.identity),
-            prefix: self.prefix.clone(),
-            region: self.region.clone(),
-            signed_for: self.signed_for,
-            headers: HeaderMap::new(),
-            extensions,
-            response_permit: Mutex::default(),
-        }
     }
 }

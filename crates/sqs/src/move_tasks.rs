@@ -10,18 +10,18 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use bbq_api::local::decode;
 use bbq_api::proto;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::error::{Error, ErrorKind, echo};
-use super::input::{Text, number, required};
-use super::output::{object, uuid};
-use super::queue_config::{Name, QueueConfig, label};
-use super::queues::sends_dead_letters_to;
-use super::{Call, rpc};
+use crate::call::Call;
+use crate::error::{Error, ErrorKind, echo};
+use crate::input::{Text, number, required};
+use crate::output::{object, uuid};
+use crate::queue_config::{Name, QueueConfig, label};
+use crate::queues::sends_dead_letters_to;
+use crate::rpc;
 
 const LABEL: &str = "MessageMoveTasks";
 /// How many tasks of a queue are remembered.
@@ -160,7 +160,7 @@ impl Call {
             destination,
             rate,
             moved: 0,
-            to_move: stats.ready + stats.blocked,
+            to_move: stats.ready + stats.blocked + stats.scheduled + stats.retrying,
             started_at_ms: now,
             updated_at_ms: now,
             failure: None,
@@ -227,7 +227,7 @@ impl Call {
     /// Moves the next messages out of `queue`, and decides whether the task has ended.
     async fn step(&self, queue: &proto::Queue, task: &mut Task) {
         let moved_before = task.moved;
-        let request = proto::RedriveMessagesRequest {
+        let mut request = proto::RedriveMessagesRequest {
             queue: queue.name.clone(),
             max_messages: task
                 .to_move
@@ -238,11 +238,14 @@ impl Call {
         };
         let redrive = async {
             // To the API, a limit of 0 means no limit.
-            if request.max_messages > 0 {
-                let mut reader = self.open(rpc::REDRIVE_MESSAGES, request).await?;
-                while let Some(progress) = reader.next(decode::<proto::RedriveMessagesResponse>).await? {
-                    task.moved = moved_before + progress.moved;
+            while request.max_messages > 0 {
+                let page = self.unary(rpc::REDRIVE_MESSAGES, request.clone()).await?;
+                task.moved += page.moved;
+                if page.next_page_token.is_empty() {
+                    break;
                 }
+                request.max_messages = request.max_messages.saturating_sub(page.moved);
+                request.page_token = page.next_page_token;
             }
             Ok::<_, Error>(())
         };

@@ -5,10 +5,9 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Call;
-use super::error::{Error, ErrorKind};
-use super::input::required;
-use super::queues::is_identifier;
+use crate::call::Call;
+use crate::error::{Error, ErrorKind};
+use crate::input::{is_identifier, required};
 
 const ATTRIBUTE: &str = "Policy";
 const ACTIONS_MAX: usize = 7;

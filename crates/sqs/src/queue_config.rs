@@ -11,14 +11,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bbq_api::proto;
-use bbq_api::reason::Reason;
-use bbq_types::{LEASE_DEFAULT, QueueName};
+use bbq_types::LEASE_DEFAULT;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use super::error::{Error, ErrorKind};
-use super::input::required;
-use super::{Call, rpc};
+/// The longest long poll, in seconds.
+pub(super) const WAIT_MAX: u32 = 20;
+
+/// The longest delay, in seconds.
+pub(super) const DELAY_MAX: u32 = 900;
 
 /// The account in every URL and ARN. The key decides which queues they refer to.
 pub(super) const ACCOUNT: &str = "000000000000";
@@ -30,12 +31,10 @@ pub(super) const MESSAGE_BYTES_MAX: u32 = 1 << 20;
 
 const CACHE_TIME: Duration = Duration::from_secs(1);
 const CACHE_ENTRIES_MAX: usize = 4096;
-/// How often a change of a label starts again because another caller has changed it.
-const LABEL_ATTEMPTS_MAX: u32 = 16;
 
 /// A queue's name, including the key's namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Name(String);
+pub(super) struct Name(pub(super) String);
 
 impl Name {
     pub(super) fn of(queue: &proto::Queue) -> Self {
@@ -113,8 +112,8 @@ impl QueueConfig {
             message_bytes_max: number("MaximumMessageSize")
                 .unwrap_or(MESSAGE_BYTES_MAX)
                 .clamp(1024, MESSAGE_BYTES_MAX),
-            delay: number("DelaySeconds").unwrap_or(0).min(super::send::DELAY_MAX),
-            wait: number("ReceiveMessageWaitTimeSeconds").unwrap_or(0).min(super::receive::WAIT_MAX),
+            delay: number("DelaySeconds").unwrap_or(0).min(DELAY_MAX),
+            wait: number("ReceiveMessageWaitTimeSeconds").unwrap_or(0).min(WAIT_MAX),
             visibility_timeout: if lease == 1 && number("VisibilityTimeout") == Some(0) { 0 } else { lease },
             retention: seconds(settings.time_to_live),
         }
@@ -139,7 +138,7 @@ impl ConfigCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn entry(&self, key: CacheKey) -> Arc<OnceCell<QueueConfig>> {
+    pub(super) fn entry(&self, key: CacheKey) -> Arc<OnceCell<QueueConfig>> {
         let mut entries = self.lock();
         let now = Instant::now();
         if let Some((_, cell)) = entries.get(&key).filter(|(read_at, _)| now < *read_at + CACHE_TIME) {
@@ -156,78 +155,5 @@ impl ConfigCache {
     /// Must be called after each change of a queue.
     pub(super) fn forget(&self, name: &Name) {
         self.lock().retain(|(cached, _), _| cached != name);
-    }
-}
-
-impl Call {
-    /// The queue with this SQS name. `None` if no queue can have that name.
-    pub(super) fn name(&self, short: &str) -> Option<Name> {
-        let full = format!("{}{short}", self.prefix);
-        (!short.contains('/') && full.parse::<QueueName>().is_ok()).then_some(Name(full))
-    }
-
-    /// Only the last part of the URL counts, because some frameworks build URLs themselves.
-    pub(super) fn name_from_url(&self, url: Option<String>) -> Result<Name, Error> {
-        self.name(short_name(required("QueueUrl", url)?.trim_end_matches('/'))).ok_or_else(Error::no_queue)
-    }
-
-    /// Likewise, any region and account are accepted.
-    pub(super) fn name_from_arn(&self, arn: &str) -> Option<Name> {
-        let ["arn", _, "sqs", _, _, short] = arn.splitn(6, ':').collect::<Vec<_>>()[..] else { return None };
-        self.name(short)
-    }
-
-    /// The ARN of a queue, given either of its names.
-    pub(super) fn arn(&self, name: &str) -> String {
-        format!("arn:aws:sqs:{}:{ACCOUNT}:{}", self.region, short_name(name))
-    }
-
-    pub(super) async fn queue(&self, name: &Name) -> Result<proto::Queue, Error> {
-        let response = self.unary(rpc::GET_QUEUE, proto::GetQueueRequest { name: name.full() }).await?;
-        response.queue.ok_or_else(Error::no_queue)
-    }
-
-    /// Like [`Self::queue`], with `None` for a queue that does not exist.
-    pub(super) async fn find_queue(&self, name: &Name) -> Result<Option<proto::Queue>, Error> {
-        match self.queue(name).await {
-            Err(error) if error.kind == ErrorKind::QueueDoesNotExist => Ok(None),
-            result => result.map(Some),
-        }
-    }
-
-    pub(super) async fn config(&self, name: &Name) -> Result<QueueConfig, Error> {
-        let cell = self.endpoint.configs.entry((name.clone(), self.identity.token_id.clone()));
-        // Boxed, because most requests do not need this future's memory.
-        let read = || Box::pin(async { Ok(QueueConfig::of(&self.queue(name).await?)) });
-        cell.get_or_try_init(read).await.copied()
-    }
-
-    /// Replaces the label of `attribute` atomically. `change` gets its value, where empty stands for no label,
-    /// and runs again if another caller has changed the label meanwhile.
-    pub(super) async fn change_label(
-        &self,
-        name: &Name,
-        attribute: &str,
-        mut change: impl FnMut(&str) -> Result<String, Error> + Send,
-    ) -> Result<(), Error> {
-        let key = label_key(attribute);
-        let mut attempts = 0;
-        loop {
-            let old = self.queue(name).await?.labels.remove(&key).unwrap_or_default();
-            let new = change(&old)?;
-            let request = proto::UpdateQueueRequest {
-                name: name.full(),
-                labels: (!new.is_empty()).then(|| (key.clone(), new)).into_iter().collect(),
-                remove_labels: vec![key.clone()],
-                expected_labels: [(key.clone(), old)].into(),
-                ..Default::default()
-            };
-            attempts += 1;
-            match self.unary(rpc::UPDATE_QUEUE, request).await {
-                Err(error) if error.reason == Some(Reason::LabelChanged) && attempts < LABEL_ATTEMPTS_MAX => {
-                }
-                result => return result.map(drop),
-            }
-        }
     }
 }

@@ -10,14 +10,14 @@ use bbq_api::proto;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::attributes::{self, Changes, is_equivalent, unknown_attribute};
-use super::error::{Error, ErrorKind, echo};
-use super::input::{Text, number, required};
-use super::output::object;
-use super::queue_config::{FIFO_SUFFIX, Name, QueueConfig, RESERVED_PREFIX, label_key};
-use super::{Call, rpc};
+use crate::attributes::{self, Changes, is_equivalent, unknown_attribute};
+use crate::call::Call;
+use crate::error::{Error, ErrorKind, echo};
+use crate::input::{NAME_BYTES_MAX, Text, is_identifier, number, required};
+use crate::output::object;
+use crate::queue_config::{FIFO_SUFFIX, Name, QueueConfig, RESERVED_PREFIX, label_key};
+use crate::rpc;
 
-const NAME_BYTES_MAX: usize = 80;
 const PAGE_SIZE_MAX: u32 = 1000;
 const TAGS_MAX: usize = 50;
 const TAG_KEY_CHARS_MAX: usize = 128;
@@ -37,12 +37,6 @@ pub(super) struct QueueInput {
     tag_keys: Option<Vec<String>>,
     max_results: Option<Text>,
     next_token: Option<String>,
-}
-
-/// Whether a name may be that of a queue, of a batch entry or of a permission.
-pub(super) fn is_identifier(text: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
 fn check_new_name(name: &str, is_fifo: bool) -> Result<(), Error> {
@@ -197,9 +191,10 @@ impl Call {
     pub(super) async fn purge_queue(&self, input: QueueInput) -> Result<Value, Error> {
         let name = self.name_from_url(input.queue_url)?;
         self.unary(rpc::PURGE_QUEUE, proto::PurgeQueueRequest { name: name.full() }).await?;
-        let leased = proto::MessageFilter { state: proto::MessageState::Leased.into(), ..Default::default() };
+        let leased =
+            proto::MessageSelector { state: proto::MessageState::Leased.into(), ..Default::default() };
         let mut request =
-            proto::DeleteMessagesRequest { queue: name.full(), filter: Some(leased), ..Default::default() };
+            proto::DeleteMessagesRequest { queue: name.full(), selector: Some(leased), ..Default::default() };
         loop {
             request.page_token = self.unary(rpc::DELETE_MESSAGES, request.clone()).await?.next_page_token;
             if request.page_token.is_empty() {

@@ -14,19 +14,18 @@ use prost::Message as _;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::batch::{self, BatchInput, ENTRIES_MAX};
-use super::error::{Error, ErrorKind, echo};
-use super::input::{Text, number, required};
-use super::message::{
+use crate::batch::{self, BatchInput, ENTRIES_MAX};
+use crate::call::Call;
+use crate::error::{Error, ErrorKind, echo};
+use crate::input::{Text, number, required};
+use crate::message::{
     ID_KEY, MessageAttributes, SERVER_PREFIX, TRACE_HEADER_KEY, derived_id, is_id_of, md5_hex,
 };
-use super::output::{is_xml_char, object};
-use super::queue_config::{ACCOUNT, Name, QueueConfig, duration};
-use super::send::{sequence_number, unscoped_deduplication_id};
-use super::{Call, rpc};
+use crate::output::{is_xml_char, object};
+use crate::queue_config::{ACCOUNT, Name, QueueConfig, WAIT_MAX, duration};
+use crate::rpc;
+use crate::send::{sequence_number, unscoped_deduplication_id};
 
-/// The longest long poll, in seconds.
-pub(super) const WAIT_MAX: u32 = 20;
 pub(super) const VISIBILITY_TIMEOUT_MAX: u32 = 12 * 60 * 60;
 /// The attribute that marks a body which is not text, and is therefore delivered as base64.
 const BODY_ENCODING: &str = "bbq-body-encoding";

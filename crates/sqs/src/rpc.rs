@@ -18,9 +18,9 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 
-use super::Call;
-use super::body::Sender;
-use super::error::{Error, ErrorKind};
+use crate::body::Sender;
+use crate::call::Call;
+use crate::error::{Error, ErrorKind};
 
 /// For how long a call is repeated while there is no leader. An election takes about a second.
 const RETRY_WINDOW: Duration = Duration::from_secs(5);
@@ -89,11 +89,7 @@ impl Call {
     }
 
     /// Starts a call, and returns once its response has begun.
-    pub(super) async fn open<Q: Message, R>(
-        &self,
-        rpc: Rpc<Q, R>,
-        request: Q,
-    ) -> Result<ResponseReader, Error> {
+    async fn open<Q: Message, R>(&self, rpc: Rpc<Q, R>, request: Q) -> Result<ResponseReader, Error> {
         let encoded = encode(&request);
         let started = Instant::now();
         drop(request);

@@ -10,19 +10,18 @@ use prost::Message as _;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::batch::{self, BatchInput};
-use super::error::{Error, ErrorKind};
-use super::input::{Text, number, required};
-use super::message::{
+use crate::batch::{self, BatchInput};
+use crate::call::Call;
+use crate::error::{Error, ErrorKind};
+use crate::input::{Text, number, required};
+use crate::message::{
     AttributeInput, ID_KEY, MessageAttributes, TRACE_HEADER_KEY, derived_id, md5_hex, new_id,
 };
-use super::output::{is_xml_char, object};
-use super::queue_config::{MESSAGE_BYTES_MAX, Name, QueueConfig, duration};
-use super::signature::sha256_hex;
-use super::{Call, rpc};
+use crate::output::{is_xml_char, object};
+use crate::queue_config::{DELAY_MAX, MESSAGE_BYTES_MAX, Name, QueueConfig, duration};
+use crate::rpc;
+use crate::signature::sha256_hex;
 
-/// The longest delay, in seconds.
-pub(super) const DELAY_MAX: u32 = 900;
 /// The longest group ID or deduplication ID.
 const ID_BYTES_MAX: usize = 128;
 const TRACE_HEADER: &str = "AWSTraceHeader";

@@ -1,4 +1,4 @@
-//! Offline inspection of a data directory, for tests and benchmarks.
+//! Offline inspection of a data directory, for tests.
 //!
 //! Takes the directory lock and opens sled, which may rewrite its own files. Torn journal tails and orphaned
 //! chunks are left in place.
@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use bbq_types::{QueueId, Sequence, StoredMessage};
+use bbq_types::QueueId;
 
 use crate::directory::Directory;
 use crate::encoding::{chunk, to_u64};
@@ -73,29 +73,6 @@ pub fn inspect(path: &Path) -> Result<Inspection, OpenError> {
         journal,
         replay,
     })
-}
-
-/// Encodes as many leading `messages` as fit into one chunk, as a checkpoint would. Empty for no messages.
-#[must_use]
-pub fn pack(messages: &[StoredMessage]) -> Vec<u8> {
-    let Some((first, rest)) = messages.split_first() else { return Vec::new() };
-    let mut chunk = chunk::ChunkBuilder::new(first);
-    for message in rest {
-        if !chunk.has_capacity_for(message) {
-            break;
-        }
-        chunk.push(message);
-    }
-    chunk.finish()
-}
-
-/// Verifies and decodes a chunk as a delivery would, and returns its message count. `first` is its first
-/// sequence.
-///
-/// # Errors
-/// Fails if the chunk is malformed.
-pub fn unpack(value: &[u8], first: Sequence) -> Result<usize, String> {
-    chunk::decode(value, first).map(|decoded| decoded.slots.len()).map_err(|malformed| malformed.to_string())
 }
 
 fn count_chunks(state: &StateDb) -> Result<Vec<QueueChunks>, ReadError> {

@@ -1,4 +1,4 @@
-//! A small value that is kept in two equal files, so that one bad copy can be mended from the other.
+//! A small value that is kept in two equal files, so that one bad copy can be repaired from the other.
 //!
 //! Invariants:
 //! - A copy is overwritten only while the other one is valid and durable.
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn one_bad_copy_is_reported_and_then_mended() {
+    fn one_bad_copy_is_reported_and_then_repaired() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("value");
         write(&path, "the older value");

@@ -63,6 +63,10 @@ pub struct StoreOptions {
     /// The server's memory budget, which [`Self::fit`] sets. Unlimited by default.
     #[serde(skip)]
     pub budget: MemoryBudget,
+    /// Opens a Raft log even if it ends before its durable mark, or has no valid mark. The mark is replaced when
+    /// the cluster configuration is opened; by then the node must have left its cluster. False by default.
+    #[serde(skip)]
+    pub accepts_lost_tail: bool,
     /// Keeps all values inline in sled, so that compaction tests can grow its file quickly.
     #[cfg(test)]
     #[serde(skip)]
@@ -86,6 +90,7 @@ impl Default for StoreOptions {
             journal_keep_bytes: 1 << 30,
             scrub_bytes_per_second: 8 << 20,
             budget: MemoryBudget::new(u64::MAX),
+            accepts_lost_tail: false,
             #[cfg(test)]
             disable_blob_files: false,
         }

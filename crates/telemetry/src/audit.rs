@@ -225,7 +225,7 @@ mod tests {
                 .unwrap();
         let entry = |call| AuditEntry::new(SystemTime::UNIX_EPOCH, call, "any");
         for _ in 0..1000 {
-            log.write(Class::Unauthenticated, entry("stranger"));
+            log.write(Class::Unauthenticated, entry("unauthenticated"));
             log.write(Class::Change, entry("change"));
         }
         log.write(Class::Denied, entry("known"));
@@ -235,7 +235,7 @@ mod tests {
             text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let count = |call: &str| lines.iter().filter(|line| line["call"] == call).count() as u64;
         let left_out: u64 = lines.iter().filter_map(|line| line["left_out"].as_u64()).sum();
-        assert_eq!([count("stranger") + left_out, count("change"), count("known")], [1000, 1000, 1]);
-        assert!(count("stranger") <= REFUSALS_PER_SECOND_MAX * (started.elapsed().as_secs() + 1));
+        assert_eq!([count("unauthenticated") + left_out, count("change"), count("known")], [1000, 1000, 1]);
+        assert!(count("unauthenticated") <= REFUSALS_PER_SECOND_MAX * (started.elapsed().as_secs() + 1));
     }
 }

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn only_statements_that_strangers_can_reach_are_rate_limited() {
+    fn only_statements_that_unauthenticated_callers_can_reach_are_rate_limited() {
         let lines = Lines::default();
         let started = Instant::now();
         let (queue, guard) = LineQueue::start("test", lines.clone()).unwrap();

@@ -5,7 +5,7 @@
 //! operators should be able to reach this listener.
 //!
 //! Invariant: a web page cannot read a response by pointing its own name at this machine (DNS rebinding),
-//! because a request for a name that a stranger could register is refused.
+//! because a request for a name that an attacker could register is refused.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_a_stranger_could_register_is_refused() {
+    async fn a_name_that_an_attacker_could_register_is_refused() {
         let recorded = PrometheusBuilder::new().build_recorder().handle();
         let names = ["Queue.example.com", "*.nodes.example.com"].map(str::to_owned).into();
         let router =

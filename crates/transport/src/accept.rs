@@ -1,7 +1,7 @@
 //! The accept loop of every TCP and Unix listener: HTTP/2, other nodes, the gateways and operations.
 //!
 //! Invariants:
-//! - A connection is served only while it holds one of its listener's slots. One that gets none is closed.
+//! - A connection is served only while it holds one of its listener's slots. Without a slot, it is closed.
 //! - An `accept` error, such as `EMFILE`, neither ends the listener nor causes a busy loop.
 //! - When the drain begins, the listener closes. The loop returns after its last connection has ended.
 
@@ -16,8 +16,8 @@ use tokio_util::task::TaskTracker;
 
 use super::drain::Drain;
 use super::slots::{ConnectionSlot, ConnectionSlots};
-use super::strangers::StrangerSlots;
 use super::tcp_liveness;
+use super::unauthenticated::UnauthenticatedSlots;
 
 /// The delay before `accept` is retried after a resource error.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -46,9 +46,9 @@ pub(super) struct ConnectionLimits {
     /// The slots of all connections.
     pub(super) slots: ConnectionSlots,
     /// The slots that a new connection takes first, if the listener limits unauthenticated connections.
-    pub(super) first_stage: Option<StrangerSlots>,
+    pub(super) first_stage: Option<UnauthenticatedSlots>,
     /// The slots that a connection moves on to during its handshake, if there is a second stage.
-    pub(super) second_stage: Option<Arc<StrangerSlots>>,
+    pub(super) second_stage: Option<Arc<UnauthenticatedSlots>>,
 }
 
 impl ConnectionLimits {
@@ -64,7 +64,7 @@ impl ConnectionLimits {
             second_stage.queue_passed().await;
         }
         match &self.first_stage {
-            Some(first_stage) => self.slots.acquire_for_stranger(address, first_stage).await,
+            Some(first_stage) => self.slots.acquire_unauthenticated(address, first_stage).await,
             None => self.slots.acquire(address).await,
         }
     }

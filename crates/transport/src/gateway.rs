@@ -1,4 +1,5 @@
-//! The listener for the gateways to the gRPC API, the web UI and the SQS endpoint: HTTP/1.1 with or without TLS.
+//! The HTTP/1.1 listener, with or without TLS. It serves a gateway to the gRPC API: either the web UI or the
+//! SQS endpoint.
 //!
 //! Invariants:
 //! - At most `connections_max` connections are open. At the limit, a new connection evicts an
@@ -39,9 +40,9 @@ use super::h2::H2Settings;
 use super::observer::{OpenConnectionGuard, OpenStreamGuard, TransportObserver};
 use super::peer::{PeerInfo, Transport};
 use super::slots::ConnectionSlot;
-use super::strangers::StrangerSlots;
 use super::tcp_liveness::WatchedSocket;
 use super::tls::ServerIdentity;
+use super::unauthenticated::UnauthenticatedSlots;
 use crate::body;
 
 /// The size of the read buffer. A request's headers must fit.
@@ -59,8 +60,8 @@ const SQS_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 pub enum Gateway {
     /// The web page, and JSON for clients that have only HTTP/1.1.
     Web,
-    /// A signature covers the whole body, so the service itself bounds what it reads. Only some of the many
-    /// connections may be unauthenticated.
+    /// The SQS endpoint. It must read a whole request to verify its signature, so the service limits how much
+    /// it reads, and the listener limits the number of unauthenticated connections.
     Sqs,
 }
 
@@ -108,7 +109,8 @@ where
         None => None,
     };
     let limits = ConnectionLimits {
-        first_stage: (gateway == Gateway::Sqs).then(|| StrangerSlots::new(settings.first_stage_max())),
+        // The first stage is a separate limit on unauthenticated connections.
+        first_stage: (gateway == Gateway::Sqs).then(|| UnauthenticatedSlots::new(settings.first_stage_max())),
         ..ConnectionLimits::new(settings.connections_max)
     };
     let context =

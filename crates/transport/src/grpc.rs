@@ -3,10 +3,8 @@
 use http::{HeaderMap, Request, Response, header};
 use tonic::Status;
 use tonic::body::Body;
-use tower::ServiceExt as _;
+use tower::{BoxError, ServiceExt as _};
 use tower_service::Service;
-
-use super::BoxError;
 
 const GRPC_CONTENT_TYPE: &str = "application/grpc";
 

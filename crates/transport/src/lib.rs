@@ -28,7 +28,7 @@
 //! | [`peer`] | the caller's address and certificate |
 //! | [`origin`] | the original caller behind a proxy or another node |
 //! | `slots` | connection limits and eviction |
-//! | `strangers` | limits on connections that have not authenticated |
+//! | `unauthenticated` | limits on connections that have not authenticated |
 //! | [`observer`] | connection and stream counts, for metrics |
 
 mod accept;
@@ -51,9 +51,9 @@ pub mod peer;
 pub mod quic;
 mod slots;
 pub mod socket;
-mod strangers;
 mod tcp_liveness;
 pub mod tls;
+mod unauthenticated;
 
 use std::sync::Arc;
 
@@ -64,9 +64,7 @@ pub use observer::{NoopObserver, TransportObserver};
 pub use peer::{PeerInfo, Transport};
 pub use slots::{ConnectionSlot, ConnectionSlots, WatchGuard};
 pub use socket::{BindError, BoundPair, bind_pair};
-
-/// The error type of tower services.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub use tower::BoxError;
 
 /// The state that the gRPC listeners of a server share. Clones share all of it.
 #[derive(Clone)]

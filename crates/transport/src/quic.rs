@@ -18,7 +18,7 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::h3::Liveness;
+use crate::h3::liveness::Liveness;
 use crate::icmp::IcmpSocket;
 use crate::socket::{BindError, bind_udp};
 use crate::tls::ServerIdentity;
@@ -27,11 +27,12 @@ use crate::tls::ServerIdentity;
 /// and some spare ones (RFC 9114 §6.2).
 const UNI_STREAMS_MAX: u32 = 8;
 
-/// The receive window of a stranger's connection, in bytes. In fragments of one byte with gaps between them,
-/// quinn needs about 30 times as much.
-const STRANGER_WINDOW: u32 = 8 << 10;
-/// The number of concurrent calls of a stranger. A client's further calls wait for MAX_STREAMS.
-pub(super) const STRANGER_STREAMS: u32 = 8;
+/// The receive window of an unauthenticated connection, in bytes. In fragments of one byte with gaps between
+/// them, quinn needs about 30 times as much.
+const UNAUTHENTICATED_WINDOW: u32 = 8 << 10;
+/// The number of concurrent calls of an unauthenticated connection. A client's further calls wait for
+/// MAX_STREAMS.
+pub(super) const UNAUTHENTICATED_STREAMS: u32 = 8;
 
 /// The bytes that quinn keeps for each waiting connection attempt, beyond its first packet.
 const INCOMING_BUFFER_BYTES: u64 = 4 << 10;
@@ -104,20 +105,20 @@ impl QuicSettings {
 
     /// The bounds of an authenticated connection's window that grows up to `max`.
     pub(super) fn window_bounds(&self, max: u32) -> WindowBounds {
-        let base = (self.stream_window_bytes / 4).clamp(2 * STRANGER_WINDOW, 64 << 10);
+        let base = (self.stream_window_bytes / 4).clamp(2 * UNAUTHENTICATED_WINDOW, 64 << 10);
         WindowBounds { base: base.into(), max: max.into() }
     }
 
-    /// The parameters that a connection starts with, as a stranger.
+    /// The parameters that a connection has until it authenticates.
     fn transport_config(&self) -> TransportConfig {
         let mut transport = TransportConfig::default();
         // QUIC interprets zero as no timeout.
         let idle_timeout_ms = VarInt::from_u64(self.idle_timeout_ms.max(1)).unwrap_or(VarInt::MAX);
         transport
             .stream_receive_window(VarInt::from_u32(self.stream_window_bytes))
-            .receive_window(VarInt::from_u32(STRANGER_WINDOW))
+            .receive_window(VarInt::from_u32(UNAUTHENTICATED_WINDOW))
             .send_window(self.window_bounds(self.send_window_bytes).base)
-            .max_concurrent_bidi_streams(quinn_stream_limit(self.streams_max.min(STRANGER_STREAMS)))
+            .max_concurrent_bidi_streams(quinn_stream_limit(self.streams_max.min(UNAUTHENTICATED_STREAMS)))
             .max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX))
             .max_idle_timeout(Some(IdleTimeout::from(idle_timeout_ms)))
             .keep_alive_interval(Some(Duration::from_millis(self.keep_alive_ms.max(1))))

@@ -6,7 +6,7 @@
 //! exempt from eviction. The address or token name is called the slot's owner. `bbq_limits` chooses which
 //! connection to evict.
 //!
-//! Until that call, the connection is also a stranger: it holds a [`StrangerSlot`] and has a deadline.
+//! Until that call, the connection also holds an [`UnauthenticatedSlot`] and has a deadline.
 //!
 //! Invariant: the limit is never exceeded. A new connection waits until the evicted one has closed.
 
@@ -21,7 +21,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::strangers::{StrangerSlot, StrangerSlots};
+use super::unauthenticated::{UnauthenticatedSlot, UnauthenticatedSlots};
 
 /// The number of connections that each authenticated owner may always pin, even beyond its fair share of the
 /// slots.
@@ -48,7 +48,7 @@ pub struct ConnectionSlot {
     slot: Slot<Owner, CancellationToken>,
     eviction: CancellationToken,
     pin: PinState,
-    stranger: Mutex<Option<StrangerSlot>>,
+    unauthenticated: Mutex<Option<UnauthenticatedSlot>>,
     /// The first caller that authenticated on the connection.
     owner: WindowOwner,
     /// Cancelled when `owner` is set.
@@ -58,7 +58,7 @@ pub struct ConnectionSlot {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// Keeps a stranger's connection open beyond its deadline until it is dropped.
+/// Keeps an unauthenticated connection open beyond its deadline until it is dropped.
 pub struct WatchGuard(Arc<ConnectionSlot>);
 
 /// Whether a slot is pinned, and until when.
@@ -87,17 +87,17 @@ impl ConnectionSlots {
         self.acquire_with(address, CancellationToken::new()).await
     }
 
-    /// Like [`Self::acquire`], but first waits for one of `strangers`, so that a flood evicts strangers
-    /// rather than other connections.
-    pub(super) async fn acquire_for_stranger(
+    /// Like [`Self::acquire`], but first waits for a slot of `stage`, so that a flood evicts unauthenticated
+    /// connections rather than other connections.
+    pub(super) async fn acquire_unauthenticated(
         &self,
         address: Option<SocketAddr>,
-        strangers: &StrangerSlots,
+        stage: &UnauthenticatedSlots,
     ) -> Option<ConnectionSlot> {
         let eviction = CancellationToken::new();
-        let stranger = strangers.acquire(address, eviction.clone()).await?;
+        let unauthenticated = stage.acquire(address, eviction.clone()).await?;
         let slot = self.acquire_with(address, eviction).await?;
-        *slot.lock_stranger() = Some(stranger);
+        *slot.lock_unauthenticated() = Some(unauthenticated);
         Some(slot)
     }
 
@@ -122,7 +122,7 @@ impl ConnectionSlots {
             slot,
             eviction,
             pin: PinState::default(),
-            stranger: Mutex::default(),
+            unauthenticated: Mutex::default(),
             owner: WindowOwner::default(),
             authenticated: CancellationToken::new(),
             watches: watch::Sender::new(0),
@@ -146,41 +146,42 @@ impl ConnectionSlot {
         }
     }
 
-    /// Moves a stranger on to the next stage of its handshake, and waits for one of that stage's slots.
-    pub(super) async fn advance_to(&self, strangers: &StrangerSlots, address: Option<SocketAddr>) {
-        match strangers.acquire(address, self.eviction.clone()).await {
-            Some(next) => self.replace_stranger(Some(next)),
+    /// Moves an unauthenticated connection on to the next stage of its handshake, and waits for one of that
+    /// stage's slots.
+    pub(super) async fn advance_to(&self, stage: &UnauthenticatedSlots, address: Option<SocketAddr>) {
+        match stage.acquire(address, self.eviction.clone()).await {
+            Some(next) => self.replace_unauthenticated(Some(next)),
             None => self.eviction.cancel(),
         }
     }
 
-    fn replace_stranger(&self, next: Option<StrangerSlot>) {
-        let passed = std::mem::replace(&mut *self.lock_stranger(), next);
+    fn replace_unauthenticated(&self, next: Option<UnauthenticatedSlot>) {
+        let passed = std::mem::replace(&mut *self.lock_unauthenticated(), next);
         if let Some(passed) = passed {
             passed.pass();
         }
     }
 
-    fn lock_stranger(&self) -> MutexGuard<'_, Option<StrangerSlot>> {
-        self.stranger.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_unauthenticated(&self) -> MutexGuard<'_, Option<UnauthenticatedSlot>> {
+        self.unauthenticated.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lifts the limits on strangers, because `owner` has authenticated on the connection. Its windows are
-    /// charged to the first such owner.
+    /// Lifts the limits on unauthenticated connections, because `owner` has authenticated on the connection.
+    /// Its windows are charged to the first such owner.
     pub fn authenticate(&self, owner: &Owner) {
         if !self.is_authenticated() && self.owner.set(owner.clone()).is_ok() {
-            self.replace_stranger(None);
+            self.replace_unauthenticated(None);
             self.authenticated.cancel();
         }
     }
 
-    /// Whether the connection is no longer a stranger.
+    /// Whether the connection has authenticated.
     #[must_use]
     pub fn is_authenticated(&self) -> bool {
         self.owner.get().is_some()
     }
 
-    /// Resolves once the connection is no longer a stranger.
+    /// Resolves once the connection has authenticated.
     pub(super) fn authenticated(&self) -> impl Future<Output = ()> + Send + use<> {
         self.authenticated.clone().cancelled_owned()
     }
@@ -189,7 +190,7 @@ impl ConnectionSlot {
         Arc::clone(&self.owner)
     }
 
-    /// Resolves if the connection is still a stranger after `timeout`, as soon as it has no [`WatchGuard`].
+    /// Resolves if the connection has not authenticated after `timeout`, as soon as it has no [`WatchGuard`].
     /// The connection must then be drained, so that an idle client reconnects for its next call.
     pub(super) async fn overdue(&self, timeout: Duration) {
         // Boxed, so that an authenticated connection does not keep the memory.
@@ -202,13 +203,13 @@ impl ConnectionSlot {
         }
     }
 
-    /// Registers a long-lived call that needs no token, such as a health watch. Up to half of the strangers
-    /// are also exempt from eviction while they have one.
+    /// Registers a long-lived call that needs no token, such as a health watch. Up to half of the
+    /// unauthenticated connections are also exempt from eviction while they have one.
     #[must_use]
     pub fn watch(self: &Arc<Self>) -> WatchGuard {
         self.watches.send_modify(|watches| {
             *watches += 1;
-            self.lock_stranger().iter().for_each(StrangerSlot::protect);
+            self.lock_unauthenticated().iter().for_each(UnauthenticatedSlot::protect);
         });
         WatchGuard(Arc::clone(self))
     }
@@ -260,7 +261,7 @@ impl Drop for WatchGuard {
         self.0.watches.send_modify(|watches| {
             *watches -= 1;
             if *watches == 0 {
-                self.0.lock_stranger().iter().for_each(StrangerSlot::unprotect);
+                self.0.lock_unauthenticated().iter().for_each(UnauthenticatedSlot::unprotect);
             }
         });
     }
@@ -309,14 +310,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_stranger_without_a_watch_becomes_overdue() {
+    async fn only_an_unauthenticated_connection_without_a_watch_becomes_overdue() {
         let slots = ConnectionSlots::new(8);
-        let strangers = StrangerSlots::new(8);
+        let stage = UnauthenticatedSlots::new(8);
         let timeout = Duration::from_secs(20);
         let is_overdue = async |slot: &ConnectionSlot| {
             tokio::time::timeout(2 * timeout, slot.overdue(timeout)).await.is_ok()
         };
-        let slot = Arc::new(slots.acquire_for_stranger(address(1), &strangers).await.unwrap());
+        let slot = Arc::new(slots.acquire_unauthenticated(address(1), &stage).await.unwrap());
         let watch = slot.watch();
         assert!(!is_overdue(&slot).await);
         drop(watch);

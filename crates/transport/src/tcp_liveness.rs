@@ -3,8 +3,8 @@
 //! h2 and hyper report an error only after the calls have been cancelled, and not at all while a write is
 //! stalled. So the cause is taken from the socket ([`WatchedSocket`]) and from pings that time out.
 //!
-//! Invariant: a ping does not time out while the connection makes [`Progress`]. On a slow link, the ping and
-//! its reply wait behind the data.
+//! Invariant: a ping does not time out while the connection makes progress ([`SocketProgress`]). On a slow
+//! link, the ping and its reply wait behind the data.
 
 use std::io;
 use std::pin::Pin;
@@ -33,12 +33,12 @@ pub(super) fn configure(tcp: &TcpStream) -> io::Result<()> {
 
 /// When the peer last sent bytes, or made room for more of ours. Clones share the time.
 #[derive(Clone, Debug)]
-pub(super) struct Progress {
+pub(super) struct SocketProgress {
     opened_at: Instant,
     after_ms: Arc<AtomicU64>,
 }
 
-impl Progress {
+impl SocketProgress {
     fn new() -> Self {
         Self { opened_at: Instant::now(), after_ms: Arc::default() }
     }
@@ -62,17 +62,17 @@ impl Progress {
 pub(super) struct WatchedSocket<IO> {
     io: IO,
     peer: PeerInfo,
-    progress: Progress,
-    /// Whether the last write or flush had to wait. One that needs no wait says nothing about the peer.
+    progress: SocketProgress,
+    /// Whether the last write or flush had to wait. A write that needs no wait says nothing about the peer.
     was_blocked: bool,
 }
 
 impl<IO> WatchedSocket<IO> {
     pub(super) fn new(io: IO, peer: PeerInfo) -> Self {
-        Self { io, peer, progress: Progress::new(), was_blocked: false }
+        Self { io, peer, progress: SocketProgress::new(), was_blocked: false }
     }
 
-    pub(super) fn progress(&self) -> Progress {
+    pub(super) fn progress(&self) -> SocketProgress {
         self.progress.clone()
     }
 

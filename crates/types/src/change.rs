@@ -12,10 +12,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Binding, BindingKey, ClockOffset, Content, DeliveryState, Epoch, IdChange, PageEntry, PageId, PageRecord,
-    Producer, ProducerName, QueueId, QueueRecord, RowKey, Sequence, SubQueue, Timestamp, TopicName,
-};
+use crate::id::{Epoch, QueueId, Sequence};
+use crate::job::IdChange;
+use crate::lease::DeliveryState;
+use crate::message::Content;
+use crate::opaque_row::RowKey;
+use crate::page::{PageEntry, PageId, PageRecord};
+use crate::publication::{Producer, ProducerName};
+use crate::queue::QueueRecord;
+use crate::sub_queue::SubQueue;
+use crate::time::{ClockOffset, Timestamp};
+use crate::topic::{Binding, BindingKey, TopicName};
 
 /// A change to the messages of a queue. The store holds it in the memtable until the next checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]

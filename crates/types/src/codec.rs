@@ -13,10 +13,17 @@ use bytes::Bytes;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{
-    Content, DelayedRun, Fanout, PageEntry, Priority, PublishResult, Published, QueueName, Refusals,
-    RoutingPattern, Sequence, SequenceSet, SmallList, StateList, SubQueue, Timestamp, TopicName,
-};
+use crate::fanout::{Fanout, PublishResult, Published, Refusals, SmallList};
+use crate::id::Sequence;
+use crate::message::Content;
+use crate::name::QueueName;
+use crate::page::PageEntry;
+use crate::queue::DelayedRun;
+use crate::sequence_set::SequenceSet;
+use crate::state_list::StateList;
+use crate::sub_queue::{Priority, SubQueue};
+use crate::time::Timestamp;
+use crate::topic::{RoutingPattern, TopicName};
 
 /// Encodes each newtype as the value that its getter returns, and decodes it through its constructor.
 macro_rules! validated {

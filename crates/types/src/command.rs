@@ -11,11 +11,20 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    AckResult, Binding, ClockOffset, Consumer, Content, Duration, ExpiryKey, FairnessKey, IdHash, IdHolder,
-    LeaseOwner, LeaseOwnerId, LeaseRef, OnExpiry, OrderingKey, PageIn, Priority, Publication, QueueId,
-    QueueName, QueueSettings, Retry, RowChange, Sequence, TopicName,
-};
+use crate::id::{LeaseOwnerId, QueueId, Sequence};
+use crate::job::{AckResult, ExpiryKey};
+use crate::lease::{Consumer, LeaseOwner, LeaseRef, OnExpiry};
+use crate::message::{Content, FairnessKey, IdHolder, MessageRef, OrderingKey};
+use crate::message_id::IdHash;
+use crate::name::QueueName;
+use crate::opaque_row::RowChange;
+use crate::page::PageIn;
+use crate::publication::Publication;
+use crate::retry::Retry;
+use crate::settings::QueueSettings;
+use crate::sub_queue::Priority;
+use crate::time::{ClockOffset, Duration};
+use crate::topic::{Binding, TopicName};
 
 /// The owner and duration of the leases that a command grants to one consumer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,15 +52,6 @@ pub struct LeaseCandidate {
     pub key: Option<OrderingKey>,
     /// The message's fairness key. Only used in an unordered queue.
     pub fairness_key: Option<FairnessKey>,
-}
-
-/// Identifies a message to remove. The engine does not know the size and priority of an untracked message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MessageRef {
-    pub sequence: Sequence,
-    /// In bytes.
-    pub size: u32,
-    pub priority: Priority,
 }
 
 /// How a stream ended. It decides which of the attempts in progress count.
@@ -90,9 +90,9 @@ pub enum MoveKind {
     Dead,
     /// Ready messages in queue order. Untracked messages that are skipped become tracked.
     Ready,
-    /// Ready messages at any position.
+    /// Messages at any position and in any state, unless they are leased.
     Selected,
-    /// Like `Selected`, for expired messages that become dead letters.
+    /// Ready messages at any position that have expired, and become dead letters.
     Expired,
 }
 

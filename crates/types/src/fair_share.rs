@@ -47,7 +47,7 @@ impl<K: Eq + Hash> FairShare<K> {
         self.limit
     }
 
-    /// Changes the limit. What the owners hold stays, even if it is more.
+    /// Changes the limit. Owners keep their current usage, even above the new limit.
     pub fn set_limit(&mut self, limit: u64) {
         self.limit = limit;
     }

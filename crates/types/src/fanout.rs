@@ -7,7 +7,8 @@
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use super::{Content, QueueId, Sequence};
+use crate::id::{QueueId, Sequence};
+use crate::message::Content;
 
 /// A list that stores a single item inline, without allocating.
 pub type SmallList<T> = SmallVec<[T; 1]>;

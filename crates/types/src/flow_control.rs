@@ -7,7 +7,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Duration, Sequence, Timestamp};
+use crate::id::Sequence;
+use crate::time::{Duration, Timestamp};
 
 const NANOS_PER_MILLI: u128 = 1_000_000;
 
@@ -206,7 +207,7 @@ pub struct EndedAttempt {
     pub has_uncounted: bool,
 }
 
-/// What a failure costs its message.
+/// The cost of a failure to its message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureCost {
     /// It uses an attempt.

@@ -2,7 +2,9 @@
 //!
 //! Each checks that an accepted string is printed back unchanged.
 
-use super::{QueueName, Receipt, RoutingKey, RoutingPattern, TopicName};
+use crate::lease::Receipt;
+use crate::name::QueueName;
+use crate::topic::{RoutingKey, RoutingPattern, TopicName};
 
 /// Parses the input as a queue name, topic name, routing pattern and routing key.
 pub fn names(bytes: &[u8]) {

@@ -1,4 +1,4 @@
-//! Message ids, deduplication ids, and the outcomes of the messages that have one.
+//! The records of message ids and deduplication ids, and the outcomes of the messages that have one.
 //!
 //! Both kinds of id are in one index on disk, which the engine never reads. The engine reports [`IdChange`]s to the
 //! store. The leader looks ids up before it builds a command, and the command carries the [`IdHolder`]s that it found.
@@ -14,123 +14,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Content, DeliveryState, DeliveryStatus, Duration, FairnessKey, MessageRef, Priority, QueueId,
-    QueueRecord, REASON_DISK_DAMAGE, Sequence, SubQueue, Timestamp,
-};
+use crate::id::{QueueId, Sequence};
+use crate::lease::{DeliveryState, DeliveryStatus};
+use crate::message::IdHolder;
+use crate::message_id::{IdHash, IdKey, IdKind, PublisherId};
+use crate::retry::REASON_DISK_DAMAGE;
+use crate::sub_queue::{Priority, SubQueue};
+use crate::time::{Duration, Timestamp};
 
 /// The longest result that is kept, in bytes.
 pub const RESULT_BYTES_MAX: usize = 16 << 10;
 /// The longest progress that is kept, in bytes.
 pub const PROGRESS_BYTES_MAX: usize = 1 << 10;
-/// What an outcome counts against the budget besides its id, kind, result and error text: its rows in the index.
+/// The size of an outcome's index rows. It counts against the budget, like the id, kind, result and error text.
 pub const OUTCOME_OVERHEAD_BYTES: u64 = 200;
-
-/// The first 128 bits of the SHA-256 of an id, big-endian. Nobody can construct two ids with the same hash.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct IdHash(pub [u8; 16]);
-
-impl From<u128> for IdHash {
-    fn from(hash: u128) -> Self {
-        Self(hash.to_be_bytes())
-    }
-}
-
-impl IdHash {
-    /// Stands for the message that a dead letter was made from; see [`IdKind::DeadLetter`].
-    #[must_use]
-    pub fn of_origin(queue: QueueId, sequence: Sequence) -> Self {
-        Self::from(u128::from(queue.0) << 64 | u128::from(sequence.0))
-    }
-
-    /// The inverse of [`Self::of_origin`].
-    #[must_use]
-    pub fn origin(self) -> (QueueId, Sequence) {
-        let [_, _, _, _, a, b, c, d, sequence @ ..] = self.0;
-        (QueueId(u32::from_be_bytes([a, b, c, d])), Sequence(u64::from_be_bytes(sequence)))
-    }
-}
-
-/// A 64-bit hash of the token name that has published a message.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct PublisherId(pub [u8; 8]);
-
-/// The kinds of record that the index can have for a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum IdKind {
-    /// `Message.id`, which is taken while its message is unfinished.
-    Message,
-    /// `Message.deduplication_id`, which is taken for the queue's `deduplication_window`.
-    Deduplication,
-    /// Links a dead letter to the record of the message that has died, and keeps that from expiring. Its hash is
-    /// [`IdHash::of_origin`], and is never looked up.
-    DeadLetter,
-}
-
-impl IdKind {
-    pub const ALL: [Self; 3] = [Self::Message, Self::Deduplication, Self::DeadLetter];
-}
-
-/// Identifies an id across all queues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct IdKey {
-    pub queue: QueueId,
-    pub kind: IdKind,
-    pub hash: IdHash,
-}
-
-/// What an [`Envelope`](crate::Envelope) holds of a message's id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct MessageId {
-    pub hash: IdHash,
-    pub publisher: PublisherId,
-    pub claim: IdClaim,
-}
-
-/// How a new message treats an unfinished one with its id. The discriminants are stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum IdClaim {
-    /// The new message is not stored.
-    Keep = 0,
-    /// It replaces a message of the same publisher.
-    ReplaceOwn = 1,
-    /// It replaces any message, because its publisher may manage the queue.
-    ReplaceAny = 2,
-    /// It is a dead letter. The id belongs to the queue in which it has died.
-    DeadLetter = 3,
-    /// It is a dead letter that has died again. It only carries the id for a redrive.
-    None = 4,
-}
-
-impl IdClaim {
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Keep, Self::ReplaceOwn, Self::ReplaceAny, Self::DeadLetter, Self::None];
-
-    /// Whether the message takes its id in the queue that holds it.
-    #[must_use]
-    pub fn takes_id(self) -> bool {
-        matches!(self, Self::Keep | Self::ReplaceOwn | Self::ReplaceAny)
-    }
-}
-
-/// The message that an id refers to, with what the engine needs to find, remove or replace it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct IdHolder {
-    pub sequence: Sequence,
-    /// In bytes.
-    pub size: u32,
-    pub sub_queue: SubQueue,
-    /// When it was stored in its queue, which decides its place while it is untracked.
-    pub stored_at: Timestamp,
-    pub fairness_key: Option<FairnessKey>,
-}
-
-impl IdHolder {
-    #[must_use]
-    pub fn new(sequence: Sequence, content: &Content, sub_queue: SubQueue, stored_at: Timestamp) -> Self {
-        Self { sequence, size: content.size(), sub_queue, stored_at, fairness_key: content.fairness_key() }
-    }
-}
 
 /// A message in any queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,19 +36,13 @@ pub struct Location {
     pub holder: IdHolder,
 }
 
-impl From<IdHolder> for MessageRef {
-    fn from(IdHolder { sequence, size, sub_queue, .. }: IdHolder) -> Self {
-        Self { sequence, size, priority: sub_queue.priority() }
-    }
-}
-
 /// The ids of a publication that are taken. None of their messages may be paged.
 pub type TakenIds = BTreeMap<IdKey, IdHolder>;
 
 /// The records of those ids of a call that the index has.
 pub type FoundIds = BTreeMap<IdKey, IdRecord>;
 
-/// What the index keeps for one id of one message.
+/// The index's record for one id of one message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdRecord {
     pub hash: IdHash,
@@ -326,16 +217,6 @@ impl MessageOutcome {
     }
 }
 
-/// Why a leased message gets no further attempt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Withdrawal {
-    pub id: IdHash,
-    /// If its consumer is asked to stop: when its lease ends at the latest. `None` if it has only been replaced.
-    pub cancel_deadline: Option<Timestamp>,
-    /// The newest message with the same id, which is not leased before this one has ended.
-    pub successor: Option<IdHolder>,
-}
-
 /// A change to the index of one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IdChange {
@@ -386,27 +267,5 @@ pub struct ExpiryKey {
 impl From<Timestamp> for ExpiryKey {
     fn from(at: Timestamp) -> Self {
         Self { at, sequence: Sequence(0) }
-    }
-}
-
-impl QueueRecord {
-    /// The first key of the outcomes that are still kept at `now`.
-    #[must_use]
-    pub fn outcomes_kept_since(&self, now: Timestamp) -> ExpiryKey {
-        let retained_since =
-            Timestamp(now.0.saturating_sub(self.settings.outcome_retention.0.saturating_sub(1)));
-        self.outcomes_from.max(retained_since.into())
-    }
-
-    /// When the index forgets an id.
-    #[must_use]
-    pub fn id_expires_at(&self, kind: IdKind, key: ExpiryKey) -> Timestamp {
-        match kind {
-            IdKind::DeadLetter => key.at,
-            IdKind::Deduplication if key.at < self.deduplication_from => Timestamp(0),
-            IdKind::Deduplication => key.at.after(self.settings.deduplication_window),
-            IdKind::Message if key < self.outcomes_from => Timestamp(0),
-            IdKind::Message => key.at.after(self.settings.outcome_retention),
-        }
     }
 }

@@ -8,7 +8,11 @@ use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DeliveryState, DeliveryStatus, FairnessKey, Priority, Sequence, Timestamp};
+use crate::id::Sequence;
+use crate::lease::{DeliveryState, DeliveryStatus};
+use crate::message::FairnessKey;
+use crate::sub_queue::Priority;
+use crate::time::Timestamp;
 
 /// One of a queue's lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

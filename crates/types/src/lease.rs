@@ -10,10 +10,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Attempt, Duration, Epoch, FairnessKey, LeaseOwnerId, OrderingKey, QueueId, Sequence, SessionId, SubQueue,
-    Timestamp, Withdrawal,
-};
+use crate::id::{Attempt, Epoch, LeaseOwnerId, QueueId, Sequence, SessionId};
+use crate::message::{FairnessKey, IdHolder, OrderingKey};
+use crate::message_id::IdHash;
+use crate::sub_queue::SubQueue;
+use crate::time::{Duration, Timestamp};
 
 /// An amount of messages and bytes: a consumer's flow-control limit, or its current usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -439,6 +440,16 @@ impl From<Receipt> for LeaseRef {
     fn from(receipt: Receipt) -> Self {
         Self { sequence: receipt.sequence, attempt: receipt.attempt, epoch: receipt.epoch }
     }
+}
+
+/// Why a leased message gets no further attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Withdrawal {
+    pub id: IdHash,
+    /// If its consumer is asked to stop: when its lease ends at the latest. `None` if it has only been replaced.
+    pub cancel_deadline: Option<Timestamp>,
+    /// The newest message with the same id, which is not leased before this one has ended.
+    pub successor: Option<IdHolder>,
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ mod lane;
 mod lease;
 mod memory;
 mod message;
+mod message_id;
 mod name;
 mod opaque_row;
 mod page;
@@ -30,6 +31,7 @@ mod retry;
 mod sequence_set;
 mod settings;
 mod state_list;
+mod sub_queue;
 mod time;
 mod topic;
 
@@ -38,7 +40,7 @@ pub use auth::{
 };
 pub use change::{Change, DirtyRecords, EngineRecord};
 pub use command::{
-    Command, LeaseCandidate, LeaseTerms, MessageRef, MoveEntry, MoveKind, MoveTarget, StreamEnd, TopicCommand,
+    Command, LeaseCandidate, LeaseTerms, MoveEntry, MoveKind, MoveTarget, StreamEnd, TopicCommand,
 };
 pub use disconnect::{Disconnect, DisconnectCause};
 pub use fair_share::{
@@ -51,21 +53,21 @@ pub use flow_control::{
 };
 pub use id::{Attempt, Epoch, LeaseOwnerId, LogId, QueueId, Sequence, SessionId};
 pub use job::{
-    AckResult, ExpiryKey, FoundIds, IdChange, IdClaim, IdHash, IdHolder, IdKey, IdKind, IdRecord, Location,
-    MessageId, MessageOutcome, OUTCOME_OVERHEAD_BYTES, OutcomeKind, PROGRESS_BYTES_MAX, PayloadPosition,
-    PublisherId, PurgedRange, RESULT_BYTES_MAX, TakenIds, Withdrawal,
+    AckResult, ExpiryKey, FoundIds, IdChange, IdRecord, Location, MessageOutcome, OUTCOME_OVERHEAD_BYTES,
+    OutcomeKind, PROGRESS_BYTES_MAX, PayloadPosition, PurgedRange, RESULT_BYTES_MAX, TakenIds,
 };
 pub use labels::{LabelChange, LabelError, Labels};
 pub use lane::{HeavyKeys, Lane, LaneKind, Position};
 pub use lease::{
     Consumer, Credit, DelayCause, DeliveryState, DeliveryStatus, Failure, History, LapsedLease, Lease,
-    LeaseOwner, LeaseRef, OnExpiry, Receipt, ReceiptFailure, WorkerId,
+    LeaseOwner, LeaseRef, OnExpiry, Receipt, ReceiptFailure, Withdrawal, WorkerId,
 };
 pub use memory::{MemoryBudget, cap};
 pub use message::{
-    Content, DELAY_MAX, Envelope, FairnessKey, MESSAGE_DELAY_MAX, OrderingKey, StoredMessage, first_128_bits,
-    split_u128,
+    Content, DELAY_MAX, Envelope, FairnessKey, IdHolder, MESSAGE_DELAY_MAX, MessageRef, OrderingKey,
+    StoredMessage, first_128_bits, split_u128,
 };
+pub use message_id::{IdClaim, IdHash, IdKey, IdKind, MessageId, PublisherId};
 pub use name::{NameError, QueueName, ScheduleName};
 pub use opaque_row::{InvalidRow, RowChange, RowKey, RowKind, RowTable};
 pub use page::{
@@ -75,10 +77,7 @@ pub use publication::{
     CompletedRequest, PRODUCER_BYTES, PRODUCER_RETENTION, Producer, ProducerId, ProducerName,
     ProducerRequest, Publication, RETAINED_BYTES_MAX, UNCONFIRMED_REQUESTS_MAX,
 };
-pub use queue::{
-    DeadLetterLog, DelayedRun, Priority, QueueOrigin, QueueRecord, SubQueue, SubQueueId, SubQueueRecord,
-    SubQueues,
-};
+pub use queue::{DeadLetterLog, DelayedRun, QueueOrigin, QueueRecord};
 pub use reloadable::Reloadable;
 pub use retry::{
     REASON_DISK_DAMAGE, REASON_MAX_ATTEMPTS, REASON_NACK, REASON_TIME_TO_LIVE, RETRY_DELAY_MAX, Retry,
@@ -91,6 +90,7 @@ pub use settings::{
     SettingsError, SettingsField,
 };
 pub use state_list::StateList;
+pub use sub_queue::{Priority, SubQueue, SubQueueId, SubQueueRecord, SubQueues};
 pub use time::{ClockOffset, Duration, Timestamp, WallTime};
 pub use topic::{
     Attributes, BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, BindingKey, PackedAttributes, PatternWord,

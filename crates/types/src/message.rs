@@ -13,7 +13,10 @@ use std::num::NonZeroU64;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Duration, IdClaim, IdHash, IdKind, MessageId, Priority, PublisherId, Sequence, Timestamp};
+use crate::id::Sequence;
+use crate::message_id::{IdClaim, IdHash, IdKind, MessageId, PublisherId};
+use crate::sub_queue::{Priority, SubQueue};
+use crate::time::{Duration, Timestamp};
 
 /// The longest delay of a single message: ten years.
 pub const MESSAGE_DELAY_MAX: Duration = Duration::seconds(3653 * 24 * 60 * 60);
@@ -269,6 +272,40 @@ impl Content {
     #[must_use]
     pub fn size(&self) -> u32 {
         u32::try_from(self.0.len()).expect("requests are limited far below 4 GiB")
+    }
+}
+
+/// Identifies a message to remove. The engine does not know the size and priority of an untracked message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MessageRef {
+    pub sequence: Sequence,
+    /// In bytes.
+    pub size: u32,
+    pub priority: Priority,
+}
+
+/// The message that an id refers to, with what the engine needs to find, remove or replace it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct IdHolder {
+    pub sequence: Sequence,
+    /// In bytes.
+    pub size: u32,
+    pub sub_queue: SubQueue,
+    /// When it was stored in its queue, which decides its place while it is untracked.
+    pub stored_at: Timestamp,
+    pub fairness_key: Option<FairnessKey>,
+}
+
+impl IdHolder {
+    #[must_use]
+    pub fn new(sequence: Sequence, content: &Content, sub_queue: SubQueue, stored_at: Timestamp) -> Self {
+        Self { sequence, size: content.size(), sub_queue, stored_at, fairness_key: content.fairness_key() }
+    }
+}
+
+impl From<IdHolder> for MessageRef {
+    fn from(IdHolder { sequence, size, sub_queue, .. }: IdHolder) -> Self {
+        Self { sequence, size, priority: sub_queue.priority() }
     }
 }
 

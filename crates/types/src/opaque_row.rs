@@ -11,7 +11,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Labels, QueueId, ScheduleName};
+use crate::id::QueueId;
+use crate::labels::Labels;
+use crate::name::ScheduleName;
 
 /// The feature that a row belongs to. The position of a variant is its number on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -13,10 +13,12 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    DeliveryState, DeliveryStatus, FairnessKey, Lane, LaneKind, Position, QueueId, Sequence, SubQueue,
-    Timestamp,
-};
+use crate::id::{QueueId, Sequence};
+use crate::lane::{Lane, LaneKind, Position};
+use crate::lease::{DeliveryState, DeliveryStatus};
+use crate::message::FairnessKey;
+use crate::sub_queue::SubQueue;
+use crate::time::Timestamp;
 
 /// The maximum number of entries in a page.
 pub const PAGE_ENTRIES_MAX: usize = 512;

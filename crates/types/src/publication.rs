@@ -9,10 +9,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::message::split_u128;
-use super::{
-    Content, Duration, Fanout, LeaseRef, PublishResult, QueueId, Refusals, SmallList, TakenIds, Timestamp,
-};
+use crate::fanout::{Fanout, PublishResult, Refusals, SmallList};
+use crate::id::QueueId;
+use crate::job::TakenIds;
+use crate::lease::LeaseRef;
+use crate::message::{Content, split_u128};
+use crate::time::{Duration, Timestamp};
 
 /// An atomic set of acks and new messages. Queue publishes, topic publishes and transactions all use it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

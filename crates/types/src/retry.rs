@@ -5,7 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{DELAY_MAX, Duration};
+use crate::message::DELAY_MAX;
+use crate::time::Duration;
 
 /// The longest delay before another attempt.
 pub const RETRY_DELAY_MAX: Duration = DELAY_MAX;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::Sequence;
+use crate::id::Sequence;
 
 /// A set of sequences. Its size depends on the number of ranges of consecutive sequences.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

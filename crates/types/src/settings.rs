@@ -9,7 +9,10 @@ use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CircuitBreaker, Duration, QueueName, RateLimit, RetryBackoff, Timestamp};
+use crate::flow_control::{CircuitBreaker, RateLimit};
+use crate::name::QueueName;
+use crate::retry::RetryBackoff;
+use crate::time::{Duration, Timestamp};
 
 /// The delivery order that a queue promises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

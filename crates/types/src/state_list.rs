@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Consumer, DeliveryState, DeliveryStatus};
+use crate::lease::{Consumer, DeliveryState, DeliveryStatus};
 
 /// Delivery states in their encoded shape, each with a key `K` that identifies its message.
 ///

@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{NameError, QueueId, QueueName};
+use crate::id::QueueId;
+use crate::name::{NameError, QueueName};
 
 /// The attributes of a message, or those that a binding requires.
 pub type Attributes = BTreeMap<String, String>;

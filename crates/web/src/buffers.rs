@@ -163,15 +163,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_largest_upload_leaves_room_for_other_callers_and_for_acks_but_not_for_strangers() {
+    async fn the_largest_upload_leaves_room_for_other_callers_and_for_acks_but_not_for_unauthenticated_callers()
+     {
         let buffers = buffers();
         let _largest = call(&buffers, "a", "Publish").reserve_request(16 * MIB).await.unwrap();
         let refusal = call(&buffers, "a", "Publish").reserve_request(MIB).await.unwrap_err();
         assert_eq!(refusal.code(), Code::ResourceExhausted);
         assert!(call(&buffers, "a", "Ack").reserve_request(MIB).await.is_ok());
         assert!(call(&buffers, "b", "Publish").reserve_request(MIB).await.is_ok());
-        let stranger = CallBuffers::new(buffers, "Publish", HeaderMap::new(), Owner::UnixSocket);
-        assert_eq!(stranger.reserve_request(MIB).await.unwrap_err().code(), Code::Unauthenticated);
+        let unauthenticated = CallBuffers::new(buffers, "Publish", HeaderMap::new(), Owner::UnixSocket);
+        assert_eq!(unauthenticated.reserve_request(MIB).await.unwrap_err().code(), Code::Unauthenticated);
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use bbq_api::proto;
 use bbq_api::reason::Reason;
 use bbq_broker::{Backup, BrokerError, REPAIR_WAIT_MAX, wall_clock};
 use bbq_store::ReadError;
@@ -13,7 +14,8 @@ use futures_util::{Stream, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::service::{AuditContext, Services, proto};
+use crate::service::audit::AuditContext;
+use crate::service::services::Services;
 
 /// How long the client may read nothing before the backup is aborted.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

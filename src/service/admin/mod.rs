@@ -6,6 +6,7 @@
 pub(super) mod backup;
 mod explain;
 mod failures;
+mod messages;
 mod overview;
 mod queue_settings;
 mod redrive;
@@ -21,19 +22,17 @@ use bbq_broker::{BrokerError, NewQueue, PageRequest, Patch, QueueView, RunMode, 
 use bbq_types::{
     LabelChange, Labels, QueueName, QueueRecord, QueueSettings, Sequence, SettingsField, WallTime,
 };
+use tokens::grant_to_proto;
 use tonic::{Request, Response, Status};
 
-use self::selection::{Filter, Selection};
-use self::tokens::grant_to_proto;
 use super::caller::{Caller, Permission, VIEW_PERMISSIONS};
 use super::response::{KeepAlive, ResponseStream};
+use super::services::LIST_PAGE_BYTES;
 use super::status::InvalidField;
 use super::stubs::admin_service_server::AdminService;
-use super::validate::{PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
-use super::{LIST_PAGE_BYTES, Services, audit, proto, validate, wire};
+use super::validate::{self, PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
+use super::{Services, audit, proto, wire};
 
-/// The default page size of `PeekMessages`.
-const PEEK_PAGE_DEFAULT: u32 = 10;
 /// The number of queues fetched per broker request while listing.
 const LIST_BATCH_SIZE: usize = 1000;
 /// The size of the labels at which a page of queues ends.
@@ -120,21 +119,6 @@ impl Services {
             }
         }
         Ok(())
-    }
-
-    async fn peek(
-        &self,
-        queue: QueueName,
-        request: proto::PeekMessagesRequest,
-    ) -> Result<proto::PeekMessagesResponse, Status> {
-        let filter = Filter::new("", request.state, request.attributes)?;
-        let page_request = validate::page_request(&request.page_token, request.page_size, PEEK_PAGE_DEFAULT)?;
-        let page = self.peek_matching(&queue, &filter, page_request).await?;
-        let clock = self.broker.clock();
-        Ok(proto::PeekMessagesResponse {
-            messages: page.items.into_iter().map(|item| wire::peeked_message_to_proto(item, clock)).collect(),
-            next_page_token: wire::page_token(page.next),
-        })
     }
 }
 
@@ -226,16 +210,8 @@ impl AdminService for Services {
         &self,
         request: Request<proto::PeekMessagesRequest>,
     ) -> Result<Response<proto::PeekMessagesResponse>, Status> {
-        let (mut services, caller) = self.for_caller(&request)?;
-        let request = request.into_inner();
-        let queue = validate::queue_name("queue", &request.queue)?;
-        services.authorize(&caller, &[Permission::Manage], &queue)?;
-        caller.audit.set_request(&[audit::state(request.state), audit::attribute_keys(&request.attributes)]);
-        let response = services.large_page(&caller, services.peek(queue, request)).await?;
-        let read: Vec<_> = response.get_ref().messages.iter().map(|message| message.sequence).collect();
-        let described = if read.is_empty() { "nothing".to_owned() } else { audit::sequences(&read) };
-        caller.audit.set_result(&format!("read {described}"));
-        Ok(response)
+        let (services, caller) = self.for_caller(&request)?;
+        self.large_page(&caller, services.peek_selected(&caller, request.into_inner())).await
     }
 
     async fn list_leases(
@@ -282,38 +258,23 @@ impl AdminService for Services {
         if sequence > 0 {
             caller.audit.set_request(&[audit::sequences(&[sequence])]);
         }
-        services.with_read_permit(&caller, services.explain(&caller, queue, sequence)).await
+        services.with_read_permit(&caller, services.explain(queue, sequence)).await
     }
 
     async fn delete_messages(
         &self,
         request: Request<proto::DeleteMessagesRequest>,
     ) -> Result<Response<proto::DeleteMessagesResponse>, Status> {
-        let (mut services, caller) = self.for_caller(&request)?;
-        let proto::DeleteMessagesRequest { queue, sequences, filter, page_token } = request.into_inner();
-        let queue = validate::queue_name("queue", &queue)?;
-        services.authorize(&caller, &[Permission::Manage], &queue)?;
-        caller.audit.set_request(&audit::selection(&sequences, filter.as_ref()));
-        let selection = Selection { sequences, filter, page_token };
-        let response = services.with_read_permit(&caller, services.delete_selected(queue, selection)).await?;
-        caller.audit.set_result(&format!("messages deleted: {}", response.get_ref().deleted));
-        Ok(response)
+        let (services, caller) = self.for_caller(&request)?;
+        self.with_read_permit(&caller, services.delete_selected(&caller, request.into_inner())).await
     }
 
     async fn promote_messages(
         &self,
         request: Request<proto::PromoteMessagesRequest>,
     ) -> Result<Response<proto::PromoteMessagesResponse>, Status> {
-        let (mut services, caller) = self.for_caller(&request)?;
-        let proto::PromoteMessagesRequest { queue, sequences, filter, page_token } = request.into_inner();
-        let queue = validate::queue_name("queue", &queue)?;
-        services.authorize(&caller, &[Permission::Manage], &queue)?;
-        caller.audit.set_request(&audit::selection(&sequences, filter.as_ref()));
-        let selection = Selection { sequences, filter, page_token };
-        let response =
-            services.with_read_permit(&caller, services.promote_selected(queue, selection)).await?;
-        caller.audit.set_result(&format!("messages promoted: {}", response.get_ref().promoted));
-        Ok(response)
+        let (services, caller) = self.for_caller(&request)?;
+        self.with_read_permit(&caller, services.promote_selected(&caller, request.into_inner())).await
     }
 
     async fn list_consumers(
@@ -339,22 +300,6 @@ impl AdminService for Services {
     ) -> Result<Response<proto::ListFailuresResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         self.large_page(&caller, services.group_failures(&caller, request.into_inner())).await
-    }
-
-    async fn retry_failures(
-        &self,
-        request: Request<proto::RetryFailuresRequest>,
-    ) -> Result<Response<proto::RetryFailuresResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
-        self.with_read_permit(&caller, services.retry_failed(&caller, request.into_inner())).await
-    }
-
-    async fn delete_failures(
-        &self,
-        request: Request<proto::DeleteFailuresRequest>,
-    ) -> Result<Response<proto::DeleteFailuresResponse>, Status> {
-        let (services, caller) = self.for_caller(&request)?;
-        self.with_read_permit(&caller, services.delete_failed(&caller, request.into_inner())).await
     }
 
     async fn create_schedule(
@@ -469,14 +414,12 @@ impl AdminService for Services {
         services.update_settings(&caller, request.into_inner()).await.map(Response::new)
     }
 
-    type RedriveMessagesStream = ResponseStream<proto::RedriveMessagesResponse>;
-
     async fn redrive_messages(
         &self,
         request: Request<proto::RedriveMessagesRequest>,
-    ) -> Result<Response<Self::RedriveMessagesStream>, Status> {
+    ) -> Result<Response<proto::RedriveMessagesResponse>, Status> {
         let (services, caller) = self.for_caller(&request)?;
-        services.redrive(caller, request.into_inner()).await.map(Response::new)
+        self.with_read_permit(&caller, services.redrive(&caller, request.into_inner())).await
     }
 
     async fn create_topic(

@@ -1,34 +1,51 @@
-//! Selects messages of a queue for `PeekMessages`, `DeleteMessages` and `PromoteMessages`.
+//! The scan that finds the messages of a `MessageSelector`, for every call that takes one.
 //!
-//! A request selects by sequence number or by filter. A filter scans a bounded part of the queue per call and
-//! returns a page token, so that a large queue cannot monopolize the broker.
+//! A scan covers the named queue, its dead letters in its dead-letter queue, or one after the other. It runs in
+//! bounded steps, so that a large queue cannot monopolize the broker. A page token carries it to the next call.
+//!
+//! Invariant: a scan ends with the last message that existed at its first call, so a message that is redriven
+//! and dies again is not selected twice.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
-use bbq_broker::{MessageState, Page, PageRequest, PeekedMessage, SelectedMessage, attribute};
-use bbq_types::{Attributes, QueueName, Sequence};
-use tonic::Status;
+use bbq_broker::{
+    BrokerError, ClockView, MessageState, Page, PageRequest, PeekedMessage, QueueView, attribute,
+    dead_letter_source,
+};
+use bbq_types::{Attributes, QueueName, QueueOrigin, QueueRecord, Sequence};
+use prost::Message as _;
+use tonic::{Code, Status};
 
+use super::failures::{self, Place};
+use crate::service::caller::{Caller, Permission};
 use crate::service::status::InvalidField;
-use crate::service::validate::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
-use crate::service::{Services, proto, validate, wire};
+use crate::service::{Services, audit, proto, validate};
 
-/// The maximum number of pages that one call scans without finding a match.
-const SCAN_PAGES_MAX: usize = 10;
+/// The most messages that one call scans, and their greatest size.
+const SCAN_MESSAGES_MAX: usize = 50_000;
+const SCAN_BYTES_MAX: usize = 64 << 20;
+/// The most messages that one request to the broker changes, and their greatest size.
+pub(super) const STEP_MESSAGES_MAX: usize = 256;
+pub(super) const STEP_BYTES_MAX: usize = 1 << 20;
+const SEARCH_BYTES_MAX: usize = 256;
 
-#[derive(Debug)]
-pub(super) struct Filter {
-    state: Option<MessageState>,
-    attributes: Attributes,
+/// A validated `MessageSelector`. The default matches every message.
+#[derive(Default, PartialEq)]
+pub(super) struct Selector {
+    pub(super) sequences: BTreeSet<Sequence>,
+    pub(super) state: Option<MessageState>,
+    pub(super) attributes: Attributes,
+    pub(super) kind: String,
+    pub(super) group_id: String,
+    /// In lower case.
+    pub(super) search: String,
+    pub(super) source: Option<QueueName>,
+    pub(super) failed: bool,
 }
 
-impl Filter {
-    pub(super) fn new(
-        field_prefix: &str,
-        state: i32,
-        attributes: HashMap<String, String>,
-    ) -> Result<Self, InvalidField> {
-        let state = match proto::MessageState::try_from(state) {
+impl Selector {
+    fn parse(wire: proto::MessageSelector, sequences_max: usize) -> Result<Self, InvalidField> {
+        let state = match proto::MessageState::try_from(wire.state) {
             Ok(proto::MessageState::Unspecified) => None,
             Ok(proto::MessageState::Ready) => Some(MessageState::Ready),
             Ok(proto::MessageState::Scheduled) => Some(MessageState::Scheduled),
@@ -36,154 +53,280 @@ impl Filter {
             Ok(proto::MessageState::Leased) => Some(MessageState::Leased),
             Ok(proto::MessageState::Blocked) => Some(MessageState::Blocked),
             Ok(proto::MessageState::Dead) => Some(MessageState::Dead),
-            Err(unknown) => {
-                return Err(InvalidField::new(format!("{field_prefix}state"), unknown.to_string()));
-            }
+            Err(unknown) => return Err(InvalidField::new("selector.state", unknown.to_string())),
         };
-        let attributes = validate::parse_attribute_filter(&format!("{field_prefix}attributes"), attributes)?;
-        Ok(Self { state, attributes })
-    }
-
-    fn matches(&self, peeked: &PeekedMessage) -> bool {
-        let Self { attributes, .. } = self;
-        let message = (!attributes.is_empty()).then(|| peeked.message.content.message());
-        message.is_none_or(|message| {
-            attributes.iter().all(|(key, value)| attribute(&message, key).as_ref() == Some(value))
+        let source = match wire.source_queue.as_str() {
+            "" => None,
+            name => Some(validate::queue_name("selector.source_queue", name)?),
+        };
+        if !wire.sequences.is_empty() {
+            validate::item_count("selector.sequences", wire.sequences.len(), sequences_max)?;
+        }
+        validate::kind("selector.kind", &wire.kind)?;
+        validate::max_len("selector.group_id", &wire.group_id, SEARCH_BYTES_MAX)?;
+        validate::max_len("selector.search", &wire.search, SEARCH_BYTES_MAX)?;
+        Ok(Self {
+            sequences: wire.sequences.into_iter().map(Sequence).collect(),
+            state,
+            attributes: validate::parse_attribute_filter("selector.attributes", wire.attributes)?,
+            kind: wire.kind,
+            group_id: wire.group_id,
+            search: wire.search.to_ascii_lowercase(),
+            source,
+            failed: wire.failed,
         })
     }
+
+    /// Checks every field but `sequences`, which decide what is read.
+    fn matches(&self, peeked: &PeekedMessage, place: Place, clock: &ClockView) -> bool {
+        let content = &peeked.message.content;
+        let message = content.message();
+        let has_failed = place == Place::DeadLetterQueue || failures::has_failed(peeked);
+        let is_dead = self.failed && place == Place::DeadLetterQueue;
+        let state = if is_dead { MessageState::Dead } else { peeked.state };
+        self.state.is_none_or(|selected| selected == state)
+            // A message without an error would match the group of a blank one.
+            && (self.group_id.is_empty() || has_failed || dead_letter_source(content).is_some())
+            && (!self.failed || has_failed && peeked.state != MessageState::Leased)
+            && (self.source.is_none() || self.source == dead_letter_source(content))
+            && (self.kind.is_empty() || self.kind == content.id_and_kind().1)
+            && self.attributes.iter().all(|(key, value)| attribute(&message, key).as_ref() == Some(value))
+            && self.matches_text(peeked, place, clock)
+    }
+
+    /// Checks `group_id` and `search`, for which the whole message must be decoded.
+    fn matches_text(&self, peeked: &PeekedMessage, place: Place, clock: &ClockView) -> bool {
+        if self.group_id.is_empty() && self.search.is_empty() {
+            return true;
+        }
+        let error = failures::describe(peeked.clone(), place, clock).failure.unwrap_or_default().error;
+        if !self.group_id.is_empty() && self.group_id != failures::group_id(&failures::summarize(&error)) {
+            return false;
+        }
+        let message = proto::Message::decode(peeked.message.content.message()).unwrap_or_default();
+        let contains =
+            |text: &[u8]| memchr::memmem::find(&text.to_ascii_lowercase(), self.search.as_bytes()).is_some();
+        [error.as_bytes(), &message.body, message.fairness_key.as_bytes()].into_iter().any(contains)
+    }
 }
 
-/// The fields of a request that select messages.
-pub(super) struct Selection {
-    pub(super) sequences: Vec<u64>,
-    pub(super) filter: Option<proto::MessageFilter>,
-    pub(super) page_token: String,
+/// The content of a page token.
+#[derive(Clone, Copy)]
+struct Cursor {
+    /// Where the next step starts. `None` once the scan is complete.
+    position: Option<(Place, Sequence)>,
+    /// The next sequence numbers of the two queues at the scan's first call.
+    queue_end: Sequence,
+    dead_letters_end: Sequence,
 }
 
-/// What one call found for a [`Selection`].
-struct Selected {
-    messages: Vec<SelectedMessage>,
-    /// The listed sequences that are not in the queue.
-    missing: Vec<u64>,
-    next_page_token: String,
+impl Cursor {
+    /// Returns `None` for the empty token of a first call.
+    fn parse(token: &str) -> Result<Option<Self>, InvalidField> {
+        let invalid =
+            || InvalidField::new("page_token", "must be the next_page_token of the previous page, or empty");
+        let sequence = |text: &str| text.parse().map(Sequence).map_err(|_| invalid());
+        let parts: Vec<_> = token.splitn(4, '.').collect();
+        match parts[..] {
+            [""] => Ok(None),
+            [place @ ("q" | "d"), from, queue_end, dead_letters_end] => Ok(Some(Self {
+                position: Some((
+                    if place == "q" { Place::Queue } else { Place::DeadLetterQueue },
+                    sequence(from)?,
+                )),
+                queue_end: sequence(queue_end)?,
+                dead_letters_end: sequence(dead_letters_end)?,
+            })),
+            _ => Err(invalid()),
+        }
+    }
+}
+
+/// The matches of one step, in sequence order.
+pub(super) struct Step {
+    pub(super) place: Place,
+    /// The queue that holds them.
+    pub(super) queue: QueueName,
+    pub(super) matches: Vec<PeekedMessage>,
+}
+
+/// The part of a scan that one call runs.
+pub(super) struct Scan {
+    queue: QueueName,
+    /// Set if the scan covers dead letters, and their queue exists.
+    dead_letter_queue: Option<QueueName>,
+    selector: Selector,
+    cursor: Cursor,
+    /// The listed sequences from this call's start on that have not matched yet.
+    unmatched: BTreeSet<Sequence>,
+    scanned_messages: usize,
+    scanned_bytes: usize,
 }
 
 impl Services {
-    /// Returns a page of matching messages. The page can be empty without being the last.
-    pub(super) async fn peek_matching(
-        &self,
-        queue: &QueueName,
-        filter: &Filter,
-        page_request: PageRequest<Sequence>,
-    ) -> Result<Page<PeekedMessage, Sequence>, Status> {
-        if filter.attributes.is_empty() {
-            return Ok(self.broker.peek(queue.clone(), page_request, filter.state, PAGE_BYTES_MAX).await?);
-        }
-        let mut page = Page { items: Vec::new(), next: Some(page_request.from) };
-        for _ in 0..SCAN_PAGES_MAX {
-            let Some(from) = page.next.filter(|_| page.items.is_empty()) else { break };
-            let scan_request = PageRequest { from, count: PAGE_SIZE_MAX as usize };
-            let scanned = self.broker.peek(queue.clone(), scan_request, filter.state, PAGE_BYTES_MAX).await?;
-            let mut matches = scanned.items.into_iter().filter(|peeked| filter.matches(peeked));
-            page.items = matches.by_ref().take(page_request.count).collect();
-            page.next = matches.next().map_or(scanned.next, |next_match| Some(next_match.message.sequence));
-        }
-        Ok(page)
+    /// Authorizes, audits and validates the two fields with which a request selects messages.
+    pub(super) fn authorize_selector(
+        &mut self,
+        caller: &Caller,
+        queue: &str,
+        selector: Option<proto::MessageSelector>,
+    ) -> Result<(QueueName, Selector), Status> {
+        let queue = validate::queue_name("queue", queue)?;
+        self.authorize(caller, &[Permission::Manage], &queue)?;
+        let selector = selector.unwrap_or_default();
+        caller.audit.set_request(&[audit::selector(&selector)]);
+        Ok((queue, Selector::parse(selector, self.limits.batch_items)?))
     }
 
-    /// Resolves a selection to messages. `remedy_for_all` says how to act on all messages instead.
-    async fn select(
-        &self,
-        queue: &QueueName,
-        selection: Selection,
-        remedy_for_all: &str,
-    ) -> Result<Selected, Status> {
-        let Selection { sequences, filter, page_token } = selection;
-        if let Some(proto::MessageFilter { state, attributes }) = filter {
-            if !sequences.is_empty() {
-                return Err(InvalidField::new("filter", "set either sequences or filter, not both").into());
-            }
-            let filter = Filter::new("filter.", state, attributes)?;
-            if filter.state.is_none() && filter.attributes.is_empty() {
-                let problem = format!("select messages by sequence, state or attributes ({remedy_for_all})");
-                return Err(InvalidField::new("filter", problem).into());
-            }
-            let page_request = validate::page_request(&page_token, PAGE_SIZE_MAX, PAGE_SIZE_MAX)?;
-            let page = self.peek_matching(queue, &filter, page_request).await?;
-            let messages = page.items.iter().map(to_selected_message).collect();
-            return Ok(Selected {
-                messages,
-                missing: Vec::new(),
-                next_page_token: wire::page_token(page.next),
-            });
+    /// Starts a scan, or resumes it at `page_token`.
+    pub(super) async fn scan(
+        &mut self,
+        caller: &Caller,
+        queue: QueueName,
+        selector: Selector,
+        page_token: &str,
+    ) -> Result<Scan, Status> {
+        let resumed = Cursor::parse(page_token)?;
+        let record = self.broker.show(queue.clone()).await?.record;
+        // A queue never holds its own dead letters.
+        let first =
+            if selector.source.as_ref() == Some(&queue) { Place::DeadLetterQueue } else { Place::Queue };
+        let (place, from) = resumed.and_then(|cursor| cursor.position).unwrap_or((first, Sequence(0)));
+        let mut dead_letters = None;
+        if place == Place::DeadLetterQueue || selector.failed && selector.sequences.is_empty() {
+            dead_letters = match self.find_dead_letter_queue(caller, &record).await {
+                // The caller still gets the failures in the queue itself.
+                Err(denied) if denied.code() == Code::PermissionDenied && place == Place::Queue => None,
+                found => found?.map(|view| view.record),
+            };
         }
-        validate::item_count("sequences", sequences.len(), self.limits.batch_items)?;
-        if !page_token.is_empty() {
-            return Err(InvalidField::new("page_token", "applies to a filter only; leave it unset").into());
-        }
-        let mut missing: BTreeSet<_> = sequences.iter().copied().collect();
-        let mut messages = Vec::new();
-        let on_found = |peeked: PeekedMessage| {
-            missing.remove(&peeked.message.sequence.0);
-            messages.push(to_selected_message(&peeked));
+        let start = Cursor {
+            position: Some((place, from)),
+            queue_end: record.next_sequence,
+            dead_letters_end: dead_letters.as_ref().map_or(Sequence(0), |record| record.next_sequence),
         };
-        self.find_messages(queue, sequences, on_found).await?;
-        Ok(Selected { messages, missing: missing.into_iter().collect(), next_page_token: String::new() })
+        Ok(Scan {
+            queue,
+            dead_letter_queue: dead_letters.map(|record| record.name),
+            unmatched: selector.sequences.range(from..).copied().collect(),
+            selector,
+            cursor: resumed.unwrap_or(start),
+            scanned_messages: 0,
+            scanned_bytes: 0,
+        })
     }
 
-    pub(super) async fn delete_selected(
-        &self,
-        queue: QueueName,
-        selection: Selection,
-    ) -> Result<proto::DeleteMessagesResponse, Status> {
-        let remedy = "to delete all messages, use PurgeQueue or `bbq queue purge`";
-        let Selected { messages, missing, next_page_token } = self.select(&queue, selection, remedy).await?;
-        let deleted =
-            if messages.is_empty() { 0 } else { self.broker.delete_messages(queue, messages).await? };
-        Ok(proto::DeleteMessagesResponse { deleted, next_page_token, missing })
-    }
-
-    pub(super) async fn promote_selected(
-        &self,
-        queue: QueueName,
-        selection: Selection,
-    ) -> Result<proto::PromoteMessagesResponse, Status> {
-        use proto::MessageState::{Blocked, Dead, Leased, Ready};
-
-        if let Some(Ready | Leased | Blocked | Dead) =
-            selection.filter.as_ref().map(proto::MessageFilter::state)
-        {
-            let problem = "only scheduled and retrying messages can be promoted; select one of those states";
-            return Err(InvalidField::new("filter.state", problem).into());
-        }
-        let remedy = "to promote all messages, select the state scheduled, and then retrying";
-        let Selected { messages, missing, next_page_token } = self.select(&queue, selection, remedy).await?;
-        let sequences: Vec<_> = messages.into_iter().map(|message| message.sequence).collect();
-        let promoted =
-            if sequences.is_empty() { 0 } else { self.broker.promote_messages(queue, sequences).await? };
-        Ok(proto::PromoteMessagesResponse { promoted, next_page_token, missing })
-    }
-
-    /// Calls `on_found` for each of `sequences` that is in the queue, in ascending order.
-    pub(super) async fn find_messages(
-        &self,
-        queue: &QueueName,
-        sequences: Vec<u64>,
-        mut on_found: impl FnMut(PeekedMessage),
-    ) -> Result<(), Status> {
-        let mut remaining: Vec<_> = sequences.into_iter().map(Sequence).collect();
-        remaining.sort_unstable();
-        remaining.dedup();
-        while !remaining.is_empty() {
-            let page = self.broker.find(queue.clone(), remaining.clone(), PAGE_BYTES_MAX).await?;
-            page.items.into_iter().for_each(&mut on_found);
-            remaining.retain(|&sequence| page.next.is_some_and(|next| sequence >= next));
-        }
-        Ok(())
+    /// The named or default dead-letter queue of `source`, if it exists. The caller must be allowed to manage
+    /// it.
+    async fn find_dead_letter_queue(
+        &mut self,
+        caller: &Caller,
+        source: &QueueRecord,
+    ) -> Result<Option<QueueView>, Status> {
+        let named = source.settings.dead_letter_queue.clone();
+        let Some(name) = named.clone().or_else(|| source.name.default_dead_letter_queue()) else {
+            return Ok(None);
+        };
+        let is_target = |view: &QueueView| named.is_some() || view.record.origin == QueueOrigin::Server;
+        let view = match self.broker.show(name.clone()).await {
+            Ok(view) if is_target(&view) => view,
+            Ok(_) | Err(BrokerError::NoQueue(_)) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        self.authorize(caller, &[Permission::Manage], &name)?;
+        Ok(Some(view))
     }
 }
 
-pub(super) fn to_selected_message(peeked: &PeekedMessage) -> SelectedMessage {
-    let PeekedMessage { message, sub_queue, .. } = peeked;
-    SelectedMessage { sequence: message.sequence, size: message.content.size(), sub_queue: *sub_queue }
+impl Scan {
+    pub(super) fn dead_letter_queue(&self) -> Option<&QueueName> {
+        self.dead_letter_queue.as_ref()
+    }
+
+    /// Runs a step whose matches fit into one journal entry. `None` once this call has scanned enough.
+    pub(super) async fn step(&mut self, services: &Services) -> Result<Option<Step>, Status> {
+        self.step_within(services, STEP_MESSAGES_MAX, STEP_BYTES_MAX).await
+    }
+
+    /// Like [`Self::step`], but reads up to `count` messages and `bytes` of content.
+    pub(super) async fn step_within(
+        &mut self,
+        services: &Services,
+        count: usize,
+        bytes: usize,
+    ) -> Result<Option<Step>, Status> {
+        let has_budget = self.scanned_messages < SCAN_MESSAGES_MAX && self.scanned_bytes < SCAN_BYTES_MAX;
+        let Some((place, from)) = self.cursor.position.filter(|_| has_budget) else { return Ok(None) };
+        let (queue, end) = match (place, &self.dead_letter_queue) {
+            (Place::Queue, _) => (self.queue.clone(), self.cursor.queue_end),
+            (Place::DeadLetterQueue, Some(name)) => (name.clone(), self.cursor.dead_letters_end),
+            // No message has died yet.
+            (Place::DeadLetterQueue, None) => {
+                self.cursor.position = None;
+                return Ok(None);
+            }
+        };
+        let Page { mut items, next } =
+            self.read(services, queue.clone(), PageRequest { from, count }, bytes).await?;
+        self.cursor.position = match next {
+            Some(next) if next < end => Some((place, next)),
+            // The queue's failures are done, and its dead letters follow.
+            _ if place == Place::Queue && self.dead_letter_queue.is_some() => {
+                Some((Place::DeadLetterQueue, Sequence(0)))
+            }
+            _ => None,
+        };
+        // An empty page has cost the broker a search too.
+        self.scanned_messages += items.len().max(STEP_MESSAGES_MAX / 2);
+        self.scanned_bytes += items.iter().map(|peeked| peeked.message.content.0.len()).sum::<usize>();
+        if place == Place::DeadLetterQueue {
+            // Several queues can share a dead-letter queue.
+            items.retain(|peeked| dead_letter_source(&peeked.message.content).as_ref() == Some(&self.queue));
+        }
+        let clock = services.broker.clock();
+        items.retain(|peeked| peeked.message.sequence < end && self.selector.matches(peeked, place, clock));
+        for peeked in &items {
+            self.unmatched.remove(&peeked.message.sequence);
+        }
+        Ok(Some(Step { place, queue, matches: items }))
+    }
+
+    /// Reads candidates with the narrowest request that the broker has for the selector.
+    async fn read(
+        &self,
+        services: &Services,
+        queue: QueueName,
+        request: PageRequest<Sequence>,
+        bytes: usize,
+    ) -> Result<Page<PeekedMessage, Sequence>, BrokerError> {
+        if !self.selector.sequences.is_empty() {
+            let mut listed = self.selector.sequences.range(request.from..);
+            let batch: Vec<_> = listed.by_ref().take(request.count).copied().collect();
+            let after_batch = listed.next().copied();
+            let page = services.broker.find(queue, batch, bytes).await?;
+            Ok(Page { items: page.items, next: page.next.into_iter().chain(after_batch).min() })
+        } else if self.selector.failed && queue == self.queue {
+            services.broker.peek_failed(queue, request, bytes).await
+        } else {
+            let state = self.selector.state.filter(|_| !self.selector.failed);
+            services.broker.peek(queue, request, state, bytes).await
+        }
+    }
+
+    /// Continues at a match of the last step that the caller had no room for.
+    pub(super) fn rewind(&mut self, place: Place, sequence: Sequence) {
+        self.cursor.position = Some((place, sequence));
+    }
+
+    /// The listed sequences that this call has passed without a match.
+    pub(super) fn missing(&self) -> Vec<u64> {
+        let is_passed = |sequence: &&Sequence| self.cursor.position.is_none_or(|(_, next)| **sequence < next);
+        self.unmatched.iter().take_while(is_passed).map(|sequence| sequence.0).collect()
+    }
+
+    pub(super) fn page_token(&self) -> String {
+        let Cursor { position, queue_end, dead_letters_end } = self.cursor;
+        let Some((place, from)) = position else { return String::new() };
+        format!("{}.{from}.{queue_end}.{dead_letters_end}", if place == Place::Queue { 'q' } else { 'd' })
+    }
 }

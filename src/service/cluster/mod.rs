@@ -6,11 +6,11 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use bbq_api::proto;
 use bbq_api::reason::Reason;
 use tonic::{Request, Response, Status};
 
 use super::caller::Caller;
-use super::proto;
 use super::stubs::cluster_service_server::{ClusterService, ClusterServiceServer};
 
 /// The reason a cluster operation failed.
@@ -37,15 +37,13 @@ pub enum RotationStep {
 
 pub type ClusterReply<'a, T> = Pin<Box<dyn Future<Output = Result<T, ClusterError>> + Send + 'a>>;
 
-/// Cluster operations. A standalone server implements them too, so that it can start a cluster.
+/// Cluster operations. A standalone server implements them too.
 pub trait ClusterControl: Send + Sync + 'static {
     /// Returns the status of all nodes.
     fn get(&self) -> ClusterReply<'_, proto::GetClusterResponse>;
-    /// Creates a join token for a new node. It ends if the access token `token_id` is revoked.
-    fn invite(&self, token_id: String) -> ClusterReply<'_, proto::InviteNodeResponse>;
     /// Transfers leadership to `node`, or to the best candidate if `node` is 0.
     fn transfer_leader(&self, node: u64) -> ClusterReply<'_, ()>;
-    /// Permanently removes a node, or revokes the join token that reserves its id.
+    /// Permanently removes a node.
     fn remove(&self, node: u64) -> ClusterReply<'_, ()>;
     /// Takes a step in replacing the certificate authority.
     fn rotate_ca(&self, step: RotationStep) -> ClusterReply<'_, proto::RotateCaResponse>;
@@ -97,17 +95,6 @@ impl ClusterService for ClusterServer {
     ) -> Result<Response<proto::GetClusterResponse>, Status> {
         let (cluster, _) = self.authorize(request, |_| String::new())?;
         Ok(Response::new(cluster.get().await?))
-    }
-
-    async fn invite_node(
-        &self,
-        request: Request<proto::InviteNodeRequest>,
-    ) -> Result<Response<proto::InviteNodeResponse>, Status> {
-        let caller = Caller::from_request(&request)?;
-        caller.require_admin("")?;
-        let invitation = self.0.invite(caller.identity.token_id.clone()).await?;
-        caller.audit.set_object(&invitation.node.to_string());
-        Ok(Response::new(invitation))
     }
 
     async fn transfer_leader(

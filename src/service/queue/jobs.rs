@@ -1,20 +1,17 @@
 //! Messages with an id: `GetMessage`, `CancelMessage`, `ListOutcomes`, and the results and progress of workers.
 //!
-//! Invariant: calls that wait leave room for the other calls of their token and their connection. One that finds no
-//! room answers at once, and says when to ask again.
+//! Invariant: calls that wait leave room for the other calls of their token and their connection. A call that
+//! finds no room answers at once, and says when to ask again.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use bbq_api::is_server_attribute;
 use bbq_broker::{
     Cancellation, ClockView, JobRef, JobState, JobStatus, LogKey, PageRequest, Results, Settlement, WaitFor,
     dead_letter_attribute,
 };
-use bbq_limits::{FairSemaphore, Permit};
 use bbq_types::{
-    AckResult, Content, Duration, FairShare, OutcomeKind, PROGRESS_BYTES_MAX, QueueName, RESULT_BYTES_MAX,
-    Receipt,
+    AckResult, Content, Duration, OutcomeKind, PROGRESS_BYTES_MAX, QueueName, RESULT_BYTES_MAX, Receipt,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -24,47 +21,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::service::caller::{Caller, Permission};
 use crate::service::status::InvalidField;
-use crate::service::validate::{ID_BYTES_MAX, PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
-use crate::service::{Services, audit, digest, proto, validate, wire};
+use crate::service::validate::{self, ID_BYTES_MAX, PAGE_BYTES_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
+use crate::service::{Services, audit, digest, proto, wire};
 
-/// A connection carries 1,024 calls.
-const WAITING_PER_CONNECTION_MAX: u64 = 500;
 /// How long a call that could not wait should pause.
 const RETRY_AFTER: Duration = Duration::seconds(1);
 /// How often `GetMessage` looks for a message that keeps moving, before it answers without it.
 const READ_TRIES_MAX: usize = 3;
-
-/// The `GetMessage` calls that are waiting.
-#[derive(Clone)]
-pub(crate) struct WaitingCalls {
-    by_token: FairSemaphore<Arc<str>>,
-    by_connection: FairSemaphore<Arc<str>>,
-}
-
-impl WaitingCalls {
-    /// `calls` is the limit on all calls. A lone token's waiting calls may take a quarter of it, which leaves an
-    /// eighth for its streams.
-    pub(crate) fn new(calls: usize) -> Self {
-        Self {
-            by_token: FairSemaphore::new(FairShare::new(calls as u64 / 2)),
-            by_connection: FairSemaphore::new(FairShare::default()),
-        }
-    }
-
-    /// How many calls of all tokens may wait.
-    #[cfg(test)]
-    pub(crate) fn limit(&self) -> u64 {
-        self.by_token.usage(&"".into()).limit
-    }
-
-    fn admit(&self, caller: &Caller) -> Option<[Permit<Arc<str>>; 2]> {
-        Some([
-            self.by_token.try_acquire(&caller.identity.name.as_str().into(), 1).ok()?,
-            self.by_connection
-                .try_acquire_capped(&caller.peer.address_text().into(), WAITING_PER_CONNECTION_MAX)?,
-        ])
-    }
-}
 
 impl Services {
     fn authorize_job(&mut self, caller: &Caller, queue: &str, id: String) -> Result<JobRef, Status> {

@@ -23,8 +23,7 @@ async fn consumers_that_never_read_do_not_block_other_callers_on_a_follower() {
     const STREAMS: usize = 80;
     // The leader has memory for all the messages, so it resets no call. The follower has small windows.
     let leader = Server::start_with(&["--set", "memory=2GiB"]).await;
-    let args = ["--join", &leader.join_token().await, "--set", "memory=256MiB"];
-    let follower = Setup::new().args(&args).start().await;
+    let follower = Setup::new().args(&["--set", "memory=256MiB"]).joining(&leader).start().await;
     let (raw_client, secret) = tenant(&leader, "unread").await;
     for _ in 0..STREAMS {
         raw_client.queues.clone().publish(publish("unread", vec![b'x'; LARGE])).await.unwrap();

@@ -21,7 +21,7 @@ async fn forged_jwts_cost_a_node_one_connection_to_the_leader() {
         &format!("--set=jwt.keys={}", keys.path().display()),
     ];
     attack("forged JWTs", &args, async |leader| {
-        let follower = Setup::new().args(&args).args(&["--join", &leader.join_token().await]).start().await;
+        let follower = Setup::new().args(&args).joining(leader).start().await;
         let channel = channel(&follower).await;
         let forger = JwtIssuer::new("1");
         let call = async |number| {

@@ -164,8 +164,7 @@ mod slow {
         publish(&producers, calls, &batch).await;
         let join = async {
             for index in 1..3 {
-                let join_token = cluster.invite().await;
-                cluster.join_with(setup(index), &join_token).await;
+                cluster.join_with(setup(index)).await;
             }
             cluster.until_settled().await;
         };

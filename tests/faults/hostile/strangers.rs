@@ -196,8 +196,7 @@ async fn watch_as_keda(channel: Channel, token: &str) -> Streaming<Activity> {
 /// A leader with the queue `jobs`, and a follower that can forward to it.
 async fn leader_and_follower(follower_args: &[&str]) -> (Server, Server) {
     let leader = Server::start().await;
-    let follower =
-        Setup::new().args(&["--join", &leader.join_token().await]).args(follower_args).start().await;
+    let follower = Setup::new().joining(&leader).args(follower_args).start().await;
     leader.client().await.create_queue("jobs", QueueSettings::default()).await.unwrap();
     eventually("the follower is ready", async || (follower.get("/readyz").await.0 == 200).then_some(()))
         .await;

@@ -18,6 +18,8 @@ const SEPARATOR: &str = "---- the next block ----";
 pub struct Block {
     /// The nearest heading above the block.
     pub heading: String,
+    /// The NAME of the `<!-- test:NAME -->` above the block.
+    pub marker: String,
     pub text: String,
 }
 
@@ -29,36 +31,41 @@ pub struct DocShell {
 }
 
 /// Reads a file by its path in the repository.
-pub fn page(path: &str) -> String {
+pub fn page(path: impl AsRef<Path>) -> String {
     std::fs::read_to_string(crate::root().join(path)).expect("the file exists")
 }
 
-/// Returns the `sh` blocks marked `<!-- test:NAME -->`, in order.
-pub fn blocks(page: &str, name: &str) -> Vec<Block> {
-    fenced(page, name, "sh")
+/// Returns the blocks marked `<!-- test:MARKER -->`, in order. Panics if there are none.
+pub fn blocks(page: &str, marker: &str) -> Vec<Block> {
+    let mut blocks = marked_blocks(page);
+    blocks.retain(|block| block.marker == marker);
+    assert!(!blocks.is_empty(), "no block after a marker test:{marker}");
+    blocks
 }
 
-/// Returns the only block in `language` that is marked `<!-- test:NAME -->`.
-pub fn block(page: &str, name: &str, language: &str) -> String {
-    let mut blocks = fenced(page, name, language);
-    assert_eq!(blocks.len(), 1, "expected exactly one marker test:{name}");
+/// Returns the text of the only block marked `<!-- test:MARKER -->`.
+pub fn block(page: &str, marker: &str) -> String {
+    let mut blocks = blocks(page, marker);
+    assert_eq!(blocks.len(), 1, "expected exactly one marker test:{marker}");
     blocks.remove(0).text
 }
 
-fn fenced(page: &str, name: &str, language: &str) -> Vec<Block> {
-    let marker = format!("<!-- test:{name} -->\n```{language}\n");
+/// Returns all blocks that have a marker, in order.
+pub fn marked_blocks(page: &str) -> Vec<Block> {
     let mut found = Vec::new();
-    let mut above = String::new();
-    for part in page.split(&marker) {
-        if !above.is_empty() {
-            let end = part.find("```").expect("a closing fence");
-            let mut headings = above.lines().filter(|line| line.starts_with("##"));
-            let heading = headings.next_back().unwrap_or_default().trim_start_matches('#').trim().to_owned();
-            found.push(Block { heading, text: part[..end].to_owned() });
+    let mut heading = "";
+    let mut lines = page.split_inclusive('\n').peekable();
+    while let Some(line) = lines.next() {
+        if line.starts_with("##") {
+            heading = line.trim_start_matches('#').trim();
+        } else if let Some(marker) =
+            line.strip_prefix("<!-- test:").and_then(|rest| rest.strip_suffix(" -->\n"))
+            && lines.next_if(|line| line.starts_with("```")).is_some()
+        {
+            let text = lines.by_ref().take_while(|line| !line.starts_with("```")).collect();
+            found.push(Block { heading: heading.to_owned(), marker: marker.to_owned(), text });
         }
-        above.push_str(part);
     }
-    assert!(!found.is_empty(), "no block of {language} after a marker test:{name}");
     found
 }
 

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bbq_client::{Client, Profile, Transport};
 use rustix::process::Signal;
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::process::Command;
@@ -19,6 +19,8 @@ use super::waiting::{eventually, within};
 
 /// Printed when the server is ready.
 pub const READY_BANNER: &str = "next, in another terminal:";
+
+static CLUSTER_SECRET: LazyLock<String> = LazyLock::new(|| format!("{:032x}", rand::random::<u128>()));
 
 /// Waits for [`READY_BANNER`], and returns the output. A node without data first downloads a snapshot.
 pub async fn until_ready(process: &Process) -> String {
@@ -43,6 +45,8 @@ pub struct Setup {
     environment: Vec<(String, String)>,
     wrapper: Vec<String>,
     binary: Option<PathBuf>,
+    /// The `cluster.secret_file`. All servers have the same secret, so that any of them can admit another.
+    secret: Arc<NamedTempFile>,
 }
 
 #[derive(Clone)]
@@ -78,6 +82,8 @@ impl Setup {
     pub fn below(parent: &Path) -> Self {
         let directory =
             tempfile::Builder::new().prefix("bbq-test-").tempdir_in(parent).expect("a temporary directory");
+        let secret = NamedTempFile::with_prefix("bbq-test-").expect("a temporary file");
+        std::fs::write(&secret, CLUSTER_SECRET.as_bytes()).expect("a small file");
         Self {
             directory: Directory::Temporary(Arc::new(directory)),
             listen: non_ephemeral_address().to_string(),
@@ -88,6 +94,7 @@ impl Setup {
             environment: vec![("BBQ_WEB__LISTEN".to_owned(), "off".to_owned())],
             wrapper: Vec::new(),
             binary: None,
+            secret: Arc::new(secret),
         }
     }
 
@@ -118,6 +125,25 @@ impl Setup {
     #[must_use]
     pub fn advertise(self, address: &str) -> Self {
         Self { advertise: Some(address.to_owned()), ..self }.args(&["--set", &format!("advertise={address}")])
+    }
+
+    /// The server's entry in `cluster.peers`.
+    pub fn advertised(&self) -> String {
+        self.advertise.clone().unwrap_or_else(|| self.listen.clone())
+    }
+
+    /// Sets `cluster.peers`. A list of two gets a third node, which never starts.
+    #[must_use]
+    pub fn peers(self, addresses: &[String]) -> Self {
+        let absent = if addresses.len() == 2 { ",127.0.0.1:1" } else { "" };
+        self.env("BBQ_CLUSTER__PEERS", &format!("[{}{absent}]", addresses.join(",")))
+    }
+
+    /// Joins `leader`, which runs alone, as a learner. The server's own address must be set already.
+    #[must_use]
+    pub fn joining(self, leader: &Server) -> Self {
+        let addresses = [leader.advertised(), self.advertised()];
+        self.peers(&addresses)
     }
 
     /// Sets the address for health and metrics.
@@ -177,6 +203,7 @@ impl Setup {
             .arg("--data-dir")
             .arg(self.data())
             .args(&self.args)
+            .env("BBQ_CLUSTER__SECRET_FILE", self.secret.path())
             .envs(self.environment.iter().map(|(name, value)| (name, value)));
         // Avoid picking up a `bbq.toml` from the developer's working directory.
         command.current_dir(self.data().parent().expect("a data directory is in a directory"));
@@ -278,13 +305,6 @@ impl Server {
     /// Runs a CLI command with the admin's profile.
     pub async fn run(&self, args: &[&str]) -> Output {
         self.cli(args).run().await
-    }
-
-    /// Creates a join token for another node.
-    pub async fn join_token(&self) -> String {
-        let invited = self.run(&["cluster", "invite", "--json"]).await.ok();
-        let invited: serde_json::Value = serde_json::from_str(&invited).expect("a line of JSON");
-        invited["join_token"].as_str().expect("a join token").to_owned()
     }
 
     /// Waits until the queue has exactly these counts.

@@ -1,11 +1,12 @@
 //! Waiting with a timeout.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Only a broken test reaches this, however busy the machine is.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);
 
 /// Awaits `future`. Panics with `what` after [`TIMEOUT`].
 pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
@@ -21,12 +22,15 @@ pub async fn eventually<T>(what: &str, poll: impl AsyncFnMut() -> Option<T>) -> 
 }
 
 /// Calls `poll` until it returns `Some`, without a timeout.
+///
+/// A poll is often a call or a whole process, so the interval grows with the time already waited.
 pub async fn poll_until_some<T>(mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+    let started = Instant::now();
     loop {
         if let Some(value) = poll().await {
             return value;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep((started.elapsed() / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
     }
 }
 

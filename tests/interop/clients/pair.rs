@@ -15,7 +15,7 @@ pub struct Pair {
 impl Pair {
     pub async fn start() -> Self {
         let leader = Server::start().await;
-        let follower = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
+        let follower = Setup::new().joining(&leader).start().await;
         let profile = Profile { discovery: true, ..profile_at(follower.address, &leader.profile()) };
         let pair = Self { leader, follower };
         profile.save(pair.profile_path()).expect("the directory can be written");

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_harness::Server;
+use bbq_harness::pages::{blocks, page};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -187,17 +188,5 @@ async fn reply(stdin: &mut ChildStdin, line: &Value) -> Result<(), String> {
 
 /// Returns the README's example blocks. Panics if there are none.
 pub fn examples(readme: &Path) -> Vec<String> {
-    blocks(readme, "<!-- test:example -->\n```")
-}
-
-/// Returns the code blocks that follow `marker`. Panics if there are none.
-pub fn blocks(page: &Path, marker: &str) -> Vec<String> {
-    let text = std::fs::read_to_string(page).unwrap_or_else(|error| panic!("{}: {error}", page.display()));
-    let block = |after: &str| {
-        let (_, block) = after.split_once('\n').expect("a fence is a line");
-        block[..block.find("```").expect("a closing fence")].to_owned()
-    };
-    let blocks: Vec<String> = text.split(marker).skip(1).map(block).collect();
-    assert!(!blocks.is_empty(), "{} has no block {marker:?}", page.display());
-    blocks
+    blocks(&page(readme), "example").into_iter().map(|block| block.text).collect()
 }

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bbq_client::{Client, Message, Profile, Transport, proto};
+use bbq_harness::pages::{self, Block, DocShell, blocks};
 use bbq_harness::process::Process;
 use bbq_harness::waiting::poll_until_some;
 use bbq_harness::{Server, TIMEOUT, eventually, within};
@@ -17,7 +18,7 @@ use rustix::process::Signal;
 use tokio::time::Instant;
 
 use super::proxy::{IDLE_TIMEOUT, Kind, Proxy, STREAM_HEARTBEATS};
-use super::{Language, profile_at, runner};
+use super::{Language, profile_at};
 
 /// Every job with a multiple of this number fails its first attempt.
 const FAILING: usize = 20;
@@ -218,12 +219,13 @@ async fn a_job_outlasts_the_idle_timeout(direct: &Client, profile: &Path) {
 
 /// Runs the thumbnail worker from `page`, then the page's commands.
 pub async fn run_page(language: &Language, page: &Path) {
-    let marker = format!("<!-- test:worker {} -->\n```", language.name);
-    let program = runner::blocks(page, &marker).remove(0);
-    let server = Server::start().await;
-    let (mut worker, _source) = spawn_program(language, &program, &server);
+    let text = pages::page(page);
+    let program = blocks(&text, &format!("worker {}", language.name)).remove(0).text;
+    let shell = DocShell::start().await;
+    let server = &shell.server;
+    let (mut worker, _source) = spawn_program(language, &program, server);
     let client = server.client().await;
-    until_subscribed(&mut worker, &server, "resize").await;
+    until_subscribed(&mut worker, server, "resize").await;
     let jobs = ["cat", "flaky dog"].map(|job| Message::new(job.to_owned()));
     client.publish_all("resize", jobs.to_vec()).await.unwrap();
     server.until_counts("thumbnails", 2, 0).await;
@@ -239,17 +241,15 @@ pub async fn run_page(language: &Language, page: &Path) {
     thumbnails.sort();
     assert_eq!(thumbnails, ["small cat", "small flaky dog"]);
     if rejects_empty_images {
-        for command in runner::blocks(page, "<!-- test:run -->\n```").iter().flat_map(|block| block.lines()) {
-            let words: Vec<&str> = command.split(' ').skip(1).collect();
-            server.run(&words).await.ok();
-        }
+        shell.run_blocks(&blocks(&text, "run"), &[]).await;
         server.until_counts("resize", 1, 0).await;
     }
 }
 
 /// Gives one job to each worker of a client's README, and stops the worker with Ctrl+C.
 pub async fn run_readme(language: &Language) {
-    for program in runner::blocks(&language.directory().join("README.md"), "<!-- test:worker -->\n```") {
+    let readme = pages::page(language.directory().join("README.md"));
+    for Block { text: program, .. } in blocks(&readme, "worker") {
         let call = program.to_lowercase().find(".work(").expect("the program is a worker");
         let queue = program[call..].split('"').nth(1).expect("the call names a queue");
         let server = Server::start().await;

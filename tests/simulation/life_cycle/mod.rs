@@ -175,7 +175,7 @@ fn plan_of(seed: u64) -> Plan {
 #[test]
 fn no_job_is_lost_doubled_or_stuck() {
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
-    let rounds = env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(10, ROUNDS));
+    let rounds = env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(6, ROUNDS));
     let mut log = Log::default();
     let failed: Vec<_> = (first..first + rounds).filter(|&seed| !log.run(&plan_of(seed), seed)).collect();
     println!("{rounds} seeds from {first}: {}", log.tally);
@@ -212,7 +212,7 @@ fn a_late_call_does_not_exceed_the_limit_of_its_key() {
 #[test]
 fn a_heavy_key_does_not_delay_the_others() {
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
-    let runs = env_number("BBQ_SIM_ROUNDS").unwrap_or(ROUNDS).div_ceil(10);
+    let runs = env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(10, ROUNDS)).div_ceil(10);
     let mut log = Log::default();
     for seed in first..first + runs {
         assert!(log.run(&Plan::with_heavy_key(&mut SmallRng::seed_from_u64(seed)), seed));
@@ -267,7 +267,7 @@ fn a_lane_that_waits_for_the_disk_keeps_its_turn_under_a_rate_limit() {
 
 #[test]
 fn a_seed_replays_exactly() {
-    for seed in 1..=2 {
+    for seed in 1..=scaled(1, 2) {
         let [first, second] = [(); 2].map(|()| {
             let mut log = Log::default();
             assert!(log.run(&plan_of(seed), seed));

@@ -54,11 +54,14 @@ async fn fill(client: &Client) -> u64 {
     client.create_topic("news").await.unwrap();
     let binding = |queue: &str| proto::Binding { queue: queue.to_owned(), ..Default::default() };
     client.create_binding("news", binding("ordered")).await.unwrap();
-    for n in 0..200_u32 {
+    let mixed = (0..200_u32).map(|n| {
         let message = Message::new(format!("message {n} {}", "x".repeat(500)));
-        client.publish("mixed", message.priority(n % 10).deduplication_id(n.to_string())).await.unwrap();
-        client.publish("ordered", Message::new("in order")).await.unwrap();
-        client.publish("gone", Message::new("not for long")).await.unwrap();
+        message.priority(n % 10).deduplication_id(n.to_string())
+    });
+    for batch in mixed.collect::<Vec<_>>().chunks(20) {
+        client.publish_all("mixed", batch.to_vec()).await.unwrap();
+        client.publish_all("ordered", vec![Message::new("in order"); batch.len()]).await.unwrap();
+        client.publish_all("gone", vec![Message::new("not for long"); batch.len()]).await.unwrap();
     }
     client.publish("ordered", Message::new(pattern(300_000))).await.unwrap();
     client.delete_queue("gone").await.unwrap();
@@ -187,7 +190,7 @@ async fn a_damaged_body_is_reported_and_never_delivered() {
 /// Damage to a file that startup reads fails the start with one line that names the file.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_file_prevents_startup() {
-    let mut server = Server::start().await;
+    let mut server = Server::start_with(&["--set", "store.segment_bytes=1048576"]).await;
     let client = server.client().await;
     fill(&client).await;
     assert!(server.stop().await.success());
@@ -241,7 +244,7 @@ async fn a_torn_tail_is_reported() {
     client.publish("q", Message::new("last words")).await.unwrap();
     server.kill().await;
     let journal = only_file(&server.data().join("journal"), ".seg");
-    let at = flip(&journal, |bytes| bytes.windows(10).rposition(|window| window == b"last words").unwrap());
+    let at = flip(&journal, |bytes| memchr::memmem::find(bytes, b"last words").unwrap());
     let output = check(&server.data()).await;
     let (findings, _) = records(&output);
     assert_eq!(output.code, Some(0), "nothing shows that the entry was confirmed: {output:?}");

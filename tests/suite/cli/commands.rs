@@ -272,7 +272,7 @@ async fn a_peek_shows_every_state_and_changes_nothing() {
     server.run(&["publish", "q", "a", "b", "c", "--attr", "k=v"]).await.ok();
     server.run(&["receive", "q"]).await.ok();
     let all = server.run(&["peek", "q", "--json"]).await.json();
-    let states = all.iter().map(|message| (&message["sequence"], &message["state"], &message["attempt"]));
+    let states = all.iter().map(|message| (&message["sequence"], &message["state"], &message["attempts"]));
     let expected = [(1, "leased", 1), (2, "ready", 0), (3, "ready", 0)]
         .map(|(s, state, a)| (json!(s), json!(state), json!(a)));
     assert!(states.eq(expected.iter().map(|(s, state, a)| (s, state, a))), "{all:?}");

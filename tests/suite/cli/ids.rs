@@ -104,8 +104,10 @@ async fn a_redrive_says_that_a_newer_message_has_the_id() {
     fail(&server, "broken", &["--dead-letter"]).await;
     server.until_counts("q.dead", 1, 0).await;
     run(&server, "publish q new --id a").await.ok();
-    let redrive = run(&server, "redrive q").await;
-    assert!(redrive.stderr.contains("a newer or unfinished message has the same id"), "{redrive:?}");
+    for command in ["redrive q", "redrive q 1", "failures q --retry"] {
+        let output = run(&server, command).await;
+        assert!(output.stderr.contains("a newer or unfinished message has the same id"), "{output:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

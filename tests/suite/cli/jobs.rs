@@ -146,6 +146,8 @@ async fn failures_are_grouped_searched_retried_and_deleted() {
     })
     .await;
     assert_eq!(groups[0]["retrying"], 1);
+    assert_eq!(json(&server, "failures q --state dead").await["dead"], 1);
+    assert!(run(&server, "failures q 1 --delete").await.error_line().contains("--source q"));
     let table = run(&server, "peek q.dead").await.ok();
     assert!(table.contains("dead letter") && !table.contains("ready"), "{table}");
     assert_eq!(json(&server, "peek q.dead").await["dead_letter"]["source_queue"], "q");
@@ -158,6 +160,7 @@ async fn failures_are_grouped_searched_retried_and_deleted() {
     assert!(details.contains("timeout after 31 s\n    at send") && !details.contains("address"), "{details}");
     assert_eq!(json(&server, "failures q --search THREE").await["summary"], "no such address");
 
+    assert_eq!(run(&server, &format!("peek q --failed --group {id} --json")).await.json().len(), 2);
     let retried = json(&server, &format!("failures q --group {id} --retry")).await;
     assert_eq!(retried, json!({"queue": "q", "promoted": 1, "redriven": 1}));
     assert_eq!(run(&server, "failures q --search address --delete").await.ok(), "1 message deleted\n");
@@ -207,19 +210,15 @@ async fn explain_names_the_cause_and_not_the_load() {
         assert_eq!(explained["blocked_reason"], reason, "{explained}");
         assert!(explained.to_string().contains(text), "{explained}");
     };
-    for line in
-        ["queue create q --max-attempts 2", "publish q bad", "topic create t", "topic bind t q --pattern a"]
-    {
+    for line in ["queue create q --max-attempts 2", "publish q bad"] {
         run(&server, line).await.ok();
     }
     fail(&server, "boom", &[]).await;
     let retry = json(&server, "receive q --max 1 --wait 20s").await;
     explain("q 1", "leased", "Fix the handler").await;
     run(&server, &format!("nack q {} --reason boom", retry["receipt"].as_str().unwrap())).await.ok();
-    explain("q 1", "dead_lettered", "dead-letter queue q.dead, as message 1, after 2 attempts").await;
-    explain("q", "dead_lettered", "q.dead holds 1 message").await;
-    run(&server, "publish --topic t --routing-key b.c lost").await;
-    explain("q", "unroutable", "b.c").await;
+    explain("q 1", "gone", "1 message moved to the dead-letter queue").await;
+    explain("q", "dead_lettered", "bbq failures q").await;
 
     for line in [
         "queue update q --max-messages 3 --rate 1/h",

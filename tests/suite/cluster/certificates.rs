@@ -132,7 +132,8 @@ async fn a_standalone_server_rotates_its_ca_across_a_restart_and_audits_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_damaged_small_files_starts_and_keeps_the_ca() {
     let mut cluster = Cluster::start(1).await;
-    cluster.invite().await;
+    cluster.join().await;
+    cluster.remove_last().await;
     let data = cluster.data(0);
     let ca = fs::read_to_string(cluster.data(0).join("ca.pem")).unwrap();
     cluster.stop(0).await;

@@ -128,10 +128,10 @@ async fn a_new_node_gets_its_snapshot_although_the_leader_has_a_bad_body() {
     // The restart empties the caches.
     cluster.stop(0).await;
     cluster.restart(0).await;
+    cluster.prepare_to_grow().await;
     cluster.make_leader(0).await;
-    let join_token = cluster.invite().await;
     damage_body(&cluster, 0, &ledger);
-    let new = cluster.join_with(Cluster::new_setup(), &join_token).await;
+    let new = cluster.join().await;
     cluster.until_caught_up(new).await;
     cluster.until_metric(0, REPAIRED_VALUES, |values| values == 1.0).await;
     // Makes room for the new node among the voters.
@@ -199,9 +199,22 @@ async fn two_damaged_nodes_of_three_wait_and_delete_nothing() {
     ledger.assert_holds(&cluster).await;
 }
 
-/// Node 2 cannot tell whether its torn record was confirmed together with node 1, whose log is unknown.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_node_and_a_torn_write_make_three_nodes_wait_for_an_operator() {
+async fn a_node_with_a_torn_write_elects_a_leader_while_another_is_down() {
+    let (mut cluster, mut ledger) = cluster_with_data().await;
+    cluster.kill(2).await;
+    ledger.publish(&cluster.client(), 10, 1).await;
+    cluster.kill(0).await;
+    files::tear_next_record(&cluster.data(0));
+    cluster.restart(0).await;
+    cluster.until_logged(0, "incomplete tail").await;
+    cluster.leader().await;
+    ledger.publish(&cluster.client(), 1, 1).await;
+    ledger.assert_holds(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_nodes_with_torn_journals_and_marks_repair_a_damaged_third() {
     let (mut cluster, mut ledger) = cluster_with_data().await;
     ledger.publish(&cluster.client(), 1, 1).await;
     cluster.until_settled().await;
@@ -209,16 +222,47 @@ async fn a_damaged_node_and_a_torn_write_make_three_nodes_wait_for_an_operator()
         cluster.kill(index).await;
     }
     files::remove(&cluster.data(1).join("state"));
-    files::flip_last_record(&cluster.data(2));
+    for index in [0, 2] {
+        files::tear_next_record(&cluster.data(index));
+        files::flip(&cluster.data(index).join("journal/mark"), 20);
+        cluster.restart(index).await;
+    }
     cluster.launch(1);
-    cluster.launch(2);
-    cluster.restart(0).await;
-    until_waiting_for(&cluster, &[1, 2]).await;
+    ledger.assert_holds_on(&cluster, 1).await;
+    assert_all_running(&mut cluster);
+}
 
-    for index in cluster.indexes() {
+/// The stale mark hides the loss at startup, so the leader's commit index is beyond the follower's log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_lost_an_acknowledged_entry_beyond_its_mark_gets_it_back() {
+    let mut cluster = Cluster::start_with(3, &["store.checkpoint_interval_ms=3600000"]).await;
+    let mut ledger = Ledger::new(&cluster).await;
+    cluster.make_leader(0).await;
+    let mark = cluster.data(1).join("journal/mark");
+    let stale = std::fs::read(&mark).unwrap();
+    ledger.publish(&cluster.client(), 5, 1).await;
+    cluster.until_caught_up(1).await;
+    cluster.kill(1).await;
+    std::fs::write(&mark, stale).unwrap();
+    files::flip_last_record(&cluster.data(1));
+    cluster.launch(1);
+    ledger.assert_holds_on(&cluster, 1).await;
+    assert_all_running(&mut cluster);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn force_new_rescues_a_node_without_its_mark_and_is_advised_once_it_has_no_peers() {
+    let (mut cluster, ledger) = cluster_with_data().await;
+    for index in [1, 2, 0] {
         cluster.kill(index).await;
     }
-    cluster.run(&["cluster", "force-new", cluster.data(0).to_str().unwrap()]).await.ok();
+    let data = cluster.data(0);
+    for advice in ["restores itself from its peers", "bbq cluster force-new"] {
+        files::remove(&data.join("journal/mark"));
+        let checked = bbq_harness::Cli::new(&["check", data.to_str().unwrap()]).run().await;
+        assert!(format!("{}{}", checked.stdout, checked.stderr).contains(advice), "{checked:?}");
+        cluster.run(&["cluster", "force-new", data.to_str().unwrap()]).await.ok();
+    }
     cluster.restart(0).await;
     ledger.assert_holds(&cluster).await;
 }
@@ -246,28 +290,31 @@ async fn a_node_whose_directory_is_an_older_copy_is_repaired() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_of_the_first_node_from_before_the_joins_does_not_serve_alone() {
     let mut cluster = Cluster::start(1).await;
-    let copies = ["standalone", "invited"].map(|name| cluster.scratch().join(name));
-    for copy in &copies {
-        cluster.stop(0).await;
-        files::copy(&cluster.data(0), copy);
-        cluster.restart(0).await;
-        cluster.invite().await;
-    }
+    let [standalone, only_member] = ["standalone", "only-member"].map(|name| cluster.scratch().join(name));
+    cluster.stop(0).await;
+    files::copy(&cluster.data(0), &standalone);
+    cluster.restart(0).await;
+    cluster.join().await;
+    cluster.remove_last().await;
+    cluster.stop(0).await;
+    files::copy(&cluster.data(0), &only_member);
+    cluster.restart(0).await;
     cluster.join().await;
     cluster.join().await;
     cluster.until_settled().await;
-    cluster.make_leader(1).await;
     cluster.kill(0).await;
-    for copy in &copies {
-        files::copy(copy, &cluster.data(0));
-        for is_known in [false, true] {
-            cluster.launch(0);
-            assert!(!cluster.until_exited(0).await.success());
-            let log = cluster.node(0).log();
-            assert!(log.contains("from before this server had peers"), "{log}");
-            assert!(!is_known || !log.contains("state recovered"), "{log}");
-        }
-    }
+    let peers = cluster.peers();
+    cluster.configure(0, |setup| setup.peers(&peers));
+
+    files::copy(&standalone, &cluster.data(0));
+    cluster.launch(0);
+    assert!(!cluster.until_exited(0).await.success());
+    cluster.until_logged(0, "are in a cluster already").await;
+
+    files::copy(&only_member, &cluster.data(0));
+    cluster.restart(0).await;
+    cluster.until_logged(0, "the cluster is forming").await;
+    assert!(!cluster.is_ready(0).await);
 }
 
 /// Repair must not be a way back in.

@@ -77,18 +77,45 @@ impl Plan {
         }
     }
 
-    /// Waits until three voters are up at the planned addresses, and the highest node id is `last_id`.
+    /// Waits until a voter is up at each planned address, and the highest node id is `last_id`.
     async fn until_formed(&self, last_id: u64) -> GetClusterResponse {
         let client = self.client();
-        eventually("three voters", async || {
+        eventually("the planned voters", async || {
             let status = client.cluster().await.ok()?;
             let voters =
                 status.nodes.iter().filter(|node| node.reachable && node.role() != NodeRole::Learner);
             let planned =
                 voters.filter(|node| self.addresses.iter().any(|it| it.to_string() == node.address));
-            (planned.count() == 3 && status.nodes.last()?.id == last_id).then_some(status)
+            (planned.count() == self.addresses.len() && status.nodes.last()?.id == last_id).then_some(status)
         })
         .await
+    }
+
+    /// Gives the running `nodes` the current list of peers, one at a time.
+    async fn restart_each(&self, nodes: &mut [Server]) {
+        for (index, node) in nodes.iter_mut().enumerate() {
+            node.stop().await;
+            *node = self.peer(index).start().await;
+            eventually("the node is ready", async || (node.get("/readyz").await.0 == 200).then_some(()))
+                .await;
+        }
+    }
+
+    /// Removes the member at the last address, and takes that off the list.
+    async fn remove_last(&mut self) {
+        let address = self.addresses.pop().unwrap().to_string();
+        let client = self.client();
+        eventually("the node is removed", async || {
+            let status = client.cluster().await.ok()?;
+            let Some(node) = status.nodes.iter().find(|node| node.address == address) else {
+                return Some(());
+            };
+            if node.role() == NodeRole::Leader {
+                client.transfer_leader(0).await.ok()?;
+            }
+            client.remove_node(node.id).await.ok()
+        })
+        .await;
     }
 
     async fn publish_one(&self) {
@@ -196,10 +223,72 @@ async fn a_running_server_with_the_secret_admits_two_peers_and_no_stranger() {
 
     let _others = [1, 2].map(|index| plan.peer(index).launch());
     plan.until_formed(3).await;
+    // The warning also appears while another node leads.
+    eventually("node 2 leads", async || plan.client().transfer_leader(2).await.ok()).await;
+    let warning = format!("node 1 ({}): it has no cluster.peers", plan.addresses[0]);
+    eventually("the status warns", async || {
+        single.run(&["cluster", "status"]).await.stderr.contains(&warning).then_some(())
+    })
+    .await;
     single.kill().await;
     assert_eq!(plan.receive_one().await.body(), "confirmed");
     let _first = plan.peer(0).launch();
+    eventually("the warning ends", async || {
+        plan.until_formed(3).await.nodes.iter().all(|node| !node.peers_unset).then_some(())
+    })
+    .await;
+}
+
+/// Follows "Managing nodes" in `docs/operations/cluster.md`.
+#[tokio::test(flavor = "multi_thread")]
+async fn three_nodes_grow_to_five_and_shrink_to_three_and_to_one() {
+    let mut plan = Plan::new();
+    let mut nodes = plan.launch_all();
     plan.until_formed(3).await;
+    plan.publish_one().await;
+
+    plan.addresses.extend([non_ephemeral_address(), non_ephemeral_address()]);
+    plan.restart_each(&mut nodes).await;
+    let _added = [3, 4].map(|index| plan.peer(index).launch());
+    plan.until_formed(5).await;
+
+    plan.remove_last().await;
+    plan.remove_last().await;
+    plan.restart_each(&mut nodes).await;
+    plan.until_formed(3).await;
+
+    plan.remove_last().await;
+    plan.remove_last().await;
+    nodes[0].stop().await;
+    let _single = plan.standalone(0).start().await;
+    assert_eq!(plan.receive_one().await.body(), "confirmed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_node_is_replaced_at_another_address() {
+    let mut plan = Plan::new();
+    let mut nodes = plan.launch_all();
+    plan.until_formed(3).await;
+    plan.publish_one().await;
+
+    empty(&mut nodes[2]).await;
+    plan.remove_last().await;
+    plan.addresses.push(non_ephemeral_address());
+    plan.restart_each(&mut nodes[..2]).await;
+    let _replacement = plan.peer(2).launch();
+    plan.until_formed(4).await;
+    assert_eq!(plan.receive_one().await.body(), "confirmed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_emptied_founder_does_not_serve_while_the_others_are_down() {
+    let plan = Plan::new();
+    let mut nodes = plan.launch_all();
+    plan.until_formed(3).await;
+    nodes[1].kill().await;
+    nodes[2].kill().await;
+    empty(&mut nodes[0]).await;
+    assert_waits(&plan.peer(0).launch(), "founding one needs an answer").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -321,15 +410,12 @@ async fn a_receipt_of_another_history_acks_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn revoking_a_token_ends_its_invitations_and_names_its_schedules() {
+async fn revoking_a_token_names_its_schedules() {
     let server = Server::start().await;
     let secret = server.run(&["token", "create", "leaver", "--grant", "admin"]).await.ok();
     let leaver = Client::connect_lazily(&server.profile_of(Some(secret.trim()), Transport::Http2)).unwrap();
     leaver.create_queue("q", QueueSettings::default()).await.unwrap();
     leaver.create_schedule("nightly", bbq_client::proto::ScheduleSpec::new("@daily", "q")).await.unwrap();
-    let join_token = leaver.invite_node().await.unwrap().join_token;
 
     assert_eq!(server.client().await.revoke_token(&secret[4..16]).await.unwrap(), ["nightly"]);
-    let refused = Setup::new().args(&["--join", &join_token]).run().await;
-    assert!(refused.stderr.contains("was revoked"), "{refused:?}");
 }

@@ -84,7 +84,7 @@ async fn a_node_without_a_quorum_names_the_unreachable_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_that_was_removed_while_down_exits() {
     let first = Server::start().await;
-    let setup = Setup::new().args(&["--join", &first.join_token().await]);
+    let setup = Setup::new().joining(&first);
     let mut learner = setup.start().await;
     learner.kill().await;
     first.run(&["cluster", "remove", "2"]).await.ok();
@@ -161,8 +161,7 @@ async fn force_new_continues_with_the_last_node() {
     let last = Client::connect_lazily(&with_token(cluster.profile.token.clone())).unwrap();
     assert_eq!(last.get_queue("q").await.unwrap().stats.unwrap().ready, 50);
     Client::connect_lazily(&with_token(Some(secret))).unwrap().publish("q", "still available").await.unwrap();
-    let join_token = last.invite_node().await.unwrap();
-    let joined = Setup::new().args(&["--join", &join_token.join_token]).start().await;
+    let joined = Setup::new().joining(cluster.node(1)).start().await;
     eventually("the new node has caught up", async || {
         let status = last.cluster().await.ok()?;
         let is_caught_up =

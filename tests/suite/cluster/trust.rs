@@ -1,18 +1,17 @@
-//! Nodes trust each other by key: removed nodes, join tokens, members that joined unseen, and host names.
+//! Nodes trust each other by key: removed nodes, interrupted joins, members that joined unseen, and host names.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use bbq::cluster::{JoinToken, Membership};
+use bbq::cluster::Membership;
 use bbq_client::proto::QueueSettings;
-use bbq_client::{Client, Error, Profile};
 use bbq_harness::cluster::Cluster;
 use bbq_harness::ports::non_ephemeral_address;
 use bbq_harness::{Cli, Server, Setup, eventually, within};
 use bbq_raft::Node;
-use bbq_store::{MirroredFile, StoreOptions};
+use bbq_store::MirroredFile;
 use bbq_transport::nodes::{Dialer, FramedConnection, NodeKey, QUERY_BYTES_MAX, Resolver, Target};
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _};
@@ -121,13 +120,14 @@ async fn a_removed_node_loses_its_links_at_once_and_can_do_nothing_with_its_old_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stranger_can_send_only_a_small_query_and_cannot_pose_as_a_member() {
     let server = Server::start().await;
-    let token: JoinToken = server.join_token().await.parse().unwrap();
-    let member = &token.members[0];
+    let _follower = Setup::new().joining(&server).start().await;
+    let membership = identity(&server.data());
+    let member = &membership.as_node();
     let stranger = Dialer::new(NodeKey::generate(), Resolver::default());
     // A valid query for the members, padded with an unknown field.
     let query = async |padding: usize| {
         let mut query = vec![0x08];
-        prost::encoding::encode_varint(token.cluster, &mut query);
+        prost::encoding::encode_varint(membership.cluster, &mut query);
         prost::encoding::bytes::encode(15, &vec![0_u8; padding], &mut query);
         stranger.query(target(member), query.into(), Duration::from_secs(60)).await
     };
@@ -141,53 +141,14 @@ async fn a_stranger_can_send_only_a_small_query_and_cannot_pose_as_a_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_token_admits_one_node_under_its_reserved_id_and_allows_nothing_else() {
+async fn a_node_that_crashed_before_it_stored_its_identity_joins_again() {
     let first = Server::start().await;
-    let client = first.client().await;
-    let (a, b) = tokio::join!(client.invite_node(), client.invite_node());
-    let mut invitations = [a.unwrap(), b.unwrap()];
-    invitations.sort_by_key(|invitation| invitation.node);
-    let [second, third] = invitations;
-    assert_eq!((second.node, third.node), (2, 3));
-
-    let secret = second.join_token.parse::<JoinToken>().unwrap().secret;
-    let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
-    for token in [second.join_token.clone(), hex] {
-        let holder = Client::connect_lazily(&Profile { token: Some(token), ..first.profile() }).unwrap();
-        assert!(matches!(holder.cluster().await, Err(Error::Unauthenticated(_))));
-    }
-    assert_eq!(client.all_tokens().await.unwrap().len(), 1, "only the admin's token");
-
-    let joining = |token: &str| Setup::new().args(&["--join", token]);
-    let node = joining(&third.join_token).start().await;
-    assert_eq!(identity(&node.data()).node, 3);
-    first.run(&["cluster", "remove", "2"]).await.ok();
-    for token in [&third.join_token, &second.join_token] {
-        let refusal = joining(token).run().await.stderr;
-        assert!(refusal.contains("already used, has expired or was revoked"), "{refusal}");
-    }
-    first.process.stderr.contains("refused a node: it cannot join").await;
-    let ids: Vec<_> = client.cluster().await.unwrap().nodes.iter().map(|node| node.id).collect();
-    assert_eq!(ids, [1, 3]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_that_crashed_before_the_reply_continues_with_the_same_token() {
-    let first = Server::start().await;
-    let token = first.join_token().await;
-    let setup = Setup::new();
-    let joining = setup.clone().args(&["--join", &token]);
+    let joining = Setup::new().joining(&first);
     joining.clone().start().await.kill().await;
 
-    // The directory as it was when the node sent its request.
-    let data = setup.data();
-    let mut pending = identity(&setup.data());
-    (pending.members, pending.members_index) = (token.parse::<JoinToken>().unwrap().members, 0);
+    // A node stores nothing before the leader's reply.
+    let data = joining.data();
     std::fs::remove_dir_all(&data).unwrap();
-    bbq_store::init_directory(&data, &StoreOptions::default()).unwrap();
-    pending.save(&data).unwrap();
-    let refusal = setup.clone().run().await.stderr;
-    assert!(refusal.contains("has not finished joining"), "{refusal}");
     let mut node = joining.start().await;
     assert_eq!(first.client().await.cluster().await.unwrap().nodes.len(), 2);
     assert!(node.stop().await.success());
@@ -236,9 +197,19 @@ async fn a_name_that_does_not_resolve_is_a_warning_and_its_last_known_address_se
     // The resolver rejects an empty label without asking a server.
     let second_name = format!("no..such:{}", second_address.port());
     let mut first = Setup::new().listen(first_address).advertise(&first_name).start().await;
-    let second = Setup::new().listen(second_address).advertise(&second_name);
-    let second = second.args(&["--join", &first.join_token().await]).start().await;
-    assert!(identity(&second.data()).resolved[&first_name].contains(&first_address));
+    // The leader admits only a node that it can reach, so the node gets its name afterwards.
+    let mut second = Setup::new().joining(&first).start().await;
+    eventually("the first node's address is stored", async || {
+        identity(&second.data()).resolved.get(&first_name)?.contains(&first_address).then_some(())
+    })
+    .await;
+    assert!(second.stop().await.success());
+    let renamed = second.restart_setup().listen(second_address).advertise(&second_name);
+    let second = renamed.joining(&first).start().await;
+    eventually("the new name is stored", async || {
+        identity(&first.data()).peers().any(|peer| peer.address == second_name).then_some(())
+    })
+    .await;
     first.process.stderr.contains(&format!("the name look-up of {second_name} failed")).await;
     first.process.stderr.contains(&format!("cannot reach a node: cannot resolve {second_name}")).await;
 

@@ -1,7 +1,8 @@
 //! Runs the commands in the documentation verbatim, except that the address is replaced by the test server's.
 
 use bbq_harness::Cli;
-use bbq_harness::pages::{DocShell, block, blocks, page};
+use bbq_harness::pages::{DocShell, block, blocks, marked_blocks, page};
+use bbq_harness::ports::non_ephemeral_address;
 
 /// Pages whose commands need only a server and run from top to bottom.
 const PAGES: [&str; 7] = [
@@ -17,26 +18,16 @@ const PAGES: [&str; 7] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn the_documented_commands_work() {
     for name in PAGES {
-        let page = page(&format!("docs/{name}.md"));
+        let page = page(format!("docs/{name}.md"));
         let shell = DocShell::start().await;
-        for (file, text) in files(&page) {
-            std::fs::write(shell.directory.path().join(file), text).unwrap();
+        for block in marked_blocks(&page) {
+            if let Some(file) = block.marker.strip_prefix("file ") {
+                std::fs::write(shell.directory.path().join(file), &block.text).unwrap();
+            }
         }
         let script: String = blocks(&page, "run").iter().map(|block| block.text.as_str()).collect();
         shell.run(&script, &[]).await.ok();
     }
-}
-
-/// Returns the name and content of each block marked `<!-- test:file NAME -->`.
-fn files(page: &str) -> Vec<(&str, &str)> {
-    page.split("<!-- test:file ")
-        .skip(1)
-        .map(|part| {
-            let (name, rest) = part.split_once(" -->\n```").unwrap();
-            let (_, rest) = rest.split_once('\n').unwrap();
-            (name, rest.split_once("```").unwrap().0)
-        })
-        .collect()
 }
 
 /// The other tests replace the address, so this one checks the documented defaults.
@@ -60,19 +51,35 @@ async fn the_defaults_match_the_documentation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_quick_start_ends_with_hello() {
     let shell = DocShell::start().await;
-    let script = block(&page("README.md"), "quick-start", "sh");
+    let script = block(&page("README.md"), "quick-start");
     let output = shell.run(&script, &[]).await.ok();
     assert_eq!(output, "queue jobs is ready\n1\nhello\n");
     assert_eq!(shell.counts("jobs").await, (0, 0));
 }
 
-/// The trap stops the two nodes that the script starts.
+/// The trap stops the nodes that the script starts.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_readme_starts_a_three_node_cluster() {
-    let shell = DocShell::start().await;
+    let mut shell = DocShell::start().await;
     shell.server.run(&["queue", "create", "jobs"]).await.ok();
-    let script = block(&page("README.md"), "cluster", "sh");
-    let output = shell.run(&format!("trap 'kill $(jobs -p); wait' EXIT\n{script}"), &[]).await;
+    shell.server.stop().await;
+    // A test's port can contain the digits of a documented one, so whole numbers are replaced, in one pass.
+    let ports = [
+        ("6789", shell.server.address.port()),
+        ("6799", non_ephemeral_address().port()),
+        ("6809", non_ephemeral_address().port()),
+    ];
+    let replace_port = |word: &str| match ports.iter().find(|(documented, _)| word.starts_with(documented)) {
+        Some((documented, port)) => word.replace(documented, &port.to_string()),
+        None => word.to_owned(),
+    };
+    let commands: String =
+        block(&page("README.md"), "cluster").split_inclusive([' ', ':']).map(replace_port).collect();
+    let listeners =
+        format!("BBQ_LISTEN={} BBQ_OPERATIONS_LISTEN=off BBQ_WEB__LISTEN=off", shell.server.address);
+    let script = format!("export {listeners}\n{commands}\nbbq publish jobs hello");
+    let output =
+        shell.run(&format!("trap 'jobs -p > pids; kill $(cat pids); wait' EXIT\n{script}"), &[]).await;
     assert!(output.stderr.contains("survives the failure of 1 node"), "{output:?}");
     assert!(output.stdout.ends_with("\n1\n"), "{output:?}");
 }

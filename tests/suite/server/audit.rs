@@ -111,19 +111,25 @@ async fn each_line_says_what_was_read_or_changed_and_shows_no_content() {
     };
     raw.queues.publish(publish).await.unwrap();
 
-    let peek =
-        proto::PeekMessagesRequest { queue: jobs(), attributes: attributes.clone(), ..Default::default() };
+    let peek = proto::PeekMessagesRequest {
+        queue: jobs(),
+        selector: Some(proto::MessageSelector { attributes: attributes.clone(), ..Default::default() }),
+        ..Default::default()
+    };
     raw.admin.peek_messages(peek).await.unwrap();
     raw.admin
         .explain_delivery(proto::ExplainDeliveryRequest { queue: jobs(), sequence: 2, ..Default::default() })
         .await
         .unwrap();
-    let delete = proto::DeleteMessagesRequest { queue: jobs(), sequences: vec![1, 9], ..Default::default() };
+    let delete = proto::DeleteMessagesRequest {
+        queue: jobs(),
+        selector: Some(proto::MessageSelector { sequences: vec![1, 9], ..Default::default() }),
+        ..Default::default()
+    };
     raw.admin.delete_messages(delete).await.unwrap();
     let redrive =
         proto::RedriveMessagesRequest { queue: jobs(), target_queue: other(), ..Default::default() };
-    let mut progress = raw.admin.redrive_messages(redrive).await.unwrap().into_inner();
-    while progress.message().await.unwrap().is_some() {}
+    raw.admin.redrive_messages(redrive).await.unwrap();
     let update = proto::UpdateQueueRequest {
         name: jobs(),
         settings: Some(proto::QueueSettings { max_attempts: Some(3), ..Default::default() }),
@@ -138,7 +144,7 @@ async fn each_line_says_what_was_read_or_changed_and_shows_no_content() {
         .await
         .unwrap();
     client.purge_queue("other").await.unwrap();
-    drop((raw, progress));
+    drop(raw);
     assert!(audited.server.stop().await.success());
 
     let describe = |line: &Value| {
@@ -166,7 +172,7 @@ async fn each_line_says_what_was_read_or_changed_and_shows_no_content() {
 async fn a_backup_through_a_follower_is_recorded_when_it_starts_and_when_it_is_cancelled() {
     let audited = Audited::start().await;
     let leader = &audited.server;
-    let follower = Server::start_with(&["--join", &leader.join_token().await]).await;
+    let follower = Setup::new().joining(leader).start().await;
     let client = leader.client().await;
     client.create_queue("jobs", proto::QueueSettings::default()).await.unwrap();
     // More than the windows and buffers on the way hold, so that the backup cannot end unread.

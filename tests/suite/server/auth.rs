@@ -51,7 +51,7 @@ async fn try_watch(client: &Client, queue: &str) -> Result<(), Error> {
 
 async fn try_redrive(client: &Client, queue: &str) -> Result<(), Error> {
     let request = proto::RedriveMessagesRequest { queue: queue.to_owned(), ..Default::default() };
-    bbq_harness::within("a redrive", async { client.redrive(request).await?.next().await }).await.map(drop)
+    bbq_harness::within("a redrive", client.redrive_messages(request)).await.map(drop)
 }
 
 fn mask() -> Vec<String> {
@@ -412,7 +412,7 @@ async fn only_grants_that_would_cover_a_default_dead_letter_queue_have_it_create
 #[tokio::test(flavor = "multi_thread")]
 async fn the_grants_for_a_dead_letter_queue_hold_through_a_follower() {
     let leader = Server::start().await;
-    let follower = bbq_harness::Setup::new().args(&["--join", &leader.join_token().await]).start().await;
+    let follower = bbq_harness::Setup::new().joining(&leader).start().await;
     let admin = leader.client().await;
     create_jobs_with_a_dead_letter(&admin).await;
     bbq_harness::eventually("the queue exists", async || admin.get_queue("jobs.dead").await.ok()).await;

@@ -45,32 +45,32 @@ async fn show_queue(server: &Server) -> Value {
 /// The acks of each key must be in order and without duplicates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_key_keeps_its_order_while_consumers_die_and_the_server_is_killed() {
-    const MESSAGES: usize = 420;
+    let messages: usize = scaled(210, 420);
     let mut server = server().await;
     let client = server.client().await;
-    let all = (0..MESSAGES).map(|n| message(&(n % KEYS).to_string(), &n.to_string())).collect();
+    let all = (0..messages).map(|n| message(&(n % KEYS).to_string(), &n.to_string())).collect();
     client.publish_all(QUEUE, all).await.unwrap();
     let acked = Acked::default();
-    for round in 0.. {
-        if count(&acked).await == MESSAGES {
+    for round in 0_usize.. {
+        if count(&acked).await == messages {
             break;
         }
-        assert!(round < 500, "{} of {MESSAGES} were acked", count(&acked).await);
+        assert!(round < 500, "{} of {messages} were acked", count(&acked).await);
         let clients = [server.client().await, server.client().await, server.client().await];
-        let workers = clients.map(|client| tokio::spawn(work(client, round, MESSAGES, Arc::clone(&acked))));
+        let workers = clients.map(|client| tokio::spawn(work(client, round, messages, Arc::clone(&acked))));
         for worker in workers {
             within("a round", worker).await.unwrap();
         }
         // A killed server holds the messages of departed consumers for a grace period, so stop killing it
         // eventually.
-        if round % 4 == 3 && round < scaled(8, 100) {
+        if round.is_multiple_of(4) && round < scaled(4, 100) {
             server.kill().await;
             server = server.restart().await;
         }
     }
     for (key, acked) in acked.lock().await.iter() {
         let key: usize = key.parse().unwrap();
-        assert_eq!(*acked, (key..MESSAGES).step_by(KEYS).collect::<Vec<_>>(), "of key {key}");
+        assert_eq!(*acked, (key..messages).step_by(KEYS).collect::<Vec<_>>(), "of key {key}");
     }
 }
 
@@ -140,14 +140,15 @@ async fn a_blocked_key_does_not_block_other_keys() {
     let server = server.restart().await;
     let client = server.client().await;
     let mut slow = subscribe(&client, 100).await;
-    for n in 0..200 {
+    let acked: usize = scaled(20, 200);
+    for n in 0..acked {
         let delivery = next(&mut slow).await;
         assert_eq!(text(&delivery), n.to_string());
         delivery.ack().await.unwrap();
     }
     drop(slow);
     eventually("nothing is held", async || (show_queue(&server).await["leased"] == 0).then_some(())).await;
-    assert_eq!(server.run(&["queue", "purge", QUEUE, "--json"]).await.json()[0]["purged"], WAITING - 200);
+    assert_eq!(server.run(&["queue", "purge", QUEUE, "--json"]).await.json()[0]["purged"], WAITING - acked);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -183,9 +183,7 @@ async fn a_call_waits_for_a_late_renewal() {
 async fn a_cluster_uses_custom_certificates_and_authenticates_clients_on_every_node() {
     let ca = CertificateAuthority::new("ours");
     let mut leader = start_strict(&ca).await;
-    ca.write("join-token", &(leader.join_token().await + "\n"));
-    let joining = strict(&ca).env("BBQ_JOIN_FILE", ca.path("join-token").to_str().unwrap());
-    let follower = joining.start().await;
+    let follower = strict(&ca).joining(&leader).start().await;
     ca.issue("me", SENDER, HOUR);
     for transport in TRANSPORTS {
         let admin = Profile { url: format!("https://{}", follower.address), transport, ..leader.profile() };
@@ -209,7 +207,7 @@ async fn a_client_cannot_forge_a_certificate_with_a_header() {
     let leader = Server::start_with(&["--set=auth.proxies=[127.0.0.1]"]).await;
     allow_mail(&leader).await;
     // The follower trusts no proxy, but calls the leader from a trusted proxy's address.
-    let follower = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
+    let follower = Setup::new().joining(&leader).start().await;
     let call = async |server, header, value: &str| {
         let mut request = tonic::Request::new(proto::GetServerRequest {});
         request.metadata_mut().insert(header, format!("{value}{SENDER}").parse().unwrap());

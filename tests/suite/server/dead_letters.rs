@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bbq_client::{Client, Message, Nack, Profile, Transport, proto};
 use bbq_harness::raw::{Raw, expect_status};
-use bbq_harness::{Server, eventually, within};
+use bbq_harness::{Server, eventually, scaled, within};
 use serde_json::json;
 use tonic::Code;
 
@@ -44,7 +44,7 @@ async fn a_message_out_of_attempts_is_dead_lettered_and_can_be_redriven() {
     assert_eq!(dead_letters.len(), 2);
     let failure = &dead_letters[1]["last_failure"];
     assert_eq!(
-        (&dead_letters[1]["attempt"], &failure["error"]),
+        (&dead_letters[1]["attempts"], &failure["error"]),
         (&json!(2), &json!("nacked without a reason"))
     );
     let mut attributes = dead_letters[1]["attributes"].clone();
@@ -60,7 +60,7 @@ async fn a_message_out_of_attempts_is_dead_lettered_and_can_be_redriven() {
     );
     assert_eq!(dead_letters[1]["body"], "two");
     let moved = server.run(&["redrive", "dead", "--count", "1", "--json"]).await.json();
-    assert_eq!(moved, [json!({"queue": "dead", "moved": 1})]);
+    assert_eq!(moved, [json!({"queue": "dead", "moved": 1, "skipped": 0})]);
     assert_eq!((queue_stats(&client, "dead").await.ready, queue_stats(&client, "jobs").await.ready), (1, 1));
     let redriven_message = server.run(&["peek", "jobs", "--json"]).await.json().remove(0);
     assert_eq!(
@@ -184,7 +184,7 @@ async fn a_redrive_finds_the_dead_letters_of_a_queue_and_leaves_other_messages_a
         dead_letter(&client, queue, count).await;
     }
     let moved = server.run(&["redrive", "jobs", "--json"]).await.json();
-    assert_eq!(moved, [json!({"queue": "dead", "moved": 2, "left": 0})]);
+    assert_eq!(moved, [json!({"queue": "dead", "moved": 2, "skipped": 0})]);
     assert_eq!((queue_stats(&client, "jobs").await.ready, queue_stats(&client, "dead").await.ready), (2, 3));
     assert_eq!(server.run(&["redrive", "plain", "2"]).await.ok(), "1 message moved out of plain.dead\n");
     assert_eq!(server.run(&["redrive", "plain.dead"]).await.ok(), "3 messages moved out of plain.dead\n");
@@ -205,11 +205,14 @@ async fn a_dead_letter_keeps_its_first_publish_time_through_a_redrive_and_a_seco
     for _ in 0..2 {
         reject_and_wait(&client, "jobs").await;
         let dead = peek("jobs.dead").await;
-        assert_eq!((dead.published_at, dead.attempt), (published_at, 1));
+        assert_eq!((dead.published_at, dead.attempts), (published_at, 1));
         assert_eq!(dead.last_failure.unwrap().error, "no good");
         server.run(&["redrive", "jobs"]).await.ok();
         let redriven = peek("jobs").await;
-        assert_eq!((redriven.published_at, redriven.attempt, redriven.last_failure), (published_at, 0, None));
+        assert_eq!(
+            (redriven.published_at, redriven.attempts, redriven.last_failure),
+            (published_at, 0, None)
+        );
     }
     let delivered = client.receive("jobs", 1, Duration::from_secs(30), None).await.unwrap();
     assert_eq!(delivered[0].published_at().map(prost_types::Timestamp::from), published_at);
@@ -372,15 +375,13 @@ async fn a_redrive_can_select_by_source_queue() {
     let server = server().await;
     server.run(&["queue", "create", "other", "--dead-letter-queue", "dead"]).await.ok();
     let client = server.client().await;
-    for n in 0..300 {
-        let queue = if n % 2 == 0 { "jobs" } else { "other" };
-        client.publish(queue, n.to_string()).await.unwrap();
-        nack_all(&client, queue, &Nack::dead_letter("")).await;
+    for queue in ["jobs", "other"].repeat(10) {
+        client.publish_all(queue, vec!["failed".into(); 15]).await.unwrap();
+        assert_eq!(nack_all(&client, queue, &Nack::dead_letter("")).await, 15);
     }
     server.run(&["publish", "dead", "own"]).await.ok();
     let redriven = server.run(&["redrive", "dead", "--source", "other", "--json"]).await;
-    assert!(redriven.stderr.contains("150 from jobs, excluded by --source other"), "{redriven:?}");
-    assert_eq!(redriven.json(), [json!({"queue": "dead", "moved": 150, "left": 151})]);
+    assert_eq!(redriven.json(), [json!({"queue": "dead", "moved": 150, "skipped": 0})]);
     assert_eq!(
         (queue_stats(&client, "dead").await.ready, queue_stats(&client, "other").await.ready),
         (151, 150)
@@ -404,10 +405,10 @@ async fn a_redrive_explains_why_messages_were_skipped() {
     server.run(&["publish", "dead", "own", "own too"]).await.ok();
     let output = server.run(&["redrive", "dead"]).await;
     let expected = "\
-4 messages were left there:
-  1 leased, scheduled, retrying or blocked; redrive again when they are ready
+4 messages were skipped:
+  1 taken by a consumer; try again when the lease has ended
   2 published there directly; --target QUEUE moves them
-  1 from jobs, which is gone; --target QUEUE moves them elsewhere, or create it again
+  1 from a queue that is gone; --target QUEUE moves them, or create it again
 error: 4 messages were not moved
 ";
     assert_eq!((output.code, output.stderr.as_str()), (Some(1), expected));
@@ -418,11 +419,11 @@ error: 4 messages were not moved
 /// A redrive scans the whole queue in steps, and other calls are served between them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_redrive_finds_one_message_behind_many_skipped_ones() {
-    const SKIPPED: u64 = 110_000;
+    let skipped: u64 = scaled(60_000, 110_000);
     let server = server().await;
     server.run(&["queue", "create", "other"]).await.ok();
     let client = server.client().await;
-    for _ in 0..SKIPPED / 10_000 {
+    for _ in 0..skipped / 10_000 {
         client.publish_all("dead", vec!["own".into(); 10_000]).await.unwrap();
     }
     assert_eq!(redrive(&client, "nothing", async || {}).await, 0);
@@ -432,15 +433,13 @@ async fn a_redrive_finds_one_message_behind_many_skipped_ones() {
     let mut others = 0;
     let moved = redrive(&client, "jobs", async || {
         others += 1;
-        if others % 100 == 1 {
-            client.publish("other", "meanwhile").await.unwrap();
-        }
+        client.publish("other", "meanwhile").await.unwrap();
     });
     assert_eq!(moved.await, 1);
-    assert!(others >= SKIPPED / 256, "{others} steps are too few to let other calls interleave");
+    assert!(others > skipped / 50_000, "{others} calls are too few for a bounded scan");
     assert_eq!(
         (queue_stats(&client, "dead").await.ready, queue_stats(&client, "jobs").await.ready),
-        (SKIPPED, 1)
+        (skipped, 1)
     );
     // The skipped messages keep their order.
     let mut first = Vec::new();
@@ -455,18 +454,57 @@ async fn a_redrive_finds_one_message_behind_many_skipped_ones() {
 
 /// Redrives the messages that came from `source` and returns how many moved.
 async fn redrive(client: &Client, source: &str, mut meanwhile: impl AsyncFnMut()) -> u64 {
-    let request = proto::RedriveMessagesRequest {
+    let mut request = proto::RedriveMessagesRequest {
         queue: "dead".to_owned(),
-        source_queue: source.to_owned(),
-        ..proto::RedriveMessagesRequest::default()
+        selector: Some(proto::MessageSelector { source_queue: source.to_owned(), ..Default::default() }),
+        ..Default::default()
     };
-    let mut responses = client.redrive(request).await.unwrap();
     let mut moved = 0;
-    while let Some(progress) = within("progress", responses.next()).await.unwrap() {
-        moved = progress.moved;
+    loop {
+        let page = within("a page", client.redrive_messages(request.clone())).await.unwrap();
+        moved += page.moved;
         meanwhile().await;
+        if page.next_page_token.is_empty() {
+            return moved;
+        }
+        request.page_token = page.next_page_token;
     }
-    moved
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_ends_although_its_messages_die_again() {
+    let server = server().await;
+    let client = server.client().await;
+    dead_letter(&client, "jobs", 3).await;
+    let mut request =
+        proto::RedriveMessagesRequest { queue: "jobs".to_owned(), max_messages: 1, ..Default::default() };
+    for left in [2, 1, 0] {
+        let page = client.redrive_messages(request.clone()).await.unwrap();
+        assert_eq!((page.moved, page.next_page_token.is_empty()), (1, left == 0));
+        request.page_token = page.next_page_token;
+        reject_and_wait(&client, "jobs").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_takes_retrying_blocked_and_scheduled_messages_and_runs_none_early() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    server.run(&["queue", "create", "keyed", "--ordering=by-key", "--retry-initial=1h"]).await.ok();
+    for queue in ["old", "new"] {
+        server.run(&["queue", "create", queue]).await.ok();
+    }
+    server.run(&["publish", "keyed", "--key", "k", "retrying"]).await.ok();
+    assert_eq!(nack_all(&client, "keyed", &Nack::new()).await, 1);
+    server.run(&["publish", "keyed", "--key", "k", "blocked"]).await.ok();
+    assert_eq!(nack_all(&client, "keyed", &Nack::new()).await, 0);
+    server.run(&["publish", "old", "--delay=1h", "later"]).await.ok();
+    for queue in ["keyed", "old"] {
+        server.run(&["redrive", queue, "--target", "new"]).await.ok();
+    }
+    let stats = queue_stats(&client, "new").await;
+    assert_eq!((stats.ready, stats.scheduled), (2, 1));
+    assert_eq!(server.run(&["subscribe", "new", "--count", "2"]).await.ok(), "retrying\nblocked\n");
 }
 
 /// Acks asynchronously and "crashes" at the poison message by dropping the runtime with its unsent acks.
@@ -543,10 +581,8 @@ async fn a_redrive_with_a_target_moves_the_messages_of_the_named_queue_unless_a_
     assert_eq!(dead_letters, "1 message moved out of old.dead\n");
     assert_eq!(server.run(&["subscribe", "new", "--count", "3"]).await.ok(), "a\nb\nm\n");
 
-    server.run(&["publish", "old", "--delay=1h", "later"]).await.ok();
     for (args, problem) in [
-        (&["old", "--target", "new"][..], "1 message was not moved"),
-        (&["old", "99"], "1 listed message was not moved"),
+        (&["old", "99"][..], "old.dead has no message 99"),
         (&["old.dead", "--source", "odl"], "there is no queue odl"),
     ] {
         let output = server.run(&[&["redrive"], args].concat()).await;

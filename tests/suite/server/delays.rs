@@ -49,7 +49,7 @@ async fn a_delay_survives_a_kill() {
     let server = server.restart().await;
     assert_eq!(counts(&server, "q").await, (0.into(), 1.into()));
     let late = server.run(&["peek", "q", "--state", "scheduled", "--json"]).await.json().remove(0);
-    assert_eq!((&late["body"], &late["attempt"]), (&"late".into(), &0.into()));
+    assert_eq!((&late["body"], &late["attempts"]), (&"late".into(), &0.into()));
     let client = server.client().await;
     let none = client.receive("q", 1, Duration::ZERO, None).await.unwrap();
     assert!(none.is_empty(), "an hour has not passed");

@@ -66,12 +66,12 @@ struct Node {
 }
 
 impl Node {
-    async fn start(args: &[&str]) -> Self {
+    async fn start(setup: Setup, args: &[&str]) -> Self {
         let plaintext = non_ephemeral_address();
         let web = non_ephemeral_address();
         let listeners =
             ["--set", &format!("plaintext.listen={plaintext}"), "--set", &format!("web.listen={web}")];
-        Self { server: Setup::new().args(&WAITS).args(&listeners).args(args).start().await, plaintext, web }
+        Self { server: setup.args(&WAITS).args(&listeners).args(args).start().await, plaintext, web }
     }
 
     fn leader_losses(&self) -> usize {
@@ -88,8 +88,8 @@ struct Cluster {
 
 impl Cluster {
     async fn start(args: &[&str]) -> Self {
-        let leader = Node::start(args).await;
-        let follower = Node::start(&[args, &["--join", &leader.server.join_token().await]].concat()).await;
+        let leader = Node::start(Setup::new(), args).await;
+        let follower = Node::start(Setup::new().joining(&leader.server), args).await;
         let client = leader.server.client_over(Transport::Http2).await;
         Self { leader, follower, client }
     }

@@ -22,7 +22,7 @@ async fn an_ephemeral_server_is_small_ignores_the_environment_and_leaves_nothing
         std::fs::write(current.path().join("bbq.toml"), "not TOML").unwrap();
         let mut command = bbq();
         command.args(["serve", "--ephemeral"]).current_dir(current.path()).env("TMPDIR", temporary.path());
-        command.env("BBQ_DATA_DIR", "production").env("BBQ_JOIN", "bbq-join-A").env("BBQ_LISTEN", "nowhere");
+        command.env("BBQ_DATA_DIR", "production").env("BBQ_LISTEN", "nowhere");
         let mut server = Process::spawn(command);
         let line: serde_json::Value = serde_json::from_str(&server.stdout.lines(1).await[0]).unwrap();
         assert!(line["url"].as_str().unwrap().starts_with("https://127.0.0.1:"), "{line}");

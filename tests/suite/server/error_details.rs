@@ -25,8 +25,9 @@ async fn a_redrive_that_stops_halfway_does_not_claim_that_nothing_was_applied() 
     };
     let mut raw = Raw::connect(&server).await;
     let mut redrive = async || -> Result<(), Status> {
-        let mut progress = raw.admin.redrive_messages(request.clone()).await?.into_inner();
-        while progress.message().await?.is_some() {}
+        let first = raw.admin.redrive_messages(request.clone()).await?.into_inner();
+        let page_token = first.next_page_token;
+        raw.admin.redrive_messages(proto::RedriveMessagesRequest { page_token, ..request.clone() }).await?;
         Ok(())
     };
     assert_eq!(details(&redrive().await.unwrap_err()), ("QUEUE_NOT_FOUND".to_owned(), "no".to_owned()));

@@ -222,12 +222,6 @@ async fn explain_names_the_setting_that_holds_a_job_back() {
     let scene = Scene::new(&server, "full", "--max-messages 1").await;
     scene.publish("a").await;
     scene.expect(0, Reason::Full, &["max_messages is 1", "has no consumers"]).await;
-
-    let scene = Scene::new(&server, "unroutable", "").await;
-    scene.run("topic create orders").await;
-    scene.run("topic bind orders unroutable --pattern eu.*").await;
-    server.run(&["publish", "--topic", "orders", "--routing-key", "us.new", "a"]).await;
-    scene.expect(0, Reason::Unroutable, &["matched no binding", "us.new"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -54,7 +54,11 @@ async fn the_server_checks_each_file_that_decides_whom_it_trusts() {
         vec![ca.set("tls.client_ca", "open")],
         vec![ca.set("jwt.keys", "open"), "--set=jwt.issuer=a".into(), "--set=jwt.audience=b".into()],
         vec![ca.set("audit.file", "open")],
-        vec![format!("--join-file={open}")],
+        vec![
+            ca.set("cluster.secret_file", "open"),
+            "--set=advertise=127.0.0.1:1".into(),
+            "--set=cluster.peers=[127.0.0.1:1,127.0.0.1:2,127.0.0.1:3]".into(),
+        ],
     ] {
         let output = Setup::new().args(&args.iter().map(String::as_str).collect::<Vec<_>>()).run().await;
         assert_eq!(output.code, Some(1), "{args:?}");

@@ -92,7 +92,7 @@ async fn server_with_queue(args: &[&str]) -> Server {
 #[tokio::test(flavor = "multi_thread")]
 async fn small_and_large_jobs_are_published_received_and_acked_on_any_node() {
     let leader = server_with_queue(&[]).await;
-    let follower = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
+    let follower = Setup::new().joining(&leader).start().await;
     for connection in
         [Connection::both(&leader, leader.address).await, Connection::both(&leader, follower.address).await]
             .iter()

@@ -46,7 +46,7 @@ fn assert_matches_specs(scrape: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_metric_in_alerts_and_panels_is_exported_as_documented() {
     let server = Server::start_with(&["--set", "store.checkpoint_interval_ms=100"]).await;
-    let follower = Setup::new().args(&["--join", &server.join_token().await]).start().await;
+    let follower = Setup::new().joining(&server).start().await;
     let client = server.client().await;
     let settings = QueueSettings {
         max_messages: 100,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_client::{Client, Delivery, Nack, Subscription};
-use bbq_harness::{Server, eventually, within};
+use bbq_harness::{Server, eventually, scaled, within};
 use serde_json::json;
 use tokio::sync::Mutex;
 
@@ -35,12 +35,12 @@ struct Acks {
 /// Acks must be in order and without duplicates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifo_holds_while_consumers_die_and_the_server_is_killed() {
-    const MESSAGES: usize = 300;
     const ROUNDS_MAX: usize = 500;
+    let messages: usize = scaled(100, 300);
     let mut server = Server::start().await;
     server.run(&["queue", "create", QUEUE, "--ordering", "fifo", "--retry-initial", "0s"]).await.ok();
     let client = server.client().await;
-    client.publish_all(QUEUE, (0..MESSAGES).map(|n| n.to_string().into()).collect()).await.unwrap();
+    client.publish_all(QUEUE, (0..messages).map(|n| n.to_string().into()).collect()).await.unwrap();
     let acks = Arc::new(Mutex::new(Acks::default()));
     for round in 0..=ROUNDS_MAX {
         let stats = server.client().await.get_queue(QUEUE).await.unwrap().stats.unwrap();
@@ -55,7 +55,7 @@ async fn fifo_holds_while_consumers_die_and_the_server_is_killed() {
         }
         // A killed server holds the messages of departed consumers for a grace period, so stop killing it
         // eventually.
-        if round % 4 == 3 && round < 100 {
+        if round.is_multiple_of(4) && round < scaled(4, 100) {
             server.kill().await;
             server = server.restart().await;
         }
@@ -63,9 +63,9 @@ async fn fifo_holds_while_consumers_die_and_the_server_is_killed() {
     let Acks { counted, failed } = &*acks.lock().await;
     println!("messages without a confirmed ack: {failed:?}");
     assert!(counted.is_sorted_by(|earlier, later| earlier < later), "{counted:?}");
-    let lost: Vec<_> = (0..MESSAGES).filter(|n| !counted.contains(n) && !failed.contains_key(n)).collect();
+    let lost: Vec<_> = (0..messages).filter(|n| !counted.contains(n) && !failed.contains_key(n)).collect();
     assert!(lost.is_empty(), "{lost:?} are gone, and nobody acked them");
-    assert!(counted.len() > MESSAGES * 9 / 10, "only {} acks counted", counted.len());
+    assert!(counted.len() > messages * 9 / 10, "only {} acks counted", counted.len());
 }
 
 /// Acks most of the messages it receives, then disconnects while holding the rest.

@@ -26,7 +26,8 @@ impl Principal {
         let receipts = json!({ "queue": "q", "receipts": ["1.1.1.1"] });
         let mut fields = json!({
             "name": "q", "queue": "q", "receipts": receipts["receipts"], "messages": [{}], "acks": [receipts],
-            "binding": { "topic": "q", "queue": "q", "pattern": "a" }, "pattern": "a", "sequences": [1],
+            "binding": { "topic": "q", "queue": "q", "pattern": "a" }, "pattern": "a",
+            "selector": { "sequences": [1] },
             "updateMask": "paused", "settings": {}, "spec": { "queue": "q", "cron": "@yearly" },
         });
         if !["Publish", "ExplainDelivery"].contains(&method.name()) {
@@ -34,9 +35,6 @@ impl Principal {
         }
         if method.name() == "Heartbeat" {
             fields = json!({ "queue": "q", "session": "s", "number": 1, "status": { "state": "WORKER_STATE_WORKING" } });
-        }
-        if method.name() == "DeleteFailures" {
-            fields["filter"] = json!({ "search": "a" });
         }
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         let message = DynamicMessage::deserialize_with_options(method.input(), fields, &options);

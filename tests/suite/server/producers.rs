@@ -10,7 +10,7 @@ use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, Binding, Durability, Grant, Permission, PublishRequest, QueueSettings};
 use bbq_client::{Client, PageRequest};
 use bbq_harness::raw::{self, Raw, assert_invalid_field, expect_status};
-use bbq_harness::{Server, Setup, eventually, within};
+use bbq_harness::{Server, Setup, eventually, scaled, within};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -171,13 +171,15 @@ struct Producer {
     unconfirmed: Mutex<BTreeSet<u64>>,
 }
 
-const CALLS: u64 = 600;
+fn calls_per_producer() -> u64 {
+    scaled(150, 600)
+}
 
 impl Producer {
     async fn run(self) {
         let producer = Arc::new(self);
         let mut calls = JoinSet::new();
-        for call in 1..=CALLS {
+        for call in 1..=calls_per_producer() {
             if calls.len() == 16 {
                 calls.join_next().await.unwrap().unwrap();
             }
@@ -268,7 +270,7 @@ async fn each_publish_is_stored_once_across_repeated_kills() {
     let mut producers = JoinSet::new();
     let targets =
         [Target::Queue("q".to_owned()), Target::Queue("buffered".to_owned()), Target::Topic("t".to_owned())];
-    let all = targets.len() as u64 * CALLS;
+    let all = targets.len() as u64 * calls_per_producer();
     for (id, target) in ["plain", "buffered", "topic"].into_iter().zip(targets) {
         let producer = Producer {
             id: id.to_owned(),

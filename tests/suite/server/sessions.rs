@@ -142,7 +142,7 @@ async fn the_active_consumer_stays_active_when_another_reconnects_first() {
 async fn a_worker_keeps_its_messages_when_the_forwarding_node_stops() {
     for kill in [true, false] {
         let leader = server_with(&["a", "b"], 1).await;
-        let mut other = Setup::new().args(&["--join", &leader.join_token().await]).start().await;
+        let mut other = Setup::new().joining(&leader).start().await;
         let token = leader.profile().token.unwrap();
         let mut worker = Worker::over(Raw::with_token(&other, &token).await, in_session(&[])).await;
         let held = worker.take(2).await;

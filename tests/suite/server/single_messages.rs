@@ -92,9 +92,9 @@ async fn explain_names_the_blocked_reason() {
     let (blocked_reason, text) = explain(&server, &["jobs", "3"]).await;
     assert_eq!(blocked_reason, "paused");
     assert!(text.contains("bbq queue resume jobs"), "{text}");
-    let filter = proto::MessageFilter::default();
+    let selector = proto::MessageSelector { failed: true, ..Default::default() };
     let request =
-        proto::DeleteMessagesRequest { queue: "jobs".into(), filter: Some(filter), ..Default::default() };
+        proto::DeleteMessagesRequest { queue: "jobs".into(), selector: Some(selector), ..Default::default() };
     let error = client.delete_messages(request).await.unwrap_err().to_string();
     assert!(error.contains("PurgeQueue"), "{error}");
 }

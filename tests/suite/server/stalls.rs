@@ -184,10 +184,15 @@ async fn a_stream_that_stops_reading_takes_no_memory_and_loses_nothing() {
     let delivered: u64 = delivered.unwrap().parse().unwrap();
     assert!(delivered <= 2 * MESSAGES, "{delivered} deliveries for a stream that holds {MESSAGES}");
 
-    let mut healthy = client.subscribe("q").max_in_flight(100).start().await.unwrap();
-    for _ in 0..MESSAGES {
-        let delivery = within("a message", healthy.next()).await.unwrap().unwrap();
-        within("an ack", delivery.ack()).await.unwrap();
+    let healthy = client.subscribe("q").max_in_flight(100).lease_duration(Duration::from_secs(600));
+    let mut healthy = healthy.start().await.unwrap();
+    for _ in 0..MESSAGES / 100 {
+        let mut held = Vec::new();
+        for _ in 0..100 {
+            held.push(within("a message", healthy.next()).await.unwrap().unwrap());
+        }
+        let acks = held.into_iter().map(async |delivery| delivery.ack().await.unwrap());
+        within("the acks", futures_util::future::join_all(acks)).await;
     }
     server.until_counts("q", 0, 0).await;
     drop(stalled);

@@ -102,7 +102,7 @@ async fn a_restore_brings_back_a_revoked_token_only_if_asked_to_and_says_so() {
     server.run(&["backup", text(&file)]).await.ok();
     server.run(&["token", "revoke", &id]).await.ok();
     let bytes = std::fs::read(&file).unwrap();
-    let holds = |text: &str| bytes.windows(text.len()).any(|window| window == text.as_bytes());
+    let holds = |text: &str| memchr::memmem::find(&bytes, text.as_bytes()).is_some();
     assert!(holds("leaked") && !holds(&secret[17..]), "a backup holds the token, but not its secret");
 
     let output = Cli::new(&["restore", text(&file), "--data-dir", text(&plain)]).run().await;
@@ -143,9 +143,8 @@ async fn a_token_that_the_checkpoint_lacks_is_damage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standalone_server_cannot_join_a_cluster_even_without_its_profile() {
     let (first, mut second) = tokio::join!(Server::start(), Server::start());
-    let join_token = first.join_token().await;
     assert!(second.stop().await.success());
     std::fs::remove_file(second.profile_path()).unwrap();
-    let error = second.restart_setup().args(&["--join", &join_token]).run().await.error_line();
+    let error = second.restart_setup().joining(&first).run().await.error_line();
     assert!(error.contains("holds the data of a standalone server"), "{error}");
 }

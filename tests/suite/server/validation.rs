@@ -195,7 +195,13 @@ async fn an_invalid_admin_field_is_rejected_by_name() {
     assert_invalid_field(admin.list_queues(request).await, "page_token");
     let queue = || "q".to_owned();
     for (field, request) in [
-        ("state", proto::PeekMessagesRequest { state: 99, ..Default::default() }),
+        (
+            "selector.state",
+            proto::PeekMessagesRequest {
+                selector: Some(proto::MessageSelector { state: 99, ..Default::default() }),
+                ..Default::default()
+            },
+        ),
         ("page_size", proto::PeekMessagesRequest { page_size: 1001, ..Default::default() }),
         ("page_token", proto::PeekMessagesRequest { page_token: "x".to_owned(), ..Default::default() }),
     ] {
@@ -214,8 +220,14 @@ async fn an_invalid_admin_field_is_rejected_by_name() {
     }
     for (field, request) in [
         (
-            "source_queue",
-            proto::RedriveMessagesRequest { source_queue: "a b".to_owned(), ..Default::default() },
+            "selector.source_queue",
+            proto::RedriveMessagesRequest {
+                selector: Some(proto::MessageSelector {
+                    source_queue: "a b".to_owned(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            },
         ),
         ("target_queue", proto::RedriveMessagesRequest { target_queue: queue(), ..Default::default() }),
         (

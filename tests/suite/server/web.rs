@@ -246,7 +246,7 @@ async fn a_follower_forwards_web_calls_to_the_leader() {
     let leader = Server::start().await;
     let client = leader.client().await;
     client.create_queue("jobs", QueueSettings::default()).await.unwrap();
-    let follower = Setup::new().args(&web).args(&["--join", &leader.join_token().await]).start().await;
+    let follower = Setup::new().args(&web).joining(&leader).start().await;
     let page = Page::of(follower, leader.profile().token.unwrap()).await;
     let (status, queue) = page.call("AdminService/GetQueue", &json!({ "name": "jobs" })).await;
     assert_eq!((status.as_u16(), &queue["queue"]["name"]), (200, &"jobs".into()), "{queue}");
@@ -313,7 +313,7 @@ async fn a_login_code_works_once_and_its_session_cannot_create_credentials() {
     let session = page.redeem(&code).await;
     assert_eq!(page.post_as(&session, GET_SERVER).await.1["tokenName"], "admin");
     assert_eq!(page.post_as(&session, "/bbq.v1.ClusterService/GetCluster").await.0, 200);
-    for method in ["AdminService/CreateToken", "AdminService/RotateToken", "ClusterService/InviteNode"] {
+    for method in ["AdminService/CreateToken", "AdminService/RotateToken", "ClusterService/RotateCa"] {
         assert_eq!(page.post_as(&session, &format!("/bbq.v1.{method}")).await.0, 403, "{method}");
     }
     let renewal = page.post_as(&session, "/bbq.v1.AdminService/CreateWebLogin").await;
@@ -332,8 +332,8 @@ async fn a_login_code_works_once_and_its_session_cannot_create_credentials() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_login_on_a_follower_works_only_there_and_ends_with_its_token() {
     let leader = Page::start(&[]).await;
-    let args = ["--set", "web.listen=127.0.0.1:0", "--join", &leader.server.join_token().await];
-    let follower = Page::of(Server::start_with(&args).await, String::new()).await;
+    let setup = Setup::new().args(&["--set", "web.listen=127.0.0.1:0"]).joining(&leader.server);
+    let follower = Page::of(setup.start().await, String::new()).await;
     let created =
         leader.server.run(&["token", "create", "seer", "--grant", "consume", "--json"]).await.json();
     let code = login_code(&follower, &leader.server, created[0]["secret"].as_str().unwrap()).await;

@@ -491,8 +491,8 @@ class AsyncClient:
         `group_id` selects one group, and `search` the messages whose error or body contains that text.
         `kind` selects the messages of exactly that kind.
         """
-        selected = proto.FailureFilter(group_id=group_id, search=search, kind=kind)
-        pages = await self._all_pages(proto.ListFailuresRequest(queue=queue, filter=selected))
+        selector = proto.MessageSelector(failed=True, group_id=group_id, search=search, kind=kind)
+        pages = await self._all_pages(proto.ListFailuresRequest(queue=queue, selector=selector))
         return _merge_groups([group for page in pages for group in page.groups])
 
     async def retry_failures(
@@ -502,16 +502,16 @@ class AsyncClient:
 
         See `list_failures`. It is not atomic: after an error, such as QUEUE_FULL, some may have been retried.
         """
-        selected = proto.FailureFilter(group_id=group_id, search=search, kind=kind)
-        pages = await self._all_pages(proto.RetryFailuresRequest(queue=queue, filter=selected))
-        return sum(page.promoted + page.redriven for page in pages)
+        selector = proto.MessageSelector(failed=True, group_id=group_id, search=search, kind=kind)
+        pages = await self._all_pages(proto.RedriveMessagesRequest(queue=queue, selector=selector))
+        return sum(page.promoted + page.moved for page in pages)
 
     async def delete_failures(
         self, queue: str, *, group_id: str = "", search: str = "", kind: str = ""
     ) -> int:
         """Deletes failed messages, not atomically, and returns their number. Needs at least one filter."""
-        selected = proto.FailureFilter(group_id=group_id, search=search, kind=kind)
-        pages = await self._all_pages(proto.DeleteFailuresRequest(queue=queue, filter=selected))
+        selector = proto.MessageSelector(failed=True, group_id=group_id, search=search, kind=kind)
+        pages = await self._all_pages(proto.DeleteMessagesRequest(queue=queue, selector=selector))
         return sum(page.deleted for page in pages)
 
     async def list_consumers(self, queue: str = "") -> list[proto.Consumer]:

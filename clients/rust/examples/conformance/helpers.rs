@@ -54,7 +54,7 @@ async fn json_and_middleware(context: &Context) -> Outcome {
     });
     ended?;
     let letter = letters?.remove(0);
-    expect_eq("the attempts", letter.attempt, 1)?;
+    expect_eq("the attempts", letter.attempts, 1)?;
     let error = letter.last_failure.ok_or("no failure")?.error;
     expect(error.contains("Order") && error.contains("line 1 column"), "no parse error", &error)?;
     let expected = ["ok", "error"].map(|end| format!("outer starts, inner starts, inner {end}, outer {end}"));

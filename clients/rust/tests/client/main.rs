@@ -17,7 +17,7 @@ mod raw;
 mod renewing;
 mod routing;
 mod sessions;
-#[cfg(feature = "opentelemetry")]
+#[cfg(any(feature = "opentelemetry", all(feature = "__opentelemetry-in-debug", debug_assertions)))]
 mod tracing;
 mod transports;
 

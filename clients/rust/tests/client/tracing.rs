@@ -1,6 +1,7 @@
 //! OpenTelemetry spans: their names, attributes, parents and links.
 
-use std::{sync::LazyLock, time::Duration};
+use std::sync::{Mutex, Once};
+use std::time::Duration;
 
 use bbq_client::{
     CancellationToken, Client, Delivery, HandlerError, Message, Transport,
@@ -12,8 +13,9 @@ use opentelemetry::{
     trace::{SpanKind, Status, TraceContextExt as _, Tracer as _},
 };
 use opentelemetry_sdk::{
+    error::OTelSdkResult,
     propagation::TraceContextPropagator,
-    trace::{InMemorySpanExporter, SdkTracerProvider, SpanData},
+    trace::{SdkTracerProvider, SpanData, SpanExporter},
 };
 use tonic::metadata::MetadataMap;
 
@@ -26,15 +28,25 @@ const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const SPAN: &str = "b7ad6b7169203331";
 
 /// A provider is set once in a process, so tests tell their spans apart by the names of their queues.
-static EXPORTER: LazyLock<InMemorySpanExporter> = LazyLock::new(|| {
-    let exporter = InMemorySpanExporter::default();
-    global::set_tracer_provider(SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build());
-    global::set_text_map_propagator(TraceContextPropagator::new());
-    exporter
-});
+static FINISHED: Mutex<Vec<SpanData>> = Mutex::new(Vec::new());
+
+/// Appends to [`FINISHED`]. The SDK's own in-memory exporter would add its logs and metrics to the build.
+#[derive(Debug)]
+struct Exporter;
+
+impl SpanExporter for Exporter {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        FINISHED.lock().unwrap().extend(batch);
+        Ok(())
+    }
+}
 
 async fn traced() -> (Fake, Client) {
-    LazyLock::force(&EXPORTER);
+    static INSTALL: Once = Once::new();
+    INSTALL.call_once(|| {
+        global::set_tracer_provider(SdkTracerProvider::builder().with_simple_exporter(Exporter).build());
+        global::set_text_map_propagator(TraceContextPropagator::new());
+    });
     let fake = Fake::start().await;
     let client = fake.client(Transport::Http2).await;
     (fake, client)
@@ -44,7 +56,7 @@ async fn traced() -> (Fake, Client) {
 async fn span(name: &str) -> SpanData {
     within(async {
         loop {
-            let spans = EXPORTER.get_finished_spans().unwrap();
+            let spans = FINISHED.lock().unwrap().clone();
             if let Some(span) = spans.into_iter().find(|span| span.name == name) {
                 return span;
             }
@@ -171,7 +183,7 @@ async fn a_handler_works_within_the_trace_of_its_message() {
     call.respond(Ok(HeartbeatResponse::default()));
     let nack = span("nack worked").await;
     assert_eq!(trace_of(&headers), header(&nack));
-    let spans = EXPORTER.get_finished_spans().unwrap();
+    let spans = FINISHED.lock().unwrap().clone();
     let failed = spans.iter().find(|span| span.span_context.span_id() == nack.parent_span_id).unwrap();
     assert_eq!((failed.name.as_ref(), &failed.status), ("process worked", &Status::error("no such picture")));
     stop.cancel();

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use super::Secret;
-use super::entry::ID_CHARACTERS;
 use crate::identity::Identity;
+
+pub(super) const ID_CHARACTERS: usize = 12;
 
 const PREFIX: &str = "BBQ";
 const RANDOM_BYTES: usize = 16;
@@ -64,4 +64,22 @@ impl fmt::Debug for AccessKey {
 pub fn token_id_of(access_key_id: &str) -> Option<String> {
     let (id, random) = access_key_id.strip_prefix(PREFIX)?.split_at_checked(ID_CHARACTERS)?;
     (random.len() == 2 * RANDOM_BYTES).then(|| id.to_ascii_lowercase())
+}
+
+/// A bearer secret, or the ID of an access key. Its `Debug` output is redacted.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(pub(super) String);
+
+impl Secret {
+    /// The text to send as `authorization: Bearer <text>`.
+    #[must_use]
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
 }

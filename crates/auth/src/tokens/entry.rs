@@ -16,8 +16,8 @@ use bbq_types::CertificatePattern;
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
-use super::Token;
-use crate::identity::Identity;
+use super::access_key::{AccessKey, ID_CHARACTERS};
+use crate::identity::{Grant, Identity};
 
 pub(super) type TokensById = BTreeMap<String, Arc<TokenEntry>>;
 
@@ -91,7 +91,6 @@ impl TokenLookup {
 }
 
 const PREFIX: &str = "bbq_";
-pub(super) const ID_CHARACTERS: usize = 12;
 const RANDOM_CHARACTERS: usize = 43;
 
 /// The SHA-256 of a whole secret.
@@ -137,4 +136,25 @@ pub(super) fn generate(is_taken: impl Fn(&str) -> bool) -> (String, String) {
             return (id, secret);
         }
     }
+}
+
+/// A token without its secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Token {
+    /// The unique ID. It is not secret.
+    pub id: String,
+    pub name: String,
+    pub grants: Vec<Grant>,
+    /// The creation time, in whole milliseconds.
+    pub created_at: SystemTime,
+    /// `None` if the token never expires.
+    pub expires_at: Option<SystemTime>,
+    /// The client certificates that the token applies to. Such a token has no secret.
+    pub certificate: Option<CertificatePattern>,
+    /// When a call last used the token, in whole seconds.
+    pub last_used_at: Option<SystemTime>,
+    /// The ID of the replacement, if the token has been rotated.
+    pub replaced_by: Option<String>,
+    /// Set if the token signs SQS requests. It then has no bearer secret.
+    pub access_key: Option<AccessKey>,
 }

@@ -12,14 +12,13 @@ mod access_key;
 mod entry;
 mod row;
 
-use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
-pub use access_key::{AccessKey, SigningKey};
+pub use access_key::{AccessKey, Secret, SigningKey};
 use bbq_types::{CertificateNames, CertificatePattern, RowChange, RowTable, SignedBy};
-pub use entry::token_id_of;
 use entry::{SecretHash, TokenEntry, TokenLookup, TokensById};
+pub use entry::{Token, token_id_of};
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::identity::{Grant, Identity};
@@ -30,45 +29,6 @@ pub const TOKENS_MAX: usize = 10_000;
 pub const NAME_BYTES_MAX: usize = 128;
 /// The maximum number of grants per token. Every call scans them.
 pub const GRANTS_MAX: usize = 100;
-
-/// A token without its secret.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Token {
-    /// The unique ID. It is not secret.
-    pub id: String,
-    pub name: String,
-    pub grants: Vec<Grant>,
-    /// The creation time, in whole milliseconds.
-    pub created_at: SystemTime,
-    /// `None` if the token never expires.
-    pub expires_at: Option<SystemTime>,
-    /// The client certificates that the token applies to. Such a token has no secret.
-    pub certificate: Option<CertificatePattern>,
-    /// When a call last used the token, in whole seconds.
-    pub last_used_at: Option<SystemTime>,
-    /// The ID of the replacement, if the token has been rotated.
-    pub replaced_by: Option<String>,
-    /// Set if the token signs SQS requests. It then has no bearer secret.
-    pub access_key: Option<AccessKey>,
-}
-
-/// A bearer secret, or the ID of an access key. Its `Debug` output is redacted.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Secret(String);
-
-impl Secret {
-    /// The text to send as `authorization: Bearer <text>`.
-    #[must_use]
-    pub fn expose(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)")
-    }
-}
 
 /// A validated change that has not been committed yet.
 #[derive(Debug)]

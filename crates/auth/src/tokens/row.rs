@@ -17,8 +17,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bbq_types::{CertificatePattern, RowChange, RowKey};
 use serde::{Deserialize, Serialize};
 
-use super::entry::{SecretHash, is_id};
-use super::{AccessKey, Token};
+use super::access_key::AccessKey;
+use super::entry::{SecretHash, Token, is_id};
 use crate::identity::Grant;
 
 /// The end of the year 9999, the largest `google.protobuf.Timestamp`.

@@ -1,4 +1,4 @@
-//! What a namespace holds, and what a call would add to it.
+//! The resource usage of a namespace, and the amount that a call would add to it.
 
 use std::ops::{Add, Sub};
 

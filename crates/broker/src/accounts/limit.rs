@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::books::WITHOUT_QUEUES;
 use super::memory::Pool;
+use super::totals::WITHOUT_QUEUES;
 
 /// A limit on what a namespace holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub enum Limit {
 }
 
 impl Limit {
-    /// Every limit, in the order in which a call is checked. One that is missing here is not enforced.
+    /// Every limit, in the order in which a call is checked. A limit that is missing here is not enforced.
     pub const ALL: [Self; 9] = [
         Self::Memory(Pool::Leases),
         Self::Memory(Pool::LookAhead),
@@ -44,7 +44,7 @@ pub struct Exceeded {
     pub namespace: Arc<str>,
     /// The namespace of the call, if it only counts as a part of `namespace`.
     pub(super) part: Option<Box<str>>,
-    /// What the namespace holds of a share, in bytes, or would hold of a quota, in the quota's unit.
+    /// For a share, the namespace's usage in bytes. For a quota, its usage after the call, in the quota's unit.
     pub held: u64,
     /// The size of the share or quota, in the same unit.
     pub allowed: u64,

@@ -49,7 +49,7 @@ impl Pool {
         }
     }
 
-    /// What the pool holds, for error messages.
+    /// A description of the pool's contents, for error messages.
     pub(super) fn contents(self) -> &'static str {
         match self {
             Self::Leases => "leased messages",

@@ -8,10 +8,10 @@
 //! - No limit refuses an ack, a nack or an extension. At most, an error text is shortened.
 
 mod account;
-mod books;
 mod disk;
 mod limit;
 mod memory;
+mod totals;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use bbq_types::{
 };
 
 pub(crate) use self::account::{Account, Demand};
-use self::books::Books;
-pub(crate) use self::books::{Item, quota_namespace_for};
 pub(crate) use self::disk::Disk;
 use self::disk::Growth;
 pub(crate) use self::limit::format_mebibytes;
 pub use self::limit::{Exceeded, Limit};
 pub use self::memory::{LoneNamespace, Pool};
 use self::memory::{PoolBytes, Pools};
+use self::totals::Totals;
+pub(crate) use self::totals::{Item, quota_namespace_for};
 use crate::settings::BrokerSettings;
 
 /// How many times its quota of bytes a namespace may reach by work that adds no message: dead letters, which
@@ -41,7 +41,7 @@ const QUOTA_OVERDRAFT_FACTOR: u64 = 2;
 /// A generous estimate of the attributes of a dead letter whose error texts are short, in bytes.
 const DEAD_LETTER_GROWTH_BYTES: u64 = 1024;
 
-/// What the dispatcher may add to a queue's state, in messages.
+/// The number of messages that the dispatcher may add to a queue's state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
     /// How many more messages may be leased, retries included. At least 1 if the queue has no lease.
@@ -62,7 +62,7 @@ pub(crate) struct DiskUse {
 
 /// The accounts of all namespaces, and their limits.
 pub(crate) struct Accounts {
-    books: Books,
+    totals: Totals,
     pools: Pools,
     configured_quotas: Reloadable<NamespaceQuotas>,
     /// Whether a call was refused for lack of memory since [`Self::sample_used_ratio`] last ran.
@@ -75,7 +75,7 @@ impl Accounts {
         let mut pools = Pools::new(settings);
         pools.set_use(engine.memory(), 0);
         Self {
-            books: Books::new(engine, Arc::clone(id_usages), settings.quotas.get()),
+            totals: Totals::new(engine, Arc::clone(id_usages), settings.quotas.get()),
             pools,
             configured_quotas: settings.quotas.clone(),
             has_refused: AtomicBool::new(false),
@@ -84,28 +84,28 @@ impl Accounts {
 
     /// Follows a command that has `changed` some items. `consumers` is the number of connected consumers.
     pub(crate) fn update(&mut self, engine: &Engine, changed: impl Iterator<Item = Item>, consumers: usize) {
-        changed.for_each(|item| self.books.recount(engine, &item));
+        changed.for_each(|item| self.totals.recount(engine, &item));
         self.pools.set_use(engine.memory(), consumers);
     }
 
     pub(crate) fn set_id_usages(&mut self, engine: &Engine, usages: &Arc<IdUsages>) {
-        self.books.set_id_usages(engine, usages);
+        self.totals.set_id_usages(engine, usages);
     }
 
     /// Puts reloaded quotas into effect, and returns whether there were any.
     pub(crate) fn follow_quota_reload(&mut self) -> bool {
-        self.books.set_quotas(&self.configured_quotas.get())
+        self.totals.set_quotas(&self.configured_quotas.get())
     }
 
     /// Checks a call to `namespace` against every [`Limit`].
     pub(crate) fn check(&self, namespace: &str, demand: &Demand, disk: Disk) -> Result<(), Exceeded> {
-        self.check_account(self.books.key_of(namespace), namespace, demand, disk)
+        self.check_account(self.totals.key_of(namespace), namespace, demand, disk)
     }
 
     /// Checks that a caller may create a queue with `record`.
     pub(crate) fn check_new_queue(&self, record: &QueueRecord, disk: Disk) -> Result<(), Exceeded> {
         let namespace = record.name.namespace();
-        let key = self.books.key_with_queue(namespace, record.quota_namespace.as_deref());
+        let key = self.totals.key_with_queue(namespace, record.quota_namespace.as_deref());
         let added = Account { queues: 1, ..Account::of_memory(Pool::Stored, queue_bytes(record)) };
         self.check_account(key, namespace, &added.into(), disk)
     }
@@ -124,8 +124,8 @@ impl Accounts {
     }
 
     fn check_account(&self, key: &str, namespace: &str, demand: &Demand, disk: Disk) -> Result<(), Exceeded> {
-        let account = self.books.account(key);
-        let quota = self.books.quota(key);
+        let account = self.totals.account(key);
+        let quota = self.totals.quota(key);
         let over_quota = |amount: fn(&Account) -> u64, quota: Option<u64>, overdraft: u64| {
             let added = amount(&demand.added);
             let quota = quota.filter(|_| added > 0)?;
@@ -162,8 +162,8 @@ impl Accounts {
 
     /// How many more of a queue's messages may be leased or blocked. Zero if the queue does not exist.
     pub(crate) fn capacity(&self, queue: QueueId) -> Capacity {
-        let Some((held, key)) = self.books.queue(queue) else { return Capacity::default() };
-        let account = self.books.account(key);
+        let Some((held, key)) = self.totals.queue(queue) else { return Capacity::default() };
+        let account = self.totals.account(key);
         // Whatever other queues hold, this one can always make progress.
         let messages = |pool: Pool, bytes_each: u64| {
             let bytes = self.remaining_for_queue(pool, &account, held);
@@ -199,14 +199,14 @@ impl Accounts {
     }
 
     fn account_of(&self, queue: QueueId) -> Account {
-        self.books.queue(queue).map(|(_, key)| self.books.account(key)).unwrap_or_default()
+        self.totals.queue(queue).map(|(_, key)| self.totals.account(key)).unwrap_or_default()
     }
 
     /// How many bytes are left of `factor` times the quota of a queue's namespace; `u64::MAX` without one.
     fn bytes_below_quota(&self, queue: QueueId, factor: u64) -> u64 {
-        let left = self.books.queue(queue).and_then(|(_, key)| {
-            let limit = self.books.quota(key).bytes?.saturating_mul(factor);
-            Some(limit.saturating_sub(self.books.account(key).bytes))
+        let left = self.totals.queue(queue).and_then(|(_, key)| {
+            let limit = self.totals.quota(key).bytes?.saturating_mul(factor);
+            Some(limit.saturating_sub(self.totals.account(key).bytes))
         });
         left.unwrap_or(u64::MAX)
     }
@@ -230,7 +230,7 @@ impl Accounts {
 
     /// The key and the quota of the account that `queue` counts in. `None` if the queue does not exist.
     pub(crate) fn quota_of(&self, queue: QueueId) -> Option<(&str, NamespaceQuota)> {
-        self.books.queue(queue).map(|(_, key)| (key, self.books.quota(key)))
+        self.totals.queue(queue).map(|(_, key)| (key, self.totals.quota(key)))
     }
 
     /// Whether the disk has room for a nack in `queue` that adds `bytes` of error texts.
@@ -262,13 +262,13 @@ impl Accounts {
             let share = account.memory[pool] + self.remaining_for_queue(pool, account, account);
             account.memory[pool] as f64 / share.max(1) as f64
         };
-        let ratios = self.books.accounts().flat_map(|(_, it)| Pool::ALL.map(|pool| ratio(it, pool)));
+        let ratios = self.totals.accounts().flat_map(|(_, it)| Pool::ALL.map(|pool| ratio(it, pool)));
         ratios.fold(0.0, f64::max)
     }
 
     /// The `count` namespaces with the largest backlogs.
     pub(crate) fn largest_on_disk(&self, count: usize, disk: Disk) -> Vec<DiskUse> {
-        let mut accounts: Vec<_> = self.books.accounts().filter(|(_, it)| it.disk > 0).collect();
+        let mut accounts: Vec<_> = self.totals.accounts().filter(|(_, it)| it.disk > 0).collect();
         if accounts.len() > count {
             accounts.select_nth_unstable_by_key(count, |(_, account)| Reverse(account.disk));
             accounts.truncate(count);
@@ -282,7 +282,7 @@ impl Accounts {
 
     /// Whether the accounts add up to the engine's totals. For debug assertions.
     pub(crate) fn is_consistent_with(&self, engine: &Engine) -> bool {
-        let sum = self.books.accounts().fold(Account::default(), |sum, (_, account)| sum + *account);
+        let sum = self.totals.accounts().fold(Account::default(), |sum, (_, account)| sum + *account);
         let mut expected = PoolBytes::from(engine.memory().queues);
         expected[Pool::Stored] += engine.memory().topics + engine.rows_memory_bytes(RowKind::Schedule);
         sum.memory == expected && sum.queues == engine.queue_count() as u64

@@ -46,6 +46,7 @@ pub(crate) fn list(
         Some(name) => vec![state.queue_by_name(name)?.record()],
         None => consumers.queues().filter_map(|id| Some(engine.queue(id)?.record())).collect(),
     };
+    // The previous page may have ended in the middle of a queue, so that queue is visited again.
     queues.retain(|record| after.is_none_or(|(name, _)| record.name >= *name));
     queues.sort_unstable_by_key(|record| &record.name);
     let views = queues.into_iter().flat_map(|record| {

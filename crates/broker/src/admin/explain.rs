@@ -1,21 +1,22 @@
-//! `ExplainDelivery`: finds the reason why a message, or a whole queue, is not being delivered.
+//! `ExplainDelivery`: says why a message, or a whole queue, is not being delivered, and suggests a remedy.
 //!
-//! The dispatcher says why it has stopped. This module adds what a person needs beyond that: the state of one
-//! message, the message that others wait for, and recent failures. The message to explain is resident, because
-//! the call has waited for a page fault.
+//! The dispatcher says why it has stopped. This module puts that into words, and adds the state of one message,
+//! the message that others wait for, and recent events. The message to explain is resident, because the call
+//! has waited for a page fault.
 
-use std::sync::Arc;
-
-use bbq_engine::{COMPARISONS_MAX, Depth, FailureKind, Queue, Removals, RouteBudget, RouteError};
+use bbq_api::proto::BlockedReason as Reason;
+use bbq_engine::{COMPARISONS_MAX, FailureKind, Queue, Removals, RouteBudget, RouteError};
 use bbq_types::{
-    Consumer, DeliveryState, DeliveryStatus, Duration, Failure, FairnessKey, LEASE_DEFAULT, Lane, LaneKind,
-    Lease, LeaseOwner, LimitExceeded, OrderingKey, PackedAttributes, Priority, QueueName, QueueOrigin,
-    RateLimit, RoutingKey, Sequence, Timestamp, TopicName,
+    DeliveryState, DeliveryStatus, Duration, Failure, FairnessKey, LEASE_DEFAULT, Lane, LaneKind, Lease,
+    LeaseOwner, LeaseOwnerId, LimitExceeded, OrderingKey, PackedAttributes, Priority, QueueName, QueueOrigin,
+    RoutingKey, Sequence, Timestamp, TopicName,
 };
 
+use super::explanation::{Explanation, describe_consumer, first_line, pluralize, quote, truncate_to_seconds};
 use crate::dispatch::blocked::Blocked;
 use crate::error::BrokerError;
 use crate::maintenance::stalled::StallReason;
+use crate::recent::{QueueEvent, RecentPast};
 use crate::state::State;
 use crate::types::NamedBinding;
 
@@ -23,8 +24,10 @@ use crate::types::NamedBinding;
 const TRACKED_SCAN_MAX: usize = 4096;
 /// The number of failures without an ack from which a queue counts as failing.
 const FAILING_STREAK_MIN: u64 = 3;
-/// The most queues, bindings or topics that an explanation names.
+/// The most queues or bindings that an explanation names.
 const NAMES_MAX: usize = 10;
+const CRASH_ADVICE: &str =
+    "Find out why the workers died before you start them again: check their logs and memory limits.";
 
 /// The message to explain, with the properties that only the store knows.
 #[derive(Clone, Copy, Debug)]
@@ -33,153 +36,8 @@ pub struct ExplainTarget {
     pub priority: Priority,
     pub key: Option<OrderingKey>,
     pub fairness_key: Option<FairnessKey>,
-}
-
-/// Why a message is not being delivered.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BlockedReason {
-    /// The message is not blocked.
-    NotBlocked {
-        /// An upper bound on the number of messages that will be delivered before this one.
-        messages_ahead: u64,
-    },
-    /// The queue is empty.
-    Empty,
-    /// The queue is paused.
-    Paused,
-    /// The queue has no consumers.
-    NoConsumer {
-        /// Whether the queue is another queue's dead-letter queue.
-        is_dead_letter_queue: bool,
-        /// The messages that workers hold between two polls or two connections.
-        leased: u64,
-    },
-    /// Every consumer has used up its credit (the number of messages and bytes that it may hold at once).
-    Busy {
-        consumers: u64,
-        /// The number of leased messages in the queue.
-        leased: u64,
-        /// The lease that has been held for longest.
-        oldest: Option<(Sequence, Lease)>,
-    },
-    /// Only throttled workers have credit. `consumer` is the next to accept more, at `until`.
-    WorkersThrottled { consumer: Arc<Consumer>, until: Timestamp },
-    /// Only retries are next, and they are kept from `consumer` until `until`, although it takes other messages.
-    RetriesReserved { consumer: Arc<Consumer>, until: Timestamp },
-    /// The single active consumer has used up its credit.
-    ActiveConsumerBusy {
-        /// The number of standby consumers.
-        standby_consumers: u64,
-        /// The number of leased messages in the queue.
-        leased: u64,
-        /// The lease that has been held for longest.
-        oldest: Option<(Sequence, Lease)>,
-    },
-    /// The queue has messages, but none is ready.
-    NoneReady {
-        depth: Depth,
-        /// The message that best shows what the queue is waiting for, and why it is not delivered.
-        example: Option<(Sequence, Box<Self>)>,
-    },
-    /// The message is leased to a consumer.
-    Leased {
-        lease: Lease,
-        attempt: u32,
-        /// Whether the consumer's stream has ended, and the lease waits for its session to return.
-        is_disconnected: bool,
-    },
-    /// The message is not ready before `until`.
-    Delayed { until: Timestamp, cause: DelayCause },
-    /// An older message with its id is leased.
-    Successor,
-    /// The message is suspected of crashing consumers, and every consumer with credit holds such a message.
-    Suspect {
-        sequence: Sequence,
-        crashes: u8,
-        /// One of the suspects that are leased.
-        held: Option<Sequence>,
-    },
-    /// The queue is ordered, and a `Receive` call still holds `later`, a later message of the same group.
-    LaterLease {
-        later: Sequence,
-        /// When that lease expires.
-        until: Timestamp,
-    },
-    /// The message waits or is leased for `reason`, and an earlier attempt has failed.
-    Failed {
-        sequence: Sequence,
-        reason: Box<Self>,
-        failure: Failure,
-        /// How many consumers have crashed while they held it, if that makes it a suspect.
-        crashes: Option<u8>,
-    },
-    /// The queue is ordered, and `blocker` must be delivered before this message.
-    Order {
-        blocker: Sequence,
-        /// Why `blocker` is not being delivered.
-        blocker_reason: Box<Self>,
-    },
-    /// The message is dead and waits to be moved to the dead-letter queue.
-    Dead {
-        /// Why the message was dead-lettered.
-        reason: Arc<str>,
-        /// Why it cannot move. `None` if it is about to.
-        stall_reason: Option<StallReason>,
-    },
-    /// The queue delivers as fast as its rate limit allows.
-    RateLimit { limit: RateLimit, ready: u64 },
-    /// The message's fairness key, or every key that waits, has `limit` messages in flight.
-    KeyLimit { limit: u32 },
-    /// The queue's circuit is open or half-open.
-    CircuitOpen {
-        opened_at: Timestamp,
-        times_out_at: Timestamp,
-        failure: Option<(Sequence, Failure)>,
-        has_consumers: bool,
-        /// The probe that is running, if the circuit is half-open.
-        probe: Option<(Sequence, Lease)>,
-        next_probe_at: Timestamp,
-    },
-    /// Messages of priority `higher` go before those of priority `lower`, and the consumers do not keep up.
-    Priority { lower: Priority, higher: Priority },
-    /// Messages are delivered, but keep failing.
-    Failing { example: Sequence, failure: Failure },
-    /// The queue rejects publishes. `reason` says why it does not drain.
-    Full { exceeded: LimitExceeded, reason: Box<Self> },
-    /// The queue has used up its share of the memory for leases.
-    LeaseMemory,
-    /// A BY_KEY queue has used up its share of the memory for blocked messages and failing keys.
-    LookAhead {
-        depth: Depth,
-        /// The latest failure of a waiting message.
-        failure: Option<(Sequence, Failure)>,
-    },
-    /// No new leases are granted until a checkpoint has flushed the memtable.
-    WaitingForCheckpoint,
-}
-
-/// Why a message is delayed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DelayCause {
-    /// It was published with a delay.
-    Own,
-    /// The queue has this `delay`.
-    Queue(Duration),
-    /// A consumer snoozed it, and no attempt has counted.
-    Snooze,
-    /// It waits for a retry, after this many counted attempts of at most `attempts_max` (0 for no limit). With
-    /// a circuit breaker, further attempts may not have counted.
-    Retry { attempts: u32, attempts_max: u32, has_breaker: bool },
-}
-
-impl BlockedReason {
-    /// Wraps the reason in [`Self::Order`], unless it already is one.
-    pub(crate) fn blocked_behind(self, blocker: Sequence) -> Self {
-        match self {
-            order @ Self::Order { .. } => order,
-            blocker_reason => Self::Order { blocker, blocker_reason: Box::new(blocker_reason) },
-        }
-    }
+    /// When its time to live ends, if it has one.
+    pub expires_at: Option<Timestamp>,
 }
 
 /// Explains one queue, right after it has been dispatched.
@@ -195,25 +53,43 @@ pub(crate) struct Explainer<'a> {
 
 impl Explainer<'_> {
     /// Explains one message or, if `message` is `None`, the whole queue.
-    pub(crate) fn explain(&self, message: Option<ExplainTarget>) -> BlockedReason {
-        if let Some(target) = message {
-            return self.message(target);
+    pub(crate) fn explain(&self, message: Option<ExplainTarget>) -> Explanation {
+        let mut explained = match message {
+            Some(target) => self.message(target),
+            None => self.with_fullness(self.whole_queue()),
+        };
+        // The failures of other messages concern this one only if they take up the queue's workers.
+        let concerns_workers = matches!(
+            explained.reason,
+            Reason::NoConsumer | Reason::Busy | Reason::Crashing | Reason::WorkerThrottled
+        );
+        if message.is_none() || concerns_workers {
+            explained.add_recent_events(&self.recent(), self.now);
         }
-        let reason = self.whole_queue();
-        match fullness(self.state, self.queue) {
-            Some(exceeded) => BlockedReason::Full { exceeded, reason: Box::new(reason) },
-            None => reason,
-        }
+        explained
     }
 
-    fn whole_queue(&self) -> BlockedReason {
+    fn with_fullness(&self, mut explained: Explanation) -> Explanation {
+        let Some(exceeded) = fullness(self.state, self.queue) else { return explained };
+        let setting = exceeded.unit.setting();
+        let summary = format!(
+            "Queue {} is full and rejects publishes: it holds {}, and {setting} is {}.",
+            self.name(),
+            exceeded.unit.format(exceeded.current),
+            exceeded.limit
+        );
+        explained.add_advice(&format!("To accept more, raise {setting}."));
+        explained.causing(Reason::Full, &summary)
+    }
+
+    fn whole_queue(&self) -> Explanation {
         let queue = self.queue;
         let depth = queue.depth();
         if depth.messages() == 0 {
-            return BlockedReason::Empty;
+            return self.empty();
         }
         if queue.settings().paused {
-            return BlockedReason::Paused;
+            return self.paused();
         }
         // Stalled dead letters come first: unlike leased or delayed messages, they need an operator.
         if let Some(sequence) = example_of(queue).filter(|_| depth.dead > 0)
@@ -224,16 +100,18 @@ impl Explainer<'_> {
         if let Some(open) = self.open_circuit() {
             return open;
         }
+        // Every message is leased, delayed or blocked by its key.
         if depth.ready == 0 {
-            return self.none_ready(depth);
+            return self.none_ready();
         }
         // A FIFO queue waits for its first message, whatever its consumers do.
         let waits_for_first =
             queue.fifo_head().is_none() || matches!(self.blocked, Blocked::Order | Blocked::NoConsumer);
         if let Some(blocker) = queue.blocked_by(Sequence(u64::MAX), None).filter(|_| waits_for_first) {
             return match queue.fifo_head().filter(|&head| head < blocker) {
+                // The first message is ready again, while a Receive call still holds a later one.
                 Some(head) => self.sequence(head),
-                None => self.sequence(blocker).blocked_behind(blocker),
+                None => self.behind(None, self.sequence(blocker)),
             };
         }
         // A suspect that no worker is left for may be the reason why none is.
@@ -245,129 +123,252 @@ impl Explainer<'_> {
                 return self.sequence(suspect);
             }
         }
-        match self.ready(None) {
-            // Failures may have led to these, but "keep failing" would give the wrong remedy.
-            specific @ (BlockedReason::WorkersThrottled { .. }
-            | BlockedReason::RetriesReserved { .. }
-            | BlockedReason::LookAhead { .. }) => specific,
-            reason => self.failing().unwrap_or(reason),
+        let explained = self.ready(None);
+        // Failures may have led to these, but "keep failing" would give the wrong remedy.
+        if matches!(self.blocked, Blocked::WorkersThrottled(..)) || explained.reason == Reason::LookAhead {
+            return explained;
         }
+        self.failing().unwrap_or(explained)
     }
 
-    fn none_ready(&self, depth: Depth) -> BlockedReason {
+    /// Explains an empty queue by how its last message left.
+    fn empty(&self) -> Explanation {
+        let name = self.name();
+        let loss = self.recent().since_last_ack().find_map(|event| match event.last {
+            QueueEvent::DeadLettered => {
+                Some((Reason::DeadLettered, format!("`bbq failures {name}` shows why its messages failed.")))
+            }
+            QueueEvent::Removed(reason) => {
+                Some((Reason::Dropped, format!("Messages were dropped because {}.", reason.advice())))
+            }
+            QueueEvent::Failed { .. } | QueueEvent::ConsumerLeft(_) => None,
+        });
+        let (reason, advice) = loss.unwrap_or((Reason::Empty, String::new()));
+        Explanation::new(reason, format!("Queue {name} is empty."), advice)
+    }
+
+    /// Counts the messages by state, and explains the one that best shows what the queue waits for.
+    fn none_ready(&self) -> Explanation {
         let queue = self.queue;
+        let name = self.name();
+        let depth = queue.depth();
         let example = example_of(queue).filter(|&sequence| queue.delivery_state(sequence).is_some());
-        match (example, queue.delay_barrier()) {
-            (None, Some(barrier)) if depth.scheduled > 0 && depth.blocked == 0 => {
-                let until = queue.held_back_until(barrier).unwrap_or_default();
-                BlockedReason::Delayed { until, cause: DelayCause::Queue(queue.settings().delay) }
-            }
-            _ => {
-                let example = example.or_else(|| Some(oldest_lease(queue)?.0)).or_else(|| next_due(queue));
-                let example = example.map(|sequence| (sequence, Box::new(self.sequence(sequence))));
-                BlockedReason::NoneReady { depth, example }
-            }
+        // The messages that the queue's `delay` holds back have no delivery state.
+        if let (None, Some(barrier)) = (example, queue.delay_barrier())
+            && depth.scheduled > 0
+            && depth.blocked == 0
+        {
+            return self.queue_delay(None, queue.held_back_until(barrier).unwrap_or_default());
         }
+        let counts = [
+            (depth.leased, "leased"),
+            (depth.scheduled, "scheduled"),
+            (depth.retrying, "retrying"),
+            (depth.blocked, "blocked by their ordering key"),
+        ];
+        let counts = counts.iter().filter(|(count, _)| *count > 0);
+        let counts: Vec<_> = counts.map(|(count, state)| format!("{count} {state}")).collect();
+        let summary = format!("No message of queue {name} is ready: {}.", counts.join(", "));
+        let reason = match (depth.leased, depth.retrying) {
+            (0, 0) => Reason::Scheduled,
+            (0, _) => Reason::Retrying,
+            _ => Reason::Leased,
+        };
+        let mut explained = match example.or_else(|| Some(oldest_lease(queue)?.0)).or_else(|| next_due(queue))
+        {
+            Some(sequence) => self.sequence(sequence).causing(reason, &summary),
+            // No delayed message is resident.
+            None => Explanation::new(reason, summary, ""),
+        };
+        explained
+            .add_advice(&format!("`bbq peek {name}` lists them; pass a sequence number to explain one."));
+        explained
     }
 
     /// Explains a message whose priority and key do not matter, or are known to the engine.
-    fn sequence(&self, sequence: Sequence) -> BlockedReason {
+    fn sequence(&self, sequence: Sequence) -> Explanation {
         let priority =
             self.queue.delivery_state(sequence).map(|it| it.sub_queue.priority()).unwrap_or_default();
-        self.message(ExplainTarget { sequence, priority, key: None, fairness_key: None })
+        self.message(ExplainTarget { sequence, priority, key: None, fairness_key: None, expires_at: None })
     }
 
     /// Explains a message and adds its last failure.
-    fn message(&self, target: ExplainTarget) -> BlockedReason {
-        let state = self.queue.delivery_state(target.sequence);
-        let reason = state.and_then(|state| self.not_ready(state)).unwrap_or_else(|| self.waiting(target));
-        match state.and_then(DeliveryState::last_failure) {
-            Some(failure) => {
-                let crashes =
-                    state.filter(|it| it.is_suspect()).and_then(|it| Some(it.history.as_ref()?.crashes));
-                BlockedReason::Failed {
-                    sequence: target.sequence,
-                    reason: Box::new(reason),
-                    failure: failure.clone(),
-                    crashes,
-                }
+    fn message(&self, target: ExplainTarget) -> Explanation {
+        let sequence = target.sequence;
+        let Some(state) = self.queue.delivery_state(sequence) else { return self.waiting(target) };
+        let mut explained = self.tracked(target, state);
+        let Some(failure) = state.last_failure() else { return explained };
+        let delete = format!("`bbq message delete {} {sequence}`", self.name());
+        if let Some(history) = state.history.as_ref().filter(|_| state.is_suspect()) {
+            explained.add_text(&format!(
+                "Message {sequence} is suspected of crashing consumers: {} disconnected while they held it.",
+                history.crashes
+            ));
+            if explained.reason == Reason::NoConsumer {
+                explained.reason = Reason::Crashing;
             }
-            None => reason,
+            // Starting a worker, or promoting the message, may just cause the next crash.
+            if matches!(explained.reason, Reason::Crashing | Reason::Scheduled | Reason::Retrying) {
+                explained.advice = format!(
+                    "{CRASH_ADVICE} Every message that a worker held is a suspect, so this one may be \
+                     harmless. If the logs show that it kills them, remove it: {delete}."
+                );
+            }
+        } else if matches!(explained.reason, Reason::Unspecified | Reason::Busy | Reason::Leased) {
+            // The message has had its turn, so the load is not the problem.
+            explained.advice = self.failure_advice();
+            explained.add_advice(&format!("If the message itself is bad, remove it: {delete}."));
+        }
+        explained.add_text(&self.describe_failure(sequence, failure));
+        explained.trace = failure.error[first_line(&failure.error).len()..].to_owned();
+        explained
+    }
+
+    /// Explains a message that has a delivery state.
+    fn tracked(&self, target: ExplainTarget, state: &DeliveryState) -> Explanation {
+        let sequence = target.sequence;
+        let name = self.name();
+        match &state.status {
+            DeliveryStatus::Leased(lease) => self.leased(sequence, lease, state.counted_attempts()),
+            DeliveryStatus::Delayed { until } => self.delayed(target, state, *until),
+            DeliveryStatus::Successor => Explanation::new(
+                Reason::Busy,
+                format!("Message {sequence} waits until an older message with its id has ended."),
+                format!("`bbq leases {name}` shows who has that one."),
+            ),
+            DeliveryStatus::Dead { reason } => {
+                let (outlook, advice) = match &self.stall_reason {
+                    Some(stall) => (format!("cannot move: {}", stall.cause()), stall.remedy(name)),
+                    None => ("is about to leave the queue".to_owned(), String::new()),
+                };
+                let text = format!("Message {sequence} is dead ({}) and {outlook}.", first_line(reason));
+                Explanation::new(Reason::Dead, text, advice)
+            }
+            DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted => self.waiting(target),
         }
     }
 
-    /// Describes a message that is leased, delayed or dead.
-    fn not_ready(&self, state: &DeliveryState) -> Option<BlockedReason> {
-        let attempts = state.counted_attempts();
-        Some(match &state.status {
-            DeliveryStatus::Leased(lease) => {
-                let is_connected = lease.epoch == self.state.engine().record().epoch
-                    && self.state.consumers().is_connected(lease.lease_owner.id());
-                let is_disconnected = matches!(lease.lease_owner, LeaseOwner::Stream(_)) && !is_connected;
-                BlockedReason::Leased { lease: lease.clone(), attempt: attempts, is_disconnected }
-            }
-            DeliveryStatus::Successor => BlockedReason::Successor,
-            &DeliveryStatus::Delayed { until } => {
-                let cause = if state.is_retry() {
-                    let settings = self.queue.settings();
-                    let has_breaker = settings.circuit_breaker.is_some();
-                    DelayCause::Retry { attempts, attempts_max: settings.max_attempts, has_breaker }
-                } else if state.attempt.0 > 0 {
-                    DelayCause::Snooze
-                } else {
-                    DelayCause::Own
-                };
-                BlockedReason::Delayed { until, cause }
-            }
-            DeliveryStatus::Dead { reason } => {
-                BlockedReason::Dead { reason: Arc::clone(reason), stall_reason: self.stall_reason.clone() }
-            }
-            DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted => return None,
-        })
+    fn leased(&self, sequence: Sequence, lease: &Lease, attempt: u32) -> Explanation {
+        let is_stream = matches!(lease.lease_owner, LeaseOwner::Stream(_));
+        let is_connected = lease.epoch == self.state.engine().record().epoch
+            && self.state.consumers().is_connected(lease.lease_owner.id());
+        let timeout = self.queue.settings().processing_deadline(lease.granted_at);
+        let remaining = self.remaining(lease.deadline);
+        let end = if is_stream && !is_connected {
+            format!("That consumer has disconnected, and keeps the lease if it is back within {remaining}.")
+        } else if timeout == Some(lease.deadline) {
+            format!("The queue's processing_timeout ends the attempt in {remaining}.")
+        } else {
+            format!("The lease expires in {remaining} unless it is extended.")
+        };
+        let advice = if lease.is_final {
+            "The consumer must ack or nack it to free its slot. It is never redelivered."
+        } else if timeout == Some(lease.deadline) {
+            "If its jobs need longer, raise the queue's processing_timeout."
+        } else if is_stream && is_connected {
+            "If the consumer hangs, kill it, and its messages are redelivered. With a processing_timeout, \
+             the queue ends such attempts by itself."
+        } else {
+            "Unless it is settled, it is redelivered after the lease expires."
+        };
+        let text =
+            format!("Message {sequence} is {}, as attempt {attempt}. {end}", self.describe_lease(lease));
+        Explanation::new(Reason::Leased, text, advice)
+    }
+
+    /// Explains a message that waits for its backoff, its snooze or its own delay.
+    fn delayed(&self, target: ExplainTarget, state: &DeliveryState, until: Timestamp) -> Explanation {
+        let sequence = target.sequence;
+        let remaining = self.remaining(until);
+        let promote = format!("`bbq message promote {} {sequence}` makes it ready now.", self.name());
+        let mut explained = if state.is_retry() {
+            let attempts = pluralize(state.counted_attempts().into(), "attempt");
+            let text = format!("Message {sequence} failed ({attempts}) and will be retried in {remaining}.");
+            Explanation::new(Reason::Retrying, text, format!("{promote} {}", self.describe_attempt_limit()))
+        } else {
+            let verb = if state.attempt.0 > 0 { "snoozed" } else { "delayed" };
+            let text = format!("Message {sequence} is {verb} for another {remaining}.");
+            Explanation::new(Reason::Scheduled, text, promote)
+        };
+        self.add_early_expiry(&mut explained, target, until);
+        explained
+    }
+
+    fn queue_delay(&self, target: Option<ExplainTarget>, until: Timestamp) -> Explanation {
+        let name = self.name();
+        let text = format!(
+            "{} is delayed for another {}, because queue {name} delays every message by {}.",
+            subject(target),
+            self.remaining(until),
+            self.queue.settings().delay
+        );
+        let mut explained = Explanation::new(Reason::Scheduled, text, "");
+        if let Some(target) = target {
+            let promote = format!("`bbq message promote {name} {}`", target.sequence);
+            explained.advice = format!("{promote} makes it ready now, together with all earlier messages.");
+            self.add_early_expiry(&mut explained, target, until);
+        }
+        explained
+    }
+
+    fn add_early_expiry(&self, explained: &mut Explanation, target: ExplainTarget, ready_at: Timestamp) {
+        if let Some(at) = target.expires_at.filter(|&at| at <= ready_at) {
+            explained.add_text(&format!("But its time to live ends before that, in {}.", self.remaining(at)));
+        }
     }
 
     /// Explains a message that is ready, or would be but for its queue's `delay` or its ordering group.
-    fn waiting(&self, target: ExplainTarget) -> BlockedReason {
+    fn waiting(&self, target: ExplainTarget) -> Explanation {
         let queue = self.queue;
         let sequence = target.sequence;
         let state = queue.delivery_state(sequence);
         if queue.settings().paused {
-            return BlockedReason::Paused;
+            return self.paused();
         }
+        // The queue's `delay` applies only before the first delivery.
         if let Some(until) = queue.held_back_until(sequence).filter(|_| state.is_none()) {
-            return BlockedReason::Delayed { until, cause: DelayCause::Queue(queue.settings().delay) };
+            return self.queue_delay(Some(target), until);
         }
+        // An earlier message of its ordering group is not settled yet.
         if let Some(blocker) = queue.blocked_by(sequence, target.key) {
-            let blocker_reason = Box::new(self.message(ExplainTarget { sequence: blocker, ..target }));
-            return BlockedReason::Order { blocker, blocker_reason };
+            let blocker = ExplainTarget { sequence: blocker, expires_at: None, ..target };
+            return self.behind(Some(target), self.message(blocker));
         }
-        if let Some(later) = queue.first_leased_after(sequence)
-            && let Some(lease) = queue.delivery_state(later).and_then(DeliveryState::lease)
-        {
-            return BlockedReason::LaterLease { later, until: lease.deadline };
+        // A Receive call took several messages of the group, and has returned only this one.
+        if let Some(later) = queue.first_leased_after(sequence) {
+            let summary =
+                format!("Message {sequence} waits for message {later}, which comes after it in the order.");
+            return self.sequence(later).causing(Reason::Order, &summary);
         }
-        if let Some(limit) = queue.settings().max_in_flight_per_key
+        // Its own key is at the limit, while the dispatcher may have stopped for another reason.
+        if let Some(explained) = self.key_limit(Some(target))
             && target.fairness_key.is_some_and(|key| queue.key_credit(key) == 0)
         {
-            return BlockedReason::KeyLimit { limit: limit.get() };
+            return explained;
         }
         // The dispatcher tries suspects first, so one that is left beside free credit waits for another.
-        if let Some(history) = state.filter(|it| it.is_suspect()).and_then(|it| it.history.as_ref())
-            && self.blocked <= Blocked::LookAhead
-        {
+        if state.is_some_and(DeliveryState::is_suspect) && self.blocked <= Blocked::LookAhead {
             let mut tracked = queue.tracked().take(TRACKED_SCAN_MAX);
-            let held = tracked.find(|(_, it)| it.is_suspect() && it.lease().is_some()).map(|(&held, _)| held);
-            return BlockedReason::Suspect { sequence, crashes: history.crashes, held };
+            let held = tracked.find(|(_, it)| it.is_suspect() && it.lease().is_some());
+            let text = format!(
+                "A worker holds one message at a time that is suspected of crashing it, and none can take \
+                 another now{}.",
+                held.map(|(held, _)| format!(": one holds message {held}")).unwrap_or_default()
+            );
+            return Explanation::new(Reason::Busy, text, self.load_advice());
         }
         self.open_circuit().unwrap_or_else(|| self.ready(Some(target)))
     }
 
+    fn behind(&self, target: Option<ExplainTarget>, blocker: Explanation) -> Explanation {
+        let summary = format!("{} is blocked because queue {} is ordered.", subject(target), self.name());
+        blocker.causing(Reason::Order, &summary)
+    }
+
     /// Puts the dispatcher's reason into words, for a ready message or for all of them.
-    fn ready(&self, target: Option<ExplainTarget>) -> BlockedReason {
+    fn ready(&self, target: Option<ExplainTarget>) -> Explanation {
         let Self { state, queue, .. } = *self;
         let id = queue.record().id;
-        let Depth { ready, leased, .. } = queue.depth();
-        let consumers = state.consumer_count(id);
         let blocked = match self.blocked {
             // A worker that polls is not a consumer between its calls, and a new one would meet the same limit.
             Blocked::NoConsumer if state.accounts().capacity(id).leases == 0 => Blocked::LeaseMemory,
@@ -376,63 +377,224 @@ impl Explainer<'_> {
             Blocked::NoConsumer => queue.throttle(self.now).map_or(Blocked::NoConsumer, Blocked::Throttled),
             blocked => blocked,
         };
-        let settings = queue.settings();
-        let unblocked = || {
-            let untracked = target.filter(|target| queue.delivery_state(target.sequence).is_none());
-            let messages_ahead =
-                untracked.map_or(0, |it| count_messages_ahead(queue, it.priority, it.sequence));
-            BlockedReason::NotBlocked { messages_ahead }
-        };
         match blocked {
-            Blocked::NoConsumer => BlockedReason::NoConsumer {
-                is_dead_letter_queue: state.engine().is_dead_letter_queue(queue),
-                leased,
-            },
-            Blocked::Paused => BlockedReason::Paused,
-            Blocked::NoCredit => {
-                let oldest = oldest_lease(queue);
-                // A consumer that may have forgotten to ack matters more than the order of the waiting messages.
-                let may_be_forgotten = oldest.as_ref().is_some_and(|(_, lease)| {
-                    lease.is_of_plain_stream() && self.now.since(lease.granted_at) > LEASE_DEFAULT
-                });
-                match starvation(queue, target) {
-                    Some(starvation) if !may_be_forgotten => starvation,
-                    _ if settings.single_active_consumer => BlockedReason::ActiveConsumerBusy {
-                        standby_consumers: consumers.saturating_sub(1),
-                        leased,
-                        oldest,
-                    },
-                    _ => BlockedReason::Busy { consumers, leased, oldest },
-                }
-            }
-            Blocked::WorkersThrottled(lease_owner, until) => {
-                let consumer = self.state.consumers().describe(lease_owner).map(|(consumer, ..)| consumer);
-                let consumer = consumer.unwrap_or_default();
-                if state.consumers().ring(id).is_some_and(|ring| ring.is_paced(lease_owner, self.now)) {
-                    BlockedReason::WorkersThrottled { consumer, until }
-                } else {
-                    BlockedReason::RetriesReserved { consumer, until }
-                }
-            }
-            Blocked::Throttled(_) => starvation(queue, target)
-                .or_else(|| Some(BlockedReason::RateLimit { limit: settings.rate_limit?, ready }))
-                .unwrap_or_else(unblocked),
-            Blocked::KeyLimit => match settings.max_in_flight_per_key {
-                Some(limit) => BlockedReason::KeyLimit { limit: limit.get() },
-                None => unblocked(),
-            },
-            Blocked::LeaseMemory => BlockedReason::LeaseMemory,
-            Blocked::LookAhead => {
-                BlockedReason::LookAhead { depth: queue.depth(), failure: latest_failure(queue) }
-            }
-            Blocked::Checkpoint => BlockedReason::WaitingForCheckpoint,
-            Blocked::NoneReady
-            | Blocked::Order
-            | Blocked::Suspects
-            | Blocked::Pager
-            | Blocked::Disk
-            | Blocked::Budget => unblocked(),
+            Blocked::NoConsumer => self.no_consumer(),
+            Blocked::Paused => self.paused(),
+            Blocked::NoCredit => self.no_credit(target),
+            Blocked::WorkersThrottled(lease_owner, until) => self.throttled_workers(lease_owner, until),
+            // The callers have already checked for an open circuit.
+            Blocked::Throttled(_) => self
+                .starvation(target)
+                .or_else(|| self.rate_limit())
+                .unwrap_or_else(|| self.unblocked(target)),
+            Blocked::KeyLimit => self.key_limit(target).unwrap_or_else(|| self.unblocked(target)),
+            Blocked::LeaseMemory => self.lease_memory(target),
+            Blocked::LookAhead => self.look_ahead(target),
+            Blocked::Checkpoint => Explanation::new(
+                Reason::Limit,
+                format!("{} is blocked because the server's disk cannot keep up.", subject(target)),
+                "Check the disk: the metric `bbq_commit_seconds` shows the write latency.",
+            ),
+            // These concern other messages than the one in question.
+            Blocked::NoneReady | Blocked::Order | Blocked::Suspects => self.unblocked(target),
+            // These end by themselves in a moment.
+            Blocked::Pager | Blocked::Disk | Blocked::Budget => self.unblocked(target),
         }
+    }
+
+    fn unblocked(&self, target: Option<ExplainTarget>) -> Explanation {
+        let subject = subject(target);
+        let untracked = target.filter(|target| self.queue.delivery_state(target.sequence).is_none());
+        match untracked.map_or(0, |it| count_messages_ahead(self.queue, it.priority, it.sequence)) {
+            0 => Explanation::new(Reason::Unspecified, format!("{subject} is delivered next."), ""),
+            ahead => Explanation::new(
+                Reason::Unspecified,
+                format!("{subject} is waiting behind up to {ahead} other messages."),
+                "Add consumers to drain the queue faster.",
+            ),
+        }
+    }
+
+    fn paused(&self) -> Explanation {
+        let name = self.name();
+        let advice = format!("Resume it: `bbq queue resume {name}`.");
+        Explanation::new(Reason::Paused, format!("Queue {name} is paused."), advice)
+    }
+
+    /// Explains a queue without consumers. The remedy depends on how the last ones went.
+    fn no_consumer(&self) -> Explanation {
+        let name = self.name();
+        if let leased @ 1.. = self.queue.depth().leased {
+            let text = format!(
+                "Queue {name} has no consumers that ask for messages now. Workers that poll or are \
+                 reconnecting hold {leased} of its messages."
+            );
+            let advice = "They take more when they return. Start a worker if the backlog grows.";
+            return Explanation::new(Reason::NoConsumer, text, advice);
+        }
+        let text = format!("Queue {name} has no consumers.");
+        if self.state.engine().is_dead_letter_queue(self.queue) {
+            let advice =
+                format!("These are dead letters: `bbq redrive {name}` returns them to their source queues.");
+            return Explanation::new(Reason::NoConsumer, text, advice);
+        }
+        let recent = self.recent();
+        let has_left = recent.events.iter().any(|it| matches!(it.last, QueueEvent::ConsumerLeft(_)));
+        let advice = match recent.last_failure() {
+            Some(FailureKind::Crash) => return Explanation::new(Reason::Crashing, text, CRASH_ADVICE),
+            Some(FailureKind::Timeout) => {
+                "Find out whether the worker has died or hangs, and start it again. If its jobs are merely \
+                 slow, extend their leases, or raise lease_duration or processing_timeout."
+            }
+            _ if has_left => "Find out why the worker has stopped, and start it again.",
+            _ if self.state.statistics().activity(self.queue.record().id).acked > 0 => {
+                "Messages have been acked, so a worker may be between two polls. If none is, start one."
+            }
+            _ => "Start a worker.",
+        };
+        Explanation::new(Reason::NoConsumer, text, advice)
+    }
+
+    fn no_credit(&self, target: Option<ExplainTarget>) -> Explanation {
+        let name = self.name();
+        let oldest = oldest_lease(self.queue);
+        // A consumer that may have forgotten to ack matters more than the order of the waiting messages.
+        let may_be_forgotten = oldest.is_some_and(|(_, lease)| {
+            lease.is_of_plain_stream() && self.now.since(lease.granted_at) > LEASE_DEFAULT
+        });
+        if !may_be_forgotten && let Some(starvation) = self.starvation(target) {
+            return starvation;
+        }
+        let consumers = self.state.consumer_count(self.queue.record().id);
+        let leased = self.queue.depth().leased;
+        let mut explained = if self.queue.settings().single_active_consumer {
+            // The other consumers may have credit, but get nothing.
+            let text = format!(
+                "Queue {name} has single_active_consumer set, and the active consumer has reached its \
+                 in-flight limit of {leased}. {} {} on standby.",
+                pluralize(consumers.saturating_sub(1), "other consumer"),
+                if consumers == 2 { "is" } else { "are" },
+            );
+            let advice = format!("`bbq leases {name}` shows its jobs. More workers will not help.");
+            Explanation::new(Reason::Busy, text, advice)
+        } else {
+            let text = format!(
+                "{} of queue {name} {} reached the in-flight limit of messages or bytes, with {leased} \
+                 leased in total.",
+                pluralize(consumers, "consumer"),
+                if consumers == 1 { "has" } else { "have" },
+            );
+            Explanation::new(Reason::Busy, text, self.load_advice())
+        };
+        if let Some((sequence, lease)) = oldest {
+            explained.add_text(&format!("Message {sequence} is {}.", self.describe_lease(lease)));
+            // A plain stream has no worker library that settles for it.
+            if lease.is_of_plain_stream() {
+                explained.add_advice("Check that this consumer acks or nacks every delivery.");
+            }
+        }
+        explained
+    }
+
+    fn throttled_workers(&self, next: LeaseOwnerId, until: Timestamp) -> Explanation {
+        let name = self.name();
+        let consumers = self.state.consumers();
+        let consumer = consumers.describe(next).map(|(consumer, ..)| consumer).unwrap_or_default();
+        let consumer = describe_consumer(&consumer);
+        let remaining = self.remaining(until);
+        if !consumers.ring(self.queue.record().id).is_some_and(|ring| ring.is_paced(next, self.now)) {
+            let text = format!(
+                "The next messages of queue {name} are retries, which wait for a worker that has not just \
+                 failed. Those are busy. In {remaining}, {consumer} may take them."
+            );
+            return Explanation::new(Reason::Busy, text, self.failure_advice());
+        }
+        let text = format!(
+            "The only workers of queue {name} with free slots are throttled, because they keep failing or \
+             have let a lease expire. The next to get more is {consumer}, in {remaining}."
+        );
+        let advice = format!(
+            "Repair or restart them, or start healthy ones: `bbq workers {name}` shows which are throttled. \
+             A worker's first ack ends that."
+        );
+        Explanation::new(Reason::WorkerThrottled, text, advice)
+    }
+
+    /// `None` unless the message, or a part of the queue, waits behind a higher priority.
+    fn starvation(&self, target: Option<ExplainTarget>) -> Option<Explanation> {
+        let (subject, lower) = match target {
+            Some(message) => (subject(target), message.priority),
+            None => (format!("Part of queue {}", self.name()), self.queue.ready_priorities().next_back()?),
+        };
+        let higher = self.queue.ready_priorities().next().filter(|&higher| lower < higher)?;
+        let text = format!(
+            "{subject} has priority {}, and waits as long as messages of a higher priority are ready, now \
+             of priority {}.",
+            lower.number(),
+            higher.number(),
+        );
+        let advice = "Deliver faster than those arrive, or give the lower priority a queue of its own.";
+        Some(Explanation::new(Reason::Priority, text, advice))
+    }
+
+    fn rate_limit(&self) -> Option<Explanation> {
+        let name = self.name();
+        let limit = self.queue.settings().rate_limit?;
+        let ready = self.queue.depth().ready;
+        let drain_time = Duration(ready.saturating_mul(limit.period.0) / u64::from(limit.messages.max(1)));
+        let text = format!(
+            "Queue {name} has a rate limit of {limit}, so delivering its {} takes about {}.",
+            pluralize(ready, "ready message"),
+            truncate_to_seconds(drain_time)
+        );
+        let advice =
+            format!("Wait, or raise it: `bbq queue update {name} --rate RATE`. More workers will not help.");
+        Some(Explanation::new(Reason::RateLimit, text, advice))
+    }
+
+    fn key_limit(&self, target: Option<ExplainTarget>) -> Option<Explanation> {
+        let limit = pluralize(self.queue.settings().max_in_flight_per_key?.get().into(), "message");
+        let text = format!(
+            "{} waits because its fairness key has {limit} in flight, the queue's max_in_flight_per_key.",
+            subject(target)
+        );
+        let advice = format!(
+            "`bbq leases {}` shows who holds them, and until when. If those jobs are healthy, raise \
+             max_in_flight_per_key; more workers will not help.",
+            self.name()
+        );
+        Some(Explanation::new(Reason::KeyLimit, text, advice))
+    }
+
+    fn lease_memory(&self, target: Option<ExplainTarget>) -> Explanation {
+        let text = format!(
+            "{} waits because {} has used up its share of the server's memory for leased messages.",
+            subject(target),
+            describe_namespace(self.name())
+        );
+        let advice = "Have the consumers of that namespace hold fewer messages at once (`bbq workers` lists \
+                      them), or raise the server's `memory`. More workers will not help.";
+        Explanation::new(Reason::Limit, text, advice)
+    }
+
+    fn look_ahead(&self, target: Option<ExplainTarget>) -> Explanation {
+        let name = self.name();
+        let depth = self.queue.depth();
+        let text = format!(
+            "{} waits, whatever its key, because BY_KEY queue {name} looks no further ahead. It has {} \
+             blocked behind their keys and {} retrying, and {} has used up its share of the server's memory \
+             for those. With a `memory` of 256 MiB, one queue can have up to 194,000 blocked messages or \
+             37,000 failing keys.",
+            subject(target),
+            pluralize(depth.blocked, "message"),
+            depth.retrying,
+            describe_namespace(name),
+        );
+        let advice = format!(
+            "Get those keys moving: `bbq failures {name}` groups their errors, and `bbq leases {name}` \
+             shows the slow ones. Or delete their messages, or raise `memory`. More workers will not help."
+        );
+        Explanation::new(Reason::LookAhead, text, advice)
     }
 
     /// Whether a BY_KEY queue has only untracked messages to deliver, and no room to look at them.
@@ -445,29 +607,47 @@ impl Explainer<'_> {
             && queue.next_in(common).next().is_none()
     }
 
-    fn open_circuit(&self) -> Option<BlockedReason> {
+    fn open_circuit(&self) -> Option<Explanation> {
         let queue = self.queue;
         let opened_at = queue.record().circuit.open?.opened_at;
         let times_out_at = opened_at.after(queue.settings().circuit_breaker?.max_open);
-        let probe =
-            queue.leased_probe().and_then(|it| Some((it, queue.delivery_state(it)?.lease()?.clone())));
-        let has_consumers = self.blocked != Blocked::NoConsumer || probe.is_some();
-        let failure = latest_failure(queue);
-        (self.now < times_out_at).then_some(BlockedReason::CircuitOpen {
-            opened_at,
-            times_out_at,
-            failure,
-            has_consumers,
-            probe,
-            next_probe_at: queue.throttle(self.now).map_or(self.now, |throttle| throttle.until),
-        })
+        if self.now >= times_out_at {
+            return None;
+        }
+        let name = self.name();
+        let text = format!(
+            "The circuit of queue {name} opened {} ago, because its messages kept failing. Failures use no \
+             attempts, for another {} at most.",
+            self.age(opened_at),
+            self.remaining(times_out_at),
+        );
+        let advice = format!(
+            "Fix what the handler depends on; the first ack closes the circuit. If that is healthy, the \
+             probes are bad or snoozing messages: `bbq failures {name}` groups the errors."
+        );
+        let mut explained = Explanation::new(Reason::CircuitOpen, text, advice);
+        let probe = queue.leased_probe().and_then(|it| Some((it, queue.delivery_state(it)?.lease()?)));
+        if let Some((sequence, lease)) = probe {
+            let lease = self.describe_lease(lease);
+            explained.add_text(&format!("It is half-open: message {sequence} is the probe, {lease}."));
+        } else if self.blocked == Blocked::NoConsumer {
+            explained.add_advice("No worker is connected now; start one, or no probe is sent.");
+        }
+        let next = match queue.throttle(self.now) {
+            Some(throttle) => format!("in {}", self.remaining(throttle.until)),
+            None => "as soon as a worker can take one".to_owned(),
+        };
+        explained.add_text(&format!("It delivers the next message as a probe, {next}."));
+        if let Some((sequence, failure)) = latest_failure(queue) {
+            explained.add_text(&self.describe_failure(sequence, failure));
+        }
+        Some(explained)
     }
 
-    /// The reason if the consumers are mostly occupied with failures, which more of them would not help.
-    fn failing(&self) -> Option<BlockedReason> {
+    /// `None` unless the consumers are mostly occupied with failures, which more of them would not help.
+    fn failing(&self) -> Option<Explanation> {
         let queue = self.queue;
-        let last_failure = self.state.recent_past(queue.record().id, self.now).last_failure();
-        if self.blocked == Blocked::NoConsumer && matches!(last_failure, Some((_, FailureKind::Crash))) {
+        if self.blocked == Blocked::NoConsumer && self.recent().last_failure() == Some(FailureKind::Crash) {
             // Nothing is delivered any more, because the workers are gone.
             return None;
         }
@@ -479,7 +659,93 @@ impl Explainer<'_> {
             self.state.statistics().activity(queue.record().id).failed_since_ack >= FAILING_STREAK_MIN;
         let (example, failure) =
             (has_streak || are_most_leases_retries()).then(|| latest_failure(queue))??;
-        Some(BlockedReason::Failing { example, failure })
+        let failure = self.describe_failure(example, failure);
+        let text =
+            format!("The messages of queue {} are delivered, but keep failing. {failure}", self.name());
+        Some(Explanation::new(Reason::Failing, text, self.failure_advice()))
+    }
+
+    fn failure_advice(&self) -> String {
+        format!("Fix the handler or what it depends on: `bbq failures {}` groups the errors.", self.name())
+    }
+
+    fn load_advice(&self) -> String {
+        format!("Start more workers, or see what they are processing: `bbq leases {}`.", self.name())
+    }
+
+    fn describe_attempt_limit(&self) -> String {
+        let settings = self.queue.settings();
+        let attempts = pluralize(settings.max_attempts.into(), "attempt");
+        match (settings.max_attempts, settings.circuit_breaker) {
+            (0, _) => "If it always fails, delete it or set max_attempts.".to_owned(),
+            (_, None) => format!("The queue gives up after {attempts}."),
+            (_, Some(_)) => format!(
+                "The queue gives up after {attempts}, but its circuit breaker repeats the last one until \
+                 another message succeeds, or the failures have lasted for max_open."
+            ),
+        }
+    }
+
+    fn describe_failure(&self, sequence: Sequence, failure: &Failure) -> String {
+        let age = self.age(failure.at);
+        let consumer = describe_consumer(&failure.consumer);
+        format!("Message {sequence} last failed {age} ago, on {consumer}: {}.", quote(&failure.error))
+    }
+
+    fn describe_lease(&self, lease: &Lease) -> String {
+        let consumer = describe_consumer(&lease.consumer);
+        format!("leased to {consumer}, which has held it for {}", self.age(lease.granted_at))
+    }
+
+    fn name(&self) -> &QueueName {
+        &self.queue.record().name
+    }
+
+    fn recent(&self) -> RecentPast {
+        self.state.recent_past(self.queue.record().id, self.now)
+    }
+
+    fn age(&self, at: Timestamp) -> Duration {
+        truncate_to_seconds(self.now.since(at))
+    }
+
+    fn remaining(&self, until: Timestamp) -> Duration {
+        truncate_to_seconds(until.since(self.now))
+    }
+}
+
+/// Explains a message that is not in its queue.
+pub(crate) fn explain_missing(
+    state: &State,
+    name: &QueueName,
+    sequence: Sequence,
+    now: Timestamp,
+) -> Result<Explanation, BrokerError> {
+    let record = state.queue_by_name(name)?.record();
+    let next = record.next_sequence;
+    if sequence >= next {
+        let text = format!("Queue {name} has no message {sequence} yet; the next sequence number is {next}.");
+        return Ok(Explanation::new(Reason::Gone, text, ""));
+    }
+    let text = format!(
+        "Message {sequence} is no longer in queue {name}: it was acked, deleted, expired, or moved, for \
+         example to the dead-letter queue."
+    );
+    let advice = format!("`bbq failures {name} --search TEXT` finds dead letters by their error or body.");
+    let mut explained = Explanation::new(Reason::Gone, text, advice);
+    explained.add_recent_events(&state.recent_past(record.id, now), now);
+    Ok(explained)
+}
+
+/// The subject of a sentence about one message or, given `None`, about the queue.
+fn subject(target: Option<ExplainTarget>) -> String {
+    target.map_or_else(|| "The next message".to_owned(), |target| format!("Message {}", target.sequence))
+}
+
+fn describe_namespace(queue: &QueueName) -> String {
+    match queue.namespace() {
+        "" => "the default namespace".to_owned(),
+        namespace => format!("namespace {namespace}"),
     }
 }
 
@@ -489,16 +755,16 @@ fn fullness(state: &State, queue: &Queue) -> Option<LimitExceeded> {
     queue.rejection(&Removals::default(), 1, bytes).filter(|exceeded| exceeded.current > 0)
 }
 
-fn latest_failure(queue: &Queue) -> Option<(Sequence, Failure)> {
+fn latest_failure(queue: &Queue) -> Option<(Sequence, &Failure)> {
     let tracked = queue.tracked().take(TRACKED_SCAN_MAX);
     let failures = tracked.filter_map(|(&sequence, it)| Some((sequence, it.last_failure()?)));
-    failures.max_by_key(|(_, failure)| failure.at).map(|(sequence, failure)| (sequence, failure.clone()))
+    failures.max_by_key(|(_, failure)| failure.at)
 }
 
-fn oldest_lease(queue: &Queue) -> Option<(Sequence, Lease)> {
+fn oldest_lease(queue: &Queue) -> Option<(Sequence, &Lease)> {
     let leases =
         queue.tracked().take(TRACKED_SCAN_MAX).filter_map(|(&sequence, it)| Some((sequence, it.lease()?)));
-    leases.min_by_key(|(_, lease)| lease.granted_at).map(|(sequence, lease)| (sequence, lease.clone()))
+    leases.min_by_key(|(_, lease)| lease.granted_at)
 }
 
 /// The resident message whose delay ends first.
@@ -509,13 +775,6 @@ fn next_due(queue: &Queue) -> Option<Sequence> {
         _ => None,
     });
     delays.min().map(|(_, sequence)| sequence)
-}
-
-/// The reason if the message, or a part of the queue, waits behind a higher priority.
-fn starvation(queue: &Queue, target: Option<ExplainTarget>) -> Option<BlockedReason> {
-    let lower = target.map(|target| target.priority).or_else(|| queue.ready_priorities().next_back())?;
-    let higher = queue.ready_priorities().next().filter(|&higher| lower < higher)?;
-    Some(BlockedReason::Priority { lower, higher })
 }
 
 /// Where a topic would route a message.
@@ -555,31 +814,6 @@ pub(crate) fn explain_route(
             },
         );
     Ok(RouteExplanation { queues, queue_count: fanouts.len(), bindings: bindings.collect() })
-}
-
-/// A topic that has dropped messages which matched no binding.
-#[derive(Clone, Debug)]
-pub struct UnroutableTopic {
-    pub topic: TopicName,
-    pub messages: u64,
-    pub last_routing_key: String,
-    pub last_at: Timestamp,
-}
-
-pub(crate) fn unroutable_topics(
-    state: &State,
-    name: &QueueName,
-) -> Result<Vec<UnroutableTopic>, BrokerError> {
-    let topics = state.engine().topics_bound_to(state.queue_id(name)?).filter_map(|topic| {
-        let (last_routing_key, last_at) = state.removals().last_unroutable(topic)?;
-        Some(UnroutableTopic {
-            topic: topic.clone(),
-            messages: state.removals().unroutable(topic),
-            last_routing_key: last_routing_key.to_owned(),
-            last_at,
-        })
-    });
-    Ok(topics.take(NAMES_MAX).collect())
 }
 
 /// The message that shows what a queue is waiting for: a dead one or, if none is ready, the oldest retry.

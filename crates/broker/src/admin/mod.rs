@@ -5,6 +5,7 @@
 
 pub(super) mod consumers;
 pub(super) mod explain;
+pub(super) mod explanation;
 
 pub(super) mod peek;
 pub(super) mod tokens;
@@ -17,9 +18,8 @@ use crate::jobs;
 use bbq_engine::{Created, Depth, Outcome, Queue, TOMBSTONE_BYTES, Updated, queue_bytes};
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, Command, DeliveryState, FoundIds, IdClaim, Labels, MessageRef, MoveEntry, MoveKind,
-    MoveTarget, QueueId, QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence, SettingsField,
-    SubQueue,
+    Attributes, Command, FoundIds, IdClaim, Labels, MessageRef, MoveEntry, MoveKind, MoveTarget, QueueId,
+    QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence, SettingsField, SubQueue,
 };
 use std::collections::BTreeSet;
 
@@ -47,6 +47,7 @@ pub(crate) fn create(
     let quota_namespace = quota_namespace_for(state.engine(), &name, grant_prefix);
     match state.engine().check_create(&name, &settings) {
         Some(Created::New(_) | Created::Existed(_)) => {
+            // The queue exists with these settings. It may have more labels than the call names.
             let queue = state.queue_by_name(&name)?;
             return match labels.iter().find(|(key, value)| queue.record().labels.get(key) != Some(value)) {
                 Some((key, _)) => Err(BrokerError::LabelConflict(name, key.clone())),
@@ -54,7 +55,9 @@ pub(crate) fn create(
             };
         }
         Some(Created::Conflict) => return Err(settings_conflict(state, name, &settings)),
+        // The chain of dead-letter queues would lead back to this queue.
         Some(Created::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
+        // The name is free. Only a queue that is really new is subject to the limits.
         None => check_queue_id(state).and_then(|()| state.check_disk_space())?,
     }
     let record = QueueRecord {
@@ -93,7 +96,7 @@ fn set_labels(state: &mut State, batch: &mut Batch, id: QueueId, labels: &Labels
     state.apply(batch, Command::ChangeRows(vec![change]));
 }
 
-/// Records the account that a new queue counts in, if that is not its own namespace's.
+/// Charges a new queue to the quota of `namespace`. With `None`, the queue's own namespace is charged.
 pub(crate) fn set_quota_namespace(
     state: &mut State,
     batch: &mut Batch,
@@ -165,41 +168,36 @@ pub(crate) fn move_messages(
     messages: Vec<MessageMove>,
     found: &FoundIds,
 ) -> Result<MoveResult, BrokerError> {
-    let queue = state.queue_by_name(name)?.record().id;
+    let source = state.queue_by_name(name)?.record().id;
     if !matches!(state.store().pressure(), Pressure::None) {
         return Err(BrokerError::StoreBehind);
     }
     state.check_disk_space()?;
-    if !state.accounts().allows_moves_from(queue, state.disk()) {
+    if !state.accounts().allows_moves_from(source, state.disk()) {
         return Err(BrokerError::DiskShareOfQueue(name.clone()));
     }
     check_selective_removal(state, name)?;
-    // Runs of messages that one command can move, in the order of the selection.
-    let mut runs: Vec<(MoveKind, Vec<MoveEntry>)> = Vec::new();
+    let mut entries = Vec::new();
     let mut incoming: HashMap<QueueId, Incoming> = HashMap::new();
     let mut full = None;
     let mut moved_ids = BTreeSet::new();
     let mut superseded = 0;
-    let source = queue;
     for planned in messages {
         let keys = jobs::MoveKeys::of(state, &planned);
         let MessageMove { message, sub_queue, to: target, .. } = planned;
         let sequence = message.sequence;
         let size = message.content.size();
-        if !state.engine().queue(queue).is_some_and(|queue| still_exists(queue, sub_queue, sequence)) {
+        if !state.engine().queue(source).is_some_and(|queue| still_exists(queue, sub_queue, sequence)) {
+            // The message was settled or deleted after it had been selected.
             continue;
         }
-        let delivery_state = state.engine().queue(queue).and_then(|queue| queue.delivery_state(sequence));
-        let kind = if delivery_state.is_some_and(DeliveryState::is_dead) {
-            MoveKind::Dead
-        } else {
-            MoveKind::Selected
-        };
         let queue = state.queue_by_name(&target)?;
         let id = queue.record().id;
         if keys
             .is_some_and(|keys| !keys.allow(source, sequence, queue, found) || !moved_ids.insert(keys.target))
         {
+            // The message's job id has passed to a newer message, is taken in the target, or was claimed by
+            // an earlier message of this call.
             superseded += 1;
             continue;
         }
@@ -209,20 +207,16 @@ pub(crate) fn move_messages(
             break;
         }
         let to = Some(MoveTarget { queue: id, content });
-        let entry = MoveEntry { sequence, size, priority: sub_queue.priority(), key: None, target: to };
-        match runs.last_mut() {
-            Some((last_kind, entries)) if *last_kind == kind => entries.push(entry),
-            Some(_) | None => runs.push((kind, vec![entry])),
-        }
+        entries.push(MoveEntry { sequence, size, priority: sub_queue.priority(), key: None, target: to });
     }
-    let mut moved = 0;
-    for (kind, messages) in runs {
-        let Outcome::Moved { messages } = state.apply(batch, Command::Move { queue, kind, messages }) else {
-            return Err(BrokerError::NoQueue(name.clone()));
-        };
-        metrics::counter!("bbq_messages_redriven_total").increment(messages);
-        moved += messages;
+    if entries.is_empty() {
+        return Ok(MoveResult { messages: 0, superseded, full });
     }
+    let command = Command::Move { queue: source, kind: MoveKind::Selected, messages: entries };
+    let Outcome::Moved { messages: moved } = state.apply(batch, command) else {
+        return Err(BrokerError::NoQueue(name.clone()));
+    };
+    metrics::counter!("bbq_messages_redriven_total").increment(moved);
     Ok(MoveResult { messages: moved, superseded, full })
 }
 

@@ -289,9 +289,11 @@ pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], by
             hit.message = Some(message);
             true
         }
+        // The job reads it from disk later, off the broker task.
         Lookup::Cold => true,
         Lookup::Gone => false,
     });
+    // A message without a delivery state in memory may be paged out.
     let mut absent = sequences.to_vec();
     absent.retain(|&sequence| queue.delivery_state(sequence).is_none());
     absent.sort_unstable();

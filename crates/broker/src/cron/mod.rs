@@ -233,6 +233,7 @@ fn visit(
     mut schedule: CronSchedule,
     found: &FoundIds,
 ) -> u64 {
+    // A paused schedule has no next run.
     let Some(due) = schedule.next_run else { return 0 };
     let now = wall_now(state, batch);
     let timetable = match Timetable::parse(&schedule.spec.cron, &schedule.spec.time_zone) {
@@ -245,6 +246,8 @@ fn visit(
         }
     };
     if due > now {
+        // Nothing is due yet. If even the first time after `horizon` precedes `due`, the clock was set back
+        // too far to wait for it.
         let horizon = WallTime(now.0.saturating_add(CLOCK_STEP_BACK_MAX));
         if timetable.next_after(horizon).is_some_and(|latest| due > latest) {
             if index.warnings.allows(batch.now, "clock", name.as_str()) {
@@ -273,6 +276,8 @@ fn visit(
         let message = message_for(name, &schedule.spec.message, due);
         let published = publish::publish_for(state, batch, &schedule.spec.queue, message, found);
         if let Err(error) = &published {
+            // The queue is full or missing, for example. The time stays due, and retries slow down as it
+            // ages.
             if index.warnings.allows(batch.now, "blocked", name.as_str()) {
                 tracing::warn!(schedule = %name, "a schedule cannot publish, and keeps trying: {error}");
             }
@@ -291,6 +296,7 @@ fn visit(
             schedule.last_fired_at = Some(now);
             count_times("fired", 1);
         } else {
+            // The publish was a duplicate: the previous run still holds the message's id.
             why_skipped = "came while its last run was unfinished";
             end_backoff(state, batch, found);
         }
@@ -420,8 +426,11 @@ pub(crate) fn put(
 ) -> Result<CronSchedule, BrokerError> {
     let mut old = find(state, &name);
     match (old.as_ref().map(|old| &old.spec), replaces) {
+        // A retry of a call that has succeeded, or a call that changes nothing.
         (Some(current), _) if *current == spec => return show(state, &name),
+        // The schedule was deleted after the caller had read it.
         (None, Some(_)) => return Err(BrokerError::NoSchedule(name)),
+        // A creation finds the name taken, or an update has lost a race with another one.
         (current, replaces) if current != replaces => return Err(BrokerError::ScheduleExists(name)),
         _ => {}
     }
@@ -433,6 +442,7 @@ pub(crate) fn put(
     let now = wall_now(state, batch);
     let has_same_times =
         |old: &&CronSchedule| (&old.spec.cron, &old.spec.time_zone) == (&spec.cron, &spec.time_zone);
+    // An edit that leaves the timetable alone keeps the pending time, even an overdue one.
     let next_run = old.as_ref().filter(has_same_times).and_then(|old| old.next_run);
     let next_run = next_run.or_else(|| Timetable::parse(&spec.cron, &spec.time_zone).ok()?.next_after(now));
     let next_run = next_run.filter(|_| !spec.paused);
@@ -463,6 +473,7 @@ pub(crate) fn put(
         return Ok(schedule);
     }
     if let Some(old) = old.as_mut().filter(|old| old.next_run != next_run) {
+        // The schedule is being paused or resumed, or has a new timetable.
         skip_overdue(index, state, batch, &name, old);
         (schedule.skipped, schedule.last_skipped_at) = (old.skipped, old.last_skipped_at);
     }

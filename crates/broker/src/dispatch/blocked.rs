@@ -5,7 +5,8 @@ use bbq_types::{LeaseOwnerId, Timestamp};
 
 use crate::waits::Wake;
 
-/// What ended a dispatch pass. Where several lanes wait for different reasons, the last variant among them wins.
+/// The reason why a dispatch pass ended. Where several lanes wait for different reasons, the last variant
+/// among them wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Blocked {
     NoneReady,
@@ -15,7 +16,7 @@ pub(crate) enum Blocked {
     Suspects,
     /// The fairness keys of the ready messages are at `max_in_flight_per_key`.
     KeyLimit,
-    /// A BY_KEY queue has no memory to look past further busy or failing keys.
+    /// A BY_KEY queue has no memory to skip further busy or failing keys.
     LookAhead,
     /// Messages must be set aside, and the pager has to make room for them.
     Pager,
@@ -38,7 +39,8 @@ pub(crate) enum Blocked {
 }
 
 impl Blocked {
-    /// What ends the wait, apart from a change to the queue or its consumers, a finished read or a timer.
+    /// The event that ends the wait, apart from a change to the queue or its consumers, a finished read or a
+    /// timer.
     pub(super) fn wake(self) -> Option<Wake> {
         match self {
             Self::LookAhead | Self::LeaseMemory => Some(Wake::Memory),

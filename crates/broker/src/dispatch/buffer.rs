@@ -133,7 +133,7 @@ impl Buffer {
         }
     }
 
-    /// What to read before a pass misses it, if the buffer takes at most `low_water` bytes.
+    /// The messages to prefetch before a pass needs them, if the buffer takes at most `low_water` bytes.
     pub(super) fn prefetch_need(&mut self, queue: &Queue, now: Timestamp, low_water: usize) -> Option<Need> {
         if self.memory > low_water || queue.settings().paused {
             return None;

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 
 use super::delivery::{Delivery, DeliveryBatch, SendState, StreamEvent, split_into_responses};
 
-use super::progress::Progress;
+use super::progress::StreamProgress;
 use super::ring::ConsumerRing;
 use super::slot::{ConsumerSlot, NewConsumer};
 
@@ -42,7 +42,7 @@ pub(super) struct ConnectedConsumer {
     pub(super) unsent: Arc<UnsentCounters>,
     pub(super) channel: DeliveryChannel,
     /// Set for a stream whose session sends heartbeats.
-    pub(super) progress: Option<Progress>,
+    pub(super) progress: Option<StreamProgress>,
 }
 
 /// Where a consumer's deliveries are sent. A stream's channel can be unbounded because credit bounds it.
@@ -257,11 +257,11 @@ impl Consumers {
         self.by_queue.get(&queue).map(|queue_consumers| &queue_consumers.ring)
     }
 
-    pub(super) fn progress(&self, id: LeaseOwnerId) -> Option<&Progress> {
+    pub(super) fn progress(&self, id: LeaseOwnerId) -> Option<&StreamProgress> {
         self.by_id.get(&id)?.progress.as_ref()
     }
 
-    pub(super) fn progress_mut(&mut self, id: LeaseOwnerId) -> Option<&mut Progress> {
+    pub(super) fn progress_mut(&mut self, id: LeaseOwnerId) -> Option<&mut StreamProgress> {
         self.by_id.get_mut(&id)?.progress.as_mut()
     }
 

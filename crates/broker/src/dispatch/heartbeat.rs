@@ -62,6 +62,7 @@ pub(crate) fn apply(
     let queue = state.queue_by_name(name)?;
     let id = queue.record().id;
     let default_duration = queue.settings().default_lease();
+    // `None` while the worker is reconnecting, or after it has gone.
     let stream = state.consumers().stream_of_session(id, heartbeat.session);
     state.consumers_mut().end_stall(heartbeat.session);
     let mut result = HeartbeatResult::default();
@@ -71,7 +72,8 @@ pub(crate) fn apply(
         let failures = if let &Settlement::Extend(duration) = settlement {
             let mut duration = duration.unwrap_or(default_duration);
             if stream.is_none() {
-                // The worker may have died since it sent this. One that lives is told to renew sooner.
+                // The worker may have died since it sent this. A live worker sees the shorter lease, and
+                // renews earlier.
                 duration = duration.min(Duration(state.settings().session_reconnect_ms).max(LEASE_MIN));
             }
             if let Some(stream) = stream {
@@ -79,11 +81,13 @@ pub(crate) fn apply(
             }
             result.lease_duration = Some(duration);
             result.cancelled = cancelled_among(state, id, receipts);
+            // The worker cannot name deliveries that have not reached it yet, so they are renewed for it.
             let in_transit = stream.map(|stream| leases_in_transit(state, id, stream, heartbeat));
             renew(state, batch, id, name, receipts, in_transit.unwrap_or_default(), duration)?
         } else {
             settle(state, batch, name, receipts, settlement.clone())?
         };
+        // Failures are numbered across the receipts of all settlements.
         result.failures.extend(failures.into_iter().map(|(index, failure)| (first_index + index, failure)));
         first_index += receipts.len();
     }
@@ -94,6 +98,7 @@ pub(crate) fn apply(
         state.waits_mut().make_runnable(Job::Dispatch, id);
     }
     if heartbeat.status.state == WorkerState::Leaving {
+        // This is the last heartbeat of a worker that is shutting down.
         stream.into_iter().for_each(|stream| state.consumers_mut().finish(stream));
         end_session(state, batch, id, heartbeat.session);
     }

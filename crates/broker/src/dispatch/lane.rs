@@ -25,7 +25,7 @@ pub(super) struct Found {
     pub(super) is_untracked: bool,
 }
 
-/// What comes next in a lane.
+/// The next message of a lane, or the reason why none is available.
 pub(super) enum Next {
     Message(Found),
     /// A tracked or blocked message whose body must be read. The reader has moved past it.

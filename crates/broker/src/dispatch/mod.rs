@@ -112,11 +112,13 @@ impl Dispatcher {
         let blocked = loop {
             let (mut plan, blocked) = self.plan(state, batch, pager, id);
             if plan.has_waiting_suspect {
+                // The suspect that occupies a worker may belong to another queue.
                 state.waits_mut().block(Job::Dispatch, id, Wake::SuspectReleased);
             }
             needs.append(&mut plan.needs);
             plan.paged_lanes.iter().for_each(|&lane| pager.supply(id, lane));
             if self.waits_for_first_read(id, &needs, &plan, state.consumers()) {
+                // Drop the plan, so that the Receive call also gets the messages that are about to be read.
                 state.consumers_mut().ring_mut(id).into_iter().for_each(|ring| plan.unassign_all(ring));
                 break Blocked::Disk;
             }
@@ -125,10 +127,12 @@ impl Dispatcher {
             }
             self.apply(state, batch, id, plan);
             if batch.bytes() >= state.settings().entry_bytes || !batch.has_budget() {
+                // There may be more to deliver, but it has to wait for the next step.
                 break Blocked::Budget;
             }
         };
         self.read_ahead.refill(state, batch, id, needs);
+        // A queue that has only run out of budget stays runnable.
         if blocked != Blocked::Budget {
             state.waits_mut().finish(Job::Dispatch, id);
         }
@@ -275,12 +279,14 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
     let mut redelivered = 0;
     let mut by_owner: Vec<Vec<Delivery>> = owners.iter().map(|_| Vec::new()).collect();
     for (candidate, (_, message)) in candidates.into_iter().zip(messages) {
+        // A candidate without terms was only set aside, for example behind its ordering key.
         let Some(index) = candidate.terms_index else { continue };
         let index = usize::try_from(index).unwrap_or(usize::MAX);
         let (Some(&owner), Some(deliveries)) = (owners.get(index), by_owner.get_mut(index)) else { continue };
         let Some(GrantedLease { attempt, sequence, counted_attempts }) =
             granted.next_if(|granted| granted.sequence == candidate.sequence)
         else {
+            // The engine did not grant this lease, so the consumer gets its credit back.
             if let Some(ring) = state.consumers_mut().ring_mut(id) {
                 ring.unassign(owner, candidate.size);
             }
@@ -303,6 +309,7 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
             message,
         });
     }
+    // Only the deliveries to a Receive call on an at-most-once queue have no deadline.
     let unleased = by_owner.iter().flatten().filter(|delivery| delivery.lease_expires_at.is_none());
     let lease_refs: Vec<_> = unleased.map(|delivery| delivery.receipt.into()).collect();
     if !lease_refs.is_empty() {

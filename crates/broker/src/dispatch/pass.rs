@@ -82,7 +82,7 @@ pub(super) struct Room {
     pub(super) is_pager_behind: bool,
 }
 
-/// What became of the next message of a lane.
+/// The result of processing the next message of a lane.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
     Leased,
@@ -281,6 +281,7 @@ impl<'a> Pass<'a> {
             return Continue(self.stall(Blocked::Suspects));
         }
         let found = match next {
+            // An earlier message is on disk and must go first. The pass only collects further reads.
             Next::Message(_) if self.is_only_looking => return Continue(self.wait_for_disk(None)),
             Next::Message(found) => found,
             Next::TrackedOnDisk => {
@@ -291,11 +292,13 @@ impl<'a> Pass<'a> {
             Next::UntrackedOnDisk => {
                 return Continue(self.wait_for_disk(Some(Need::Untracked(lane.priority))));
             }
+            // `End` was handled above. A page is read by the pager, so the read-ahead gets no `Need`.
             Next::Paged | Next::End => return Continue(self.wait_for_disk(None)),
         };
 
         let sequence = found.message.sequence;
         if self.fifo_barrier.is_some_and(|barrier| sequence >= barrier) {
+            // In a FIFO queue, this message would overtake an earlier one that is delayed, such as a retry.
             return Break(Blocked::Order);
         }
         let is_tombstone = found.is_untracked && queue.is_deleted(lane.priority, sequence);
@@ -305,6 +308,7 @@ impl<'a> Pass<'a> {
             return Continue(Step::Passed);
         }
         if is_tombstone || !self.is_deliverable(&found.message) {
+            // The message has expired or lost its body, or it is a tombstone right at the cursor.
             return self.remove(&found);
         }
         if queue.is_by_key() && found.is_untracked && self.room.capacity.look_ahead == 0 {
@@ -314,7 +318,9 @@ impl<'a> Pass<'a> {
             return Continue(Step::Passed);
         }
         match (queue.is_by_key(), found.is_untracked) {
+            // The message comes from the backlog, so an earlier one with its key may be unfinished.
             (true, true) => self.offer_by_key(reader, found),
+            // The message is already the first of its key, such as a retry.
             (true, false) => self.offer_head(reader, found),
             (false, _) => self.offer(lane, found),
         }
@@ -480,8 +486,9 @@ impl<'a> Pass<'a> {
         if !holds_key || !self.ring.has_credit(EligibleConsumers::Only(lease_owner)) {
             return;
         }
-        // The messages that a search passes are blocked, which puts them in front of all retries. One that has
-        // overtaken a retry in this way starts no search, or a steady backlog would keep that retry waiting for ever.
+        // The messages that a search passes are blocked, which puts them in front of all retries. A message
+        // that has overtaken a retry in this way starts no search, or a steady backlog would keep that retry
+        // waiting for ever.
         if self.upcoming.is_empty()
             && let Some(messages) = reader.untracked_before(published.sequence.plus(SEARCH_DISTANCE))
             && !reader.has_retry_before(published)

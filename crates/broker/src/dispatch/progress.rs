@@ -25,14 +25,14 @@ impl ResponseNumber {
 
 /// The latest response of a worker's stream, and its latest heartbeat.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct StreamProgress {
     last_heartbeat: u64,
     last_sent: ResponseNumber,
     /// When the leases of the latest renewal end.
     renewed_until: Timestamp,
 }
 
-impl Progress {
+impl StreamProgress {
     /// Numbers the next response.
     pub(super) fn on_response(&mut self, now: Timestamp) -> ResponseNumber {
         self.last_sent = self.last_sent.next(now);

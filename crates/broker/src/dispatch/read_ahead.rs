@@ -16,7 +16,7 @@ use crate::batch::Batch;
 use crate::bodies::Bodies;
 use crate::error::Stopped;
 use crate::paging::BodyCache;
-use crate::reads::{Pending, Progress};
+use crate::reads::{Pending, ReadStatus};
 use crate::state::State;
 use crate::waits::{Job, Wake};
 
@@ -90,9 +90,9 @@ impl ReadAhead {
         state.settings().read_ahead_total_bytes / 2 / self.queues.len().max(1)
     }
 
-    /// The reads that hold a slot. One that awaits a repair holds up only its own queue.
+    /// The reads that hold a slot. A read that awaits a repair holds up only its own queue.
     fn active_reads(&self) -> impl Iterator<Item = &Read> {
-        self.reads.iter().filter(|read| read.pending.progress() != Progress::AwaitingRepair)
+        self.reads.iter().filter(|read| read.pending.status() != ReadStatus::AwaitingRepair)
     }
 
     fn is_full(&self, state: &State) -> bool {
@@ -146,6 +146,7 @@ impl ReadAhead {
         let Some(queue) = state.engine().queue(id) else { return };
         let may_be_due = || queue.delayed_from(Timestamp(0)).next().is_some();
         if needs.is_empty() && !self.queues.contains_key(&id) && !may_be_due() {
+            // The queue is served from memory, and has no delayed message to prefetch.
             return;
         }
         let now = batch.now;
@@ -156,11 +157,14 @@ impl ReadAhead {
             it.buffer.drop_stale(queue, now, memory_max);
         });
         if self.reads.iter().any(|read| read.queue == id) {
+            // A queue has at most one read in flight.
             return;
         }
 
         let bytes = (self.share(state) / 2).min(state.settings().read_ahead_bytes).max(1);
         let needs = if needs.is_empty() {
+            // No consumer is waiting for the disk, so this is a prefetch. It yields to reads that are
+            // awaited.
             let is_contended =
                 state.waits().has_blocked(Job::Dispatch, Wake::ReadSlot) || self.is_full(state);
             if is_contended || self.free_slots(state) == 0 {
@@ -170,6 +174,7 @@ impl ReadAhead {
         } else if self.make_room(state, id) {
             needs
         } else {
+            // Consumers are waiting, but all read slots or all buffer memory are taken.
             return state.waits_mut().block(Job::Dispatch, id, Wake::ReadSlot);
         };
 

@@ -291,6 +291,8 @@ impl ConsumerRing {
         while chosen.is_none()
             && let Some((lease_owner, position)) = self.pop_next()
         {
+            // Entries are removed lazily, so this one may be stale: its consumer has left, or has moved to
+            // another collection.
             let Some(slot) = self.slots.get_mut(&lease_owner) else { continue };
             if position == SlotPosition::Prefetching {
                 slot.is_in_prefetching = false;
@@ -306,11 +308,14 @@ impl ConsumerRing {
                 slot.identity == previous || self.workers.throttled_until(previous).is_some()
             };
             if self.workers.leaves_retries(slot.worker) && previous.is_some_and(has_throttled_failed) {
+                // This worker is throttled, and so a healthy one should get the retry. That shows whether the
+                // fault lies with the message or with the worker.
                 slot.position = SlotPosition::Parked;
                 passed_over.push(lease_owner);
                 continue;
             }
             let fits = slot.fits(size);
+            // A full consumer takes a message only in its turn among the prefetching ones.
             let is_chosen = fits && (position == SlotPosition::Prefetching || !slot.is_full());
             if is_chosen {
                 slot.charge(size);
@@ -320,7 +325,9 @@ impl ConsumerRing {
             slot.position = match (fits, slot.has_message_credit()) {
                 (true, true) if slot.is_full() => SlotPosition::Prefetching,
                 (true, true) => SlotPosition::Rotation,
+                // This message is too large for the consumer's remaining bytes, but a smaller one may fit.
                 (false, true) if !slot.has_byte_credit(size) => SlotPosition::ByteLimited,
+                // The consumer is out of message credit, or its transport is backed up.
                 _ => SlotPosition::Parked,
             };
             match slot.position {

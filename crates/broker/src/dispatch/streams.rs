@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::consumers::{ConnectedConsumer, DeliveryChannel, WithdrawnDeliveries};
 use super::delivery::{DeliveryBatch, OpenedStream};
-use super::progress::Progress;
+use super::progress::StreamProgress;
 use super::slot::NewConsumer;
 use super::unsent::{UnsentCounters, UnsentShares};
 use crate::batch::{Batch, CHUNK_MESSAGES, Outgoing, prepare_response};
@@ -416,6 +416,6 @@ fn new_consumer(
 ) -> ConnectedConsumer {
     let lease_duration = options.lease_duration;
     let identity = Arc::clone(&options.consumer);
-    let progress = options.status.map(|_| Progress::default());
+    let progress = options.status.map(|_| StreamProgress::default());
     ConnectedConsumer { queue, lease_duration, identity, connected_at, unsent, channel, progress }
 }

@@ -101,7 +101,7 @@ impl Script {
         self.connect(queue, options).await.map(|_| Reply::ok())
     }
 
-    /// What the streams of a queue have received since this was last asked, by consumer name.
+    /// The deliveries to a queue's streams since the previous call, by consumer name.
     pub(super) fn delivered(&mut self, queue: &str) -> Reply {
         let mut shown = Vec::new();
         for ((_, name), stream) in self.streams.iter_mut().filter(|((it, _), _)| it.as_str() == queue) {

@@ -20,7 +20,7 @@ const BUSY_ROUNDS_MAX: u32 = 100_000;
 
 type Tree = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// What outlives a restart.
+/// The state that outlives a restart.
 #[derive(Debug, Default)]
 pub struct MemoryDisk {
     files: Mutex<BTreeMap<PathBuf, MemoryFile>>,

@@ -9,7 +9,7 @@ use super::script::{Outcome, Reply, Script};
 use super::syntax::{NewMessage, attributes, failure_name, list, number, parse_message};
 use crate::{BrokerError, Part, PartResult, Submission, Target};
 
-/// What the broker answered for one message and one queue.
+/// The broker's answer for one message and one queue.
 struct Stored {
     label: String,
     queue: QueueName,

@@ -33,7 +33,7 @@ pub struct Server {
     host: Host,
 }
 
-/// What a restart keeps.
+/// The parts of a server that survive a restart.
 struct Host {
     disk: Arc<MemoryDisk>,
     options: StoreOptions,

@@ -1,7 +1,7 @@
 //! Messages with an id: asking about them, cancelling them, and which of them may be replaced or redriven.
 //!
-//! A call that names ids runs once `faults` has looked them up, and has paged their messages in. It gets their records
-//! as [`FoundIds`], which are current only until the next command.
+//! A call that names ids runs once `page_faults` has looked them up, and has paged their messages in. It gets
+//! their records as [`FoundIds`], which are current only until the next command.
 //!
 //! Invariant: only its publisher, or a caller who may manage the queue, reads, replaces or cancels a message.
 
@@ -233,6 +233,7 @@ pub(crate) fn cancel(
     let mut record = job.authorized_record(state, found)?.clone();
     let queue = state.queue_by_name(&job.queue)?;
     let id = queue.record().id;
+    // A job that has an outcome has already left the queue, so there is nothing to remove.
     let holder = record.outcome.is_none().then_some(record.holder);
     if holder.is_some() {
         check_room_to_remove(state, queue, &record)?;
@@ -246,6 +247,7 @@ pub(crate) fn cancel(
         unreachable!("a cancellation always has a result")
     };
     if was_waiting {
+        // A waiting message is removed at once. It may have been the successor of a running one.
         metrics::counter!("bbq_messages_deleted_total").increment(1);
         match leased {
             // The id has returned to the running message, whose own record has not been read.
@@ -266,7 +268,9 @@ pub(crate) fn cancel(
     }
     let status = status_of(state, batch, job, record)?;
     let result = match status.state {
+        // The handler is still running, and may yet finish the job.
         _ if leased.is_some() => Cancellation::Requested,
+        // This call has cancelled the job, or an earlier one had.
         JobState::Finished { kind: OutcomeKind::Cancelled, .. } => Cancellation::Cancelled,
         _ => Cancellation::TooLate,
     };

@@ -1,6 +1,6 @@
 //! The results and the progress that workers report for messages with an id.
 //!
-//! Invariant: a report never fails its call. What cannot be kept is dropped.
+//! Invariant: a report never fails its call. A report that cannot be kept is dropped.
 
 use bbq_types::{AckResult, Command, DeliveryState, QueueId, Receipt, ReceiptFailure, Sequence};
 use bytes::Bytes;

@@ -1,5 +1,5 @@
-//! What is shared out by caller: calls in the inbox, reads, and the memtable. Stored state is shared out by
-//! namespace; see `accounts`.
+//! The resources that are shared out by caller: calls in the inbox, reads, and the memtable. Stored state is
+//! shared out by namespace; see `accounts`.
 
 mod coalesce;
 

@@ -6,8 +6,8 @@
 //! Invariants:
 //! - At most one read is in flight across all queues.
 //! - Dead letters that cannot move stay in their own queue, with a warning; see `stalled`.
-//! - A stalled queue reads nothing until the cause may have ended. What it read would be paged out or dropped,
-//!   and be read again without end.
+//! - A stalled queue reads nothing until the cause may have ended. The messages that it read would be paged
+//!   out or dropped, and be read again without end.
 //! - A move obeys the limits of the dead-letter queue. Error texts that the namespace's quota has no room for
 //!   are cut. A dead letter waits if the quota or the share of the disk is far exceeded.
 //! - Dead messages hold disk space that only their move can free. So a move into an empty dead-letter queue
@@ -34,7 +34,7 @@ use crate::error::{BrokerError, Stopped};
 use crate::leases::cut_text;
 use crate::overflow::Incoming;
 use crate::paging::{Fetch, Fetched, Pins, Selection};
-use crate::reads::{Pending, Progress, QueueRead, ReadSlot};
+use crate::reads::{Pending, QueueRead, ReadSlot, ReadStatus};
 use crate::recent::QueueEvent;
 use crate::removals::{RemovalReason, WarningLimiter};
 use crate::state::State;
@@ -78,10 +78,10 @@ enum Read {
 }
 
 impl QueueRead for Read {
-    fn progress(&self) -> Progress {
+    fn status(&self) -> ReadStatus {
         match self {
-            Self::States(fetch) => fetch.progress(),
-            Self::Bodies { pending, .. } => pending.progress(),
+            Self::States(fetch) => fetch.status(),
+            Self::Bodies { pending, .. } => pending.status(),
         }
     }
 }
@@ -272,6 +272,8 @@ fn move_in_memory(
         let message = match state.store().lookup(SubQueueId::new(id, sub_queue), sequence) {
             Lookup::Hot(message) => Some(message),
             Lookup::Cold => {
+                // The body is on disk. If the last read did not include it, the message waits for a later
+                // one.
                 read.binary_search_by_key(&sequence, |it| it.sequence).ok().map(|it| read[it].clone())
             }
             Lookup::Gone => unreachable!("a dead message must be in the store"),
@@ -289,6 +291,7 @@ fn move_in_memory(
             || moves.len() >= MOVE_MESSAGES_MAX.min(builder.allowed)
             || unread > READ_MESSAGES_MAX
         {
+            // That is enough for one command, or for the next read.
             break;
         }
     }

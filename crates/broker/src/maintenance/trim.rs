@@ -21,7 +21,7 @@ use crate::batch::Batch;
 use crate::error::Stopped;
 use crate::overflow::droppable_count;
 use crate::paging::{Fetch, Fetched, Selection};
-use crate::reads::{Pending, Progress, QueueRead, ReadSlot};
+use crate::reads::{Pending, QueueRead, ReadSlot, ReadStatus};
 use crate::removals::RemovalReason;
 use crate::state::State;
 use crate::waits::{Job, Wake};
@@ -49,15 +49,15 @@ enum Read {
 }
 
 impl QueueRead for Read {
-    fn progress(&self) -> Progress {
+    fn status(&self) -> ReadStatus {
         match self {
-            Self::States(fetch) => fetch.progress(),
-            Self::Sizes { pending, .. } => pending.progress(),
+            Self::States(fetch) => fetch.status(),
+            Self::Sizes { pending, .. } => pending.status(),
         }
     }
 }
 
-/// What must be read before more messages can be chosen.
+/// The data that must be read before more messages can be chosen.
 enum Needed {
     States { lane: Lane, count: usize },
     Sizes { sub_queue: SubQueueId, from: Sequence, count: usize },
@@ -292,8 +292,11 @@ impl Trimmer {
         let sub_queue = SubQueueId::new(queue.record().id, SubQueue::of(priority));
         let mut from = range.start;
         let cold_end = state.store().cold_end(sub_queue);
+        // The oldest messages are on disk. Dropping them takes only their sizes, not their bodies.
         while from < cold_end.min(range.end) && !selection.is_complete() {
             let Some((sequence, size)) = self.sizes.first_from(sub_queue, from) else {
+                // The sizes read so far are used up. Going on to the memtable would drop newer messages
+                // first.
                 let count = excess_messages(selection.excess).clamp(SIZES_READ_MIN, SIZES_READ_MAX);
                 selection.read = Some(Needed::Sizes { sub_queue, from, count });
                 return;
@@ -301,6 +304,7 @@ impl Trimmer {
             if sequence >= range.end {
                 return;
             }
+            // A tombstone no longer counts against the queue's limits.
             if !queue.is_deleted(priority, sequence) {
                 selection.push(sequence, size, priority);
             }
@@ -309,6 +313,7 @@ impl Trimmer {
         if selection.is_complete() || from >= range.end {
             return;
         }
+        // The messages on disk were not enough.
         for message in state.store().hot_from(sub_queue, from).take_while(|it| it.sequence < range.end) {
             if !queue.is_deleted(priority, message.sequence) {
                 selection.push(message.sequence, message.content.size(), priority);

@@ -16,7 +16,7 @@ use bbq_types::{
 use super::read::{PageRead, PageRequest, read_pages};
 use crate::batch::Batch;
 use crate::error::Stopped;
-use crate::reads::{Pending, Progress};
+use crate::reads::{Pending, ReadStatus};
 use crate::state::State;
 
 /// The most pages in one read.
@@ -125,13 +125,13 @@ impl Fetch {
         Self { queue, selection, next_page: PageId(0), pending: None, pages: VecDeque::new() }
     }
 
-    pub(crate) fn progress(&self) -> Progress {
-        self.pending.as_ref().map_or(Progress::Finished, Pending::progress)
+    pub(crate) fn status(&self) -> ReadStatus {
+        self.pending.as_ref().map_or(ReadStatus::Finished, Pending::status)
     }
 
     /// Whether [`Self::step`] would only return [`Fetched::Waiting`].
     pub(crate) fn is_waiting(&self) -> bool {
-        self.progress() != Progress::Finished
+        self.status() != ReadStatus::Finished
     }
 
     /// Pages in the selected messages of one page, or starts the next read.

@@ -34,7 +34,7 @@ const STEP_QUEUES_MAX: usize = 4096;
 const KEY_PAGE_MIN: usize = 16;
 
 /// A sweep in progress.
-struct Sweep {
+struct PageOutSweep {
     queue: QueueId,
     /// The messages that remain to be paged out, in the order of their pages.
     sequences: VecDeque<Sequence>,
@@ -52,7 +52,7 @@ enum Scope {
 
 #[derive(Default)]
 pub(super) struct Evictor {
-    sweep: Option<Sweep>,
+    sweep: Option<PageOutSweep>,
     /// The queues that have gained pageable messages since their last sweep, by the bytes gained.
     candidates: BTreeSet<(u64, QueueId)>,
     /// The key of each queue in `candidates`.
@@ -147,7 +147,12 @@ impl Evictor {
     }
 
     /// Plans a sweep of the first candidate. `None` if its rank was out of date.
-    fn start_sweep(&mut self, state: &State, now: Timestamp, consumed: &mut ConsumedQueues) -> Option<Sweep> {
+    fn start_sweep(
+        &mut self,
+        state: &State,
+        now: Timestamp,
+        consumed: &mut ConsumedQueues,
+    ) -> Option<PageOutSweep> {
         let &(gain, id) = self.candidates.last()?;
         let bytes = bytes_in(state, id);
         if bytes == 0 || self.gain(id, bytes) < gain / 2 {
@@ -172,14 +177,14 @@ impl Evictor {
         // The sort is stable, so each kind of page stays in the order of delivery.
         messages.sort_by_key(|(_, state)| PageKind::of(state));
         let is_partial = messages.len() == SWEEP_MESSAGES_MAX;
-        Some(Sweep {
+        Some(PageOutSweep {
             queue: id,
             sequences: messages.iter().map(|&(sequence, _)| sequence).collect(),
             is_partial,
         })
     }
 
-    fn finish_sweep(&mut self, state: &State, sweep: &Sweep) {
+    fn finish_sweep(&mut self, state: &State, sweep: &PageOutSweep) {
         let id = sweep.queue;
         let bytes = bytes_in(state, sweep.queue);
         if sweep.is_partial || self.gains.contains_key(&id) || bytes == 0 {

@@ -199,8 +199,10 @@ pub(super) fn check_limits(state: &State, publication: &Publication) -> Result<(
     {
         return Ok(());
     }
+    // The call is not simple, or is near a limit. Work out what it adds after duplicates and acks.
     let per_queue = state.engine().deduplicate_all(publication);
     let per_queue = per_queue.unwrap_or_else(|_| unreachable!("the call was just routed to existing queues"));
+    // A call of nothing but duplicates stores no message, so it succeeds on a full disk too.
     if per_queue.iter().any(|(_, deduplicated)| deduplicated.messages > 0) {
         state.check_disk_space()?;
     }
@@ -233,7 +235,7 @@ impl From<&Deduplicated> for Load {
     }
 }
 
-/// What storing `load` in `queue` adds to the account of its namespace, and what it makes the queue drop.
+/// The usage that storing `load` in `queue` adds to its namespace, and the usage that the queue drops for it.
 /// Fails if the queue is full even after `acked` has left.
 pub(super) fn demand_of(queue: &Queue, acked: &Removals, load: Load) -> Result<Demand, BrokerError> {
     let Load { messages, bytes, delayed_messages } = load;

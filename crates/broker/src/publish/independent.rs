@@ -83,6 +83,7 @@ fn route_each<'a>(
     let (topic, key) = match target {
         Target::Topic(topic, key) => (topic, key),
         Target::Queue(name) => {
+            // A direct publish needs no routing, but the queue may not support a message's options.
             let queue = state.queue_by_name(name)?;
             for index in valid {
                 routes[index] =
@@ -109,6 +110,7 @@ fn route_each<'a>(
         }
     }
     if let Some((first, error)) = excess {
+        // The fan-out is too large for one call. The client can send the remaining messages again.
         for &index in &valid[first..] {
             routes[index] = Err(BrokerError::BatchFull);
         }
@@ -184,6 +186,7 @@ impl Admission {
         if let Err(error) = &route
             && *error != BrokerError::BatchFull
         {
+            // The message itself is at fault. Later ones with its ordering key must not overtake it.
             self.block(key, &BrokerError::EarlierMessageRefused(index));
             return Err(error.clone());
         }
@@ -212,11 +215,14 @@ impl Admission {
         let may_replace =
             copies.iter().try_for_each(|(queue, _)| jobs::check_replacement(state, queue, message, found));
         if let Err(error) = may_replace.and_then(|()| self.add(state, &copies)) {
+            // A limit is reached, or the replacement is not allowed. To keep the order, later messages for
+            // the same key or FIFO queue are refused too.
             let fifo_queues = copies.iter().filter(|(queue, _)| queue.is_ordered() && !queue.is_by_key());
             let series = fifo_queues.map(|(queue, _)| Series::FifoQueue(queue.record().id));
             self.block(series.chain(key), &error);
             return Err(error);
         }
+        // Later messages of this call with the same id repeat or replace this one.
         for key in copies.iter().flat_map(|(queue, _)| keys(queue)) {
             self.taken.remove(&key);
             self.ids.insert(key);

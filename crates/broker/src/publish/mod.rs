@@ -151,6 +151,7 @@ impl Publisher {
             return send_response(batch, call, Err(error), Durability::Synced);
         }
         if call.id.is_some() {
+            // The result of a call with an id is retained, so that a retry gets the same answer.
             state.limit_retained_results(batch);
         }
         let memtable_before = state.store().memtable_bytes();
@@ -168,6 +169,7 @@ impl Publisher {
         }
         self.memtable_usage.add(caller, state.store().memtable_bytes().saturating_sub(memtable_before));
         if paging::pageable_bytes(state) > pageable_before && paging::is_over_ceiling(state) {
+            // This call has added to what the pager is behind on, so the caller's next publish waits.
             self.awaiting_pager.insert(caller.clone());
         }
         let results = part_results(state, &fanouts, published, &call.targets)
@@ -180,6 +182,7 @@ impl Publisher {
         if queues.is_empty() {
             return send_response(batch, call, Ok(results), durability);
         }
+        // A DROP_OLDEST queue has yet to drop older messages to make room for these.
         let response = prepare_response(call.reply, Ok(results));
         self.held_responses.push(HeldResponse { queues, response, durability, _permit: call.permit });
     }
@@ -233,9 +236,9 @@ fn record_rejection(state: &mut State, error: &BrokerError) {
 /// Reports the messages that were published to a topic and matched no binding.
 fn record_unroutable(state: &mut State, batch: &Batch, targets: &[TargetRange], results: &[PartResult]) {
     for (TargetRange { target, .. }, result) in targets.iter().zip(results) {
-        if let (Target::Topic(topic, key), PartResult::Topic(results)) = (target, result) {
+        if let (Target::Topic(topic, _), PartResult::Topic(results)) = (target, result) {
             let unroutable = results.iter().filter(|result| result.routed.is_empty()).count();
-            state.record_unroutable(batch.now, topic, key, unroutable as u64);
+            state.record_unroutable(batch.now, topic, unroutable as u64);
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Dispatch: consumer credit, round-robin and priorities.
 //!
+//! `crate::interpreter` documents the syntax. `a:6` is a message of 6 bytes, `a!9` has priority 9, and
+//! `s:a#1` is the first delivery of `a`, to stream `s`.
 //! The last two tests check the script interpreter itself.
 
 use crate::interpreter::check;
@@ -129,7 +131,7 @@ fn a_requeued_message_goes_first_only_within_its_priority() {
 }
 
 #[test]
-fn an_empty_sub_queue_restarts_at_its_next_message() {
+fn a_drained_priority_resumes_at_its_next_message() {
     check(
         "queue q
          publish q a!9
@@ -159,7 +161,8 @@ fn a_purge_covers_all_priorities() {
     );
 }
 
-/// Below the mark, the engine cannot tell an invented receipt from that of a removed message.
+/// Leasing `c` raises the high-water mark past `a`, but not past `d`. Below the mark, the engine cannot tell
+/// a receipt that was never issued, such as `a#1`, from that of a removed message.
 #[test]
 fn receipts_below_the_high_water_mark_count_as_gone() {
     check(
@@ -187,7 +190,7 @@ fn priorities_apply_to_at_most_once_queues() {
 }
 
 #[test]
-fn overflow_can_drop_from_any_priority() {
+fn overflow_drops_the_lowest_priority_first() {
     check(
         "queue q max:3 drop-oldest
          publish q a!9 b c!9

@@ -1,6 +1,10 @@
 //! Publishing: size limits, deduplication, idempotent producers and transactions.
 //!
 //! A rejected publish must change nothing, and a retried one must be stored only once.
+//!
+//! `crate::interpreter` documents the syntax. The message `a=x` has the deduplication id `x`, and the result
+//! `c=a` means that `c` is a duplicate of `a`. `request p 5 3` is request 5 of producer `p`, whose first
+//! unconfirmed request is 3.
 
 use crate::interpreter::check;
 

@@ -29,7 +29,7 @@ impl Rig {
 
 #[tokio::test]
 async fn the_leases_of_a_dropped_stream_are_released_in_chunks() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.fill(&queue, MANY).await;
@@ -44,7 +44,7 @@ async fn the_leases_of_a_dropped_stream_are_released_in_chunks() {
 
 #[tokio::test]
 async fn a_purge_of_tracked_messages_runs_in_chunks_and_keeps_newer_messages() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.fill(&queue, MANY).await;
@@ -66,7 +66,7 @@ async fn a_purge_of_tracked_messages_runs_in_chunks_and_keeps_newer_messages() {
 
 #[tokio::test]
 async fn stream_leases_from_before_a_crash_are_released_in_chunks() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.fill(&queue, MANY).await;
@@ -82,7 +82,7 @@ async fn stream_leases_from_before_a_crash_are_released_in_chunks() {
 
 #[tokio::test]
 async fn many_small_messages_are_dropped_for_a_large_one_in_chunks() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let small =
         QueueSettings { max_bytes: 40_000, overflow: Overflow::DropOldest, ..QueueSettings::default() };
@@ -100,7 +100,7 @@ async fn many_small_messages_are_dropped_for_a_large_one_in_chunks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_do_not_wait_for_a_large_release() {
     for reads in [true, false] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDirectory::new();
         let rig = Rig::open(dir.path());
         let queue = rig.create(QueueSettings::default()).await;
         rig.fill(&queue, 2 * MANY).await;
@@ -124,7 +124,7 @@ async fn calls_do_not_wait_for_a_large_release() {
 #[tokio::test]
 async fn a_large_publish_does_not_share_an_entry_with_an_earlier_one() {
     const QUEUES: usize = 10;
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     // Without checkpoints, every entry stays in the journal.
     let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let own = rig.create(QueueSettings::default()).await;

@@ -59,7 +59,7 @@ impl Rig {
 
 #[tokio::test]
 async fn messages_survive_a_clock_step_while_the_server_runs() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let clock = TestClock::to(5000);
     let rig = clock.start(dir.path());
     let queue = rig.create_for_an_hour().await;
@@ -80,7 +80,7 @@ async fn messages_survive_a_clock_step_while_the_server_runs() {
 
 #[tokio::test]
 async fn messages_survive_the_clock_being_set_while_the_server_is_down() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let clock = TestClock::to(5000);
     let rig = clock.start(dir.path());
     let queue = rig.create_for_an_hour().await;
@@ -94,7 +94,7 @@ async fn messages_survive_the_clock_being_set_while_the_server_is_down() {
 
 #[tokio::test]
 async fn data_written_with_a_far_future_clock_reports_correct_times_and_still_expires() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let clock = TestClock::to(TODAY_MS + 100_000 * HOUR_MS);
     let rig = clock.start(dir.path());
     let queue = rig.create_for_an_hour().await;
@@ -114,7 +114,7 @@ async fn data_written_with_a_far_future_clock_reports_correct_times_and_still_ex
 
 #[tokio::test]
 async fn a_schedule_waits_out_a_small_step_back_and_follows_a_large_one() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let ahead = |hours: u64| TODAY_MS + hours * HOUR_MS;
     let clock = TestClock::to(ahead(2000));
     let mut rig = clock.start(dir.path());
@@ -147,7 +147,7 @@ async fn a_schedule_waits_out_a_small_step_back_and_follows_a_large_one() {
 #[tokio::test]
 async fn a_clock_that_was_behind_and_is_corrected_fires_no_schedule() {
     for (wrong_ms, restarts) in [(1000, false), (1000, true), (TODAY_MS - 20_000 * HOUR_MS, false)] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDirectory::new();
         let clock = TestClock::to(TODAY_MS);
         let mut rig = clock.start(dir.path());
         let queue = rig.create(QueueSettings::default()).await;

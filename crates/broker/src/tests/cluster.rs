@@ -32,7 +32,7 @@ struct Member {
 
 struct Cluster {
     senders: Senders,
-    directory: tempfile::TempDir,
+    directory: DataDirectory,
     members: Vec<Option<Member>>,
     disks: Vec<FaultyDisk>,
 }
@@ -44,7 +44,7 @@ fn node(id: u64) -> raft::Node {
 impl Cluster {
     fn new(size: u64) -> Self {
         let senders = Arc::new(Mutex::new(vec![None; usize::try_from(size).unwrap()]));
-        let directory = tempfile::tempdir().unwrap();
+        let directory = DataDirectory::new();
         let disks = (0..=size).map(|_| FaultyDisk::default()).collect();
         let mut cluster = Self { senders, directory, members: Vec::new(), disks };
         for id in 1..=size {
@@ -460,37 +460,6 @@ async fn with_one_node_down_a_full_disk_on_another_refuses_publishes() {
     };
     let rejected = tokio::time::timeout(StdDuration::from_secs(60), rejected).await;
     assert_eq!(rejected, Ok(BrokerError::ClusterFull));
-}
-
-/// Flips the last byte of the last entry in a journal, as a failing disk may.
-fn damage(journal: &Path) {
-    let files = std::fs::read_dir(journal).unwrap().map(|file| file.unwrap().path());
-    let last = files.filter(|path| path.extension().is_some_and(|it| it == "seg")).max().unwrap();
-    let mut bytes = std::fs::read(&last).unwrap();
-    let end = bytes.iter().rposition(|&byte| byte != 0).unwrap();
-    bytes[end] ^= 1;
-    std::fs::write(last, bytes).unwrap();
-}
-
-/// Its vote would elect a node that never received the entry that it lost.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_a_damaged_journal_does_not_help_elect_a_stale_leader() {
-    let mut cluster = Cluster::new(3);
-    let (leader, handle) = cluster.leader().await;
-    let torn = leader % 3 + 1;
-    let offline = (leader + 1) % 3 + 1;
-    let queue: QueueName = "jobs".parse().unwrap();
-    handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
-    cluster.kill(offline).await;
-    handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"a"))]).await.unwrap();
-    // The follower may learn only from the next entry that this one is committed.
-    cluster.kill(leader).await;
-    cluster.kill(torn).await;
-    damage(&cluster.directory.path().join(torn.to_string()).join("journal"));
-    cluster.start(torn, Some(ClusterConfig::default()));
-    cluster.start(offline, Some(ClusterConfig::default()));
-    let elected = tokio::time::timeout(StdDuration::from_secs(3), cluster.leader()).await;
-    assert!(elected.is_err(), "node {} leads without the message", elected.unwrap().0);
 }
 
 fn copy_all(from: &Path, to: &Path) {

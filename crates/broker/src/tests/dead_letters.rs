@@ -42,7 +42,7 @@ impl Rig {
 
 #[tokio::test]
 async fn a_dead_letter_moves_in_the_same_entry_as_its_nack() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
     let queue = rig.create(settings()).await;
@@ -61,7 +61,7 @@ async fn a_dead_letter_moves_in_the_same_entry_as_its_nack() {
 /// After a restart the bodies are only on disk, and need several reads.
 #[tokio::test]
 async fn dead_letters_on_disk_are_moved() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let small = BrokerSettings { read_ahead_bytes: 600, entry_bytes: 2000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small.clone());
     rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
@@ -79,7 +79,7 @@ async fn dead_letters_on_disk_are_moved() {
 
 #[tokio::test]
 async fn dead_letters_wait_for_a_missing_queue_across_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(settings()).await;
     rig.publish(&queue, &[A, A]).await;
@@ -99,7 +99,7 @@ async fn dead_letters_wait_for_a_missing_queue_across_a_restart() {
 /// Messages that died and were not moved before the process stopped move after the next start.
 #[tokio::test]
 async fn dead_letters_from_before_a_restart_move_to_a_newly_set_queue() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(settings()).await;
     rig.publish(&queue, &[A]).await;
@@ -125,7 +125,7 @@ async fn dead_letters_from_before_a_restart_move_to_a_newly_set_queue() {
 /// must resume without any further request.
 #[tokio::test]
 async fn dead_lettering_resumes_after_a_crash() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
     let queue = rig.create(settings()).await;
@@ -152,7 +152,7 @@ async fn dead_lettering_resumes_after_a_crash() {
 /// All queues share one read at a time, round-robin.
 #[tokio::test]
 async fn dead_letters_of_one_queue_do_not_starve_another_queue() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let small = BrokerSettings { read_ahead_bytes: 100, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), small.clone());
     rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
@@ -199,7 +199,7 @@ async fn dead_letters_of_one_queue_do_not_starve_another_queue() {
 /// Messages take minutes to expire their way down a chain of dead-letter queues.
 #[tokio::test]
 async fn ongoing_dead_lettering_does_not_delay_a_shutdown() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let name = |number: usize| format!("q{number}").parse::<QueueName>().unwrap();
     for number in 0..500 {
@@ -239,13 +239,11 @@ impl Rig {
         assert_eq!(self.handle.settle(queue.clone(), receipts, nack(Retry::Never)).await, Ok(Vec::new()));
     }
 
-    async fn stall_reason(&self, queue: &QueueName) -> Option<StallReason> {
+    /// Whether `explain` gives `cause` as the reason why the dead letters of `queue` cannot move.
+    async fn is_stalled_by(&self, queue: &QueueName, cause: &str) -> bool {
         let explained = self.handle.explain(queue.clone(), None).await.unwrap();
-        let BlockedReason::Failed { reason, .. } = explained else { panic!("no failure: {explained:?}") };
-        match *reason {
-            BlockedReason::Dead { stall_reason, .. } => stall_reason,
-            other => panic!("no dead letter waits: {other:?}"),
-        }
+        assert_eq!(explained.reason, BlockedReason::Dead, "{explained:?}");
+        explained.text.contains(cause)
     }
 
     async fn set(&self, queue: &QueueName, field: SettingsField, settings: QueueSettings) {
@@ -255,7 +253,7 @@ impl Rig {
 
 #[tokio::test]
 async fn the_default_dead_letter_queue_is_created_when_needed_and_comes_back_after_deletion() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let queue = rig.create(QueueSettings::default()).await;
     assert_eq!(rig.handle.show(default_dead()).await.unwrap_err(), BrokerError::NoQueue(default_dead()));
@@ -270,7 +268,7 @@ async fn the_default_dead_letter_queue_is_created_when_needed_and_comes_back_aft
 
 #[tokio::test]
 async fn the_default_dead_letter_queue_outlives_its_source_a_crash_and_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 1).await;
@@ -289,7 +287,7 @@ async fn the_default_dead_letter_queue_outlives_its_source_a_crash_and_a_restart
 
 #[tokio::test]
 async fn a_queue_with_the_longest_name_has_a_default_dead_letter_queue() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let queue: QueueName = format!("{0}/{0}", "x".repeat(128)).parse().unwrap();
     rig.handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
@@ -302,12 +300,12 @@ async fn a_queue_with_the_longest_name_has_a_default_dead_letter_queue() {
 
 #[tokio::test]
 async fn dead_letters_enter_a_users_queue_of_the_default_name_only_if_it_is_named() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     rig.handle.create(default_dead(), QueueSettings::default()).await.unwrap();
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 2).await;
-    assert_eq!(rig.stall_reason(&queue).await, Some(StallReason::NameTaken(default_dead())));
+    assert!(rig.is_stalled_by(&queue, &StallReason::NameTaken(default_dead()).cause()).await);
     assert_eq!((rig.depth(&queue).await.dead, rig.depth(&default_dead()).await.ready), (2, 0));
     let named = QueueSettings { dead_letter_queue: Some(default_dead()), ..QueueSettings::default() };
     rig.set(&queue, SettingsField::DeadLetterQueue, named).await;
@@ -318,14 +316,14 @@ async fn dead_letters_enter_a_users_queue_of_the_default_name_only_if_it_is_name
 /// The other queue's dead letters would end up in a queue that the grants for `jobs` cover.
 #[tokio::test]
 async fn the_server_does_not_create_a_queue_that_another_one_already_names() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let other: QueueName = "other".parse().unwrap();
     let named = QueueSettings { dead_letter_queue: Some(default_dead()), ..QueueSettings::default() };
     rig.handle.create(other.clone(), named).await.unwrap();
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 1).await;
-    assert_eq!(rig.stall_reason(&queue).await, Some(StallReason::NameTaken(default_dead())));
+    assert!(rig.is_stalled_by(&queue, &StallReason::NameTaken(default_dead()).cause()).await);
     rig.handle.delete(other).await.unwrap();
     assert_eq!(rig.depth(&default_dead()).await.ready, 1);
     rig.stop().await;
@@ -335,7 +333,7 @@ async fn the_server_does_not_create_a_queue_that_another_one_already_names() {
 async fn the_error_texts_of_dead_letters_are_cut_once_they_have_filled_the_quota() {
     let quota = NamespaceQuota { bytes: Some(100_000), ..NamespaceQuota::default() };
     let quotas = bbq_types::Reloadable::new([(String::new(), quota)].into());
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings { quotas, ..BrokerSettings::default() }).await;
     rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
     let queue = rig.create(settings()).await;
@@ -357,14 +355,14 @@ async fn the_error_texts_of_dead_letters_are_cut_once_they_have_filled_the_quota
 async fn dead_letters_wait_once_they_have_taken_their_namespace_to_twice_its_quota() {
     let quota = NamespaceQuota { bytes: Some(10_000), ..NamespaceQuota::default() };
     let quotas = bbq_types::Reloadable::new([(String::new(), quota)].into());
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings { quotas, ..BrokerSettings::default() }).await;
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["x"; 1000]).await;
     let receipts = rig.receive(&queue, 1000).await.iter().map(|it| Ok(it.receipt)).collect();
     let nack = Settlement::Nack { retry: Retry::Never, reason: "e".repeat(1000).into() };
     assert_eq!(rig.handle.settle(queue.clone(), receipts, nack).await, Ok(vec![]));
-    let stalled = async { while rig.stall_reason(&queue).await != Some(StallReason::Quota) {} };
+    let stalled = async { while !rig.is_stalled_by(&queue, &StallReason::Quota.cause()).await {} };
     tokio::time::timeout(StdDuration::from_secs(60), stalled).await.unwrap();
     let [source, target] = [rig.depth(&queue).await, rig.depth(&default_dead()).await];
     assert!((20_000..21_000).contains(&(source.bytes + target.bytes)), "{source:?} {target:?}");
@@ -382,12 +380,12 @@ async fn dead_letters_wait_while_a_quota_or_fair_share_has_no_room_for_their_que
         },
         with_room_for(2, 300),
     ] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDirectory::new();
         let rig = without_checkpoints(dir.path(), settings).await;
         let queue = rig.create(QueueSettings::default()).await;
         rig.handle.create(dead(), QueueSettings::default()).await.unwrap();
         rig.kill(&queue, 1).await;
-        assert!(matches!(rig.stall_reason(&queue).await, Some(StallReason::NotCreated(..))));
+        assert!(rig.is_stalled_by(&queue, "the server cannot create").await);
         rig.handle.delete(dead()).await.unwrap();
         assert_eq!(rig.depth(&default_dead()).await.ready, 1);
         rig.stop().await;
@@ -396,12 +394,12 @@ async fn dead_letters_wait_while_a_quota_or_fair_share_has_no_room_for_their_que
 
 #[tokio::test]
 async fn a_default_dead_letter_queue_keeps_its_own_dead_letters_and_cannot_point_back() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 1).await;
     rig.reject_all(&default_dead()).await;
-    assert_eq!(rig.stall_reason(&default_dead()).await, Some(StallReason::NoDefault));
+    assert!(rig.is_stalled_by(&default_dead(), &StallReason::NoDefault.cause()).await);
     let back = QueueSettings { dead_letter_queue: Some(queue.clone()), ..QueueSettings::default() };
     let patch = Patch::new(vec![SettingsField::DeadLetterQueue], back);
     let cycle = BrokerError::Cycle(vec![default_dead(), queue.clone(), default_dead()]);
@@ -415,7 +413,7 @@ async fn a_default_dead_letter_queue_keeps_its_own_dead_letters_and_cannot_point
 
 #[tokio::test]
 async fn discarded_dead_letters_are_counted_even_if_they_were_already_waiting() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(settings()).await;
     rig.kill(&queue, 2).await;
@@ -431,15 +429,14 @@ async fn discarded_dead_letters_are_counted_even_if_they_were_already_waiting() 
 /// After the restart, the waiting dead letters are only on disk.
 #[tokio::test]
 async fn dead_letters_wait_for_room_in_a_full_queue() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     rig.handle.create(dead(), limited(10, 0, Overflow::Reject)).await.unwrap();
     let queue = rig.create(settings()).await;
     rig.kill(&queue, 100).await;
     assert_eq!((rig.depth(&queue).await.dead, rig.depth(&dead()).await.ready), (90, 10));
-    assert_eq!(
-        rig.stall_reason(&queue).await,
-        Some(StallReason::Full(dead(), bbq_types::LimitUnit::Messages))
+    assert!(
+        rig.is_stalled_by(&queue, &StallReason::Full(dead(), bbq_types::LimitUnit::Messages).cause()).await
     );
     let held = rig.receive(&dead(), 1).await;
     rig.settle(&dead(), held[0].receipt, Settlement::Ack).await;
@@ -457,7 +454,7 @@ async fn dead_letters_wait_for_room_in_a_full_queue() {
 
 #[tokio::test]
 async fn the_attributes_of_a_dead_letter_count_towards_max_bytes() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     rig.handle.create(dead(), limited(0, 1000, Overflow::Reject)).await.unwrap();
     let queue = rig.create(settings()).await;
@@ -470,7 +467,7 @@ async fn the_attributes_of_a_dead_letter_count_towards_max_bytes() {
 
 #[tokio::test]
 async fn a_drop_oldest_dead_letter_queue_keeps_the_newest_and_counts_the_rest() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     rig.handle.create(dead(), limited(10, 0, Overflow::DropOldest)).await.unwrap();
     let queue = rig.create(settings()).await;
@@ -482,7 +479,7 @@ async fn a_drop_oldest_dead_letter_queue_keeps_the_newest_and_counts_the_rest() 
 
 #[tokio::test]
 async fn a_precondition_is_checked_against_the_queue_that_exists_when_the_call_is_handled() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = without_checkpoints(dir.path(), BrokerSettings::default()).await;
     let queue = rig.create(QueueSettings::default()).await;
     rig.kill(&queue, 1).await;

@@ -9,7 +9,7 @@ const RESERVE: u64 = 1 << 20;
 const HEADROOM: u64 = 1 << 20;
 
 struct Fixture {
-    directory: tempfile::TempDir,
+    directory: DataDirectory,
     disk: FaultyDisk,
     rig: Rig,
     queue: QueueName,
@@ -19,7 +19,7 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Self {
-        let directory = tempfile::tempdir().unwrap();
+        let directory = DataDirectory::new();
         let disk = FaultyDisk::default();
         disk.set_free_bytes(RESERVE + HEADROOM);
         let rig = Self::start(&disk, directory.path());
@@ -55,7 +55,7 @@ impl Fixture {
         self.rig.handle.submit(submission).await.map(drop)
     }
 
-    /// What the namespace holds, if a publish is refused for that.
+    /// The namespace's disk usage, if a publish is refused for that.
     async fn refusal(&self, part: &Part) -> Option<u64> {
         match self.submit(part, &[]).await {
             Ok(()) => None,

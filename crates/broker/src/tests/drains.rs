@@ -16,7 +16,7 @@ const ROUNDS_MAX: u128 = 2000;
 
 /// A broker with small limits, and a queue of jobs.
 struct Scene {
-    directory: tempfile::TempDir,
+    directory: DataDirectory,
     disk: FaultyDisk,
     settings: BrokerSettings,
     rig: Rig,
@@ -55,7 +55,7 @@ async fn until_refused<T>(limit: Limit, mut add: impl AsyncFnMut(u128) -> Result
 
 impl Scene {
     async fn new(settings: QueueSettings, jobs: Vec<Content>) -> Self {
-        let directory = tempfile::tempdir().unwrap();
+        let directory = DataDirectory::new();
         let disk = FaultyDisk::default();
         disk.set_free_bytes(RESERVE + (4 << 20));
         // No namespace is charged for more than the size of the data directory, so keep that out of the way.
@@ -110,7 +110,7 @@ impl Scene {
                 let queue = scene.create("other/q", QueueSettings::default()).await.unwrap();
                 scene.rig.publish(&queue, &["m"; 2000]).await;
                 while !scene.rig.receive(&queue, 1000).await.is_empty() {}
-                assert_eq!(handle.explain(queue, None).await, Ok(BlockedReason::LeaseMemory));
+                assert!(handle.explain(queue, None).await.unwrap().text.contains("memory for leased"));
             }
             Limit::Memory(Pool::LookAhead) => {
                 let queue = scene.create("failing", by_key()).await.unwrap();

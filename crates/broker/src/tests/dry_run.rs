@@ -21,7 +21,7 @@ async fn all(rig: &Rig) -> Vec<(QueueName, QueueSettings)> {
 
 #[tokio::test]
 async fn a_dry_run_returns_the_real_result_and_changes_nothing() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     rig.create(QueueSettings::default()).await;
     rig.publish(&"jobs".parse().unwrap(), &["kept"]).await;

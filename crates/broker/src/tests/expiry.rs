@@ -113,7 +113,7 @@ fn with_ttl(ms: u64) -> QueueSettings {
 /// After a restart they are read from the sub-queue for delayed messages.
 #[tokio::test]
 async fn delayed_messages_on_disk_are_delivered() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let messages: Vec<_> = (0..600).map(|n| n.to_string()).collect();
@@ -132,7 +132,7 @@ async fn delayed_messages_on_disk_are_delivered() {
 
 #[tokio::test]
 async fn messages_expire_without_a_consumer() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(with_ttl(300)).await;
     rig.publish_timed(&queue, &[("a", 0, None), ("b", 0, Some(100)), ("c", 100, None)]).await;
@@ -143,7 +143,7 @@ async fn messages_expire_without_a_consumer() {
 
 #[tokio::test]
 async fn expired_messages_behind_a_live_one_make_room() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { max_messages: 10, ..QueueSettings::default() }).await;
     rig.publish_timed(&queue, &[("stays", 0, None)]).await;
@@ -160,7 +160,7 @@ async fn expired_messages_behind_a_live_one_make_room() {
 /// paused.
 #[tokio::test]
 async fn exactly_the_expired_messages_on_disk_are_removed_after_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { paused: true, ..QueueSettings::default() }).await;
     // In each priority, the first live message comes in a later window than the first expired one.
@@ -195,7 +195,7 @@ async fn exactly_the_expired_messages_on_disk_are_removed_after_a_restart() {
 #[tokio::test]
 async fn a_message_expires_in_any_state_but_a_leased_one_only_after_its_lease() {
     for is_on_disk in [false, true] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDirectory::new();
         let mut rig = Rig::open(dir.path());
         let queue = rig.create(QueueSettings { ordering: Ordering::ByKey, ..with_ttl(HOUR_MS) }).await;
         let keyed =
@@ -234,7 +234,7 @@ async fn a_message_expires_in_any_state_but_a_leased_one_only_after_its_lease() 
 #[tokio::test]
 async fn a_message_that_nobody_consumes_does_not_keep_the_tombstones_behind_it() {
     for ordering in [Ordering::Unordered, Ordering::Fifo, Ordering::ByKey] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDirectory::new();
         let settings = tracking_at_most(8000);
         let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
         let queue = rig.create(QueueSettings { ordering, ..QueueSettings::default() }).await;
@@ -255,7 +255,7 @@ async fn a_message_that_nobody_consumes_does_not_keep_the_tombstones_behind_it()
 
 #[tokio::test]
 async fn tombstones_leave_room_for_leases() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let settings = tracking_at_most(100);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let queue = rig.create(QueueSettings::default()).await;
@@ -269,7 +269,7 @@ async fn tombstones_leave_room_for_leases() {
 
 #[tokio::test]
 async fn expired_messages_behind_a_live_one_become_dead_letters_as_far_as_there_is_room() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { dead_letter_expired: true, ..QueueSettings::default() }).await;
     rig.publish_timed(&queue, &[("stays", 0, None), ("a", 0, Some(1))]).await;
@@ -290,7 +290,7 @@ async fn expired_messages_behind_a_live_one_become_dead_letters_as_far_as_there_
 
 #[tokio::test]
 async fn a_backlog_on_disk_expires_after_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let dead: QueueName = "dead".parse().unwrap();
     rig.handle.create(dead.clone(), QueueSettings::default()).await.unwrap();
@@ -314,7 +314,7 @@ async fn a_backlog_on_disk_expires_after_a_restart() {
 /// Expired and live messages alternate, so each pass gets only one step further.
 #[tokio::test]
 async fn a_consumer_gets_only_unexpired_messages() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { paused: true, ..QueueSettings::default() }).await;
     let names: Vec<_> = (0..2000).map(|n| n.to_string()).collect();
@@ -338,7 +338,7 @@ async fn a_consumer_gets_only_unexpired_messages() {
 
 #[tokio::test]
 async fn a_dead_letter_loses_its_own_ttl() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let dead: QueueName = "dead".parse().unwrap();
     rig.handle.create(dead.clone(), QueueSettings::default()).await.unwrap();
@@ -355,7 +355,7 @@ async fn a_dead_letter_loses_its_own_ttl() {
 
 #[tokio::test]
 async fn a_delay_that_outlasts_the_ttl_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(with_ttl(1000)).await;
     let publish =
@@ -369,7 +369,7 @@ async fn a_delay_that_outlasts_the_ttl_is_rejected() {
 
 #[tokio::test]
 async fn expired_messages_wait_on_disk_while_the_dead_letter_queue_is_missing() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let settings = BrokerSettings { paging_threshold_bytes: 100_000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let dead: QueueName = "dead".parse().unwrap();
@@ -390,7 +390,7 @@ async fn expired_messages_wait_on_disk_while_the_dead_letter_queue_is_missing() 
 
 #[tokio::test]
 async fn a_ttl_that_ends_before_the_queues_delay_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let delay = Duration(HOUR_MS);
     let time_to_live = Duration(HOUR_MS);
@@ -405,7 +405,7 @@ async fn a_ttl_that_ends_before_the_queues_delay_is_rejected() {
 /// The limit on tracked messages is far below the backlog.
 #[tokio::test]
 async fn a_backlog_that_the_queues_delay_holds_back_stays_on_disk_and_in_order() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let settings = || tracking_at_most(400);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
     let delayed = QueueSettings { ordering: Ordering::Fifo, delay: Duration(HOUR_MS), ..Default::default() };
@@ -434,7 +434,7 @@ async fn a_backlog_that_the_queues_delay_holds_back_stays_on_disk_and_in_order()
 
 #[tokio::test]
 async fn drop_oldest_drops_messages_that_the_queues_delay_holds_back() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue =
         rig.create(QueueSettings { delay: Duration(HOUR_MS), ..limited(2, 0, Overflow::DropOldest) }).await;

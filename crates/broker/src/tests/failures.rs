@@ -19,7 +19,7 @@ enum Link {
     Polling,
 }
 
-/// What a handler does with a message.
+/// A handler's reaction to a message.
 #[derive(Clone, Copy, Debug)]
 enum Job {
     AckAfter(u64),
@@ -46,13 +46,13 @@ struct Farm {
     now: u64,
     /// How far the clock moves at a time.
     step: u64,
-    _guards: (tempfile::TempDir, std::sync::mpsc::Sender<()>),
+    _guards: (DataDirectory, std::sync::mpsc::Sender<()>),
 }
 
 impl Farm {
     async fn new(settings: QueueSettings, link: Link, slots: &[u32]) -> Self {
         let clock = hold_clock();
-        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDirectory::new();
         // Without checkpoints, no delivery waits for a disk read while the clock moves on.
         let options = StoreOptions {
             checkpoint_interval_ms: 3_600_000,
@@ -271,7 +271,7 @@ async fn a_retry_that_waits_for_a_busy_worker_holds_up_no_other_message() {
         farm.publish(2).await;
         farm.run(6000, handler).await;
         let reason = farm.rig.handle.explain(farm.queue.clone(), None).await.unwrap();
-        assert!(matches!(reason, crate::BlockedReason::RetriesReserved { .. }), "{reason:?}");
+        assert!(reason.text.contains("are retries, which wait for a worker"), "{reason:?}");
         farm.publish(20).await;
         farm.run(500, handler).await;
         assert_eq!(farm.outcome().await, (20, 0), "{ordering:?}");
@@ -470,7 +470,7 @@ async fn jobs_that_do_not_need_the_broken_service_do_not_make_dead_letters_of_th
 /// Without a throttle it would keep getting all messages, and use up their attempts.
 #[tokio::test]
 async fn a_consumer_that_hangs_uses_up_few_attempts() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { retry_backoff: None, ..QueueSettings::default() }).await;
     rig.publish(&queue, &["m"; 50]).await;
@@ -492,7 +492,7 @@ async fn a_consumer_that_hangs_uses_up_few_attempts() {
 /// It is the only consumer, so a pause would stall the queue.
 #[tokio::test]
 async fn a_consumer_that_acks_late_gets_the_next_message_immediately() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { retry_backoff: None, ..QueueSettings::default() }).await;
     rig.publish(&queue, &["a", "b"]).await;

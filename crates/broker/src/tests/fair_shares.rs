@@ -38,7 +38,7 @@ impl Rig {
 
 #[tokio::test]
 async fn one_namespace_with_many_queues_gets_three_quarters_of_the_leases() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let settings = tracking_at_most(64);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let honest = rig.queue_of_ten("honest/q").await;
@@ -65,7 +65,7 @@ async fn one_namespace_with_many_queues_gets_three_quarters_of_the_leases() {
 /// Retries of an ordered queue cannot be paged out, so they count towards the look-ahead.
 #[tokio::test]
 async fn error_texts_count_and_are_shortened_when_there_is_no_room_for_them() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(24));
     let queue = rig.create(QueueSettings { ordering: Ordering::ByKey, ..QueueSettings::default() }).await;
     rig.publish(&queue, &["m"; 20]).await;
@@ -90,7 +90,7 @@ async fn error_texts_count_and_are_shortened_when_there_is_no_room_for_them() {
 
 #[tokio::test]
 async fn consumers_go_on_when_queues_have_filled_the_memory() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(20, 0));
     let queue = rig.create(QueueSettings::default()).await;
     rig.fill_with_queues(20).await;
@@ -104,7 +104,7 @@ async fn consumers_go_on_when_queues_have_filled_the_memory() {
 /// After a restart with less memory, the blocked messages alone are above the limit.
 #[tokio::test]
 async fn blocked_messages_cannot_keep_their_key_from_being_leased() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { ordering: Ordering::ByKey, ..QueueSettings::default() }).await;
     let keyed = Content::new(&Envelope { key: Some(1.into()), ..Envelope::default() }, b"m");
@@ -125,7 +125,7 @@ async fn blocked_messages_cannot_keep_their_key_from_being_leased() {
 
 #[tokio::test]
 async fn retained_results_are_evicted_to_fit_the_memory() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(10, 0));
     let queue = rig.create(QueueSettings::default()).await;
     let submit = async |rig: &Rig, request_sequence: u64| {
@@ -156,7 +156,7 @@ async fn retained_results_are_evicted_to_fit_the_memory() {
 
 #[tokio::test]
 async fn queues_draw_on_the_namespaces_share_also_after_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let open = || Rig::with(dir.path(), &StoreOptions::default(), with_room_for(40, 0));
     let rig = open();
     let greedy = rig.fill_namespace("greedy").await;
@@ -171,7 +171,7 @@ async fn queues_draw_on_the_namespaces_share_also_after_a_restart() {
 
 #[tokio::test]
 async fn delayed_messages_are_refused_for_their_pages_and_never_for_queues() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let settings = BrokerSettings { paging_threshold_bytes: 0, ..with_room_for(20, 0) };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let queue = rig.create(QueueSettings::default()).await;
@@ -198,7 +198,7 @@ async fn delayed_messages_are_refused_for_their_pages_and_never_for_queues() {
 
 #[tokio::test]
 async fn a_call_may_write_to_only_so_many_sub_queues_beyond_one_of_each_queue() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let settings = BrokerSettings { routed_sub_queues: QUEUES, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let queues = rig.queues(&QueueSettings::default()).await;
@@ -227,17 +227,17 @@ async fn a_call_may_write_to_only_so_many_sub_queues_beyond_one_of_each_queue() 
 
 #[tokio::test]
 async fn explain_names_the_memory_limit_also_between_two_receive_calls() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(8));
     let queue = rig.queue_of_ten("jobs").await;
     assert_eq!(rig.receive(&queue, 100).await.len(), 6);
-    assert_eq!(rig.handle.explain(queue, None).await, Ok(BlockedReason::LeaseMemory));
+    assert!(rig.handle.explain(queue, None).await.unwrap().text.contains("memory for leased"));
     rig.stop().await;
 }
 
 #[tokio::test]
 async fn one_namespace_gets_only_its_share_of_the_memory_for_queues_and_bindings() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), with_room_for(8, 0));
     let name = |text: &str| text.parse::<QueueName>().unwrap();
     let create = async |queue: &str, grant_prefix: Option<&str>| {

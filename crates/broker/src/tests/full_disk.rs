@@ -46,7 +46,7 @@ impl Rig {
 
 #[tokio::test]
 async fn below_the_reserve_only_calls_that_free_space_succeed() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let disk = FaultyDisk::default();
     disk.set_free_bytes(RESERVE * 3);
     let rig = Rig::on(&disk, dir.path());

@@ -2,7 +2,6 @@
 
 use bbq_types::{Consumer, DeliveryMode, Envelope, IdClaim, MessageId, OutcomeKind, PublisherId, SessionId};
 use futures_util::FutureExt as _;
-use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::prefetch::hold_clock;
@@ -17,7 +16,7 @@ const LEASE_MS: u64 = 3000;
 struct Test {
     rig: Rig,
     queue: QueueName,
-    _directory: TempDir,
+    _directory: DataDirectory,
     _clock: std::sync::mpsc::Sender<()>,
 }
 
@@ -32,7 +31,7 @@ struct Worker {
 impl Test {
     async fn new(settings: QueueSettings, messages: usize) -> Self {
         let clock = hold_clock();
-        let directory = tempfile::tempdir().unwrap();
+        let directory = DataDirectory::new();
         let rig = Rig::on_paused_clock(
             &FaultyDisk::default(),
             directory.path(),

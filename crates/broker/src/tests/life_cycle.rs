@@ -111,7 +111,7 @@ async fn how_a_stream_ends_decides_how_long_its_session_keeps_the_leases() {
         (Disconnect::Server, GRACE_MINUTES),
         (Disconnect::Silent, LEASE_MINUTES),
     ] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDirectory::new();
         let rig = open(dir.path(), RECONNECT_MINUTES);
         let (queue, mut stream, _) = rig.session_holding_two().await;
         stream.disconnect(disconnect);
@@ -130,7 +130,7 @@ async fn how_a_stream_ends_decides_how_long_its_session_keeps_the_leases() {
 #[tokio::test]
 async fn a_session_that_returns_keeps_its_leases_and_their_credit_even_after_the_wait() {
     for minutes in [RECONNECT_MINUTES - 4, RECONNECT_MINUTES + 4] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDirectory::new();
         let rig = open(dir.path(), RECONNECT_MINUTES);
         let (queue, stream, held) = rig.session_holding_two().await;
         drop(stream);
@@ -152,7 +152,7 @@ async fn a_session_that_returns_keeps_its_leases_and_their_credit_even_after_the
 
 #[tokio::test]
 async fn a_session_that_leaves_returns_its_messages_at_once_and_its_stream_ends_without_an_error() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = open(dir.path(), RECONNECT_MINUTES);
     let (queue, mut stream, _) = rig.session_holding_two().await;
     let leaving = Heartbeat {
@@ -175,7 +175,7 @@ async fn a_message_that_kills_its_workers_dies_alone_after_at_most_two_extra_cra
     // In a FIFO queue a worker holds one message, so every crash counts.
     for (ordering, expected_crashes) in [(Ordering::Unordered, 5), (Ordering::ByKey, 5), (Ordering::Fifo, 3)]
     {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDirectory::new();
         let rig = open(dir.path(), 0);
         let settings =
             QueueSettings { max_attempts: 3, discard_dead_letters: true, ..immediate_retries(ordering) };
@@ -197,7 +197,7 @@ async fn a_message_that_always_fails_holds_up_no_other_and_is_retried_after_them
         .into_iter()
         .flat_map(|ordering| [(ordering, false), (ordering, true)])
     {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDirectory::new();
         let mut rig = open(dir.path(), 0);
         let queue = rig.create(QueueSettings { max_attempts: 0, ..immediate_retries(ordering) }).await;
         let good = (0..100).map(|index| keyed(ordering, "good", 1 + index % 2));
@@ -232,7 +232,7 @@ async fn a_message_that_always_fails_holds_up_no_other_and_is_retried_after_them
 #[tokio::test]
 async fn suspects_on_disk_are_delivered_while_new_messages_keep_arriving() {
     for ordering in [Ordering::Unordered, Ordering::ByKey] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDirectory::new();
         let rig = open(dir.path(), 0);
         let queue = rig.create(immediate_retries(ordering)).await;
         rig.handle
@@ -265,7 +265,7 @@ async fn suspects_on_disk_are_delivered_while_new_messages_keep_arriving() {
 
 #[tokio::test]
 async fn messages_that_fail_together_are_retried_at_different_times() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = open(dir.path(), 0);
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["m"; 300]).await;
@@ -289,7 +289,7 @@ async fn messages_that_fail_together_are_retried_at_different_times() {
 
 #[tokio::test]
 async fn a_consumer_is_told_when_the_processing_timeout_ends_its_lease_and_a_standby_takes_over() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = open(dir.path(), 0);
     let processing_timeout = Duration(30 * MINUTE_MS);
     let settings = QueueSettings {
@@ -313,7 +313,7 @@ async fn a_consumer_is_told_when_the_processing_timeout_ends_its_lease_and_a_sta
 
 #[tokio::test]
 async fn a_standby_takes_over_when_the_last_lease_from_before_a_restart_is_acked() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = open(dir.path(), RECONNECT_MINUTES);
     let settings = QueueSettings { single_active_consumer: true, ..immediate_retries(Ordering::Unordered) };
     let queue = rig.create(settings).await;

@@ -61,7 +61,7 @@ impl Rig {
 /// The sizes of the oldest messages are only on disk.
 #[tokio::test]
 async fn an_overfull_queue_drops_no_more_than_comes_in() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a"; 100]).await;
@@ -80,7 +80,7 @@ async fn an_overfull_queue_drops_no_more_than_comes_in() {
 
 #[tokio::test]
 async fn a_batch_larger_than_the_limit_leaves_its_newest_messages() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(limited(3, 0, Overflow::DropOldest)).await;
     rig.publish(&queue, &["a"; 2]).await;
@@ -92,7 +92,7 @@ async fn a_batch_larger_than_the_limit_leaves_its_newest_messages() {
 
 #[tokio::test]
 async fn a_message_larger_than_max_bytes_is_accepted_until_the_next_one_comes() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(limited(0, 4, Overflow::DropOldest)).await;
     rig.publish(&queue, &["a", "b", "too large"]).await;
@@ -105,7 +105,7 @@ async fn a_message_larger_than_max_bytes_is_accepted_until_the_next_one_comes() 
 #[tokio::test]
 async fn a_queue_full_of_leased_or_delayed_messages_keeps_the_newest_one_from_its_topic() {
     for delay in [Duration(0), Duration::seconds(3600)] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = DataDirectory::new();
         let rig = Rig::open(dir.path());
         let queue = rig.create(limited(1, 0, Overflow::DropOldest)).await;
         let first = Content::new(&Envelope { delay, ..Envelope::default() }, b"m");
@@ -123,7 +123,7 @@ async fn a_queue_full_of_leased_or_delayed_messages_keeps_the_newest_one_from_it
 
 #[tokio::test]
 async fn a_redrive_stops_at_the_limit_of_a_drop_oldest_queue() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(limited(10, 0, Overflow::DropOldest)).await;
     let dead: QueueName = "dead".parse().unwrap();
@@ -151,7 +151,7 @@ async fn a_redrive_stops_at_the_limit_of_a_drop_oldest_queue() {
 /// A queue that is already over its limit drops no more messages than it must.
 #[tokio::test]
 async fn a_transactions_acks_free_space_for_its_publishes() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a"; 15]).await;
@@ -168,7 +168,7 @@ async fn a_transactions_acks_free_space_for_its_publishes() {
 /// A late ack of a requeued message is still valid, so that message must not be chosen for dropping.
 #[tokio::test]
 async fn a_message_that_a_transaction_acks_is_not_dropped_first() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(limited(2, 0, Overflow::DropOldest)).await;
     rig.publish(&queue, &["a", "b"]).await;
@@ -184,7 +184,7 @@ async fn a_message_that_a_transaction_acks_is_not_dropped_first() {
 
 #[tokio::test]
 async fn priorities_and_keys_are_rejected_where_they_have_no_effect() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let fifo = QueueSettings { ordering: Ordering::Fifo, ..QueueSettings::default() };
     let queue = rig.create(fifo).await;
@@ -206,7 +206,7 @@ async fn priorities_and_keys_are_rejected_where_they_have_no_effect() {
 async fn a_timed_out_receive_returns_before_all_blocked_messages_are_read() {
     const MESSAGES: u64 = 3000;
     let _clock = super::prefetch::hold_clock();
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let started = tokio::time::Instant::now();
     let open = |settings| Rig::on_paused_clock(&FaultyDisk::default(), dir.path(), &settings, started);
     let rig = open(BrokerSettings::default());
@@ -233,7 +233,7 @@ async fn a_timed_out_receive_returns_before_all_blocked_messages_are_read() {
 #[tokio::test(start_paused = true)]
 async fn many_backlogs_are_delivered_through_a_small_memory_for_read_ahead() {
     let _clock = super::prefetch::hold_clock();
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let started = tokio::time::Instant::now();
     let open = |settings| Rig::on_paused_clock(&FaultyDisk::default(), dir.path(), &settings, started);
     let rig = open(BrokerSettings::default());
@@ -255,7 +255,7 @@ async fn many_backlogs_are_delivered_through_a_small_memory_for_read_ahead() {
 /// Both wait in the inbox when the broker takes its next step.
 #[tokio::test]
 async fn a_large_publish_lets_a_later_small_one_go_first() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let other = rig.handle.for_caller("other");
@@ -270,7 +270,7 @@ async fn a_large_publish_lets_a_later_small_one_go_first() {
 
 #[tokio::test]
 async fn delivery_pauses_at_the_tracked_limit_and_resumes_after_an_ack() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::with(dir.path(), &StoreOptions::default(), tracking_at_most(4));
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a", "b", "c", "d", "e"]).await;
@@ -300,7 +300,7 @@ impl Rig {
 /// one settles, although nothing happens in that queue itself.
 #[tokio::test]
 async fn a_throttled_queue_resumes_when_another_namespace_frees_capacity() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let settings = tracking_at_most(12);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let first = rig.queue_of_ten("first/q").await;
@@ -321,7 +321,7 @@ async fn a_throttled_queue_resumes_when_another_namespace_frees_capacity() {
 
 #[tokio::test]
 async fn a_transaction_with_the_sequence_and_hash_of_another_but_other_parts_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let transact = async |part_sizes: &[usize]| {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration as StdDuration;
 
+use bbq_api::proto::BlockedReason;
 use bbq_store::env::FaultyDisk;
 use bbq_store::{self as store, StoreOptions};
 use bbq_types::{
@@ -37,6 +38,36 @@ mod peek;
 mod prefetch;
 mod selection;
 mod unsent;
+
+/// Returns `full` in `make test-full`, and otherwise `small`, like `bbq_harness::scaled`.
+fn scaled<T>(small: T, full: T) -> T {
+    if std::env::var_os("BBQ_ACCEPTANCE").is_some() { full } else { small }
+}
+
+/// A temporary directory that is removed even if a broker still runs in it.
+struct DataDirectory(tempfile::TempDir);
+
+impl DataDirectory {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn path(&self) -> &Path {
+        self.0.path()
+    }
+}
+
+impl Drop for DataDirectory {
+    fn drop(&mut self) {
+        // A broker's task ends with the runtime, after the test's variables are dropped. Until then the store
+        // may create a file, such as a new spare file, which makes a removal fail.
+        for _ in 0..10 {
+            if std::fs::remove_dir_all(self.path()).is_ok() {
+                break;
+            }
+        }
+    }
+}
 
 /// A running broker.
 struct Rig {
@@ -193,7 +224,7 @@ fn with_room_for(queues: u64, bytes: u64) -> BrokerSettings {
 
 #[tokio::test]
 async fn the_messages_of_a_dropped_stream_are_redelivered_immediately() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let mut first = rig.subscribe(&queue, 100).await;
@@ -207,7 +238,7 @@ async fn the_messages_of_a_dropped_stream_are_redelivered_immediately() {
 
 #[tokio::test]
 async fn messages_and_leases_survive_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     assert_eq!(rig.publish(&queue, &["a", "b", "c", "d"]).await, Sequence(1));
@@ -235,7 +266,7 @@ async fn messages_and_leases_survive_a_restart() {
 /// Aborting the task simulates a kill: there is no drain and no last checkpoint.
 #[tokio::test]
 async fn confirmed_changes_survive_without_a_last_checkpoint() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a", "b"]).await;
@@ -253,7 +284,7 @@ async fn confirmed_changes_survive_without_a_last_checkpoint() {
 
 #[tokio::test]
 async fn a_backlog_on_disk_is_delivered_in_order() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let bodies: Vec<String> = (0..5000).map(|n| format!("message {n}")).collect();
@@ -273,7 +304,7 @@ async fn a_backlog_on_disk_is_delivered_in_order() {
 
 #[tokio::test]
 async fn every_consumer_is_filled_up_to_its_credit() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let mut streams = [rig.subscribe(&queue, 10).await, rig.subscribe(&queue, 10).await];
@@ -288,7 +319,7 @@ async fn every_consumer_is_filled_up_to_its_credit() {
 
 #[tokio::test]
 async fn a_dropped_receive_requeues_its_messages() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a"]).await;
@@ -302,7 +333,7 @@ async fn a_dropped_receive_requeues_its_messages() {
 
 #[tokio::test]
 async fn a_receive_waits_for_a_message_until_its_timeout() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     assert!(rig.receive(&queue, 10).await.is_empty());
@@ -314,7 +345,7 @@ async fn a_receive_waits_for_a_message_until_its_timeout() {
 
 #[tokio::test]
 async fn a_buffered_queue_confirms_and_delivers() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let settings = QueueSettings { durability: Durability::Buffered, ..QueueSettings::default() };
     let queue = rig.create(settings).await;
@@ -326,7 +357,7 @@ async fn a_buffered_queue_confirms_and_delivers() {
 
 #[tokio::test]
 async fn an_expired_lease_is_redelivered() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let settings = QueueSettings {
         lease_duration: Some(Duration::seconds(1)),
@@ -344,7 +375,7 @@ async fn an_expired_lease_is_redelivered() {
 
 #[tokio::test]
 async fn deleting_a_queue_ends_its_streams() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let mut stream = rig.subscribe(&queue, 1).await;
@@ -359,7 +390,7 @@ async fn deleting_a_queue_ends_its_streams() {
 
 #[tokio::test]
 async fn a_drain_closes_streams_and_requeues_without_counting_the_attempt() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a"]).await;
@@ -388,7 +419,7 @@ async fn a_drain_closes_streams_and_requeues_without_counting_the_attempt() {
 
 #[tokio::test]
 async fn replaying_the_journal_gives_the_same_states() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let hashes = dir.path().join("hashes");
     let data = dir.path().join("data");
     let settings = BrokerSettings { state_hashes: Some(hashes.clone()), ..BrokerSettings::default() };
@@ -416,7 +447,7 @@ async fn replaying_the_journal_gives_the_same_states() {
 
 #[tokio::test]
 async fn ready_messages_are_spread_evenly_over_consumers_with_credit() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let mut first = rig.subscribe(&queue, 100).await;
@@ -434,7 +465,7 @@ fn limited(messages: u64, bytes: u64, overflow: Overflow) -> QueueSettings {
 /// The messages to drop may be on disk only, so their sizes are read first.
 #[tokio::test]
 async fn drop_oldest_drops_from_memory_and_from_disk() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(limited(1000, 1000, Overflow::DropOldest)).await;
     rig.publish(&queue, &["a"; 990]).await;
@@ -456,7 +487,7 @@ async fn drop_oldest_drops_from_memory_and_from_disk() {
 
 #[tokio::test]
 async fn deduplication_ids_survive_a_restart_and_take_no_memory() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let settings = || with_room_for(1, 100);
     let publish = async |rig: &Rig, queue: &QueueName, ids: &[u128]| {
         let envelope = |id: &u128| Envelope { deduplication: Some((*id).into()), ..Envelope::default() };
@@ -512,7 +543,7 @@ async fn publish_prioritized(rig: &Rig, queue: &QueueName, messages: &[(&str, u3
 
 #[tokio::test]
 async fn higher_priorities_are_delivered_first_from_memory_and_from_disk() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let settings = || BrokerSettings { read_ahead_bytes: 64, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
     let queue = rig.create(QueueSettings::default()).await;
@@ -543,7 +574,7 @@ async fn higher_priorities_are_delivered_first_from_memory_and_from_disk() {
 
 #[tokio::test]
 async fn drop_oldest_drops_the_lowest_priority_first() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(limited(4, 0, Overflow::DropOldest)).await;
     publish_prioritized(&rig, &queue, &[("a", 9), ("b", 0), ("c", 5), ("d", 0)]).await;
@@ -562,7 +593,7 @@ async fn drop_oldest_drops_the_lowest_priority_first() {
 #[tokio::test(start_paused = true)]
 async fn results_that_outrun_the_checkpoints_wait_for_them_and_are_kept() {
     let _clock = prefetch::hold_clock();
-    let directory = tempfile::tempdir().unwrap();
+    let directory = DataDirectory::new();
     let options = StoreOptions {
         memtable_publish_bytes_max: 1 << 20,
         memtable_lease_bytes_max: 1 << 20,

@@ -23,7 +23,7 @@ fn summaries(batch: &[Delivery]) -> Vec<(String, u32)> {
 
 #[tokio::test]
 async fn a_worker_on_a_fifo_queue_gets_one_message_at_a_time() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig
         .create(QueueSettings { ordering: Ordering::Fifo, retry_backoff: None, ..QueueSettings::default() })
@@ -47,7 +47,7 @@ async fn a_worker_on_a_fifo_queue_gets_one_message_at_a_time() {
 
 #[tokio::test]
 async fn a_worker_gets_one_message_of_each_ordering_key_at_a_time() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { ordering: Ordering::ByKey, ..QueueSettings::default() }).await;
     let keyed = |body: &str| {

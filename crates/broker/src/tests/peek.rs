@@ -27,7 +27,7 @@ async fn peeked(
 
 #[tokio::test]
 async fn peek_pages_have_no_gaps_or_overlaps() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a", "b", "c", "d", "e", "f", "g"]).await;
@@ -51,7 +51,7 @@ async fn peek_pages_have_no_gaps_or_overlaps() {
 /// A filter with few matches scans a bounded number of messages, and continues on the next page.
 #[tokio::test]
 async fn a_scan_of_many_messages_takes_several_pages() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &vec!["x"; 20_001]).await;
@@ -76,13 +76,13 @@ const HOUR: Duration = Duration::seconds(3600);
 
 #[tokio::test]
 async fn messages_that_the_queues_delay_holds_back_are_shown_as_delayed() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let mut rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { delay: HOUR, ..QueueSettings::default() }).await;
     rig.publish(&queue, &["a", "b", "c", "d", "e"]).await;
     assert_eq!(rig.handle.oldest(queue.clone(), Waiting::All).await, Ok(None));
     let reason = rig.handle.explain(queue.clone(), None).await.unwrap();
-    assert!(matches!(reason, BlockedReason::Delayed { cause: DelayCause::Queue(HOUR), .. }), "{reason:?}");
+    assert!(reason.text.contains("delays every message by 1h"), "{reason:?}");
     assert_eq!(rig.handle.promote_messages(queue.clone(), vec![Sequence(2)]).await, Ok(2));
     // In memory, and then on disk.
     for _ in 0..2 {
@@ -99,7 +99,7 @@ async fn messages_that_the_queues_delay_holds_back_are_shown_as_delayed() {
 
 #[tokio::test]
 async fn the_age_includes_messages_that_came_back() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let mut rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let mut held: Vec<Delivery> = Vec::new();

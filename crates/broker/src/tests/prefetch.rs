@@ -55,7 +55,7 @@ async fn run_rounds(
 
 #[tokio::test]
 async fn a_returned_message_is_no_redelivery_but_a_failed_one_is() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["m"]).await;
@@ -77,14 +77,14 @@ async fn only_fast_jobs_without_a_processing_timeout_are_prefetched() {
         (QueueSettings::default(), 2000, &[2; 6]),
         (with_timeout, 5, &[2; 40]),
     ] {
-        run_rounds(tempfile::tempdir().unwrap().path(), settings, job_ms, rounds).await;
+        run_rounds(DataDirectory::new().path(), settings, job_ms, rounds).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_frozen_worker_costs_its_prefetched_messages_no_attempt_and_gets_no_more() {
     let _clock = hold_clock();
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let settings = QueueSettings { max_attempts: 1, ..QueueSettings::default() };
     let (rig, queue, mut stream) = run_rounds(dir.path(), settings, 5, &[2, 4]).await;
     take(&rig, &queue, &mut stream, 8).await;

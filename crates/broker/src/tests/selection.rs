@@ -7,7 +7,7 @@ use super::*;
 /// A delayed message is stored in a different sub-queue than the other messages of its priority.
 #[tokio::test]
 async fn selecting_a_removed_message_does_not_remove_another_one() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a"]).await;

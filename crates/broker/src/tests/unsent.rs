@@ -40,7 +40,7 @@ fn once() -> QueueSettings {
 
 #[tokio::test]
 async fn an_unsent_delivery_is_requeued_once_without_counting_the_attempt() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(once()).await;
     let mut stalled = rig.short_leases(&queue, 3).await;
@@ -61,7 +61,7 @@ async fn an_unsent_delivery_is_requeued_once_without_counting_the_attempt() {
 /// A consumer that forges receipts can settle messages that it never read.
 #[tokio::test]
 async fn settling_an_unsent_delivery_returns_no_credit() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let mut stalled = rig.subscribe(&queue, 2).await;
@@ -78,7 +78,7 @@ async fn settling_an_unsent_delivery_returns_no_credit() {
 
 #[tokio::test]
 async fn only_sent_deliveries_count_as_attempts_when_a_stream_is_dropped() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let mut stream = rig.subscribe(&queue, 10_000).await;
@@ -99,7 +99,7 @@ async fn only_sent_deliveries_count_as_attempts_when_a_stream_is_dropped() {
 /// Messages that were sent in time stay with their consumer. The others are redelivered in order.
 #[tokio::test]
 async fn a_fifo_queue_requeues_unsent_deliveries_in_order() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let settings = QueueSettings { ordering: bbq_types::Ordering::Fifo, ..once() };
     let queue = rig.create(settings).await;
@@ -117,7 +117,7 @@ async fn a_fifo_queue_requeues_unsent_deliveries_in_order() {
 
 #[tokio::test]
 async fn a_large_batch_is_split_into_responses_below_four_mebibytes() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     let large = "x".repeat(1 << 20);
@@ -134,7 +134,7 @@ async fn a_large_batch_is_split_into_responses_below_four_mebibytes() {
 /// Every consumer still gets at least one message, so none starves.
 #[tokio::test]
 async fn a_caller_that_stops_reading_leaves_unsent_capacity_for_others() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let settings = BrokerSettings { unsent_bytes_max: 5000, ..BrokerSettings::default() };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let queue = rig.create(QueueSettings::default()).await;
@@ -158,7 +158,7 @@ async fn a_caller_that_stops_reading_leaves_unsent_capacity_for_others() {
 /// The transport has not taken the response when the lease ends.
 #[tokio::test]
 async fn an_unsent_receive_response_costs_no_attempt() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(once()).await;
     rig.publish(&queue, &["a"]).await;

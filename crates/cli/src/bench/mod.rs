@@ -8,11 +8,12 @@ pub mod target;
 mod workload;
 
 use anyhow::Result;
-use clap::{Args, ValueEnum};
+use clap::Args;
+pub use target::{BenchDurability, TargetArgs};
 use workload::Workload;
 
-use super::GlobalArgs;
-use super::output::Output;
+use crate::global_args::GlobalArgs;
+use crate::output::{Output, print_stderr};
 
 /// Measure a server's throughput and latency
 #[derive(Debug, Args)]
@@ -23,25 +24,13 @@ pub struct Bench {
     target_args: TargetArgs,
 }
 
-/// The server to measure.
-#[derive(Clone, Debug, Args)]
-pub struct TargetArgs {
-    /// Start a temporary server instead of using the one in the profile
-    #[arg(long, conflicts_with = "profile")]
-    pub spawn: bool,
-    /// The durability of the benchmark's queue
-    #[arg(long, value_enum, default_value_t = BenchDurability::Synced)]
-    pub durability: BenchDurability,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum BenchDurability {
-    Synced,
-    Buffered,
-}
-
 impl Bench {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        if cfg!(debug_assertions) {
+            print_stderr(
+                "this build is unoptimised and several times slower; to measure, build with --release",
+            );
+        }
         let mut output = Output::new(global);
         self.workload.run(&self.target_args, global, &mut output).await
     }

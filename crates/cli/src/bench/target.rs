@@ -1,7 +1,7 @@
 //! The server under test: either the server that the client profile points to, or a child process with a
 //! temporary data directory.
 //!
-//! The server's process id, metrics and data directory are available only if it is such a child process.
+//! The server's process id and metrics are available only if it is such a child process.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use bbq_client::{Client, Profile, Transport, proto};
+use clap::{Args, ValueEnum};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use super::super::GlobalArgs;
-use super::{BenchDurability, TargetArgs};
 use crate::connection::load_profile;
+use crate::global_args::GlobalArgs;
 
 pub struct BenchServer {
     profile: Profile,
@@ -26,12 +26,9 @@ pub struct BenchServer {
 
 /// A spawned server. It is killed on drop.
 struct SpawnedServer {
-    program: PathBuf,
     child: Child,
     directory: TempDir,
     operations_address: String,
-    /// The `key=value` settings that it was started with.
-    settings: Vec<String>,
 }
 
 impl BenchServer {
@@ -44,7 +41,7 @@ impl BenchServer {
     ) -> Result<Self> {
         let (spawned, mut profile) = if target_args.spawn {
             let spawned = SpawnedServer::start(
-                program.to_owned(),
+                program,
                 tempfile::tempdir().context("cannot create a temporary data directory")?,
                 settings,
             )
@@ -96,35 +93,18 @@ impl BenchServer {
         self.spawned.as_ref().map(|spawned| spawned.operations_address.as_str())
     }
 
-    /// The data directory of a spawned server.
-    pub fn data_dir(&self) -> Option<PathBuf> {
-        self.spawned.as_ref().map(SpawnedServer::data_dir)
-    }
-
-    /// Stops a spawned server with `signal` and starts it again on the same data directory.
-    pub async fn restart(&mut self, signal: Signal) -> Result<()> {
-        let Some(mut spawned) = self.spawned.take() else {
-            bail!("only a spawned server can be restarted; use --spawn");
-        };
-        spawned.stop(signal).await?;
-        let spawned = SpawnedServer::start(spawned.program, spawned.directory, spawned.settings).await?;
-        self.profile.url = Profile::load(spawned.profile_path())?.url;
-        self.spawned = Some(spawned);
-        Ok(())
-    }
-
     /// Shuts a spawned server down gracefully.
     pub async fn shut_down(mut self) -> Result<()> {
         match &mut self.spawned {
-            Some(spawned) => spawned.stop(Signal::TERM).await,
+            Some(spawned) => spawned.stop().await,
             None => Ok(()),
         }
     }
 }
 
 impl SpawnedServer {
-    async fn start(program: PathBuf, directory: TempDir, settings: Vec<String>) -> Result<Self> {
-        let mut child = Command::new(&program)
+    async fn start(program: &Path, directory: TempDir, settings: Vec<String>) -> Result<Self> {
+        let mut child = Command::new(program)
             .args([
                 "serve",
                 "--listen",
@@ -136,7 +116,7 @@ impl SpawnedServer {
             ])
             .arg("--data-dir")
             .arg(directory.path().join("data"))
-            .args(settings.iter().map(|setting| format!("--set={setting}")))
+            .args(settings.into_iter().map(|setting| format!("--set={setting}")))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
@@ -154,23 +134,36 @@ impl SpawnedServer {
             }
         }
         let operations_address = operations_address.context("the server did not start")?;
-        Ok(Self { program, child, directory, operations_address, settings })
-    }
-
-    fn data_dir(&self) -> PathBuf {
-        self.directory.path().join("data")
+        Ok(Self { child, directory, operations_address })
     }
 
     fn profile_path(&self) -> PathBuf {
-        self.data_dir().join("client.toml")
+        self.directory.path().join("data/client.toml")
     }
 
-    async fn stop(&mut self, signal: Signal) -> Result<()> {
+    async fn stop(&mut self) -> Result<()> {
         let id = self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
         if let Some(id) = id {
-            kill_process(id, signal).context("cannot signal the server")?;
+            kill_process(id, Signal::TERM).context("cannot signal the server")?;
         }
         self.child.wait().await?;
         Ok(())
     }
+}
+
+/// The server to measure.
+#[derive(Clone, Debug, Args)]
+pub struct TargetArgs {
+    /// Start a temporary server instead of using the one in the profile
+    #[arg(long, conflicts_with = "profile")]
+    pub spawn: bool,
+    /// The durability of the benchmark's queue
+    #[arg(long, value_enum, default_value_t = BenchDurability::Synced)]
+    pub durability: BenchDurability,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum BenchDurability {
+    Synced,
+    Buffered,
 }

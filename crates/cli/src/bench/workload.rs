@@ -21,12 +21,11 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::super::GlobalArgs;
-use super::super::argument::{integer, positive_number};
-use super::super::output::Output;
-use super::TargetArgs;
 use super::report::{Report, Usage, latency_histogram};
-use super::target::BenchServer;
+use super::target::{BenchServer, TargetArgs};
+use crate::argument::{integer, positive_number};
+use crate::global_args::GlobalArgs;
+use crate::output::Output;
 
 /// The size of the send timestamp at the start of every body.
 const TIMESTAMP_BYTES: usize = 8;

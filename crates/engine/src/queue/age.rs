@@ -8,8 +8,6 @@ use bbq_types::{
     DeliveryState, DeliveryStatus, LaneKind, PageRecord, Position, Sequence, SubQueue, Timestamp,
 };
 
-use super::Queue;
-
 /// Groups the waiting messages so that, within a group, the lowest position has waited longest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AgeGroup {
@@ -66,26 +64,4 @@ pub(super) fn keys_of_page(page: &PageRecord) -> impl Iterator<Item = AgeKey> {
     let delayed = DeliveryStatus::Delayed { until: summary.next_due };
     let has_older_retry = is_retry && summary.first != summary.first_ready;
     ready.into_iter().chain(has_older_retry.then(|| by_sequence(summary.first, sub_queue, &delayed)))
-}
-
-impl Queue {
-    /// Up to five tracked or paged messages that are ready or wait for a retry. One of them has waited
-    /// longest, and so has one of the ready ones among the ready messages.
-    pub fn oldest_waiting(&self) -> impl Iterator<Item = OldestWaiting> {
-        let indexes = std::iter::once(&self.by_age).chain(self.pages.as_ref().map(|pages| &pages.by_age));
-        let first_of_each_group = indexes.flat_map(|index| {
-            std::iter::successors(index.first(), |&&(group, ..)| {
-                index.range((group, Position::MAX, SubQueue::default())..).next()
-            })
-        });
-        let mut oldest: Vec<_> = first_of_each_group.copied().collect();
-        oldest.sort_unstable();
-        oldest.dedup_by_key(|&mut (group, ..)| group);
-        oldest.into_iter().map(|(group, Position { ready_at, sequence, .. }, sub_queue)| OldestWaiting {
-            sequence,
-            sub_queue,
-            is_ready: !matches!(group, AgeGroup::BySequence { is_ready: false, .. }),
-            since: (group == AgeGroup::Timed).then_some(ready_at),
-        })
-    }
 }

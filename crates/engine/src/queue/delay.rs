@@ -11,7 +11,7 @@
 
 use bbq_types::{DelayedRun, Duration, Priority, Sequence, Timestamp};
 
-use super::Queue;
+use super::state::Queue;
 use crate::index::Timers;
 
 /// The sequence under which the timer of a queue's `delay` is indexed. No message has it.

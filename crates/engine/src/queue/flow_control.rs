@@ -6,8 +6,8 @@ use bbq_types::{
     Sequence, Timestamp,
 };
 
-use super::Queue;
-use crate::leases::latest_lease;
+use super::state::Queue;
+use crate::index::latest_lease;
 use crate::outcome::{Effects, GrantedLease};
 
 /// Why a queue grants no lease now.

@@ -1,201 +1,39 @@
 //! The lanes of a queue: an index of its waiting messages, resident or paged, in delivery order.
 //!
-//! Fairness takes bounded memory. The first [`OWN_LANES_MAX`] keys with waiting messages get a lane each.
-//! Of further keys, the heavy ones are hashed into a fixed number of lanes, and the light ones stay in the
-//! common lane. Apart from that, a key gets a lane only while it is at `max_in_flight_per_key` and in the way
-//! of other keys. Such a key holds a lease, so these lanes follow the work in progress.
+//! Key lanes are served round-robin. To bound memory, only the first [`OWN_LANES_MAX`] fairness keys with
+//! waiting messages get their *own* lane. Further keys share a fixed number of *hashed* lanes if they are
+//! frequent (see [`HeavyKeys`]), and otherwise stay in the common lane.
+//!
+//! When a key at `max_in_flight_per_key` blocks a shared lane, its messages are *set aside* into an own lane.
+//! Such a key holds a lease, so the number of these lanes grows with the leases, not with the backlog.
 //!
 //! Invariants:
 //! - [`Lanes`] is derived from the tracked messages and the pages. Only the order of turns is not; it guides
 //!   the dispatcher, and no command's result depends on it.
 //! - A key lane waits for a turn if and only if it has ready messages and its key is below its limit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
 use bbq_types::{
-    DeliveryState, DeliveryStatus, FairnessKey, HeavyKeys, Lane, LaneKind, PageId, PageRecord, Position,
-    Priority, Sequence,
+    DeliveryState, DeliveryStatus, FairnessKey, HeavyKeys, Lane, LaneKind, PageRecord, Position, Priority,
+    Sequence,
 };
 
-use super::Queue;
+use super::lane_index::{Counts, KeyLimit, LaneEntry, LaneIndex, Lanes};
+use super::state::Queue;
 
 /// The most lanes that keys get to themselves when their messages begin to wait.
 pub const OWN_LANES_MAX: usize = 128;
-/// No key is set aside into a new lane while this many own lanes wait for a turn. They can use the free slots, which
-/// a hashed lane cannot if the key of its next message is at its limit.
+/// No key is set aside into a new lane while this many own lanes can deliver: they suffice to keep consumers
+/// busy. Hashed lanes do not count, because the key of their next message may be at its limit.
 const TURNS_MAX: usize = 512;
-/// With this many lanes more than keys in flight, further keys are set aside into [`OVERFLOW_LANE`]. A key can need a
-/// lane for each priority, and a lane takes several times the memory of a lease.
+/// Once own lanes outnumber the keys with leases by this much, further keys are set aside into
+/// [`OVERFLOW_LANE`]. This bounds memory: a key can need a lane per priority, each several times the size of
+/// a lease.
 const SPARE_LANES_MAX: usize = 4096;
 /// One of the hashed lanes.
 const OVERFLOW_LANE: FairnessKey = FairnessKey::MAX;
-
-/// A queue's `max_in_flight_per_key`.
-type KeyLimit = Option<NonZeroU32>;
-
-#[derive(Debug, Default)]
-pub(super) struct Lanes {
-    lanes: BTreeMap<Lane, LaneIndex>,
-    /// The number of leases of each key that has any.
-    in_flight: BTreeMap<FairnessKey, u32>,
-    /// The key lanes that wait for a turn, next first.
-    turns: BTreeSet<(Priority, u64, FairnessKey)>,
-    last_turn: u64,
-    counts: Counts,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Counts {
-    /// The resident messages that are ready.
-    ready: usize,
-    /// The resident messages that are dead.
-    dead: usize,
-    /// The key lanes that are not hashed.
-    own_lanes: usize,
-    /// The hashed lanes with ready messages.
-    ready_hashed_lanes: usize,
-    /// The lanes with ready messages, by priority.
-    ready_lanes: [usize; Priority::COUNT],
-}
-
-#[derive(Debug, Default)]
-struct LaneIndex {
-    /// The resident messages that are ready, or dead in the lane of those.
-    resident: BTreeSet<Position>,
-    /// The pages with such messages, by the position of the last one.
-    pages: BTreeSet<(Position, PageId)>,
-    /// The number of delayed messages, resident or paged.
-    delayed: u64,
-    /// The lane's place in `Lanes::turns`.
-    turn: u64,
-}
-
-impl LaneIndex {
-    fn has_ready(&self) -> bool {
-        !self.resident.is_empty() || !self.pages.is_empty()
-    }
-}
-
-/// How a resident message appears in the index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LaneEntry {
-    Ready(Lane, Position),
-    Delayed(Lane),
-    Leased(FairnessKey),
-}
-
-impl Lanes {
-    fn credit(&self, key: FairnessKey, limit: KeyLimit) -> u32 {
-        limit.map_or(u32::MAX, |limit| {
-            limit.get().saturating_sub(self.in_flight.get(&key).copied().unwrap_or(0))
-        })
-    }
-
-    /// Changes a lane, which exists only while it has messages.
-    fn update(&mut self, lane: Lane, limit: KeyLimit, change: impl FnOnce(&mut LaneIndex)) {
-        let lanes_before = self.lanes.len();
-        let index = self.lanes.entry(lane).or_default();
-        let had_ready = index.has_ready();
-        let resident_before = index.resident.len();
-        change(index);
-        let has_ready = index.has_ready();
-        let resident =
-            if lane.kind == LaneKind::Dead { &mut self.counts.dead } else { &mut self.counts.ready };
-        *resident = *resident + index.resident.len() - resident_before;
-        if has_ready && !had_ready {
-            // A lane that was idle waits behind all others.
-            self.last_turn += 1;
-            index.turn = self.last_turn;
-        }
-        let turn = index.turn;
-        if !has_ready && index.delayed == 0 {
-            self.lanes.remove(&lane);
-        }
-
-        if lane.kind != LaneKind::Dead {
-            let ready_lanes = &mut self.counts.ready_lanes[usize::from(lane.priority.number())];
-            *ready_lanes = *ready_lanes + usize::from(has_ready) - usize::from(had_ready);
-        }
-        let LaneKind::Key(key) = lane.kind else { return };
-        if key.is_hashed_lane() {
-            self.counts.ready_hashed_lanes += usize::from(has_ready);
-            self.counts.ready_hashed_lanes -= usize::from(had_ready);
-        } else {
-            self.counts.own_lanes = self.counts.own_lanes + self.lanes.len() - lanes_before;
-        }
-        if had_ready && !has_ready {
-            self.turns.remove(&(lane.priority, turn, key));
-        } else if has_ready && !had_ready && self.credit(key, limit) > 0 {
-            self.turns.insert((lane.priority, turn, key));
-        }
-    }
-
-    /// Adds `change` to the number of a key's leases.
-    fn count_lease(&mut self, key: FairnessKey, limit: KeyLimit, change: i32) {
-        let had_credit = self.credit(key, limit) > 0;
-        let count = self.in_flight.entry(key).or_default();
-        *count = count.saturating_add_signed(change);
-        if *count == 0 {
-            self.in_flight.remove(&key);
-        }
-        let has_credit = self.credit(key, limit) > 0;
-        if has_credit == had_credit {
-            return;
-        }
-        let ready_lanes = self.counts.ready_lanes;
-        for priority in Priority::descending().filter(|it| ready_lanes[usize::from(it.number())] > 0) {
-            let lane = self.lanes.get(&Lane { priority, kind: LaneKind::Key(key) });
-            let Some(index) = lane.filter(|index| index.has_ready()) else { continue };
-            if has_credit {
-                self.turns.insert((priority, index.turn, key));
-            } else {
-                self.turns.remove(&(priority, index.turn, key));
-            }
-        }
-    }
-
-    fn insert(&mut self, entry: LaneEntry, limit: KeyLimit) {
-        match entry {
-            LaneEntry::Ready(lane, position) => {
-                self.update(lane, limit, |it| _ = it.resident.insert(position));
-            }
-            LaneEntry::Delayed(lane) => self.update(lane, limit, |it| it.delayed += 1),
-            LaneEntry::Leased(key) => self.count_lease(key, limit, 1),
-        }
-    }
-
-    fn remove(&mut self, entry: LaneEntry, limit: KeyLimit) {
-        match entry {
-            LaneEntry::Ready(lane, position) => {
-                self.update(lane, limit, |it| _ = it.resident.remove(&position));
-            }
-            LaneEntry::Delayed(lane) => self.update(lane, limit, |it| it.delayed -= 1),
-            LaneEntry::Leased(key) => self.count_lease(key, limit, -1),
-        }
-    }
-
-    fn replace_page(&mut self, old: Option<&PageRecord>, page: &PageRecord, limit: KeyLimit) {
-        self.update(page.lane(), limit, |index| {
-            if let Some(old) = old {
-                index.pages.remove(&(old.summary.last_ready, old.id));
-                index.delayed -= old.delayed_count();
-            }
-            index.pages.extend((page.ready_count() > 0).then_some((page.summary.last_ready, page.id)));
-            index.delayed += page.delayed_count();
-        });
-    }
-
-    fn compute_turns(&self, limit: KeyLimit) -> BTreeSet<(Priority, u64, FairnessKey)> {
-        let turn = |(lane, index): (&Lane, &LaneIndex)| match lane.kind {
-            LaneKind::Key(key) if index.has_ready() && self.credit(key, limit) > 0 => {
-                Some((lane.priority, index.turn, key))
-            }
-            _ => None,
-        };
-        self.lanes.iter().filter_map(turn).collect()
-    }
-}
 
 impl Queue {
     fn lane(&self, lane: Lane) -> Option<&LaneIndex> {
@@ -252,11 +90,13 @@ impl Queue {
     /// are the heads of the keys and the messages without a key. Untracked messages are not included.
     ///
     /// The pages of a lane can overlap, and an exact merge would read each page again for every few messages.
-    /// So a resident message can overtake the messages of the pages that end behind it.
+    /// So the order is approximate: a resident message waits for a page only if all of that page's ready
+    /// messages precede it.
     pub fn next_in(&self, lane: Lane) -> impl Iterator<Item = Position> {
         let last = self.ready_pages(lane).next().map_or(Position::MAX, |page| page.summary.last_ready);
         let mut tracked = self.resident_in(lane).take_while(move |&position| position <= last).peekable();
-        // A blocked message is older than every untracked one, and than the retries that the cursor has not passed.
+        // Merge in the blocked messages that have become the head of their ordering key. They are not in the
+        // lane index, and belong to the common lane of the default priority.
         let has_blocked = lane == Lane { priority: Priority::default(), kind: LaneKind::Common };
         let blocked = self.blocked_heads().take_while(move |_| has_blocked);
         let mut blocked = blocked.map(|(sequence, _)| Position::at_front(sequence)).peekable();
@@ -292,7 +132,8 @@ impl Queue {
         !self.key_lane_had_last_turn
     }
 
-    /// The suspects take turns with all other lanes together. Returns whether they are next.
+    /// Whether a suspect (a message whose consumers crashed twice) is next. Deliveries alternate between
+    /// suspects and all other messages.
     #[must_use]
     pub fn is_turn_of_suspects(&self) -> bool {
         !self.suspects_had_last_turn
@@ -302,8 +143,8 @@ impl Queue {
     #[must_use]
     pub fn key_credit(&self, key: FairnessKey) -> u32 {
         let limit = self.settings().max_in_flight_per_key;
-        let unused = limit.map_or(u32::MAX, NonZeroU32::get);
-        self.lanes.as_ref().map_or(unused, |lanes| lanes.credit(key, limit))
+        let full_credit = limit.map_or(u32::MAX, NonZeroU32::get);
+        self.lanes.as_ref().map_or(full_credit, |lanes| lanes.credit(key, limit))
     }
 
     /// Whether messages wait in key lanes, and all their keys are at `max_in_flight_per_key`.
@@ -335,11 +176,13 @@ impl Queue {
         if lanes.counts.own_lanes < lanes.in_flight.len() + SPARE_LANES_MAX {
             return Some(key);
         }
+        // There are too many own lanes. Use the overflow lane, unless the message is already in it.
         Some(OVERFLOW_LANE).filter(|&overflow| from.kind != LaneKind::Key(overflow))
     }
 
     /// Chooses the [`DeliveryState::lane_key`] for a message of `key` that begins to wait. `opened` collects the
-    /// lanes of messages that are not in the index yet. Changes the queue's record.
+    /// lanes of messages that are not in the index yet. `None` means the common lane. May update
+    /// `record.heavy_keys`, so the caller must mark the queue dirty.
     pub(crate) fn choose_lane(
         &mut self,
         priority: Priority,
@@ -350,9 +193,11 @@ impl Queue {
         let is_new = self.lane(lane).is_none() && !opened.contains(&lane);
         let own_lanes = self.own_lane_count() + opened.len() + usize::from(is_new);
         if own_lanes > OWN_LANES_MAX {
+            // Over the limit: count the message, and use a hashed lane if its key is frequent.
             return self.record.heavy_keys.count(key).then(|| key.hashed_lane());
         }
         if own_lanes < OWN_LANES_MAX / 2 {
+            // Well below the limit, every key gets its own lane, so the counters are not needed.
             self.record.heavy_keys = HeavyKeys::default();
         }
         opened.extend(is_new.then_some(lane));

@@ -11,15 +11,15 @@
 //!   Only a head can be leased to an owner that holds no other message of the key.
 //! - Nothing of a group is leased behind a message that is suspected of crashing its consumers.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::hash::{Hash, Hasher};
+use std::collections::BTreeSet;
 
 use bbq_types::{
     DeliveryState, Epoch, Lane, LaneKind, Lease, LeaseOwner, LeaseOwnerId, Ordering, OrderingKey, Priority,
     Sequence,
 };
 
-use super::{Queue, TrackedSet};
+use super::indexes::{KeyGroup, OrderingKeys};
+use super::state::{Queue, TrackedSet};
 use crate::index::owner_key;
 
 /// The consumers that may get the next message of a queue.
@@ -230,59 +230,6 @@ fn verify_group<'a>(states: impl Iterator<Item = &'a DeliveryState>) {
     }
 }
 
-/// The index of a `BY_KEY` queue. Takes about 100 bytes per blocked message and 200 per key.
-#[derive(Debug, Default)]
-pub(super) struct OrderingKeys {
-    groups: BTreeMap<OrderingKey, KeyGroup>,
-    /// The key and size of each blocked message.
-    blocked: BTreeMap<Sequence, (OrderingKey, u32)>,
-    blocked_bytes: u64,
-    /// The blocked messages that have become the head of their key, and can be delivered.
-    blocked_heads: BTreeSet<Sequence>,
-}
-
-/// The tracked and blocked messages of one key, excluding dead ones.
-#[derive(Debug, Default)]
-struct KeyGroup {
-    /// Leased, ready or delayed messages, sorted. Usually only a few.
-    tracked: Vec<Sequence>,
-    blocked: VecDeque<Sequence>,
-    /// How many of the tracked messages are leased.
-    leased: u32,
-    head: Option<Sequence>,
-}
-
-impl KeyGroup {
-    fn is_empty(&self) -> bool {
-        self.tracked.is_empty() && self.blocked.is_empty()
-    }
-
-    fn tracked_before(&self, sequence: Sequence) -> &[Sequence] {
-        &self.tracked[..self.tracked.partition_point(|&other| other < sequence)]
-    }
-}
-
-impl OrderingKeys {
-    pub(crate) fn blocked_bytes(&self) -> u64 {
-        self.blocked_bytes
-    }
-
-    pub(crate) fn blocked_count(&self) -> u64 {
-        self.blocked.len() as u64
-    }
-
-    pub(crate) fn blocked_head_count(&self) -> u64 {
-        self.blocked_heads.len() as u64
-    }
-}
-
-impl Hash for OrderingKeys {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        // The other fields are derived from this one and the tracked messages.
-        self.blocked.hash(state);
-    }
-}
-
 impl Queue {
     /// The blocked messages starting at `first`, each with its size and whether it is the head of its key.
     pub fn blocked_from(&self, first: Sequence) -> impl Iterator<Item = (Sequence, u32, bool)> {
@@ -412,7 +359,7 @@ impl Queue {
     }
 
     /// Records that a message's status changed from `previous` to `set`. `None` means that it is not tracked.
-    pub(crate) fn update_key_group(
+    pub(super) fn update_key_group(
         &mut self,
         key: OrderingKey,
         sequence: Sequence,

@@ -3,81 +3,14 @@
 //! Invariant: the totals and indexes of [`Pages`] are derived from its records.
 
 use std::collections::BTreeSet;
-use std::hash::{Hash, Hasher};
 use std::ops::Range;
 
 use bbq_types::{
     DeliveryState, DeliveryStatus, LaneKind, PageId, PageKind, PageRecord, Sequence, SubQueue, Timestamp,
 };
 
-use super::Queue;
-use super::age::{self, AgeKey};
-use crate::boxed_map::BoxedMap;
-
-/// The pages of a queue.
-#[derive(Debug, Default)]
-pub(super) struct Pages {
-    records: BoxedMap<PageId, PageRecord>,
-    /// The oldest entries of each page.
-    pub(super) by_age: BTreeSet<AgeKey>,
-    /// See [`PageRecord::is_small`].
-    small: BTreeSet<(PageKind, PageId)>,
-    totals: PagedTotals,
-}
-
-/// The paged messages of a queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PagedTotals {
-    pub ready: u64,
-    pub scheduled: u64,
-    pub retrying: u64,
-    pub dead: u64,
-    /// The total size of the messages.
-    pub bytes: u64,
-    /// The number of pages with [`PageRecord::has_receipts`].
-    pub pages_with_receipts: u64,
-}
-
-impl PagedTotals {
-    /// The totals that count the ready entries of `page`, and its delayed ones.
-    fn counters_of(&mut self, page: &PageRecord) -> [&mut u64; 2] {
-        [
-            if page.lane == LaneKind::Dead { &mut self.dead } else { &mut self.ready },
-            if page.is_retry { &mut self.retrying } else { &mut self.scheduled },
-        ]
-    }
-}
-
-impl Pages {
-    fn insert(&mut self, page: PageRecord) {
-        self.by_age.extend(age::keys_of_page(&page));
-        self.small.extend(page.is_small.then_some((page.kind(), page.id)));
-        let [ready, delayed] = self.totals.counters_of(&page);
-        *ready += page.ready_count();
-        *delayed += page.delayed_count();
-        self.totals.bytes += page.bytes;
-        self.totals.pages_with_receipts += u64::from(page.has_receipts);
-        self.records.insert(page.id, page);
-    }
-
-    fn remove(&mut self, id: PageId) -> Option<PageRecord> {
-        let page = self.records.remove(&id)?;
-        age::keys_of_page(&page).for_each(|key| _ = self.by_age.remove(&key));
-        self.small.remove(&(page.kind(), id));
-        let [ready, delayed] = self.totals.counters_of(&page);
-        *ready -= page.ready_count();
-        *delayed -= page.delayed_count();
-        self.totals.bytes -= page.bytes;
-        self.totals.pages_with_receipts -= u64::from(page.has_receipts);
-        Some(page)
-    }
-}
-
-impl Hash for Pages {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.records.hash(state);
-    }
-}
+use super::indexes::{PagedTotals, Pages};
+use super::state::Queue;
 
 impl Queue {
     /// Whether a message in `state` can be paged out: it is dead, or it waits in an unordered queue.

@@ -2,46 +2,11 @@
 //!
 //! Invariant: a tombstone lies between its sub-queue's cursor and the queue's next sequence.
 
-use std::collections::BTreeMap;
-
 use bbq_types::{DeliveryState, DeliveryStatus, Priority, Sequence, SubQueue};
 
-use super::Queue;
+use super::indexes::Tombstones;
+use super::state::Queue;
 use crate::outcome::SettledMessage;
-
-/// The messages that were deleted while untracked. Each takes about 30 bytes.
-///
-/// A sub-queue is only a cursor and counters, so a message cannot be removed from its middle. The deleted
-/// message stays in the sub-queue's counters until the cursor passes it. Its *tombstone* keeps it from being
-/// delivered or counted in the depth.
-#[derive(Debug, Default, Hash)]
-pub(super) struct Tombstones {
-    sizes: BTreeMap<(Priority, Sequence), u32>,
-    pub(super) bytes: u64,
-}
-
-impl Tombstones {
-    pub(super) fn len(&self) -> usize {
-        self.sizes.len()
-    }
-
-    pub(super) fn contains(&self, priority: Priority, sequence: Sequence) -> bool {
-        !self.sizes.is_empty() && self.sizes.contains_key(&(priority, sequence))
-    }
-
-    /// The number of tombstones of `priority` before `sequence`.
-    pub(super) fn count_before(&self, priority: Priority, sequence: Sequence) -> u64 {
-        if self.sizes.is_empty() {
-            return 0;
-        }
-        self.sizes.range((priority, Sequence(0))..(priority, sequence)).count() as u64
-    }
-
-    fn iter_from(&self, priority: Priority, first: Sequence) -> impl Iterator<Item = (Sequence, u32)> {
-        let range = (priority, first)..=(priority, Sequence(u64::MAX));
-        self.sizes.range(range).map(|(&(_, sequence), &size)| (sequence, size))
-    }
-}
 
 impl Queue {
     /// Whether the message has a tombstone.
@@ -118,7 +83,7 @@ impl Queue {
         from.plus(consecutive_tombstones.count() as u64)
     }
 
-    /// Discards all tombstones. The store does the same when it sees [`Change::Purged`].
+    /// Discards all tombstones. The store does the same when it sees [`Change::Purged`](bbq_types::Change::Purged).
     pub(super) fn clear_tombstones(&mut self) {
         self.tombstones = Tombstones::default();
     }

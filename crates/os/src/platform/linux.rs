@@ -17,7 +17,7 @@ use rustix::process::Rlimit;
 use rustix::thread::{self, CapabilitySet, CapabilitySets, Gid, Uid};
 use socket2::SockRef;
 
-use super::{PortUnreachable, ProcessUsage};
+use super::reports::{PortUnreachable, ProcessUsage};
 
 /// The space for the control messages of one ICMP error: the error itself, and the packet's addresses and
 /// class.
@@ -180,7 +180,6 @@ pub fn process_usage(pid: u32) -> ProcessUsage {
     let io = read("io");
     ProcessUsage {
         cpu_seconds: cpu_seconds(&read("stat")),
-        resident_kib: number_after("VmRSS:", &status),
         peak_resident_kib: number_after("VmHWM:", &status),
         bytes_read: number_after("rchar:", &io),
         bytes_written: number_after("write_bytes:", &io),

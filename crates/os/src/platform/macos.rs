@@ -11,7 +11,7 @@ use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use rustix::process::Rlimit;
 
-use super::{PortUnreachable, ProcessUsage};
+use super::reports::{PortUnreachable, ProcessUsage};
 
 /// The soft limit on open files that macOS always grants, according to its setrlimit(2).
 const OPEN_MAX: u64 = 10_240;

@@ -211,6 +211,7 @@ impl<R: Read> Decoder<R> {
         let too_short = |_| damaged(offset, "a block is truncated");
         let block_number = input.u32().map_err(too_short)?;
         let kind = input.u8().map_err(too_short)?;
+        // A block's own checksum cannot show that another block was dropped or repeated.
         if block_number != self.next_block_number {
             return Err(damaged(offset, "a block is missing or out of order"));
         }
@@ -226,6 +227,7 @@ impl<R: Read> Decoder<R> {
                 Ok(Some(block_of_rows))
             }
             TRAILER_KIND => {
+                // The trailer covers the file as a whole: its number of rows, its length and its hash.
                 let expected = [self.row_count, offset, self.hash.digest()].map(u64::to_be_bytes).concat();
                 if payload != expected {
                     return Err(damaged(offset, "the trailer does not match the preceding blocks"));
@@ -338,7 +340,7 @@ mod tests {
     fn file_matches_golden_bytes_and_round_trips() {
         let (file, _) = sample();
         let header = [
-            b"BBQBACK\0\0\0\0\x10".to_vec(),
+            b"BBQBACK\0\0\0\0\x11".to_vec(),
             vec![0, 0, 0, 0, 0, 0, 1, 2],
             vec![0, 0, 0, 0, 0, 0, 0, 1],
             vec![0, 0, 0, 0, 0, 0, 3, 4],
@@ -358,7 +360,7 @@ mod tests {
     }
 
     /// The checksum of the whole sample.
-    const GOLDEN_CRC: &str = "caa5b1b0";
+    const GOLDEN_CRC: &str = "71a0750a";
 
     #[test]
     fn truncation_is_reported_with_its_offset() {

@@ -105,6 +105,8 @@ impl Backup {
         spool.write_all(&encoder.header(header)).map_err(spool_error)?;
         for (name, tree) in state.trees()? {
             if ["chunks", "parts", "pages", "page_bodies"].contains(&name.as_str()) {
+                // The first three are streamed later. `page_bodies` holds only copies of what the chunks
+                // have.
                 continue;
             }
             let mut rows = BlockBuilder::new(&name);
@@ -126,6 +128,7 @@ impl Backup {
         }
         let spooled_bytes = spool.stream_position().map_err(spool_error)?;
         spool.seek(SeekFrom::Start(0)).map_err(spool_error)?;
+        // Chunks from these sequences on are written after the backup has begun, and are not part of it.
         let next_sequences: BTreeMap<_, _> = state
             .queue_records()?
             .into_iter()
@@ -134,6 +137,7 @@ impl Backup {
         let mut pages = VecDeque::new();
         for key in state.page_records.iter().keys() {
             let key = PageKey::decode(&key?).map_err(invalid_key)?;
+            // The pages of a deleted queue stay in the tree until they are swept.
             pages.extend(next_sequences.contains_key(&key.queue).then_some(key));
         }
         let total_bytes = spooled_bytes + chunk_bytes;

@@ -394,6 +394,8 @@ fn load_backup(
     let mut left_out = Checksums::default();
     let info = source.read_blocks(|mut block| {
         if purpose == Purpose::Restore && block.tree == "opaque_rows" {
+            // Restoring tokens would revive those revoked since the backup. The stored checksums still
+            // include their rows, and are adjusted below.
             let is_token =
                 |key: &[u8]| opaque_row::decode_key(key).is_ok_and(|key| key.kind == RowKind::Token);
             for (key, value) in block.rows.extract_if(.., |(key, _)| is_token(key)) {
@@ -413,6 +415,7 @@ fn load_backup(
         // The restored server belongs to no cluster.
         state.meta.remove(rows::CONFIG_INDEX_KEY).map_err(|error| write_error(error.into()))?;
     }
+    // Receipts stay valid within a cluster, but must not on a restored server.
     let epoch_increment = if purpose == Purpose::Snapshot { 0 } else { EPOCH_SKIP };
     let applied = advance_epoch(state, epoch_increment).map_err(write_error)?;
     if applied != info.applied {

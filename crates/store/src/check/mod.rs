@@ -70,6 +70,7 @@ pub fn check_and_replay(
     }
     let mut report = Report::default();
     for subdirectory in ["journal", "state"] {
+        // A crash during a compaction can leave `state` under another name. Opening recovers it.
         let exists =
             path.join(subdirectory).is_dir() || subdirectory == "state" && directory::is_mid_swap(path);
         if !exists {
@@ -93,6 +94,7 @@ pub fn check_and_replay(
     let state = match StateDb::open(directory, &options) {
         Ok(state) => Some(state),
         Err(error) => {
+            // The journal can still be checked without the state database.
             report.record_error(error)?;
             None
         }
@@ -115,6 +117,7 @@ pub fn check_and_replay(
             }
         }
     }
+    // A replay over a damaged checkpoint would only report consequences of that damage.
     let snapshot = state.as_ref().filter(|_| report.damage.count == 0);
     let snapshot = snapshot.and_then(|state| {
         // This finds rows that are intact but contradict each other, such as a lease without its message.
@@ -129,6 +132,7 @@ pub fn check_and_replay(
         &mut report,
         &mut progress,
     )?;
+    // The total was an estimate, so move the progress to its end.
     progress.add(u64::MAX / 2);
     Ok(report)
 }
@@ -174,7 +178,6 @@ fn directory_size(directory: &Path) -> Result<u64, OpenError> {
 
 const ADVICE_TORN: &str =
     "harmless after a power loss or crash, because the write was never confirmed; otherwise check the disk";
-const ADVICE_DOUBT: &str = "start the node; it votes again once it has caught up with the cluster";
 /// The remedy for a journal entry that cannot be applied.
 pub const ADVICE_BAD_ENTRY: &str = "this is a bug in BBQ, so please report it. `bbq salvage DIR FILE` saves the \
     state before that entry as a backup";
@@ -196,7 +199,10 @@ fn check_journal(
     };
     let JournalScan { last, torn, obsolete, raft_state, replay } = scan;
     report.last = last;
-    if let Some((file, from, until)) = torn {
+    // A broken record below the durable mark is not a torn write, and is reported as damage.
+    let has_lost_tail = raft_state.as_ref().is_some_and(|state| state.lost_tail.is_some());
+    if let Some((file, from, until)) = torn.filter(|_| !has_lost_tail) {
+        // A crash has interrupted the last write.
         let problem = format!("torn write: {} bytes after the last complete entry", until - from);
         report.add_leftover(&file, format!("byte {from}"), problem, ADVICE_TORN);
     }
@@ -209,7 +215,8 @@ fn check_journal(
         );
     }
     if let Some(state) = raft_state {
-        check_raft_state(directory, &state, report);
+        // Only the journal of a cluster node has Raft state.
+        check_raft_state(state, report)?;
     }
     let mut unreadable = None;
     let mut entries = replay
@@ -220,6 +227,7 @@ fn check_journal(
         let applied = snapshot.applied.index;
         replayer(snapshot, &mut entries.by_ref().filter(|entry| entry.id.index > applied))
     });
+    // Decode the remaining entries too, if the replay was skipped or has stopped early.
     entries.for_each(drop);
     if let Some((id, reason)) = failed {
         let problem = format!("it cannot be applied, so the server cannot start ({reason})");
@@ -233,25 +241,13 @@ fn check_journal(
     Ok(())
 }
 
-/// Reports what a cluster node mends or gets back by itself: bad copies and a doubtful tail.
-fn check_raft_state(directory: &Path, state: &RaftState, report: &mut Report) {
-    report.cluster_config.clone_from(&state.config);
+/// Reports a cluster node's bad copies and its lost tail.
+fn check_raft_state(state: RaftState, report: &mut Report) -> Result<(), OpenError> {
+    report.cluster_config = state.config;
     for copy in &state.bad_copies {
         report.add_bad_copy(copy);
     }
-    if let Some(file) = state.bad_mark(directory) {
-        report.add_leftover(&file, "the file".to_owned(), "it is missing or invalid", ADVICE_AUTOMATIC);
-    }
-    let Some(lost) = state.doubt else { return };
-    let file = directory.to_owned();
-    let location = "the tail".to_owned();
-    if lost > report.last {
-        let problem = format!("the journal ends at entry {}, but entry {lost} had been durable", report.last);
-        report.damage.add(Finding { file, location, problem, advice: ADVICE_DOUBT });
-    } else {
-        let problem = format!("entries after {} may have been lost", report.last);
-        report.leftovers.add(Finding { file, location, problem, advice: ADVICE_DOUBT });
-    }
+    state.lost_tail.map_or(Ok(()), |damage| report.record_error(damage))
 }
 
 /// Reports saved torn tails and unknown files in the journal directory.

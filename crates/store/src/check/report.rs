@@ -1,4 +1,4 @@
-//! What a check reports: its progress, and its findings with their remedies.
+//! The output of a check: its progress, and its findings with their remedies.
 //!
 //! A finding is either damage, which is the loss or corruption of confirmed data, or a harmless leftover.
 
@@ -14,7 +14,7 @@ use crate::state::StateDb;
 /// Maximum number of findings that `Findings` stores. Further ones are only counted.
 const FINDINGS_MAX: usize = 1000;
 
-const ADVICE_MEND: &str = "the server rewrites it from the other copy when it next starts";
+const ADVICE_BAD_COPY: &str = "the server rewrites it from the other copy when it next starts";
 pub(super) const ADVICE_BAD_VALUE: &str = "start the server, which repairs this from parity or from its peers. Messages that \
     it cannot repair become dead letters without a body";
 pub(super) const ADVICE_BAD_INDEX: &str = "start the server, which replaces that file";
@@ -106,7 +106,7 @@ impl Report {
     /// Adds a bad copy of a [`MirroredFile`](crate::MirroredFile). Nothing is lost, and a power loss can
     /// cause it, so it is not damage.
     pub fn add_bad_copy(&mut self, copy: &BadCopy) {
-        self.add_leftover(&copy.file, "the file".to_owned(), copy.problem, ADVICE_MEND);
+        self.add_leftover(&copy.file, "the file".to_owned(), copy.problem, ADVICE_BAD_COPY);
     }
 
     pub(super) fn add_damage(&mut self, file: &Path, location: String, problem: impl Into<String>) {

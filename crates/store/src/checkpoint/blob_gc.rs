@@ -97,14 +97,18 @@ impl BlobGc {
             // Leave half of the disk space reserve free, so that acks and purges can still write.
             let free_bytes_needed = live.bytes + options.reserve_bytes / 2;
             if live.bytes > total_bytes / 2 {
+                // Most of the file is live, so copying would write more than it frees.
                 self.garbage_needed.insert(file, live.bytes - total_bytes / 2);
             } else if live.bytes == 0 || state.blobs.free_bytes() >= moved_bytes + free_bytes_needed {
+                // At least half is garbage, and there is room to copy the rest. If a live value turns out to
+                // be damaged, the file stays.
                 moved_bytes += live.bytes;
                 let copy =
                     |(key, pointer): &(Vec<u8>, Pointer)| writer.put(key, state.blobs.read(key, pointer)?);
                 emptied_files
                     .extend(skip_if_corrupt(live.rows.iter().try_for_each(copy), damage)?.map(|()| file));
             } else {
+                // The file is worth collecting, but the disk has no room for the copy.
                 self.waiting_for_space.insert(file, free_bytes_needed);
             }
             if rows_examined >= ROWS_PER_STEP || moved_bytes >= to_u64(options.blob_file_bytes()) {

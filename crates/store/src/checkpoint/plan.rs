@@ -344,6 +344,7 @@ pub(super) fn merge_changes(
         let (mut states, pieces) = state.delivery_record(chunk.key)?;
         for (&sequence, delta) in changes.deltas.range(chunk.sequences()) {
             match delta {
+                // The message was paged in. Its state is stored in `paged_in`, not in the chunk's record.
                 Delta::Tracked(_) if bitmaps.contains(sequence) => None,
                 Delta::Tracked(delivery_state) => states.insert(sequence, without_lease(delivery_state)),
                 Delta::PagedOut | Delta::Settled => states.remove(&sequence),
@@ -356,9 +357,11 @@ pub(super) fn merge_changes(
         });
         put_record(&mut plan.records, chunk.key, &states, pieces);
         if states.is_empty() && chunk.last < new.cursor {
+            // Only paged messages can still need this chunk.
             bitmaps.load(state, id, &chunk.sequences())?;
             match bitmaps.count(&chunk.sequences()) {
                 0 => plan.dead_chunks.push(*chunk),
+                // The chunk is worth rewriting without its settled messages.
                 live if chunk.is_half_settled(live) => plan.sparse_chunks.push(chunk.key),
                 _ => {}
             }

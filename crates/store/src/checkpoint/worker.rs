@@ -360,10 +360,12 @@ impl CheckpointWorker {
             catch_panic(|| self.plan_queue(id, &memtable, dirty.get(&id), &mut packer, &mut plan))?;
         }
         plan::pack_pages(&mut packer, &mut plan, &memtable.pages)?;
+        // These bodies are copies that only speed up reads, so a nearly full disk does without them.
         if !self.is_disk_low() {
             packer.write_page_bodies(&memtable, &Reader::new(Arc::clone(&self.shared)))?;
         }
         for &id in &memtable.deleted_queues {
+            // A queue that was created and deleted since the last checkpoint has no rows.
             if self.state.queue(id)?.is_some() {
                 plan.queues.push((rows::queue_key(id).to_vec(), None));
                 sweep::add(&mut plan.sweeps, Sweep::whole_queue(id));
@@ -413,6 +415,7 @@ impl CheckpointWorker {
             self.shared.checkpoint_steps.fetch_add(1, Ordering::Relaxed);
         }
         self.yield_point().await;
+        // The checkpoint is durable, so recovery no longer needs the entries that it covers.
         self.purge_journal(applied.index)?;
         if let Some(request) = backup {
             self.start_backup(request)?;

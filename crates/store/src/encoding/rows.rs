@@ -337,7 +337,7 @@ mod tests {
             delayed_runs: numbers().map(run).collect(),
             ..QueueRecord::new(QueueId(7), "a".parse().unwrap(), settings, Timestamp(1))
         };
-        // What is left is for the names and the fields of fixed size.
+        // The remaining bytes are for the names and the fields of fixed size.
         let bytes = encode_queue(&record).len();
         assert!(bytes + 2048 <= VALUE_BYTES_MAX, "{bytes} bytes");
     }

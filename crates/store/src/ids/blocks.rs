@@ -45,7 +45,7 @@ pub(super) struct BlockMap<'a> {
     pub(super) prefix: Prefix,
     /// The size of the entries above which a block is split.
     pub(super) block_bytes: usize,
-    /// What an entry's value adds to [`MapSize::weight`].
+    /// The amount that an entry's value adds to [`MapSize::weight`].
     pub(super) weigh: fn(&[u8]) -> u64,
 }
 

@@ -325,10 +325,12 @@ pub(crate) fn eviction_cutoff(
             let time = key.time();
             let has_enough = total >= bytes || oldest.len() >= CUTOFF_TIMES_MAX;
             if has_enough && oldest.last_key_value().is_none_or(|(&last, _)| time >= last) {
+                // A set's outcomes are sorted by time, so the rest of this set is too new as well.
                 break;
             }
             *oldest.entry(time).or_default() += outcome_bytes;
             total += outcome_bytes;
+            // An older outcome from this set may displace the newest ones from earlier sets.
             while let Some((_, &last)) = oldest.last_key_value()
                 && (total - last >= bytes || oldest.len() > CUTOFF_TIMES_MAX)
             {
@@ -348,6 +350,7 @@ pub(crate) fn eviction_cutoff(
             last.push(entry?);
         }
         if !is_current(state, set, usage)? {
+            // A checkpoint has removed outcomes since `usages` was taken, so the sums are stale.
             return Ok(None);
         }
     }
@@ -360,5 +363,6 @@ pub(crate) fn eviction_cutoff(
             return Ok(Some(ExpiryKey { at, sequence: key.sequence().next() }));
         }
     }
+    // All outcomes with the last time have to go.
     Ok(Some(Timestamp(at.0 + 1).into()))
 }

@@ -115,6 +115,7 @@ impl<'a> IdWriter<'a> {
             let RecordUpdate { new, reclaimed_from, outcome } = update;
             let mut record = match (new, stored) {
                 (Some(new), _) => new.clone(),
+                // The message is from an earlier checkpoint, and has since ended or got its id back.
                 (None, Some(stored)) => derived::decode(stored)?,
                 // The message has no id of this kind.
                 (None, None) => return Ok(None),
@@ -122,6 +123,7 @@ impl<'a> IdWriter<'a> {
             record.reclaimed_from = reclaimed_from.or(record.reclaimed_from);
             record.outcome = outcome.map(payloads::strip);
             if new.is_some() || reclaimed_from.is_some() {
+                // The id has changed its holder. An outcome alone leaves the hash index as it is.
                 hashes.extend(set.hash_key(&record).map(|key| (key, HashEntry::of(&record))));
             }
 
@@ -132,6 +134,8 @@ impl<'a> IdWriter<'a> {
                     OUTCOME_OVERHEAD_BYTES + to_u64(record.text.len() + record.kind.len() + payload_bytes);
                 new_payloads.extend(payloads::of(outcome));
             }
+            // A deduplication window starts at the publish. Other ids start to age only when their message
+            // ends.
             let retained_since = match set.kind {
                 IdKind::Deduplication => new.map(|record| record.published_at),
                 IdKind::Message | IdKind::DeadLetter => outcome.map(|outcome| outcome.at),

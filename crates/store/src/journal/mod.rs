@@ -65,7 +65,6 @@ pub struct Journal {
     /// The number of pending truncations. While nonzero, progress events refer to removed entries.
     pending_truncations: u32,
     torn: Option<TornTail>,
-    doubtful_tail: Option<LogId>,
     /// Whether the directory had a cluster configuration when it was opened.
     was_replicated: bool,
     /// See `recorded_commit_index`.
@@ -107,7 +106,7 @@ impl JournalReader {
         Ok(LogId { term: header.prev_term, index: header.name.first - 1 })
     }
 
-    /// Opens the cluster configuration file and returns its contents, if any. Mends a bad copy. Blocking.
+    /// Opens the cluster configuration file and returns its contents, if any. Repairs a bad copy. Blocking.
     ///
     /// # Errors
     /// `InvalidData` if both copies are corrupt, or an I/O error.
@@ -115,7 +114,7 @@ impl JournalReader {
         ClusterConfigFile::open(&self.disk, &self.directory, self.mark.clone())
     }
 
-    /// Opens or creates the vote file. Mends a bad copy. Blocking.
+    /// Opens or creates the vote file. Repairs a bad copy. Blocking.
     ///
     /// # Errors
     /// `InvalidData` if both copies are corrupt, or an I/O error.
@@ -202,31 +201,11 @@ impl Journal {
         if !self.was_replicated {
             return true;
         }
-        // After a loss, entries from before a truncation may have reappeared.
-        let has_lost_entries = self.doubtful_tail.is_some_and(|known| known > self.last);
-        let is_committed = index <= self.recorded_commit && !has_lost_entries;
+        let is_committed = index <= self.recorded_commit;
         if is_committed {
             self.commit(index);
         }
         is_committed
-    }
-
-    /// `Some` if this Raft log may have lost entries that it had reported as durable: a torn tail was cut
-    /// off, the journal ended before its mark, or the mark was missing or invalid. Holds the highest id that
-    /// was known, when the journal was opened, to have been durable.
-    ///
-    /// The doubt survives restarts until [`Journal::clear_doubt`]. Always `None` on a standalone node.
-    #[must_use]
-    pub fn doubtful_tail(&self) -> Option<LogId> {
-        self.doubtful_tail
-    }
-
-    /// Ends the doubt. Call it only once the entries that make up for a loss are durable, or to accept the
-    /// loss. It is made durable in the background; an earlier crash brings the doubt back.
-    pub fn clear_doubt(&mut self) {
-        if self.doubtful_tail.take().is_some() {
-            self.send_command(WriterCommand::Mark(MarkUpdate::DoubtCleared));
-        }
     }
 
     /// Reads the encoded entries from `from` up to the durable index. Blocking.

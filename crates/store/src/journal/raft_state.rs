@@ -12,7 +12,7 @@ use bbq_types::LogId;
 use bytes::Bytes;
 use tokio::sync::mpsc::WeakUnboundedSender;
 
-use super::mark::{MARK_FILE, Mark, MarkFile, MarkUpdate};
+use super::mark::{MARK_FILE, Mark, MarkFile, MarkUpdate, Slots};
 use super::scan::Scan;
 use super::segment;
 use super::writer::WriterCommand;
@@ -201,20 +201,14 @@ pub(crate) fn init_raft_state(
 /// The result of `verify` for the directory of a Raft log.
 #[derive(Debug)]
 pub(crate) struct RaftState {
-    /// `None` if it is missing or invalid.
-    pub(super) mark: Option<Mark>,
-    /// See `Mark::doubt`. Includes any doubt that the current state of the files raises.
-    pub(crate) doubt: Option<LogId>,
+    /// All zeros if it has no valid slot.
+    pub(super) mark: Mark,
+    /// The damage, if the journal ends before the mark or there is no valid mark. Unlike other damage, it leaves
+    /// a consistent store, which an operator may choose to keep.
+    pub(crate) lost_tail: Option<OpenError>,
     pub(crate) bad_copies: Vec<BadCopy>,
     /// The encoded cluster configuration.
     pub(crate) config: Option<Bytes>,
-}
-
-impl RaftState {
-    /// The path of the mark, if it is missing or invalid.
-    pub(crate) fn bad_mark(&self, directory: &Path) -> Option<PathBuf> {
-        self.mark.is_none().then(|| directory.join(MARK_FILE))
-    }
 }
 
 fn damage(directory: &Path, name: &str, reason: String) -> OpenError {
@@ -236,10 +230,12 @@ pub(super) fn verify(
     let config = MirroredFile::inspect_on(disk, &directory.join(CONFIG_FILE))?;
     let stored_vote = MirroredFile::inspect_on(disk, &directory.join(VOTE_FILE))?;
     let vote = stored_vote.value.map(|bytes| Vote::decode(&bytes, directory)).transpose()?;
-    let mark = Mark::read(disk, directory)?;
-    let claimed = mark.unwrap_or_default();
+    let mark_path = directory.join(MARK_FILE);
+    let slots = Slots::read(disk, directory).context("read", &mark_path)?;
+    let claimed = slots.mark().unwrap_or_default();
     let fail = |name, reason: &str| Err(damage(directory, name, reason.to_owned()));
     if config.value.is_none() {
+        // Either a crash interrupted the conversion of a standalone journal, or the files were deleted.
         let had_config = claimed.config_writes > 0 || vote.is_some_and(|vote| vote.term > 0);
         return if had_config { fail(CONFIG_FILE, "both copies are missing") } else { Ok(None) };
     }
@@ -249,6 +245,7 @@ pub(super) fn verify(
         (VOTE_FILE, stored_vote.write_counter, claimed.vote_writes),
     ] {
         if found < claimed {
+            // Older copies have replaced the files.
             return fail(
                 name,
                 &format!("its newest valid copy is of write {found}, but {claimed} were made"),
@@ -261,6 +258,7 @@ pub(super) fn verify(
         return fail(VOTE_FILE, &format!("its term {} is older than the journal's entry {last}", vote.term));
     }
     if let Some(applied) = applied.filter(|applied| applied.index < claimed.checkpoint_index) {
+        // The state database was replaced by an older copy, or has lost its end.
         let reason = format!(
             "the checkpoint ends at entry {}, but one at entry {} had been completed",
             applied.index, claimed.checkpoint_index
@@ -272,9 +270,25 @@ pub(super) fn verify(
         let reason = "the newest segment is missing".to_owned();
         return Err(OpenError::Corrupt { file: directory.to_owned(), offset: 0, reason });
     }
-    let is_short = last.index < claimed.durable.index || last < claimed.durable;
-    let is_suspect = scan.torn.is_some() || mark.is_none();
-    let doubt = claimed.doubt.max(is_short.then_some(claimed.durable)).max(is_suspect.then(LogId::default));
-    let bad_copies = config.bad_copy.into_iter().chain(stored_vote.bad_copy).collect();
-    Ok(Some(RaftState { mark, doubt, bad_copies, config: config.value }))
+    let lost_tail = find_lost_tail(directory, slots.mark(), last);
+    let bad_slot = slots
+        .has_one_bad_slot()
+        .then_some(BadCopy { file: mark_path, problem: "one of its two slots is invalid" });
+    let bad_copies = config.bad_copy.into_iter().chain(stored_vote.bad_copy).chain(bad_slot).collect();
+    Ok(Some(RaftState { mark: claimed, lost_tail, bad_copies, config: config.value }))
+}
+
+/// Compares the journal's `last` valid entry with the mark. A broken record beyond the mark is a torn write.
+fn find_lost_tail(directory: &Path, mark: Option<Mark>, last: LogId) -> Option<OpenError> {
+    let Some(Mark { durable, .. }) = mark else {
+        let reason =
+            "it is missing or has no valid slot, so the journal may have lost its last entries".to_owned();
+        return Some(OpenError::Corrupt { file: directory.join(MARK_FILE), offset: 0, reason });
+    };
+    (last.index < durable.index || last < durable).then(|| {
+        let reason = format!(
+            "the journal has lost its last entries: it ends at entry {last}, but entry {durable} was durable"
+        );
+        OpenError::Corrupt { file: directory.to_owned(), offset: 0, reason }
+    })
 }

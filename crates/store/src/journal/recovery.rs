@@ -2,10 +2,8 @@
 //!
 //! It acts on the result of `scan`. It saves and truncates a torn tail (an incomplete write after the last
 //! valid record), reopens or creates the last segment, and deletes obsolete files. Nothing is deleted before
-//! its replacement is durable, and no tail is erased before the doubt that it raises is durable in the mark,
-//! so a crash here is safe too.
+//! its replacement is durable, so a crash here is safe too. A damaged journal is refused before anything changes.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -44,16 +42,20 @@ pub(crate) fn open(
 ) -> Result<OpenedJournal, OpenError> {
     let segment_bytes = options.segment_bytes;
     let is_replicated = raft_state::has_cluster_config(&**disk, directory).context("list", directory)?;
+    // A cluster node keeps some segments that the checkpoint covers, for followers that lag.
     let retained = if is_replicated { options.retained_segments(&**disk, directory) } else { 0 };
     let scan = scan::scan(&**disk, directory, (applied.index, retained))?;
     scan.ensure_reaches(directory, applied)?;
     let raft_state = raft_state::verify(&**disk, directory, &scan, Some(applied))?;
+    let mark = match raft_state {
+        Some(RaftState { lost_tail: None, mark, .. }) => Some(mark),
+        Some(RaftState { lost_tail: Some(damage), .. }) if !options.accepts_lost_tail => return Err(damage),
+        // The journal is standalone, or is being rescued. It gets a new mark with its cluster configuration.
+        Some(_) | None => None,
+    };
     // Delete free segments first, because saving a torn tail may need their disk space.
     let files = disk.list(directory).context("list", directory)?;
     remove_files(&**disk, directory, &files.iter().filter(|path| is_free_segment(path)).collect::<Vec<_>>())?;
-    let mark_path = directory.join(MARK_FILE);
-    let mark = raft_state.as_ref().map(|state| open_mark(&**disk, directory, state));
-    let mut mark = mark.transpose().context("write", &mark_path)?;
     let saved_tail = scan.torn.as_ref().map(|torn| save_torn_tail(&**disk, directory, torn, scan.last.index));
     let torn = saved_tail.transpose()?;
     let last = scan.last_after(applied);
@@ -65,6 +67,7 @@ pub(crate) fn open(
         let (file, capacity) = file.context("reopen", &segment.path)?;
         (file, segment.header, (segment.end, capacity.min(segment_bytes)))
     } else {
+        // The journal has no segment to continue, as on the first start.
         let name = SegmentName { generation: scan.generation(), first: last.index + 1 };
         let header = segment::SegmentHeader::new(name, last.term, disk.salt());
         let bytes = segment_size(&**disk, directory, segment_bytes, segment::HEADER_BYTES);
@@ -72,19 +75,14 @@ pub(crate) fn open(
         (file.context("create", &name.path(directory))?, header, (segment::HEADER_BYTES, bytes))
     };
     disk.sync_directory(directory).context("fsync directory", directory)?;
-    let doubtful_tail = raft_state.as_ref().and_then(|state| state.doubt).map(|lost| lost.max(last));
-    let recorded_commit = raft_state.and_then(|state| state.mark).map_or(0, |mark| mark.commit_index);
-    let recorded_commit = recorded_commit.min(last.index);
-    if let Some(file) = &mut mark {
-        // Only now are the scanned entries known to be durable.
-        let updated = file.update(|mark| {
-            (mark.durable, mark.generation, mark.commit_index) =
-                (last, header.name.generation, recorded_commit);
-        });
-        updated.and_then(|()| file.sync()).context("write", &mark_path)?;
-    }
+    let recorded_commit = mark.map_or(0, |mark| mark.commit_index);
+    // Only now are the scanned entries known to be durable.
+    let mark = mark.map(|mark| Mark { durable: last, generation: header.name.generation, ..mark });
+    let mark = mark.map(|mark| MarkFile::open(&**disk, directory, mark));
+    let mark = mark.transpose().context("write", &directory.join(MARK_FILE))?;
     let path = header.name.path(directory);
     let obsolete = scan.obsolete.iter().chain(scan.headerless.iter().map(|(_, path)| path));
+    // A segment that was just created may have the name of the headerless file.
     remove_files(&**disk, directory, &obsolete.filter(|obsolete| **obsolete != path).collect::<Vec<_>>())?;
     let progress = Progress::starting_at(last.index, header.name);
     let free = FreeSegments::default();
@@ -124,7 +122,6 @@ pub(crate) fn open(
         committed: None,
         pending_truncations: 0,
         torn,
-        doubtful_tail,
         was_replicated: is_replicated,
         recorded_commit,
         commit_sent_to_mark: 0,
@@ -141,16 +138,6 @@ fn remove_files(disk: &dyn Disk, directory: &Path, obsolete: &[&PathBuf]) -> Res
         disk.sync_directory(directory).context("fsync directory", directory)?;
     }
     Ok(())
-}
-
-/// Makes a doubt about the journal's tail durable, before recovery erases the evidence for it.
-fn open_mark(disk: &dyn Disk, directory: &Path, state: &RaftState) -> io::Result<MarkFile> {
-    let mark = Mark { doubt: state.doubt, ..state.mark.unwrap_or_default() };
-    if state.mark.is_some() {
-        MarkFile::open(disk, directory, mark)
-    } else {
-        MarkFile::create(disk, directory, mark)
-    }
 }
 
 /// Creates an empty journal that continues after the checkpoint at `applied`.

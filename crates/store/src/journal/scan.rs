@@ -1,6 +1,6 @@
 //! Scans the journal after a shutdown or crash to find where its valid entries end. Changes nothing.
 //!
-//! The longest prefix of valid records is kept. What follows is normally a torn tail: a write that a crash
+//! The longest prefix of valid records is kept. The rest is normally a torn tail: a write that a crash
 //! interrupted before it was confirmed. But a later valid record (through its `durable` field) or a later
 //! segment header can prove that the broken entry had been fsynced. In that case confirmed entries are lost,
 //! and the scan fails with `OpenError::Corrupt`.
@@ -101,6 +101,8 @@ pub(super) fn scan(
         && segment::SegmentHeader::read(disk, path).context("read", path)?.is_none()
         && has_no_records(disk, path)?
     {
+        // A crash has interrupted the creation of the newest segment. If there is no other, only its name
+        // says where the log begins.
         if files.len() == 1 {
             scan.begin(path, LogId { term: 0, index: name.first.saturating_sub(1) }, applied)?;
         }
@@ -121,10 +123,12 @@ pub(super) fn scan(
         let expected = scan.last.index + 1;
         match scan.segments.last() {
             None => {
+                // The first segment to replay must leave no gap after the checkpoint.
                 let prev = LogId { term: header.prev_term, index: name.first.saturating_sub(1) };
                 scan.begin(&path, prev, applied)?;
             }
             Some(prev) if name.first != expected => {
+                // A segment is fsynced before the next one is created, so this gap is not a torn write.
                 let reason = format!(
                     "entry {expected} is corrupt or missing, but {} proves that it had been fsynced",
                     path.display()

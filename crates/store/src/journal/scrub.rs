@@ -47,8 +47,10 @@ pub(crate) fn scrub(
     }
     for (number, (name, path)) in segments.iter().enumerate() {
         let until = segments.get(number + 1).map_or(u64::MAX, |(next, _)| next.first).min(durable + 1);
+        // Read from the disk itself: the page cache would hide damage.
         evict(path);
         match scrub_segment(path, *name, until, pacer) {
+            // The segment was truncated or purged while it was being read.
             Err(ScrubError::Damaged(_)) if is_truncated() || !path.exists() => {}
             result => result?,
         }

@@ -8,7 +8,6 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bbq_types::LogId;
 use bytes::Bytes;
@@ -31,8 +30,6 @@ use crate::space::segment_size;
 
 /// The size at which a batch is closed and fsynced. This bounds the latency of the batch's first entry.
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// How long the thread is idle before it fsyncs the mark.
-const MARK_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) enum WriterCommand {
     Append(Append),
@@ -104,13 +101,16 @@ impl Writer {
         self.with_mark(MarkFile::sync)
     }
 
-    /// Waits for the next command, and fsyncs the mark if none comes for a while.
+    /// Waits for the next command, and fsyncs the mark whenever that is due.
     async fn receive(
         &mut self,
         commands: &mut UnboundedReceiver<WriterCommand>,
     ) -> io::Result<Option<WriterCommand>> {
-        if self.mark.as_ref().is_some_and(|mark| !mark.is_synced()) {
-            if let Ok(command) = tokio::time::timeout(MARK_SYNC_DELAY, commands.recv()).await {
+        if let Some(deadline) = self.mark.as_ref().and_then(MarkFile::sync_deadline) {
+            // Under constant load a command is always ready, and the timeout alone would never fire.
+            if Instant::now() < deadline
+                && let Ok(command) = tokio::time::timeout_at(deadline, commands.recv()).await
+            {
                 return Ok(command);
             }
             self.with_mark(MarkFile::sync)?;
@@ -152,7 +152,6 @@ impl Writer {
             MarkUpdate::Checkpointed(index) => {
                 file.update(|mark| mark.checkpoint_index = index).and_then(|()| file.sync())
             }
-            MarkUpdate::DoubtCleared => file.update(|mark| mark.doubt = None).and_then(|()| file.sync()),
         })
     }
 
@@ -257,7 +256,7 @@ impl Writer {
         if self.mark.is_some() && last.index < self.written.index {
             self.save_entries_after(last)?;
         }
-        // Lower the mark first, or a crash could make the truncation look like lost entries.
+        // Lower both slots of the mark first, or a crash could make the truncation look like lost entries.
         self.with_mark(|file| {
             file.update(|mark| {
                 (mark.durable, mark.commit_index) = (last, mark.commit_index.min(last.index));

@@ -93,9 +93,11 @@ impl Memtable {
             Change::Settled { queue, sub_queue, sequence } => {
                 let changes = self.sub_queues.entry(SubQueueId::new(queue, sub_queue)).or_default();
                 if let Some(freed) = changes.remove(sequence) {
+                    // The message was published and settled within this memtable, so no checkpoint writes it.
                     self.bytes -= freed;
                     self.delta_count -= u64::from(changes.deltas.remove(&sequence).is_some());
                 } else if changes.deltas.insert(sequence, Delta::Settled).is_none() {
+                    // The message is in an older layer, from which a checkpoint has to remove it.
                     self.delta_count += 1;
                 }
             }

@@ -130,6 +130,8 @@ impl Overhead {
                     let cost = memory_cost(content);
                     self.published_bytes += cost;
                     if content.0.len() < Content::SHARED_BUFFER_BYTES_MAX {
+                        // A small message may share its buffer with others, so settling it need not free
+                        // memory.
                         self.shared_bytes += cost;
                     }
                 }
@@ -144,11 +146,13 @@ impl Overhead {
                 } else if delivery_state.sub_queue.is_delayed()
                     && changed.get(&sub_queue).is_some_and(|changes| changes.deltas.is_empty())
                 {
+                    // This is the first state in a delayed sub-queue, which pays the fixed cost for all.
                     self.waiting_bytes += DELAYED_SUB_QUEUE_COST;
                 }
             }
             Change::Settled { queue, sub_queue, sequence } => {
                 if was_published_here(SubQueueId::new(*queue, *sub_queue), *sequence) {
+                    // The message never reaches a checkpoint, so it costs no row.
                     self.unsettled = self.unsettled.saturating_sub(1);
                 } else {
                     self.record_row(SubQueueId::new(*queue, *sub_queue), *sequence, 0);

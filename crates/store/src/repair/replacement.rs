@@ -145,7 +145,7 @@ pub(super) fn has_bad_index(state: &StateDb, file: u64) -> Result<bool, ReadErro
     Ok(state.meta.contains_key(blobs::file_key(file))? && is_damage(state.blobs.read_index(file)))
 }
 
-/// A read can also fail for a passing reason, such as a lack of file descriptors. Nothing is given up for that.
+/// Transient errors such as EMFILE are not corruption.
 fn is_damage<T>(read: Result<T, ReadError>) -> bool {
     read.is_err_and(|error| error.is_damage())
 }
@@ -206,12 +206,14 @@ impl Replacement {
     ) -> Result<(), ReadError> {
         let key = &self.key;
         if let Some(file) = blobs::file_of_index_key(key) {
+            // The damage is in a blob file's index rather than in one of its values.
             if has_bad_index(state, file)? && replace_file(state, options, damage, file)? {
                 _ = self.reply.send(Replaced::default());
             }
             return Ok(());
         }
         let tree = state.tree_for_key(key);
+        // The value may have been repaired or removed since the damage was reported.
         let Some((needed, pointer)) = request_for(state, key)? else { return Ok(()) };
         let mut replaced = Replaced::default();
         if key.len() == PageKey::BODIES_BYTES {
@@ -222,7 +224,10 @@ impl Replacement {
             let value = match original {
                 Some(copy) => copy.value.clone(),
                 None => {
+                    // No peer has sent the same bytes. Nodes checkpoint independently, so their chunks can
+                    // differ.
                     let Some((value, lost)) = self.rebuild(state, &needed, &pointer, has_backup) else {
+                        // The value stays damaged. The requester sees that `reply` was dropped.
                         return Ok(());
                     };
                     replaced.lost = lost;
@@ -259,6 +264,7 @@ impl Replacement {
         }
         let first = ChunkKey::decode(&needed.key).ok()?.first;
         if needed.key.len() != ChunkKey::BYTES {
+            // The value is a part of one large message, which only an exact copy can replace.
             return may_lose.then(|| (chunk::lost_part(first), vec![first]));
         }
         // This works without the layout, which the same damage may have hit.
@@ -268,6 +274,7 @@ impl Replacement {
             return Some((copy.value.clone(), Vec::new()));
         }
 
+        // Otherwise, put the chunk together message by message.
         let copied = self.copies.iter().filter_map(|copy| messages_of(&copy.value, first)).flatten();
         let mut copied: BTreeMap<_, _> = copied.map(|message| (message.sequence, message)).collect();
         let row = state.chunks.get(&needed.key).ok()??;
@@ -277,8 +284,10 @@ impl Replacement {
             match copied.remove(&message.sequence) {
                 Some(copy) => *message = copy,
                 None if needed.wants(message.sequence) && message.content.is_lost() => {
+                    // The message is live, and neither this node nor any copy has its body.
                     lost.push(message.sequence);
                 }
+                // The message is no longer needed, or its body has survived the damage.
                 None => {}
             }
         }

@@ -1,11 +1,11 @@
 //! The scrub: a thread that slowly rereads the data directory, to find damage before a delivery, a follower
 //! or a restart needs the data. It never writes. It evicts each file from the page cache before reading it.
+//! The exception is sled's files, which it reads through sled: damage that a cache hides is left to the next start.
 //!
 //! Invariant: it reports only damage, because a false alarm makes a cluster node give up its data. The
 //! other threads delete, recycle and rewrite files meanwhile, so each check says why that cannot mislead it.
 
 pub(crate) mod pacer;
-mod sled_log;
 mod small_files;
 mod state;
 
@@ -18,7 +18,6 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
 
 use self::pacer::{Pacer, ScrubError};
-use self::sled_log::SledLog;
 use self::small_files::SmallFiles;
 use crate::error::catch_panic;
 use crate::event::StoreEvent;
@@ -67,7 +66,6 @@ pub(crate) struct Scrubber {
     shared: Arc<SharedStateDb>,
     journal: PathBuf,
     progress: Progress,
-    sled_log: SledLog,
     small_files: SmallFiles,
 }
 
@@ -79,15 +77,14 @@ impl Scrubber {
     pub(crate) fn new(root: &Path, shared: Arc<SharedStateDb>, progress: Progress) -> Self {
         let journal = root.join("journal");
         let small_files = SmallFiles::new(root, &journal);
-        Self { shared, journal, progress, sled_log: SledLog::default(), small_files }
+        Self { shared, journal, progress, small_files }
     }
 
     /// Runs each check once and reports its finding. Fails only with `ScrubError::Stopped`.
     pub(crate) fn pass(&mut self, pacer: &mut Pacer) -> Result<(), ScrubError> {
-        let checks: [Check; 5] = [
-            |scrubber, pacer| pacer.confirm(|_| scrubber.small_files.verify()),
+        let checks: [Check; 4] = [
+            |scrubber, pacer| pacer.confirm(|| scrubber.small_files.verify()),
             Self::verify_journal,
-            |scrubber, pacer| scrubber.sled_log.verify(&scrubber.shared, pacer),
             |scrubber, pacer| state::verify_blob_files(&scrubber.shared, pacer),
             |scrubber, pacer| state::verify_rows(&scrubber.shared, pacer),
         ];

@@ -102,11 +102,11 @@ impl Pacer {
 
     /// Runs `check` on files that are overwritten in place. Damage counts only if it is still there later.
     pub(super) fn confirm(
-        &mut self,
-        mut check: impl FnMut(&mut Self) -> Result<(), ScrubError>,
+        &self,
+        mut check: impl FnMut() -> Result<(), ScrubError>,
     ) -> Result<(), ScrubError> {
-        match check(self) {
-            Err(ScrubError::Damaged(_)) => self.sleep(RECHECK_DELAY).and_then(|()| check(self)),
+        match check() {
+            Err(ScrubError::Damaged(_)) => self.sleep(RECHECK_DELAY).and_then(|()| check()),
             result => result,
         }
     }

@@ -112,6 +112,7 @@ impl<'a> BlobWriter<'a> {
         for (key, value) in self.rows.drain(..) {
             let row = match (value, &file) {
                 (RowValue::Small(value), _) => value.into_vec(),
+                // The large values add up to too little for a file of their own, so they go into sled too.
                 (RowValue::Large { value, .. }, None) => self.values[value].to_vec(),
                 (RowValue::Large { value, redundancy }, Some(file)) => {
                     let pointer = Pointer {
@@ -122,6 +123,8 @@ impl<'a> BlobWriter<'a> {
                         redundancy_bytes: length_of(&redundancy),
                         chunk_header: *self.values[value.clone()].first_chunk().expect("the value is large"),
                     };
+                    // In a small file, one fault can hit both a chunk and its redundancy, so the row keeps a
+                    // copy of the chunk's layout.
                     let has_layout =
                         key.len() == ChunkKey::BYTES && self.values.len() <= SMALL_FILE_BYTES_MAX;
                     let layout = if has_layout {

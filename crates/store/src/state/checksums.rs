@@ -150,6 +150,7 @@ pub(crate) fn verify(state: &StateDb, queues: &[QueueRecord]) -> Result<(), Read
         return Err(mismatch_error("queues, topics, bindings, producers and opaque_rows"));
     }
     let stored = load_per_queue(state)?;
+    // Take the keys of both sides, because a queue may have lost all its rows, or its checksum.
     let mut queues = stored.keys().chain(computed.records.keys());
     match queues.find(|queue| stored.get(queue) != computed.records.get(queue)) {
         Some(queue) => Err(mismatch_error(&format!(

@@ -210,6 +210,7 @@ fn transact(
                 Some(value) => tree.insert(key, value)?,
                 None => tree.remove(key)?,
             };
+            // Sweeps update their rows outside of these transactions, so no checksum covers them.
             if name != "sweeps" {
                 checksums.record_row_change(name, key, old.as_deref(), value);
             }

@@ -129,6 +129,7 @@ fn try_copy(
     limits: CopyLimits,
     failed_copy: &mut Option<FailedCopy>,
 ) -> Result<Option<CompactedCopy>, OpenError> {
+    // A database in a custom environment has no directory to swap.
     let Some(directory) = state.directory() else { return Ok(None) };
     let size_before = disk_usage(state)?;
     // Unknown free space counts as zero.
@@ -149,6 +150,7 @@ fn try_copy(
         .filter(|failed_copy| size_before < 2 * failed_copy.file_size)
         .map_or(u64::MAX, |failed_copy| failed_copy.live_size / 2);
     let affordable_bytes = (free + spare).saturating_sub(two_segments) / COPY_SPACE_RATIO;
+    // Copy only if the live data is a small part of the file, and the disk has room for it.
     let bytes = (size_before / GARBAGE_RATIO)
         .min(limits.bytes)
         .min(affordable_bytes.min(retry_limit).max(ALWAYS_COPY_BYTES));
@@ -158,6 +160,7 @@ fn try_copy(
             estimate_live_bytes(state, &limits)?.filter(|_| recovery::load_snapshot(state).is_ok()),
         )
     };
+    // Give up if there is more live data than that, or if the checkpoint does not verify.
     let Some(live_size) = catch_panic(estimate).unwrap_or(None) else { return Ok(None) };
     tracing::info!(before = size_before, live_size, "compacting the state database");
     space::release_spare_if_needed(

@@ -263,7 +263,7 @@ fn sync_files(disk: &dyn Disk, path: &Path) -> std::io::Result<u64> {
 /// conf      | content | CRC-32 of the content u32 |
 /// snap.*    | content | content length u64 | CRC-32 of the content u32 |
 /// ```
-pub(crate) fn verify_sled_files(state_path: &Path) -> Result<(), OpenError> {
+fn verify_sled_files(state_path: &Path) -> Result<(), OpenError> {
     let conf = state_path.join("conf");
     // sled recreates a `conf` of 8 bytes or less, so that needs no check.
     if let Some(bytes) = read_if_exists(&conf)?.filter(|bytes| bytes.len() > 8) {

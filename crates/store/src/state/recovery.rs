@@ -59,6 +59,7 @@ pub(crate) fn load_snapshot(state: &StateDb) -> Result<Snapshot, ReadError> {
         }
     }
     tracked.sort_unstable_by_key(|&(queue, sequence, _)| (queue, sequence));
+    // The states above are stored without their leases, which have a tree of their own.
     leases::load(state, &mut tracked, exists)?;
     let mut pages = decode_rows(&state.page_records, "page_records", page::decode_record)?;
     pages.retain(|&(queue, _)| exists(queue));

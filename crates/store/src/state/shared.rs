@@ -1,7 +1,7 @@
 //! Shares the state database between the checkpoint thread and its readers.
 //!
-//! Invariant: a compaction swaps the database only while no reader holds it. What must outlive a swap, such as
-//! the filter of ids and the directory's lock, is kept here.
+//! Invariant: a compaction swaps the database only while no reader holds it. State that must outlive a swap,
+//! such as the filter of ids and the directory's lock, is kept here.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, PoisonError, RwLock};

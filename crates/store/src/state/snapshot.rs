@@ -1,4 +1,4 @@
-//! What the store's owner gets from a checkpoint, at startup and after a rollback.
+//! The state that the store's owner gets from a checkpoint, at startup and after a rollback.
 //!
 //! It has no message bodies, entries of pages or ids, which stay on disk. [`recovery`](super::recovery) loads it.
 
@@ -18,8 +18,8 @@ use crate::ids::sets::IdUsages;
 pub struct Snapshot {
     /// The last entry that it covers, or zero before the first checkpoint.
     pub applied: LogId,
-    /// The index of the last entry up to `applied` that changed the cluster configuration (members, CA
-    /// or invitations), or 0. A stored configuration older than this has lost a change.
+    /// The index of the last entry up to `applied` that changed the cluster configuration (members
+    /// or CA), or 0. A stored configuration older than this has lost a change.
     pub config_index: u64,
     pub engine: EngineRecord,
     /// All queues, by id.

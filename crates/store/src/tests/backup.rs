@@ -8,6 +8,7 @@ use bbq_types::{LogId, WallTime};
 use tokio::sync::oneshot;
 
 use super::model::{Harness, expected, options, random_below};
+use super::scaled;
 use crate::backup::fuzzing::{RepairLevel, repair_checksums, restore as restore_in_memory};
 use crate::{Backup, BackupRequest, ReadError, RestoreError, StoreOptions, restore, stage_snapshot, verify};
 
@@ -59,7 +60,7 @@ fn assert_state_after(directory: &Path, seed: u64, last: LogId) {
 /// Messages are published, settled, purged and deleted while the backup is read.
 #[test]
 fn backup_under_load_holds_the_state_at_one_entry() {
-    for seed in 0..6 {
+    for seed in 0..scaled(1, 6) {
         let directory = tempfile::tempdir().unwrap();
         let mut harness = Harness::open(&directory.path().join("data"), seed);
         for index in 0..600 {
@@ -100,7 +101,7 @@ fn backup_under_load_holds_the_state_at_one_entry() {
 /// checkpoint removes.
 #[test]
 fn backup_of_the_last_checkpoint_works_while_the_next_waits_for_a_commit() {
-    for seed in 0..4 {
+    for seed in 0..scaled(2, 4) {
         let directory = tempfile::tempdir().unwrap();
         let mut harness = Harness::open(&directory.path().join("data"), seed);
         (0..600).for_each(|_| harness.step());
@@ -252,7 +253,7 @@ fn repaired_checksums_let_fuzzed_backups_reach_the_reader() {
     // A flipped bit in a chunk is caught by the file's or the chunk's checksum, unless both are repaired.
     let chunk = bytes.windows(7).position(|window| window == b"\x06chunks").unwrap() + 40;
     let mut unnoticed = 0;
-    for offset in chunk..chunk + 100 {
+    for offset in (chunk..chunk + 100).step_by(scaled(5, 1)) {
         bytes[offset] ^= 1;
         assert_eq!(restore_in_memory(&bytes), None, "byte {offset}");
         assert_eq!(restore_in_memory(&repair_checksums(&bytes, RepairLevel::File)), None, "byte {offset}");
@@ -260,7 +261,7 @@ fn repaired_checksums_let_fuzzed_backups_reach_the_reader() {
             u32::from(restore_in_memory(&repair_checksums(&bytes, RepairLevel::Rows)) == Some(whole));
         bytes[offset] ^= 1;
     }
-    assert!(unnoticed > 10, "only {unnoticed} mutations got past the checksums");
+    assert!(unnoticed > scaled(1, 10), "only {unnoticed} mutations got past the checksums");
 }
 
 #[test]

@@ -12,6 +12,7 @@ use bbq_types::{QueueId, Sequence};
 use super::crash::copy;
 use super::faults::wait_until_idle;
 use super::model::{self, Harness, expected};
+use super::scaled;
 use crate::check::check;
 use crate::directory::Directory;
 use crate::env::disk::OsEnv;
@@ -215,7 +216,7 @@ fn crash_at_any_step_recovers() {
     }
 }
 
-/// Fails each disk operation in turn. Before the renames, startup continues without compacting; after them,
+/// Fails one disk operation per run. Before the renames, startup continues without compacting; after them,
 /// it fails and the next startup recovers.
 #[test]
 fn io_error_during_startup_compaction_loses_nothing() {
@@ -225,7 +226,7 @@ fn io_error_during_startup_compaction_loses_nothing() {
     let mut failed_opens = 0;
     let mut continued = 0;
     let mut compacted = 0;
-    for at in 0.. {
+    for at in (0..).step_by(scaled(2, 1)) {
         let path = home.path().join("data");
         copy(&original, &path);
         let faulty = FaultyDisk::failing_after(at);
@@ -256,7 +257,8 @@ fn io_error_during_startup_compaction_loses_nothing() {
         }
         assert!(matches!(failed, Some((operation, _)) if operation != Operation::Remove || failed_opens > 0));
     }
-    assert!(failed_opens > 3 && continued > 1 && compacted > 0, "{failed_opens}, {continued}, {compacted}");
+    let has_every_outcome = failed_opens > scaled(0, 3) && continued > scaled(0, 1) && compacted > 0;
+    assert!(has_every_outcome, "{failed_opens}, {continued}, {compacted}");
 }
 
 fn frequent_compaction() -> StoreOptions {

@@ -17,6 +17,7 @@ use super::backup;
 use super::lifecycle::create;
 use super::model::{Harness, options};
 use super::repair::{Redundancy, damage_values, repair_from};
+use super::scaled;
 use crate::check::check;
 use crate::directory::Directory;
 use crate::env::disk::OsEnv;
@@ -201,7 +202,7 @@ fn each_id_leads_to_its_newest_message_through_merges_and_restarts() {
             drop(harness);
             harness = Harness::open(directory.path(), 0);
         }
-        let sample: Vec<_> = (0..300).map(|_| rng.random_range(0..IDS)).collect();
+        let sample: Vec<_> = (0..scaled(60, 300)).map(|_| rng.random_range(0..IDS)).collect();
         for id in sample {
             let expected = newest.get(&id).map(|&(sequence, _)| sequence);
             let found = harness.record_of(&harness.read_ids(id..id + 1), id);

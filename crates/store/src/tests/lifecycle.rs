@@ -34,7 +34,7 @@ fn an_empty_directory_becomes_a_store() {
         assert_eq!(opened.snapshot, Snapshot::default());
         assert_eq!(opened.replay.count(), 0);
         drop(opened.store);
-        assert!(fs::read_to_string(path.join("FORMAT")).unwrap().starts_with("bbq format 16 "));
+        assert!(fs::read_to_string(path.join("FORMAT")).unwrap().starts_with("bbq format 17 "));
         fs::remove_dir_all(&path).unwrap();
     }
 }

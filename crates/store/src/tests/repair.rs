@@ -130,7 +130,8 @@ fn markers_of_lost_messages_keep_the_state_consistent() {
 
 #[test]
 fn no_damaged_region_of_a_sixth_of_a_file_is_beyond_setting_aside() {
-    for sixth in 0..6 {
+    // The small run takes the first and the last sixth.
+    for sixth in (0..6).step_by(super::scaled(5, 1)) {
         let directory = tempfile::tempdir().unwrap();
         let damaged = super::blobs::filled_with_small_messages(directory.path());
         let shared = &damaged.store.shared;

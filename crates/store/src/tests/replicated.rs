@@ -14,10 +14,10 @@ use super::corruption::{Outcome, read};
 use super::crash::copy;
 use super::model::{Harness, expected, options};
 use crate::check::{Report, check};
-use crate::env::{FaultyDisk, Operation};
+use crate::env::FaultyDisk;
 use crate::{
-    MirroredFile, OpenError, Opened, StoreEvent, Vote, install_snapshot, open, open_with_disk, restore,
-    stage_snapshot,
+    MirroredFile, OpenError, Opened, StoreEvent, StoreOptions, Vote, install_snapshot, open, open_with_disk,
+    restore, stage_snapshot,
 };
 
 const SEED: u64 = 7;
@@ -120,8 +120,10 @@ fn append_garbage(path: &Path) {
     });
 }
 
-fn doubtful_tail(path: &Path) -> Option<LogId> {
-    open(path, &options()).unwrap().journal.doubtful_tail()
+/// Opens an undamaged node, and returns its last entry.
+#[track_caller]
+fn last_id(path: &Path) -> LogId {
+    open(path, &options()).unwrap().journal.last_id()
 }
 
 fn run_check(path: &Path) -> Report {
@@ -185,18 +187,11 @@ fn classify(path: &Path, last: LogId, report: &Report) -> Result<&'static str, S
     if harness.journal.read(harness.journal.first_index()).unwrap().any(|record| record.is_err()) {
         return reported("found by a read");
     }
-    match harness.journal.doubtful_tail() {
-        Some(floor) if floor != last => Err(format!("in doubt up to {floor}")),
-        Some(_) if harness.last < last => reported("lost its tail"),
-        Some(_) if report.leftovers.items.iter().any(|it| it.location == "the tail") => Ok("in doubt"),
-        Some(_) => Err("check does not report the doubt".to_owned()),
-        None if harness.last < last => Err(format!("silently ends at {}", harness.last)),
-        None => Ok("intact"),
-    }
+    if harness.last < last { Err(format!("silently ends at {}", harness.last)) } else { Ok("intact") }
 }
 
 #[test]
-fn damage_to_any_file_is_harmless_mended_or_reported() {
+fn damage_to_any_file_is_harmless_repaired_or_reported() {
     let node = Node::new(60);
     assert_eq!(classify(&node.scratch(), node.last, &run_check(&node.scratch())), Ok("intact"));
     let mut kinds = BTreeSet::new();
@@ -225,7 +220,7 @@ fn damage_to_any_file_is_harmless_mended_or_reported() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert_eq!(kinds, ["found by a read", "in doubt", "intact", "lost its tail", "refused"].into());
+    assert_eq!(kinds, ["found by a read", "intact", "refused"].into());
 }
 
 #[test]
@@ -275,59 +270,65 @@ fn files_that_disagree_are_damage() {
 }
 
 #[test]
-fn doubt_and_its_floor_survive_restarts_until_cleared() {
+fn lost_tail_or_mark_is_damage_until_a_rescue_reaches_the_configuration() {
     let node = Node::new(10);
-    let path = node.path();
-    assert_eq!(doubtful_tail(&path), None);
-    // As if the last entries had never been written.
-    files_with(&path, "seg").iter().for_each(|segment| fs::remove_file(segment).unwrap());
-    for segment in files_with(&node.older(), "seg") {
-        fs::copy(&segment, path.join("journal").join(segment.file_name().unwrap())).unwrap();
+    let flip_last_record: fn(&Path) = |path| {
+        rewrite(files_with(path, "seg").last().unwrap(), |bytes| {
+            let end = written_length(bytes);
+            bytes[end - 1] ^= 1;
+        });
+    };
+    let remove_mark: fn(&Path) = |path| fs::remove_file(path.join("journal/mark")).unwrap();
+    let rescue = StoreOptions { accepts_lost_tail: true, ..options() };
+    for (damage, lost) in [(flip_last_record, 1), (remove_mark, 0)] {
+        let path = node.scratch();
+        damage(&path);
+        let journal = path.join("journal");
+        let contents =
+            || files(&journal).iter().map(|name| fs::read(journal.join(name)).unwrap()).collect::<Vec<_>>();
+        let before = contents();
+        assert_damage(&path, "lost its last entries");
+        assert!(contents() == before, "the journal has changed");
+
+        drop(open(&path, &rescue).unwrap());
+        assert_damage(&path, "lost its last entries");
+
+        let opened = open(&path, &rescue).unwrap();
+        opened.journal.reader().open_cluster_config().unwrap();
+        drop(opened);
+        assert_eq!(last_id(&path).index, node.last.index - lost);
     }
-    let mut harness = Harness::open(&path, SEED);
-    assert!(harness.last < node.last && harness.journal.torn_tail().is_none());
-    assert_eq!(harness.journal.doubtful_tail(), Some(node.last));
-    assert_eq!(harness.journal.recorded_commit_index(), harness.last.index);
-    harness.journal.truncate(LogId { term: 1, index: 5 });
-    drop(harness);
-    let mut harness = Harness::open(&path, SEED);
-    assert_eq!((harness.last.index, harness.journal.doubtful_tail()), (5, Some(node.last)));
-    harness.journal.clear_doubt();
-    assert_eq!(harness.journal.doubtful_tail(), None);
-    drop(harness);
-    assert_eq!(doubtful_tail(&path), None);
 }
 
 #[test]
-fn doubt_is_durable_before_a_torn_tail_is_erased() {
+fn torn_tail_beside_a_torn_slot_of_the_mark_is_not_damage() {
     let node = Node::new(3);
     let path = node.path();
-    append_garbage(&path);
-    let disk = FaultyDisk::default();
-    drop(open_with_disk(Arc::new(disk.clone()), &path, &options()).unwrap());
-    let done = disk.operations();
-    let synced = done.iter().position(|it| *it == (Operation::SyncAll, path.join("journal/mark")));
-    let erased = done.iter().position(|(operation, _)| *operation == Operation::SetLength);
-    assert!(synced.unwrap() < erased.unwrap(), "{done:?}");
-    assert_eq!(doubtful_tail(&path), Some(node.last));
+    // The second round passes only if the first has rewritten its slot.
+    for slot in [0..4096, 4096..8192] {
+        append_garbage(&path);
+        rewrite(&path.join("journal/mark"), |bytes| bytes[slot].fill(0xff));
+        assert_eq!(run_check(&path).damage.count, 0);
+        assert_eq!(last_id(&path), node.last);
+    }
 }
 
 #[test]
-fn stale_mark_raises_no_doubt() {
+fn stale_mark_is_not_damage() {
     let node = Node::new(10);
     node.restore_older(&node.path(), &["journal/mark"]);
-    assert_eq!(doubtful_tail(&node.path()), None);
+    assert_eq!(last_id(&node.path()), node.last);
 }
 
 #[test]
-fn truncation_raises_no_doubt_but_the_loss_of_its_segment_is_damage() {
+fn truncation_is_not_damage_but_the_loss_of_its_segment_is() {
     let node = Node::new(10);
     let path = node.path();
     let mut harness = Harness::open(&path, SEED);
     let before = files_with(&path, "seg");
     harness.journal.truncate(LogId { term: 2, index: 19 });
     drop(harness);
-    assert_eq!(doubtful_tail(&path), None);
+    assert_eq!(last_id(&path).index, 19);
     fs::remove_file(files_with(&path, "seg").iter().find(|it| !before.contains(it)).unwrap()).unwrap();
     assert_damage(&path, "the newest segment is missing");
 }
@@ -349,25 +350,25 @@ fn commit_index_is_recorded_without_a_further_entry() {
 }
 
 #[test]
-fn standalone_journal_has_no_mark_and_no_doubt_until_it_gets_a_configuration() {
+fn standalone_journal_has_no_mark_until_it_gets_a_configuration() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     Harness::open(path, SEED).step();
     append_garbage(path);
     let mut harness = Harness::open(path, SEED);
-    assert!(harness.journal.torn_tail().is_some() && harness.journal.doubtful_tail().is_none());
+    assert!(harness.journal.torn_tail().is_some());
     assert!(!path.join("journal/mark").exists());
     harness.journal.reader().open_cluster_config().unwrap().0.write(b"config").unwrap();
     harness.step();
     let last = harness.last;
     drop(harness);
-    assert_eq!(doubtful_tail(path), None, "though it has never voted");
+    assert_eq!(last_id(path), last, "though it has never voted");
     fs::remove_file(files_with(path, "seg").pop().unwrap()).unwrap();
-    assert_eq!(doubtful_tail(path), Some(last));
+    assert_damage(path, "lost its last entries");
 }
 
 #[test]
-fn interrupted_conversion_to_a_cluster_is_neither_damage_nor_a_doubt() {
+fn interrupted_conversion_to_a_cluster_is_not_damage() {
     let home = tempfile::tempdir().unwrap();
     let standalone = home.path().join("standalone");
     let path = home.path().join("node");
@@ -383,7 +384,7 @@ fn interrupted_conversion_to_a_cluster_is_neither_damage_nor_a_doubt() {
     let opening = convert(&disk).unwrap();
     for successes in opening..disk.operations().len() {
         convert(&FaultyDisk::failing_after(successes));
-        assert_eq!(doubtful_tail(&path), None, "after {successes} operations");
+        assert_eq!(last_id(&path).index, 1, "after {successes} operations");
     }
 }
 
@@ -396,7 +397,7 @@ fn install(harness: &mut Harness, file: &Path, path: &Path) -> Result<Opened, Op
 }
 
 #[test]
-fn installed_snapshot_has_no_doubt_and_a_vote_of_at_least_its_term() {
+fn installed_snapshot_has_a_mark_and_a_vote_of_at_least_its_term() {
     let node = Node::new(5);
     let file = node.home.path().join("snapshot");
     let leader = node.home.path().join("leader");
@@ -406,7 +407,7 @@ fn installed_snapshot_has_no_doubt_and_a_vote_of_at_least_its_term() {
         fs::remove_file(path.join("journal/mark")).unwrap();
         damage(&path);
         let journal = install(&mut leader, &file, &path).unwrap().journal;
-        assert_eq!((journal.doubtful_tail(), journal.recorded_commit_index()), (None, 20));
+        assert_eq!(journal.recorded_commit_index(), 20);
         journal.reader().open_vote_file().unwrap().latest()
     };
     assert_eq!(vote_after(&|_| {}), Vote { term: 2, node: 1 });

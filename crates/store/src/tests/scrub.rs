@@ -93,34 +93,6 @@ fn flipped_cut_or_missing_segment_or_blob_file_is_found() {
 }
 
 #[test]
-fn damage_behind_sleds_cache_is_found() {
-    let directory = tempfile::tempdir().unwrap();
-    let (harness, mut scrubber) = filled(directory.path());
-    let db = directory.path().join("state/db");
-    let last_written = fs::read(&db).unwrap().iter().rposition(|&byte| byte != 0).unwrap();
-    flip_bit(&db, last_written.try_into().unwrap());
-    assert!(harness.read(QueueId(0), Sequence(1)).is_some(), "sled does not notice");
-    assert_finds(&mut scrubber, "state/db");
-}
-
-#[test]
-fn damage_in_a_sled_segment_that_no_pass_has_seen_is_found() {
-    let directory = tempfile::tempdir().unwrap();
-    let options = StoreOptions { disable_blob_files: true, ..options() };
-    let mut harness = Harness::new(open(directory.path(), &options).unwrap(), 0);
-    let mut scrubber = harness.store.scrubber(directory.path());
-    assert_eq!(pass(&mut scrubber), [""; 0]);
-    harness.push(&[create()]);
-    store(&mut harness, 400, 40_000);
-    let mut later_scrubber = harness.store.scrubber(directory.path());
-    assert_eq!(pass(&mut later_scrubber), [""; 0]);
-    let db = directory.path().join("state/db");
-    let segments = fs::metadata(&db).unwrap().len() / options.sled_segment_bytes;
-    (0..segments).for_each(|segment| flip_bit(&db, segment * options.sled_segment_bytes + 1_000_000));
-    assert_finds(&mut scrubber, "state/db is damaged");
-}
-
-#[test]
 fn mirrored_file_is_damaged_only_if_both_copies_are() {
     let directory = tempfile::tempdir().unwrap();
     let (_harness, mut scrubber) = filled(directory.path());

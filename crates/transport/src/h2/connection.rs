@@ -4,7 +4,8 @@
 //!
 //! Invariants:
 //! - When [`ListenerContext::run`] returns, every call task of the connection has ended.
-//! - A stranger has at most [`STRANGER_CALLS_MAX`] calls. Further ones wait for it to authenticate.
+//! - An unauthenticated connection has at most [`UNAUTHENTICATED_CALLS_MAX`] calls. Further ones wait for it
+//!   to authenticate.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -30,14 +31,14 @@ use tonic::body::Body;
 use tower::service_fn;
 use tower_service::Service;
 
-use super::H2Settings;
 use super::call::{self, CallContext};
+use super::settings::H2Settings;
 use crate::early_cancels::EarlyCancelLimiter;
 use crate::observer::OpenConnectionGuard;
 use crate::peer::PeerInfo;
 use crate::slots::ConnectionSlot;
-use crate::strangers::{ReadGate, StrangerSocket};
-use crate::tcp_liveness::{Progress, WatchedSocket};
+use crate::tcp_liveness::{SocketProgress, WatchedSocket};
+use crate::unauthenticated::{ReadGate, UnauthenticatedSocket};
 use crate::{BoxError, ListenerEnv};
 
 /// `SETTINGS_MAX_HEADER_LIST_SIZE` (RFC 9113 §6.5.2); the same limit as for HTTP/3.
@@ -49,10 +50,10 @@ const BASE_WINDOW: u64 = 65_535;
 /// The most that h2 charges for a small DATA frame that has not been read yet, in bytes.
 const DATA_FRAME_COST: usize = 256;
 
-/// The number of concurrent calls of a stranger.
-const STRANGER_CALLS_MAX: usize = 32;
+/// The number of concurrent calls of an unauthenticated connection.
+const UNAUTHENTICATED_CALLS_MAX: usize = 32;
 /// How long a further call waits before it is refused. The first calls may be waiting for a JWT's key.
-const STRANGER_CALL_WAIT: Duration = Duration::from_secs(3);
+const UNAUTHENTICATED_CALL_WAIT: Duration = Duration::from_secs(3);
 
 /// The stream limit for a connection from another node.
 const NODE_STREAMS_MAX: u32 = 1 << 17;
@@ -113,7 +114,7 @@ where
     S::Error: Into<BoxError>,
 {
     /// Serves a connection until it closes, is evicted, or has drained. It is drained at shutdown, at its
-    /// maximum age, and at the deadline for strangers.
+    /// maximum age, and at the deadline for unauthenticated connections.
     pub(super) async fn run<IO>(self, io: IO, peer: PeerInfo, slot: ConnectionSlot)
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -126,7 +127,7 @@ where
         let progress = io.progress();
         let handshake = Box::pin(timeout(
             Duration::from_millis(settings.handshake_timeout_ms),
-            builder(&settings).handshake(StrangerSocket::new(io, slot.owner(), gate.clone())),
+            builder(&settings).handshake(UnauthenticatedSocket::new(io, slot.owner(), gate.clone())),
         ));
         let Some(Ok(Ok(mut h2))) = slot.eviction_token().run_until_cancelled_owned(handshake).await else {
             return tracing::debug!("HTTP/2 handshake failed");
@@ -154,7 +155,7 @@ where
             calls: calls.clone(),
             gate,
             pending_window,
-            stranger_calls: Arc::new(Semaphore::new(STRANGER_CALLS_MAX)),
+            unauthenticated_calls: Arc::new(Semaphore::new(UNAUTHENTICATED_CALLS_MAX)),
             is_refusing: false,
         });
         let CallContext { peer, slot, cancel_rate_exceeded, .. } = &*context;
@@ -166,7 +167,7 @@ where
             }
             () = slot.evicted() => {
                 peer.record_disconnect(Disconnect::Server);
-                connection.dismiss_stranger();
+                connection.notify_evicted();
                 Ok(())
             }
             result = connection.serve(&settings, &env) => result,
@@ -207,7 +208,7 @@ fn builder(settings: &H2Settings) -> h2::server::Builder {
 }
 
 /// Pings the connection whenever it is idle, and resolves when the peer is silent.
-async fn until_silent(mut ping_pong: PingPong, progress: Progress, settings: &H2Settings) {
+async fn until_silent(mut ping_pong: PingPong, progress: SocketProgress, settings: &H2Settings) {
     loop {
         progress.absent_for(Duration::from_millis(settings.keep_alive_ms.max(1))).await;
         tokio::select! {
@@ -253,12 +254,12 @@ struct ServerConnection<IO, S> {
     calls: TaskTracker,
     gate: ReadGate,
     pending_window: Arc<PendingWindow>,
-    stranger_calls: Arc<Semaphore>,
+    unauthenticated_calls: Arc<Semaphore>,
     /// Whether the last call was refused. If so, the next one does not wait.
     is_refusing: bool,
 }
 
-/// A stranger has too many calls.
+/// An unauthenticated connection has too many calls.
 struct Refused;
 
 impl<IO, S> ServerConnection<IO, S>
@@ -315,19 +316,20 @@ where
         }
     }
 
-    /// Waits until a stranger may make another call. Nothing is read from it meanwhile.
+    /// Waits until an unauthenticated connection may make another call. Nothing is read from it meanwhile.
     async fn admit(&mut self) -> Result<Option<OwnedSemaphorePermit>, Refused> {
-        let wait = if self.is_refusing { Duration::ZERO } else { STRANGER_CALL_WAIT };
+        let wait = if self.is_refusing { Duration::ZERO } else { UNAUTHENTICATED_CALL_WAIT };
         tokio::select! {
             biased;
-            permit = Arc::clone(&self.stranger_calls).acquire_owned() => Ok(permit.ok()),
+            permit = Arc::clone(&self.unauthenticated_calls).acquire_owned() => Ok(permit.ok()),
             () = self.context.slot.authenticated() => Ok(None),
             () = sleep(wait) => Err(Refused),
         }
     }
 
-    /// Tells an evicted stranger, if the socket has room, that a call in transit was not processed.
-    fn dismiss_stranger(&mut self) {
+    /// Tells an evicted unauthenticated connection, if the socket has room, that a call in transit was not
+    /// processed.
+    fn notify_evicted(&mut self) {
         if !self.context.slot.is_authenticated() {
             self.h2.abrupt_shutdown(Reason::NO_ERROR);
             poll_fn(|cx| self.h2.poll_closed(cx)).now_or_never();

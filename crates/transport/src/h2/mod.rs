@@ -4,7 +4,8 @@
 //! - At most `connections_max` connections are open, handshakes included. At the limit, a new connection
 //!   evicts an unauthenticated one.
 //! - A new connection holds one of `handshakes_max` slots until its first bytes are complete, and then one of
-//!   `strangers_max` until it authenticates. Silent peers therefore cannot evict a client that has spoken.
+//!   `unauthenticated_max` until it authenticates. Silent peers therefore cannot evict a client that has
+//!   spoken.
 //! - PING detects a vanished peer within `keep_alive_ms + keep_alive_timeout_ms` of its last progress.
 //! - A plaintext client on the TLS port never reaches the service. Each of its calls fails with an error that
 //!   says that TLS is required.
@@ -13,6 +14,7 @@
 mod call;
 mod connection;
 mod plain;
+mod settings;
 mod stream;
 
 use std::future::Future;
@@ -20,14 +22,13 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use bbq_limits::WindowPool;
-use bbq_types::{MemoryBudget, Owner, cap};
+use bbq_types::Owner;
 use connection::ListenerContext;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
 pub use plain::PlainListener;
 use rustls::pki_types::CertificateDer;
-use serde::{Deserialize, Serialize};
+pub use settings::H2Settings;
 use stream::{WithPreface, is_plaintext_start, read_preface};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::TcpStream;
@@ -42,102 +43,13 @@ use tower_service::Service;
 use crate::accept::{self, Accepted, ConnectionLimits, Listener};
 use crate::nodes::{self, Admission, Inbound, NodeHandler};
 use crate::peer::{PeerInfo, Transport};
-use crate::slots::{self, ConnectionSlot, ConnectionSlots};
-use crate::strangers::{self, StrangerSlots};
+use crate::slots::{ConnectionSlot, ConnectionSlots};
 use crate::tls::ServerIdentity;
+use crate::unauthenticated::UnauthenticatedSlots;
 use crate::{BoxError, ListenerEnv};
 
 /// The longest ClientHello. With post-quantum key shares, one takes 2 KiB.
 const CLIENT_HELLO_BYTES_MAX: usize = 16 << 10;
-
-/// Limits and timeouts of HTTP/2 connections.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct H2Settings {
-    /// The maximum number of open connections per listener. The clients that share a token name may hold at
-    /// most as many connections as remain free. Each connection costs memory and a file descriptor. The
-    /// server lowers this limit at startup if it has too few descriptors.
-    #[serde(skip)]
-    pub connections_max: usize,
-    /// The maximum number of connections whose ClientHello or plaintext preface has not arrived, capped at
-    /// half of `connections_max`.
-    #[serde(skip)]
-    pub handshakes_max: usize,
-    /// The maximum number of connections that are past that stage, but have not authenticated.
-    #[serde(skip)]
-    pub strangers_max: usize,
-    /// How long a connection may stay without an authenticated call before it is drained.
-    #[serde(skip)]
-    pub authentication_timeout_ms: u64,
-    /// How long TLS and the HTTP/2 preface may take. Raising it lets stalled handshakes hold their slot
-    /// longer.
-    #[serde(skip)]
-    pub handshake_timeout_ms: u64,
-    /// How often an idle connection is pinged. Raising it delays the detection of a silent client.
-    pub keep_alive_ms: u64,
-    /// How long to wait for a ping's reply while no data moves. After that, a stream without a session loses
-    /// its messages, and a session keeps them until their leases expire. Raising it delays the former.
-    pub keep_alive_timeout_ms: u64,
-    /// The receive window of a stream. Each stream may use this much memory.
-    #[serde(skip)]
-    pub stream_window_bytes: u32,
-    /// The size up to which traffic grows the receive window of a connection.
-    #[serde(skip)]
-    pub connection_window_bytes: u32,
-    /// The maximum number of concurrent calls per connection. Each call costs a task and its buffers.
-    #[serde(skip)]
-    pub streams_max: u32,
-    /// How many calls a client may cancel in a burst, each within a second of its start, before the client is
-    /// disconnected. Raising the limit lets a client waste more of the server's work.
-    #[serde(skip)]
-    pub early_cancels_burst: u32,
-    /// The rate at which `early_cancels_burst` refills.
-    #[serde(skip)]
-    pub early_cancels_per_second: u32,
-    /// The send buffer of a stream. Each stream may use this much memory.
-    #[serde(skip)]
-    pub send_buffer_bytes: usize,
-    /// How long calls in flight may take to finish when the server drains. Raising it delays the exit.
-    #[serde(skip)]
-    pub drain_ms: u64,
-}
-
-impl Default for H2Settings {
-    fn default() -> Self {
-        Self {
-            connections_max: 8192,
-            handshakes_max: 2048,
-            strangers_max: 512,
-            authentication_timeout_ms: 20_000,
-            handshake_timeout_ms: 10_000,
-            keep_alive_ms: 3_000,
-            keep_alive_timeout_ms: 7_000,
-            stream_window_bytes: 1 << 20,
-            connection_window_bytes: 16 << 20,
-            streams_max: 1024,
-            early_cancels_burst: 1024,
-            early_cancels_per_second: 256,
-            send_buffer_bytes: 1 << 20,
-            drain_ms: 10_000,
-        }
-    }
-}
-
-impl H2Settings {
-    /// Sizes the limits on memory for `budget`.
-    pub fn fit(&mut self, budget: MemoryBudget) {
-        self.connections_max = slots::connections_max(budget);
-        cap(&mut self.strangers_max, strangers::strangers_max(budget));
-        cap(&mut self.handshakes_max, 4 * strangers::strangers_max(budget));
-        cap(&mut self.stream_window_bytes, WindowPool::stream_window(budget));
-        cap(&mut self.send_buffer_bytes, WindowPool::stream_window(budget));
-    }
-
-    /// How many connections may be in the first stage of their handshake. They must not crowd out the others.
-    pub(super) fn first_stage_max(&self) -> usize {
-        self.handshakes_max.min(self.connections_max.div_ceil(2))
-    }
-}
 
 /// Serves `service` over TLS until the drain has ended every connection. With `alt_svc_port`, responses
 /// advertise HTTP/3 on that UDP port (RFC 7838). Connections from other nodes are accepted only if there is a
@@ -267,15 +179,19 @@ async fn accept_connections<L, S, F>(
     S: Clone,
     F: Future<Output = ()> + Send + 'static,
 {
-    let strangers = Arc::new(StrangerSlots::new(context.settings.strangers_max));
+    let unauthenticated = Arc::new(UnauthenticatedSlots::new(context.settings.unauthenticated_max));
     let limits = ConnectionLimits {
         slots: ConnectionSlots::new(context.settings.connections_max),
-        first_stage: Some(StrangerSlots::for_first_bytes(context.settings.first_stage_max())),
-        second_stage: Some(Arc::clone(&strangers)),
+        first_stage: Some(UnauthenticatedSlots::for_first_bytes(context.settings.first_stage_max())),
+        second_stage: Some(Arc::clone(&unauthenticated)),
     };
     let drain = context.env.drain.clone();
     let serve_connection = move |Accepted { stream, address, slot }| {
-        serve(context.clone(), stream, Newcomer { address, slot, strangers: Arc::clone(&strangers) })
+        serve(
+            context.clone(),
+            stream,
+            Newcomer { address, slot, unauthenticated: Arc::clone(&unauthenticated) },
+        )
     };
     accept::run(listener, limits, drain, serve_connection).await;
 }
@@ -354,13 +270,13 @@ async fn read_client_hello(mut tcp: TcpStream) -> io::Result<StartHandshake<TcpS
 struct Newcomer {
     address: Option<SocketAddr>,
     slot: ConnectionSlot,
-    strangers: Arc<StrangerSlots>,
+    unauthenticated: Arc<UnauthenticatedSlots>,
 }
 
 impl Newcomer {
-    /// Waits for a slot among the strangers, once the connection's first bytes are complete.
+    /// Waits for a slot among the unauthenticated connections, once the connection's first bytes are complete.
     async fn advance(&self) {
-        self.slot.advance_to(&self.strangers, self.address).await;
+        self.slot.advance_to(&self.unauthenticated, self.address).await;
     }
 
     /// The handshake of a connection without TLS.

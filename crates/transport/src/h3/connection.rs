@@ -23,7 +23,8 @@ use tonic::body::Body;
 use tower_service::Service;
 
 use super::context::ConnectionContext;
-use super::{H3Settings, HEADER_BYTES_MAX, request};
+use super::request;
+use super::server::{H3Settings, HEADER_BYTES_MAX};
 use crate::BoxError;
 use crate::drain::Drain;
 use crate::observer::OpenConnectionGuard;

@@ -9,19 +9,19 @@ use std::time::Duration;
 
 use bbq_http3::{FrameGuard, SendHandle, close};
 use bbq_limits::FairSemaphore;
-use bbq_types::Disconnect;
-use bbq_types::Owner;
+use bbq_types::{Disconnect, Owner};
 use h3::error::Code;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::flow_control::FlowControl;
-use super::{H3Server, HEADER_BYTES_MAX, Liveness};
+use super::liveness::Liveness;
+use super::server::{H3Server, HEADER_BYTES_MAX};
 use crate::early_cancels::EarlyCancelLimiter;
 use crate::observer::{OpenStreamGuard, TransportObserver};
 use crate::peer::{PeerInfo, Transport};
-use crate::quic::STRANGER_STREAMS;
+use crate::quic::UNAUTHENTICATED_STREAMS;
 use crate::slots::ConnectionSlot;
 
 /// The estimated memory of a stream and its task, with headers of up to `SMALL_HEADER_BYTES`.
@@ -111,8 +111,8 @@ impl ConnectionContext {
     /// The guard for a new stream, which also holds that stream's share of memory. `None` if there is none left.
     pub(super) fn admit_stream(&self) -> Option<FrameGuard> {
         let guard = FrameGuard::for_request(HEADER_BYTES_MAX);
-        // The first streams are free, because even a stranger may have them.
-        let owner = (self.calls.len() >= STRANGER_STREAMS as usize).then(|| self.slot.owner());
+        // The first streams are free, because even an unauthenticated connection may have them.
+        let owner = (self.calls.len() >= UNAUTHENTICATED_STREAMS as usize).then(|| self.slot.owner());
         let Some(owner) = owner.as_ref().and_then(|owner| owner.get()) else { return Some(guard) };
         let mut permit = self.stream_bytes.try_acquire(owner, TASK_BYTES).ok()?;
         Some(guard.with_reservation(move |length| {

@@ -1,6 +1,6 @@
 //! The windows and the stream limit of one QUIC connection, which grow with its traffic.
 //!
-//! Invariant: a stranger keeps the small limits that its connection started with.
+//! Invariant: an unauthenticated connection keeps the small limits that it started with.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,7 +10,7 @@ use bbq_limits::{ReceiveWindow, SendWindow, WindowPool};
 use quinn::VarInt;
 use tokio::time::Instant;
 
-use crate::quic::{QuicSettings, STRANGER_STREAMS, quinn_stream_limit};
+use crate::quic::{QuicSettings, UNAUTHENTICATED_STREAMS, quinn_stream_limit};
 use crate::slots::ConnectionSlot;
 
 /// The factor by which the stream limit grows. It is not granted at once, because quinn allocates for every
@@ -62,8 +62,11 @@ impl FlowControl {
             Box::new(move |bytes| sender.set_send_window(bytes)),
         );
         let streams_max = settings.streams_max;
-        let streams =
-            StreamLimit { calls: streams_max.min(STRANGER_STREAMS), opened: 0, period_start: Instant::now() };
+        let streams = StreamLimit {
+            calls: streams_max.min(UNAUTHENTICATED_STREAMS),
+            opened: 0,
+            period_start: Instant::now(),
+        };
         Self { connection: connection.clone(), slot, receive, send, streams_max, streams: streams.into() }
     }
 

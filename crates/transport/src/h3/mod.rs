@@ -5,7 +5,7 @@
 //! Invariants:
 //! - At most `connections_max` connections are open. At the limit, a new connection evicts an unauthenticated
 //!   one.
-//! - At most `strangers_max` connections have not authenticated.
+//! - At most `unauthenticated_max` connections have not authenticated.
 //! - While `half_open_max` or more handshakes are pending, a client must validate its address with a Retry
 //!   packet (RFC 9000 §8.1.2) before it counts against `connections_max`.
 //! - [`serve`] returns only after all its connections have ended.
@@ -13,8 +13,9 @@
 mod connection;
 mod context;
 mod flow_control;
-mod liveness;
+pub(crate) mod liveness;
 mod request;
+mod server;
 mod upload;
 
 use std::future::Future;
@@ -24,94 +25,33 @@ use std::time::Duration;
 
 use bbq_http3::quic_code;
 use bbq_limits::FairSemaphore;
-use bbq_types::{FairShare, MemoryBudget, Owner, cap};
+use bbq_types::FairShare;
 use context::ConnectionContext;
 use h3::error::Code;
 use http::{Request, Response};
-pub(super) use liveness::Liveness;
 use rustls::pki_types::CertificateDer;
+use server::H3Server;
+pub use server::H3Settings;
 use tokio::time::{sleep, timeout};
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tokio_util::task::TaskTracker;
 use tonic::body::Body;
 use tower_service::Service;
 
 use crate::peer::{PeerInfo, Transport};
-use crate::quic::{Endpoint, QuicSettings};
-use crate::slots::{self, ConnectionSlot, ConnectionSlots};
-use crate::strangers::{self, StrangerSlots};
+use crate::quic::Endpoint;
+use crate::slots::{ConnectionSlot, ConnectionSlots};
 use crate::tls::ServerIdentity;
+use crate::unauthenticated::UnauthenticatedSlots;
 use crate::{BoxError, ListenerEnv};
-
-/// The largest header section, encoded or decoded. gRPC implementations accept 8 to 16 KiB by default.
-const HEADER_BYTES_MAX: u64 = 16 * 1024;
 
 /// How long to wait at shutdown for CONNECTION_CLOSE packets to be sent.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many closed connections quinn may keep for each slot for strangers. It keeps one for three probe
+/// How many closed connections quinn may keep per slot of `unauthenticated_max`. It keeps one for three probe
 /// timeouts (RFC 9000 §10.2), whose length the peer controls.
-const CLOSED_PER_STRANGER: usize = 8;
+const CLOSED_PER_SLOT: usize = 8;
 /// How often their number is checked while it is too high.
 const CLOSED_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Limits and timeouts of HTTP/3 connections.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct H3Settings {
-    /// The maximum number of open connections. The clients that share a token name may hold at most as many
-    /// connections as remain free.
-    pub connections_max: usize,
-    /// The maximum number of connections that have not authenticated, handshakes included.
-    pub strangers_max: usize,
-    /// The memory for the tasks and headers of all streams beyond the first few of each connection, in bytes
-    /// (shared). It bounds the streams that do not count as calls: those whose headers are unfinished, and
-    /// those whose rejection is not read.
-    pub stream_bytes: u64,
-    /// How long a connection may stay without an authenticated call before it is drained.
-    pub authentication_timeout_ms: u64,
-    /// The number of pending handshakes at which new clients must validate their address with a Retry packet.
-    /// Raising it saves clients a round trip under load, but lets a flood from spoofed addresses start more
-    /// handshakes.
-    pub half_open_max: usize,
-    /// How long a handshake may take. Raising it lets stalled handshakes hold their slot longer.
-    pub handshake_timeout_ms: u64,
-    /// How long a request's headers may take to arrive. Raising it lets idle streams stay open longer.
-    pub header_timeout_ms: u64,
-    /// How many calls a client may cancel in a burst, each within a second of its start, before the client is
-    /// disconnected. Raising the limit lets a client waste more of the server's work.
-    pub early_cancels_burst: u32,
-    /// The rate at which `early_cancels_burst` refills.
-    pub early_cancels_per_second: u32,
-    /// How long calls in flight may take to finish when the server drains. Raising it delays the exit.
-    pub drain_ms: u64,
-}
-
-impl Default for H3Settings {
-    fn default() -> Self {
-        Self {
-            connections_max: 8192,
-            strangers_max: 512,
-            stream_bytes: 256 << 20,
-            authentication_timeout_ms: 20_000,
-            half_open_max: 64,
-            handshake_timeout_ms: 10_000,
-            header_timeout_ms: 10_000,
-            early_cancels_burst: 1024,
-            early_cancels_per_second: 256,
-            drain_ms: 10_000,
-        }
-    }
-}
-
-impl H3Settings {
-    /// Sizes the limits on memory for `budget`.
-    pub fn fit(&mut self, budget: MemoryBudget) {
-        self.connections_max = slots::connections_max(budget);
-        cap(&mut self.strangers_max, strangers::strangers_max(budget));
-        // Above the limit on calls, whose error is more helpful than a reset.
-        cap(&mut self.stream_bytes, budget.connections() / 2 * 3);
-        cap(&mut self.half_open_max, strangers::strangers_max(budget) / 4);
-    }
-}
 
 /// Serves `service` on `endpoint` until the drain has ended every connection. Dropping the future stops
 /// accepting, but leaves open connections running.
@@ -130,7 +70,7 @@ where
     let server = Arc::new(H3Server {
         identity,
         slots: ConnectionSlots::new(settings.connections_max),
-        strangers: StrangerSlots::new(settings.strangers_max),
+        unauthenticated: UnauthenticatedSlots::new(settings.unauthenticated_max),
         stream_bytes: FairSemaphore::new(FairShare::new(settings.stream_bytes)),
         settings,
         quic: endpoint.settings,
@@ -140,19 +80,6 @@ where
         _liveness_task: endpoint.liveness_task,
     });
     accept_connections(endpoint.quinn, service, server)
-}
-
-struct H3Server {
-    identity: ServerIdentity,
-    settings: H3Settings,
-    env: ListenerEnv,
-    quic: QuicSettings,
-    slots: ConnectionSlots,
-    strangers: StrangerSlots,
-    stream_bytes: FairSemaphore<Owner>,
-    half_open: AtomicUsize,
-    liveness: Arc<Liveness>,
-    _liveness_task: AbortOnDropHandle<()>,
 }
 
 async fn accept_connections<S>(endpoint: quinn::Endpoint, service: S, server: Arc<H3Server>)
@@ -183,11 +110,15 @@ where
         // The slot is acquired after the Retry check, so that a flood from spoofed addresses cannot take the
         // slots.
         let admission = async {
-            let closed_max = CLOSED_PER_STRANGER * server.settings.strangers_max;
+            let closed_max = CLOSED_PER_SLOT * server.settings.unauthenticated_max;
+            // quinn's count includes closed connections that it still keeps. Wait while there are too many.
             while endpoint.open_connections() > connections.len() + closed_max {
                 sleep(CLOSED_CHECK_INTERVAL).await;
             }
-            server.slots.acquire_for_stranger(Some(incoming.remote_address()), &server.strangers).await
+            server
+                .slots
+                .acquire_unauthenticated(Some(incoming.remote_address()), &server.unauthenticated)
+                .await
         };
         let slot = tokio::select! {
             biased;

@@ -45,7 +45,7 @@ use tonic::body::Body;
 /// with every incompatible change to what they exchange, which includes the store's entries and snapshots.
 macro_rules! alpn {
     ($name:literal) => {
-        concat!($name, "/12").as_bytes()
+        concat!($name, "/13").as_bytes()
     };
 }
 
@@ -53,7 +53,7 @@ const ALPN_FRAMES: &[u8] = alpn!("bbq-peer");
 const ALPN_GRPC: &[u8] = alpn!("bbq-call");
 const ALPN_QUERY: &[u8] = alpn!("bbq-query");
 
-/// The default TLS server name. Only the key identifies a node.
+/// The TLS server name. Only the key identifies a node.
 const SERVER_NAME: &str = "localhost";
 /// The timeout for connecting, which starts after the name look-up. It is also how long sent data or a ping
 /// may stay unacknowledged.
@@ -95,9 +95,6 @@ pub struct Admission {
 pub trait NodeHandler: Send + Sync {
     /// This node's key; `None` on a standalone server without a cluster secret, which accepts no nodes.
     fn key(&self) -> Option<NodeKey>;
-
-    /// Takes note of the TLS server name that a peer has sent. The peer has proved nothing yet.
-    fn on_dialed(&self, server_name: &str);
 
     /// Admits `remote` if its key belongs to a member.
     fn admit<'a>(&'a self, remote: &'a RemoteNode) -> BoxFuture<'a, Option<Admission>>;
@@ -146,7 +143,6 @@ pub(super) async fn accept(
     hello: StartHandshake<TcpStream>,
     protocol: &[u8],
 ) -> io::Result<Inbound> {
-    handler.on_dialed(hello.client_hello().server_name().unwrap_or_default());
     let key = handler.key().ok_or_else(|| io::Error::other("this server is not in a cluster"))?;
     let config = key.server_config(protocol).map_err(io::Error::other)?;
     let mut stream = TlsStream::Server(hello.into_stream(Arc::new(config)).await?);
@@ -292,20 +288,13 @@ impl QueryConnection {
 pub struct Dialer {
     key: NodeKey,
     resolver: Resolver,
-    server_name: Option<String>,
 }
 
 impl Dialer {
     /// A dialer that proves `key`.
     #[must_use]
     pub fn new(key: NodeKey, resolver: Resolver) -> Self {
-        Self { key, resolver, server_name: None }
-    }
-
-    /// Sets the TLS server name, which the target passes to [`NodeHandler::on_dialed`].
-    #[must_use]
-    pub fn with_server_name(self, server_name: Option<String>) -> Self {
-        Self { server_name, ..self }
+        Self { key, resolver }
     }
 
     /// Opens a framed connection.
@@ -381,8 +370,7 @@ impl Dialer {
         set_keepalive(&tcp)?;
         let connector =
             TlsConnector::from(Arc::new(self.key.client_config(protocol).map_err(io::Error::other)?));
-        let name = self.server_name.clone().unwrap_or_else(|| SERVER_NAME.to_owned());
-        let name = ServerName::try_from(name).map_err(io::Error::other)?;
+        let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         let connected = connector.connect(name, tcp).await;
         let mut stream =
             TlsStream::Client(connected.map_err(|error| explain_mismatch(error, address, protocol))?);

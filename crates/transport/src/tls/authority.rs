@@ -18,7 +18,8 @@ use rcgen::{
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
 
-use super::{IdentityError, pem, x509};
+use super::error::IdentityError;
+use super::{pem, x509};
 
 /// How long a server certificate is valid.
 pub(super) const VALIDITY_SECS: u64 = 365 * 24 * 3600;

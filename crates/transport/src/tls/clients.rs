@@ -18,7 +18,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{IdentityError, pem, provider, x509};
+use super::error::IdentityError;
+use super::pem::{self, provider};
+use super::x509;
 use crate::peer::PeerInfo;
 
 /// Whether clients must present a certificate.

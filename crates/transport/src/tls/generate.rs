@@ -20,14 +20,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
 use tokio::sync::Notify;
 
-use super::authority::{ServerKind, VALIDITY_SECS};
-use super::{Authority, CertificateFiles, IdentityError, ReloadingResolver, pem, provider, x509};
-
-/// Tells the operator how to recover if a standalone server's `ca.key` is unusable.
-pub const AUTHORITY_ADVICE: &str = "that file holds the server's CA: restore your own copy of it (`bbq \
-    backup` has none), and move ca.pem, server.pem and server.key away, which the next start derives from \
-    it. If you have no copy, move ca.key away too, so that the next start generates a new CA (clients then \
-    need the new ca.pem)";
+use super::authority::{Authority, ServerKind, VALIDITY_SECS};
+use super::error::IdentityError;
+use super::pem::{self, CertificateFiles, provider};
+use super::resolver::ReloadingResolver;
+use super::x509;
 
 /// How long before its expiry a certificate is renewed.
 const RENEW_BEFORE_SECS: u64 = VALIDITY_SECS / 3;

@@ -7,6 +7,7 @@
 
 mod authority;
 mod clients;
+mod error;
 mod generate;
 mod pem;
 mod resolver;
@@ -14,99 +15,24 @@ mod resolver;
 mod tests;
 mod x509;
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use authority::Authority;
 use clients::ReloadingClientVerifier;
 pub use clients::{ClientAuth, ClientAuthConfig};
-pub use generate::{AUTHORITY_ADVICE, GeneratedCertificate, GeneratedFiles, generate_if_absent};
+pub use error::{AUTHORITY_ADVICE, IdentityError};
+pub use generate::{GeneratedCertificate, GeneratedFiles, generate_if_absent};
+pub use pem::CertificateFiles;
+use pem::provider;
 use resolver::ReloadingResolver;
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::ClientCertVerifier as _;
 use rustls::version::{TLS12, TLS13};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::peer::PeerInfo;
-use super::slots::ConnectionSlot;
-
-/// A certificate, a key or their directory cannot be used. Each message names the file.
-#[derive(Debug, thiserror::Error)]
-pub enum IdentityError {
-    #[error("{path}: no such file; correct the path, or let the server generate its own certificate")]
-    Missing { path: PathBuf },
-    /// The file exists but cannot be read or written.
-    #[error("{path}: {source}")]
-    Io {
-        /// The file or directory.
-        path: PathBuf,
-        source: std::io::Error,
-    },
-    /// The file is not PEM, or its base64 is damaged.
-    #[error("{path}: not a PEM file ({reason}); it must contain `-----BEGIN ...-----` sections")]
-    NotPem {
-        path: PathBuf,
-        /// The parser's error message.
-        reason: String,
-    },
-    #[error("{path}: contains no certificate; it must have a `-----BEGIN CERTIFICATE-----` section")]
-    NoCertificate { path: PathBuf },
-    /// The file is PEM and holds no private key.
-    #[error("{path}: contains no private key; it must have a `-----BEGIN PRIVATE KEY-----` section")]
-    NoKey { path: PathBuf },
-    /// The certificate or key does not parse, or its kind is not supported.
-    #[error("{path}: {reason}")]
-    Unusable {
-        path: PathBuf,
-        /// The parser's error message.
-        reason: String,
-    },
-    #[error("{key}: does not match the first certificate in {certificate}")]
-    KeyMismatch {
-        /// The certificate's file.
-        certificate: PathBuf,
-        /// The key's file.
-        key: PathBuf,
-    },
-    /// A standalone server's `ca.key` is missing or damaged, or belongs to another CA.
-    #[error("{path}: {reason}; {AUTHORITY_ADVICE}")]
-    Authority { path: PathBuf, reason: String },
-    /// A standalone server found a cluster member's certificate in its directory.
-    #[error(
-        "{path} is the certificate of a cluster node, but this server is not in a cluster. It does not \
-         start, because the cluster's clients would take it for the cluster. If the other nodes are up, let \
-         this one join with an empty data directory (`bbq cluster invite`). If most are lost for good, run \
-         `bbq cluster force-new` on a surviving node's directory. To serve this data alone, move ca.pem, \
-         server.pem, server.key and any ca.key away, and give the clients the new ca.pem"
-    )]
-    MemberCertificate { path: PathBuf },
-    /// A file that is derived from the CA does not verify.
-    #[error("{reason}")]
-    Damaged {
-        path: PathBuf,
-        /// The problem, including the file's name.
-        reason: String,
-    },
-    #[error("cannot generate a certificate: {0}")]
-    Generate(#[from] rcgen::Error),
-}
-
-impl IdentityError {
-    fn unusable(path: &Path, reason: &dyn std::fmt::Display) -> Self {
-        Self::Unusable { path: path.to_owned(), reason: reason.to_string() }
-    }
-}
-
-/// The paths of a server certificate and its key.
-#[derive(Clone, Debug)]
-pub struct CertificateFiles {
-    /// The PEM file with the server's certificate, followed by its intermediates.
-    pub certificate: PathBuf,
-    /// The PEM file with the private key of the first certificate.
-    pub key: PathBuf,
-}
+use crate::peer::PeerInfo;
+use crate::slots::ConnectionSlot;
 
 /// The server's certificates and the CAs trusted for clients. Clones share them, and see each reload.
 #[derive(Clone, Debug)]
@@ -215,8 +141,4 @@ impl ServerIdentity {
         }
         Ok(config)
     }
-}
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }

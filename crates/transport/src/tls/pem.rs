@@ -2,7 +2,7 @@
 //!
 //! Every error names the file. A file without the expected kind of section is an error, not an empty list.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
@@ -10,11 +10,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, pem};
+use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
-use super::IdentityError;
+use super::error::IdentityError;
 
 /// Reads all certificates in a file. Fails if there are none.
 pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
@@ -118,4 +118,17 @@ pub(super) fn load_certified_key(
         }),
         Err(error) => Err(IdentityError::unusable(certificate_path, &error)),
     }
+}
+
+/// The paths of a server certificate and its key.
+#[derive(Clone, Debug)]
+pub struct CertificateFiles {
+    /// The PEM file with the server's certificate, followed by its intermediates.
+    pub certificate: PathBuf,
+    /// The PEM file with the private key of the first certificate.
+    pub key: PathBuf,
+}
+
+pub(super) fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }

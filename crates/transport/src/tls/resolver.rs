@@ -7,7 +7,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use super::{CertificateFiles, IdentityError, pem, provider};
+use super::error::IdentityError;
+use super::pem::{self, CertificateFiles, provider};
 
 /// Supplies each handshake with the most recent certificate.
 #[derive(Debug, Default)]

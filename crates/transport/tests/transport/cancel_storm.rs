@@ -1,15 +1,14 @@
-//! 100,000 cancelled calls leak no task and no memory.
+//! Cancelled calls leak no task and no memory.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+use bbq_harness::scaled;
 use bbq_transport::h3::H3Settings;
 
 use crate::support::client::Raw;
 use crate::support::frames;
 use crate::support::{Server, Setup, eventually, resident_kib, within};
 
-const WARM_UP: usize = 10_000;
-const TOTAL: usize = 100_000;
 const CONNECTIONS: usize = 4;
 const CONCURRENCY: usize = 64;
 
@@ -83,17 +82,19 @@ async fn cancelled_calls_leave_no_task_and_no_memory_behind() {
     let metrics = tokio::runtime::Handle::current().metrics();
     let tasks_before = metrics.num_alive_tasks();
 
-    storm_all(&connections, WARM_UP).await;
+    let warm_up = scaled(4000, 10_000);
+    let total = scaled(16_000, 100_000);
+    storm_all(&connections, warm_up).await;
     eventually("no stream is left", || server.counts.open_streams() == 0).await;
     let warm = resident_kib();
 
-    storm_all(&connections, TOTAL - WARM_UP).await;
+    storm_all(&connections, total - warm_up).await;
     eventually("no stream is left", || server.counts.open_streams() == 0).await;
     let opened = server.counts.streams_opened.load(std::sync::atomic::Ordering::SeqCst);
-    assert_eq!(opened, TOTAL / 4 * 3, "every complete request reached the service");
+    assert_eq!(opened, total / 4 * 3, "every complete request reached the service");
     eventually("no task is left", || metrics.num_alive_tasks() <= tasks_before).await;
     let hot = resident_kib();
-    assert!(hot * 10 <= warm * 11, "{warm} KiB after {WARM_UP} calls, {hot} KiB after {TOTAL}");
+    assert!(hot * 10 <= warm * 11, "{warm} KiB after {warm_up} calls, {hot} KiB after {total}");
 
     drop(connections);
     server.drain.begin();

@@ -1,4 +1,5 @@
-//! Windows and stream limits: small for strangers, and wide enough that unread uploads block no other call.
+//! Windows and stream limits: small for unauthenticated connections, and wide enough that unread uploads
+//! block no other call.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -11,7 +12,7 @@ use tokio::net::TcpStream;
 
 use crate::support::client::{Raw, response_frames, tls};
 use crate::support::frames::{self, DATA};
-use crate::support::probe::STRANGER;
+use crate::support::probe::UNAUTHENTICATED;
 use crate::support::{Server, Setup, within};
 
 const STREAM_WINDOW: u32 = 256 << 10;
@@ -72,10 +73,10 @@ async fn four_unread_uploads_do_not_block_other_calls_over_http_2() {
 }
 
 #[tokio::test]
-async fn an_http_3_stranger_gets_more_streams_when_it_authenticates() {
+async fn an_http_3_connection_gets_more_streams_when_it_authenticates() {
     let (server, _events) = Server::start();
     let raw = Raw::connect(&server).await;
-    let _idle = raw.send(&frames::call_with("/t/Idle", &[(STRANGER, "yes")])).await;
+    let _idle = raw.send(&frames::call_with("/t/Idle", &[(UNAUTHENTICATED, "yes")])).await;
     let mut streams: Vec<_> = std::iter::from_fn(|| raw.connection.open_bi().now_or_never()?.ok()).collect();
     assert!(streams.len() < 16, "{} streams", streams.len());
     streams[0].0.write_all(&frames::call("/t/Idle")).await.unwrap();
@@ -85,12 +86,12 @@ async fn an_http_3_stranger_gets_more_streams_when_it_authenticates() {
 }
 
 #[tokio::test]
-async fn an_http_2_stranger_is_refused_beyond_32_calls() {
+async fn an_unauthenticated_http_2_connection_is_refused_beyond_32_calls() {
     let (server, _events) = Server::start();
     let client = h2_client(&server).await;
     let mut outcomes = Vec::new();
     for _ in 0..34 {
-        let request = request("/t/Idle").header(STRANGER, "yes").body(()).unwrap();
+        let request = request("/t/Idle").header(UNAUTHENTICATED, "yes").body(()).unwrap();
         let (response, _) = client.clone().ready().await.unwrap().send_request(request, true).unwrap();
         outcomes.push(within("an outcome", response).await);
     }

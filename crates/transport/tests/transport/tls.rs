@@ -105,8 +105,8 @@ async fn client_certificates_are_verified_named_and_optional() {
     let mut unknown = Client::connect(&server).await;
     assert!(unknown.call("/t/Peer", b"").await.headers.get("names").is_none());
 
-    let stranger = client_identity(&client_ca("another CA"), "orders");
-    let endpoint = crate::support::client::endpoint(&server, Some(stranger));
+    let untrusted = client_identity(&client_ca("another CA"), "orders");
+    let endpoint = crate::support::client::endpoint(&server, Some(untrusted));
     let connecting = within("an end", endpoint.connect(server.address, "localhost").unwrap()).await;
     // In TLS 1.3 the client's handshake completes before the server has verified its certificate.
     if let Ok(connection) = connecting {

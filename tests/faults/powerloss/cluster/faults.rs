@@ -17,7 +17,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rustix::process::Signal;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::machines::{Lookups, Machines};
 use super::probe::Probe;
@@ -71,6 +71,8 @@ pub enum ClusterFault {
     /// A minority lags, the majority crashes, and one of the majority loses the end of its journal. That node
     /// and the lagging ones start first.
     LostTail,
+    /// A minority is down, and a kill tears a write on the node. It must serve again without that minority.
+    TornWrite,
 }
 
 impl ClusterFault {
@@ -88,6 +90,7 @@ impl ClusterFault {
             Self::DamagedFile,
             Self::BadBody,
             Self::LostTail,
+            Self::TornWrite,
             Self::UnknownLeader,
             Self::RemovedReturns,
         ];
@@ -112,7 +115,10 @@ impl ClusterFault {
 
     /// Whether a majority runs throughout.
     pub fn leaves_a_majority(self) -> bool {
-        !matches!(self, Self::MajorityKilled | Self::AllKilled | Self::PowerCut | Self::LostTail)
+        !matches!(
+            self,
+            Self::MajorityKilled | Self::AllKilled | Self::PowerCut | Self::LostTail | Self::TornWrite
+        )
     }
 
     /// The fault's row in the table that a run prints.
@@ -141,6 +147,7 @@ impl ClusterFault {
                 "most or all nodes were killed, or lost power, at once"
             }
             Self::LostTail => "all nodes were killed, and one lost its journal's tail while others lagged",
+            Self::TornWrite => "a minority was down, and a kill tore a write on another node",
         }
     }
 }
@@ -178,7 +185,7 @@ impl Round<'_> {
                 self.kill(&majority).await;
                 self.pause(1500).await;
                 self.restart(&majority[..1]).await;
-                self.until_confirmed_unless_torn().await;
+                self.probe.until_confirmed().await;
                 self.pause(1000).await;
                 self.restart(&majority[1..]).await;
             }
@@ -206,6 +213,7 @@ impl Round<'_> {
             ClusterFault::DamagedFile => self.damage_a_file().await,
             ClusterFault::BadBody => self.damage_a_body().await,
             ClusterFault::LostTail => self.lose_a_tail().await,
+            ClusterFault::TornWrite => self.tear_a_write().await,
             ClusterFault::UnknownLeader => self.return_to_an_unknown_leader().await,
             ClusterFault::RemovedReturns => {
                 self.machines.kill(node).await;
@@ -250,7 +258,12 @@ impl Round<'_> {
             }
             ClusterFault::PowerCut => {
                 self.machines.cut_power(self.rng).await;
-                self.restart(&self.nodes_from(node, size)).await;
+                // Any majority must do, whatever the power cut has torn.
+                let all = self.nodes_from(node, size);
+                let (majority, rest) = all.split_at(size / 2 + 1);
+                self.restart(majority).await;
+                self.probe.until_confirmed().await;
+                self.restart(rest).await;
             }
             ClusterFault::LargeCatchUp => self.fall_far_behind().await,
         }
@@ -283,14 +296,6 @@ impl Round<'_> {
         self.probe.until_confirmed().await;
         let max_ms = if self.rng.random_ratio(1, 4) { 4000 } else { 1000 };
         self.pause(max_ms).await;
-    }
-
-    /// A kill can tear the node's last write. It then waits for all other nodes, not just for a majority.
-    async fn until_confirmed_unless_torn(&self) {
-        let now = Instant::now();
-        let server = self.machines.node(self.node);
-        let is_over = || self.probe.has_confirmed_since(now) || server.log().contains("incomplete tail");
-        eventually("a publish is confirmed", async || is_over().then_some(())).await;
     }
 
     fn partition(&self, fault: ClusterFault) {
@@ -420,10 +425,7 @@ impl Round<'_> {
         self.ledger.publish(&self.machines.admin(), 1, 1).await;
         self.kill(&[self.node]).await;
         self.kill(&intact).await;
-        if self.has_torn_write([&lagging[..], &intact].concat()).await {
-            // A second node in doubt can cost the majority, and then the cluster must wait for an operator.
-            eprintln!("    a kill tore another node's last write, so no tail is removed");
-        } else if self.rng.random() {
+        if self.rng.random() {
             files::flip_last_record(&self.machines.data(self.node));
         } else {
             files::cut_last_records(&self.machines.data(self.node), 4);
@@ -435,19 +437,21 @@ impl Round<'_> {
         self.until_scrubbed().await;
     }
 
-    /// Whether the journal of one of these stopped nodes ends in an incomplete record.
-    async fn has_torn_write(&self, nodes: Vec<usize>) -> bool {
-        for index in nodes {
-            let report = self.machines.run(&["check", self.machines.data(index).to_str().unwrap()]).await;
-            // The check fails if the second fault has damaged a body.
-            if report.stdout.contains("torn write") {
-                return true;
-            }
-        }
-        false
+    async fn tear_a_write(&mut self) {
+        let down = self.nodes_from(self.node + 1, self.machines.indexes().end / 2);
+        self.kill(&down).await;
+        self.hold().await;
+        self.ledger.publish(&self.machines.admin(), 1, 1).await;
+        self.kill(&[self.node]).await;
+        files::tear_next_record(&self.machines.data(self.node));
+        self.restart(&[self.node]).await;
+        self.hold().await;
+        self.restart(&down).await;
     }
 
     async fn return_to_an_unknown_leader(&mut self) {
+        // With a node down, these restarts would cost the quorum.
+        self.machines.prepare_to_grow().await;
         self.machines.kill(self.node).await;
         // Learners are promoted in pairs.
         self.machines.join_spare().await;

@@ -140,8 +140,7 @@ impl Machines {
     pub async fn join_spare(&mut self) -> usize {
         let setup = self.site.setup(self.indexes().end);
         files::remove(&setup.data());
-        let join_token = self.invite().await;
-        self.join_with(setup, &join_token).await
+        self.join_with(setup).await
     }
 
     pub fn set_clock_offset(&self, index: usize, seconds: i64) {

@@ -207,6 +207,14 @@ pub fn flip_last_record(data: &Path) {
     flip(&path, records.last().unwrap().end - 1);
 }
 
+/// Leaves the start of a record after the journal's last one, as a crash during a write does.
+pub fn tear_next_record(data: &Path) {
+    let (path, records) = last_records(data);
+    let start = [&1000_u32.to_be_bytes()[..], &[0xab; 60]].concat();
+    let file = fs::File::options().write(true).open(path).unwrap();
+    file.write_all_at(&start, records.last().unwrap().end as u64).unwrap();
+}
+
 /// Cuts off up to `count` records, so that the journal's last segment ends after a complete record.
 pub fn cut_last_records(data: &Path, count: usize) {
     let (path, records) = last_records(data);

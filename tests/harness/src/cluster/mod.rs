@@ -2,6 +2,9 @@
 //!
 //! Nodes are addressed by their index, from 0. A node's id is its index plus 1 until it is replaced. A node
 //! keeps its ports and its data directory across restarts.
+//!
+//! The cluster grows from a single server, one node at a time. A node gets `cluster.peers` only for the start at
+//! which it joins, so that tests can change the members freely. `suite/cluster/forming.rs` tests permanent lists.
 
 pub mod files;
 pub mod ledger;
@@ -39,8 +42,10 @@ pub struct Cluster {
 struct Node {
     /// The latest process, which may have exited.
     server: Server,
-    /// How the node starts, without a join token.
+    /// How the node starts, without `cluster.peers`.
     setup: Setup,
+    /// Whether the latest process got `cluster.peers`.
+    has_peers: bool,
 }
 
 impl Cluster {
@@ -63,15 +68,15 @@ impl Cluster {
             settings: settings.iter().map(|&setting| setting.to_owned()).collect(),
             directory: tempfile::Builder::new().prefix("bbq-test-").tempdir().unwrap(),
         };
+        let peers: Vec<_> = setups.iter().map(Setup::advertised).collect();
         let mut setups = setups.into_iter();
         let setup = cluster.with_settings(setups.next().expect("a cluster has a node"));
         let server = setup.clone().start().await;
         cluster.profile = server.profile();
-        cluster.nodes.push(Node { server, setup });
+        cluster.nodes.push(Node { server, setup, has_peers: false });
         cluster.trust_ca_of(0);
         for setup in setups {
-            let join_token = cluster.invite().await;
-            cluster.join_with(setup, &join_token).await;
+            cluster.add(setup, &peers).await;
         }
         if cluster.nodes.len() > 1 {
             cluster.until_settled().await;
@@ -208,6 +213,7 @@ impl Cluster {
     pub fn launch(&mut self, index: usize) {
         assert!(!self.is_running(index), "node index {index} is still running");
         self.nodes[index].server = self.nodes[index].setup.clone().launch();
+        self.nodes[index].has_peers = false;
     }
 
     /// Starts a stopped node and waits until it listens.
@@ -222,24 +228,44 @@ impl Cluster {
 
     // Membership
 
-    /// Creates a join token.
-    pub async fn invite(&self) -> String {
-        let client = self.admin();
-        eventually("a join token", async || client.invite_node().await.ok()).await.join_token
+    /// The addresses of all nodes, for `cluster.peers`.
+    pub fn peers(&self) -> Vec<String> {
+        self.nodes().map(Server::advertised).collect()
     }
 
-    /// Adds a new node and returns its index. It is a learner at first.
+    /// Restarts, one at a time, the nodes whose `cluster.peers` would make them refuse a new address.
+    pub async fn prepare_to_grow(&mut self) {
+        // The second of two nodes is a learner, and only a leader's list counts.
+        if self.nodes.len() < 3 {
+            return;
+        }
+        for index in self.indexes() {
+            if self.nodes[index].has_peers && self.is_running(index) {
+                self.stop(index).await;
+                self.restart(index).await;
+                eventually("the node is ready", async || self.is_ready(index).await.then_some(())).await;
+            }
+        }
+    }
+
+    /// Adds a new node after [`Self::prepare_to_grow`], and returns its index. It is a learner at first.
     pub async fn join(&mut self) -> usize {
-        let join_token = self.invite().await;
-        self.join_with(Self::new_setup(), &join_token).await
+        self.join_with(Self::new_setup()).await
     }
 
     /// Like [`Self::join`], for a setup that derives from [`Self::new_setup`].
-    pub async fn join_with(&mut self, setup: Setup, join_token: &str) -> usize {
+    pub async fn join_with(&mut self, setup: Setup) -> usize {
+        self.prepare_to_grow().await;
+        let mut peers = self.peers();
+        peers.push(setup.advertised());
+        self.add(setup, &peers).await
+    }
+
+    async fn add(&mut self, setup: Setup, peers: &[String]) -> usize {
         let setup = self.with_settings(setup);
-        let server = setup.clone().args(&["--join", join_token]).start().await;
+        let server = setup.clone().peers(peers).start().await;
         self.profile.url.push_str(&format!(",https://{}", server.address));
-        self.nodes.push(Node { server, setup });
+        self.nodes.push(Node { server, setup, has_peers: true });
         self.nodes.len() - 1
     }
 
@@ -269,7 +295,8 @@ impl Cluster {
     /// Replaces a node that was removed and has exited with an empty one at the same address.
     pub async fn replace(&mut self, index: usize) {
         std::fs::remove_dir_all(self.data(index)).expect("the directory is unused");
-        let joining = self.nodes[index].setup.clone().args(&["--join", &self.invite().await]);
+        let joining = self.nodes[index].setup.clone().peers(&self.peers());
+        self.nodes[index].has_peers = true;
         self.nodes[index].server = joining.start().await;
     }
 

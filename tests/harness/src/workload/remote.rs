@@ -205,9 +205,7 @@ impl Link for Remote {
         let max_messages = max.into();
         let request =
             proto::RedriveMessagesRequest { queue, target_queue, max_messages, ..Default::default() };
-        let mut steps = self.classify(self.client.redrive(request).await)?;
-        while self.classify(steps.next().await)?.is_some() {}
-        Ok(())
+        self.classify(self.client.redrive_messages(request).await).map(drop)
     }
 
     async fn backup(&self) -> CallResult<Vec<u8>> {

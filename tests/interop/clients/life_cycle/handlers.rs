@@ -152,7 +152,7 @@ pub async fn a_shutdown_costs_no_attempt(run: &mut Run) {
         waiting.iter().all(|message| !running.contains(&message.sequence)),
         "a finished job was not acked"
     );
-    assert!(waiting.iter().all(|message| message.attempt == 0 && message.last_failure.is_none()));
+    assert!(waiting.iter().all(|message| message.attempts == 0 && message.last_failure.is_none()));
     assert_eq!(run.jobs.dead_letters().await, [0; 0]);
 }
 
@@ -166,5 +166,5 @@ pub async fn a_job_that_outlasts_the_grace_is_handed_back(run: &mut Run) {
     worker.exit().await;
     // The handler has returned normally, which must not have acked its job.
     run.jobs.until_waiting(1).await;
-    assert_eq!(run.jobs.peek().await[0].attempt, 0);
+    assert_eq!(run.jobs.peek().await[0].attempts, 0);
 }

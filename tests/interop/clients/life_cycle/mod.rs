@@ -225,8 +225,8 @@ async fn the_documented_ruby_worker_works() {
     let server = Server::start().await;
     server.run(&["queue", "create", "jobs"]).await.ok();
     server.run(&["publish", "jobs", "hello"]).await.ok();
-    let page = super::root().join("docs/guides/other-languages.md");
-    let program = super::runner::blocks(&page, "<!-- test:worker ruby -->\n```").remove(0);
+    let page = bbq_harness::pages::page(super::root().join("docs/guides/other-languages.md"));
+    let program = bbq_harness::pages::block(&page, "worker ruby");
     let program = program.replace("6789", &server.address.port().to_string()).replace("bbq-data/", "");
     std::fs::write(server.data().join("main.rb"), program).unwrap();
     std::fs::copy(RUBY.directory().join("worker.rb"), server.data().join("worker.rb")).unwrap();

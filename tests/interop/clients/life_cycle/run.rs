@@ -138,7 +138,11 @@ impl Queue {
     /// Deletes a message, which ends its lease.
     pub async fn delete_message(&self, sequence: u64) {
         let queue = self.name.to_owned();
-        let request = proto::DeleteMessagesRequest { queue, sequences: vec![sequence], ..Default::default() };
+        let request = proto::DeleteMessagesRequest {
+            queue,
+            selector: Some(proto::MessageSelector { sequences: vec![sequence], ..Default::default() }),
+            ..Default::default()
+        };
         self.admin.delete_messages(request).await.unwrap();
     }
 

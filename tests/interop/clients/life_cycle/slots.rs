@@ -54,7 +54,7 @@ pub async fn a_worker_without_a_free_slot_fails(run: &mut Run) {
     let error = worker.process.stderr.text();
     assert!(stuck.iter().all(|sequence| error.contains(&sequence.to_string())), "it must name {stuck:?}");
     run.jobs.until_waiting(40).await;
-    let is_charged = |message: &&bbq_client::proto::PeekedMessage| message.attempt > 0;
+    let is_charged = |message: &&bbq_client::proto::PeekedMessage| message.attempts > 0;
     let waiting = run.jobs.peek().await;
     let charged: Vec<_> = waiting.iter().filter(is_charged).map(|message| message.sequence).collect();
     assert_eq!(charged, stuck, "only the jobs that started have used an attempt");

@@ -2,6 +2,7 @@
 
 import json
 
+from pages import Shell
 from support import ProgramTest, doc_block
 
 
@@ -12,7 +13,7 @@ class AwsCli(ProgramTest):
         return output if status else json.loads(output or "{}")
 
     def test_the_documented_commands_send_and_receive(self):
-        self.assertIn('"Body": "hello"', self.execute("sh", "-ec", doc_block("awscli")))
+        self.assertIn('"Body": "hello"', Shell(self.directory, self.environment).run(doc_block("awscli")))
 
     def test_a_queue_is_created_changed_tagged_and_deleted(self):
         url = self.sqs("create-queue", "--queue-name", "orders", "--tags", "team=shop")["QueueUrl"]

@@ -8,6 +8,7 @@ from pathlib import Path
 import boto3
 from proxy import round_robin
 from launcher import READY_BANNER
+from pages import Shell
 from support import BINARY, ROOT, TIMEOUT, ProgramTest, doc_block, eventually
 
 
@@ -55,12 +56,13 @@ class QuickStart(CeleryTest):
         (self.directory / "bin/bbq").symlink_to(BINARY)
         self.environment["PATH"] = f"{self.directory}/bin:{self.environment['PATH']}"
 
+        shell = Shell(self.directory, self.environment)
         serve, export, install, work, call = doc_block("quick-start").splitlines()
         self.start("sh", "-c", serve).wait_for_output(READY_BANNER)
         # `prepare` has installed the packages, so pip only confirms that they are the ones the command needs.
-        self.execute("sh", "-ec", f"{export}\n{install} --no-index\nenv | grep ^AWS_ >variables")
+        shell.run(f"{export}\n{install} --no-index\nenv | grep ^AWS_ >variables")
         worker = self.start("sh", "-c", f"export $(cat variables); {work}")
-        self.execute("sh", "-c", f"export $(cat variables); {call}")
+        shell.run(f"export $(cat variables); {call}")
         worker.wait_for_output("2 + 3 = 5")
 
 

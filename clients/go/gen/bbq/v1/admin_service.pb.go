@@ -101,7 +101,7 @@ const (
 	BlockedReason_BLOCKED_REASON_UNSPECIFIED BlockedReason = 0
 	// The queue is empty.
 	BlockedReason_BLOCKED_REASON_EMPTY BlockedReason = 1
-	// The message is not in the queue: it was acked, deleted or expired, or never existed.
+	// The message is not in the queue: it was acked, deleted, expired or dead-lettered, or never existed.
 	BlockedReason_BLOCKED_REASON_GONE BlockedReason = 2
 	// The queue is paused.
 	BlockedReason_BLOCKED_REASON_PAUSED BlockedReason = 3
@@ -128,8 +128,7 @@ const (
 	BlockedReason_BLOCKED_REASON_KEY_LIMIT BlockedReason = 12
 	// The queue's circuit is open or half-open.
 	BlockedReason_BLOCKED_REASON_CIRCUIT_OPEN BlockedReason = 13
-	// The message has moved to the dead-letter queue, or the queue is empty because its messages have just
-	// done so.
+	// The queue is empty because its messages have just moved to the dead-letter queue.
 	BlockedReason_BLOCKED_REASON_DEAD_LETTERED BlockedReason = 14
 	// The queue is full and rejects publishes.
 	BlockedReason_BLOCKED_REASON_FULL BlockedReason = 15
@@ -232,6 +231,75 @@ func (BlockedReason) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{1}
 }
 
+// The reason why a selected message was not promoted or moved.
+type SkipReason int32
+
+const (
+	// Never sent.
+	SkipReason_SKIP_REASON_UNSPECIFIED SkipReason = 0
+	// A consumer holds it, or it left the queue during the call.
+	SkipReason_SKIP_REASON_LEASED SkipReason = 1
+	// It is neither scheduled nor retrying, so there is no delay to end.
+	SkipReason_SKIP_REASON_NOT_DELAYED SkipReason = 2
+	// A newer or unfinished message has the same `id`.
+	SkipReason_SKIP_REASON_ID_CONFLICT SkipReason = 3
+	// It is no dead letter, and the request has no `target_queue`.
+	SkipReason_SKIP_REASON_NO_SOURCE SkipReason = 4
+	// Its source queue has been deleted, and the request has no `target_queue`.
+	SkipReason_SKIP_REASON_SOURCE_DELETED SkipReason = 5
+	// Disk damage has destroyed its body.
+	SkipReason_SKIP_REASON_DISK_DAMAGE SkipReason = 6
+)
+
+// Enum value maps for SkipReason.
+var (
+	SkipReason_name = map[int32]string{
+		0: "SKIP_REASON_UNSPECIFIED",
+		1: "SKIP_REASON_LEASED",
+		2: "SKIP_REASON_NOT_DELAYED",
+		3: "SKIP_REASON_ID_CONFLICT",
+		4: "SKIP_REASON_NO_SOURCE",
+		5: "SKIP_REASON_SOURCE_DELETED",
+		6: "SKIP_REASON_DISK_DAMAGE",
+	}
+	SkipReason_value = map[string]int32{
+		"SKIP_REASON_UNSPECIFIED":    0,
+		"SKIP_REASON_LEASED":         1,
+		"SKIP_REASON_NOT_DELAYED":    2,
+		"SKIP_REASON_ID_CONFLICT":    3,
+		"SKIP_REASON_NO_SOURCE":      4,
+		"SKIP_REASON_SOURCE_DELETED": 5,
+		"SKIP_REASON_DISK_DAMAGE":    6,
+	}
+)
+
+func (x SkipReason) Enum() *SkipReason {
+	p := new(SkipReason)
+	*p = x
+	return p
+}
+
+func (x SkipReason) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (SkipReason) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_admin_service_proto_enumTypes[2].Descriptor()
+}
+
+func (SkipReason) Type() protoreflect.EnumType {
+	return &file_bbq_v1_admin_service_proto_enumTypes[2]
+}
+
+func (x SkipReason) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use SkipReason.Descriptor instead.
+func (SkipReason) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{2}
+}
+
 // The policy for a schedule's missed times.
 type MissedPolicy int32
 
@@ -269,11 +337,11 @@ func (x MissedPolicy) String() string {
 }
 
 func (MissedPolicy) Descriptor() protoreflect.EnumDescriptor {
-	return file_bbq_v1_admin_service_proto_enumTypes[2].Descriptor()
+	return file_bbq_v1_admin_service_proto_enumTypes[3].Descriptor()
 }
 
 func (MissedPolicy) Type() protoreflect.EnumType {
-	return &file_bbq_v1_admin_service_proto_enumTypes[2]
+	return &file_bbq_v1_admin_service_proto_enumTypes[3]
 }
 
 func (x MissedPolicy) Number() protoreflect.EnumNumber {
@@ -282,7 +350,7 @@ func (x MissedPolicy) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use MissedPolicy.Descriptor instead.
 func (MissedPolicy) EnumDescriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{2}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{3}
 }
 
 // A set of operations that a token allows.
@@ -331,11 +399,11 @@ func (x Permission) String() string {
 }
 
 func (Permission) Descriptor() protoreflect.EnumDescriptor {
-	return file_bbq_v1_admin_service_proto_enumTypes[3].Descriptor()
+	return file_bbq_v1_admin_service_proto_enumTypes[4].Descriptor()
 }
 
 func (Permission) Type() protoreflect.EnumType {
-	return &file_bbq_v1_admin_service_proto_enumTypes[3]
+	return &file_bbq_v1_admin_service_proto_enumTypes[4]
 }
 
 func (x Permission) Number() protoreflect.EnumNumber {
@@ -344,7 +412,7 @@ func (x Permission) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Permission.Descriptor instead.
 func (Permission) EnumDescriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{3}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{4}
 }
 
 type GetServerRequest struct {
@@ -1177,27 +1245,140 @@ func (x *PurgeQueueResponse) GetPurged() uint64 {
 	return 0
 }
 
+// Selects messages of the request's `queue`. A message must match every field that is set.
+//
+// Each call scans a bounded number of messages. Repeat it with the same selector until `next_page_token` is empty,
+// even after a page without a match. A scan covers only the messages that existed at its first call.
+type MessageSelector struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Matches only these sequence numbers: at most `ServerLimits.batch_items`.
+	Sequences []uint64 `protobuf:"varint,1,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
+	// Matches only messages in this state. A dead letter is READY in its dead-letter queue, but DEAD among the
+	// `failed` messages of the queue that it came from.
+	State MessageState `protobuf:"varint,2,opt,name=state,proto3,enum=bbq.v1.MessageState" json:"state,omitempty"`
+	// Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total.
+	Attributes map[string]string `protobuf:"bytes,3,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Matches only messages with exactly this `Message.kind`.
+	Kind string `protobuf:"bytes,4,opt,name=kind,proto3" json:"kind,omitempty"`
+	// Matches only the messages of this `FailureGroup.id`.
+	GroupId string `protobuf:"bytes,5,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	// Matches only messages whose last error, body or fairness key contains this text, ignoring the case of ASCII
+	// letters. At most 256 bytes.
+	Search string `protobuf:"bytes,6,opt,name=search,proto3" json:"search,omitempty"`
+	// Matches only dead letters from this queue. If that is the request's `queue`, its dead-letter queue is scanned
+	// instead, and `sequences` are the numbers there.
+	SourceQueue string `protobuf:"bytes,7,opt,name=source_queue,json=sourceQueue,proto3" json:"source_queue,omitempty"`
+	// Matches only messages that have failed and are not leased. Without `sequences`, the scan continues with the
+	// queue's dead letters in its dead-letter queue, if the caller may manage that.
+	Failed        bool `protobuf:"varint,8,opt,name=failed,proto3" json:"failed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MessageSelector) Reset() {
+	*x = MessageSelector{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MessageSelector) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MessageSelector) ProtoMessage() {}
+
+func (x *MessageSelector) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MessageSelector.ProtoReflect.Descriptor instead.
+func (*MessageSelector) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *MessageSelector) GetSequences() []uint64 {
+	if x != nil {
+		return x.Sequences
+	}
+	return nil
+}
+
+func (x *MessageSelector) GetState() MessageState {
+	if x != nil {
+		return x.State
+	}
+	return MessageState_MESSAGE_STATE_UNSPECIFIED
+}
+
+func (x *MessageSelector) GetAttributes() map[string]string {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
+func (x *MessageSelector) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *MessageSelector) GetGroupId() string {
+	if x != nil {
+		return x.GroupId
+	}
+	return ""
+}
+
+func (x *MessageSelector) GetSearch() string {
+	if x != nil {
+		return x.Search
+	}
+	return ""
+}
+
+func (x *MessageSelector) GetSourceQueue() string {
+	if x != nil {
+		return x.SourceQueue
+	}
+	return ""
+}
+
+func (x *MessageSelector) GetFailed() bool {
+	if x != nil {
+		return x.Failed
+	}
+	return false
+}
+
 type PeekMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Matches only messages in this state. Default: every state.
-	State MessageState `protobuf:"varint,2,opt,name=state,proto3,enum=bbq.v1.MessageState" json:"state,omitempty"`
+	// Default: all messages.
+	Selector *MessageSelector `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
 	// The maximum number of messages: at most 1,000. 0 means 10. A page stays below 4 MiB unless a single
 	// message is larger.
 	PageSize uint32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// `next_page_token` from the previous response; empty for the first page.
-	PageToken string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total. With this
-	// filter, a page can be empty without being the last.
-	Attributes    map[string]string `protobuf:"bytes,5,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PeekMessagesRequest) Reset() {
 	*x = PeekMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[15]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1209,7 +1390,7 @@ func (x *PeekMessagesRequest) String() string {
 func (*PeekMessagesRequest) ProtoMessage() {}
 
 func (x *PeekMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[15]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1222,7 +1403,7 @@ func (x *PeekMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PeekMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{15}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PeekMessagesRequest) GetQueue() string {
@@ -1232,11 +1413,11 @@ func (x *PeekMessagesRequest) GetQueue() string {
 	return ""
 }
 
-func (x *PeekMessagesRequest) GetState() MessageState {
+func (x *PeekMessagesRequest) GetSelector() *MessageSelector {
 	if x != nil {
-		return x.State
+		return x.Selector
 	}
-	return MessageState_MESSAGE_STATE_UNSPECIFIED
+	return nil
 }
 
 func (x *PeekMessagesRequest) GetPageSize() uint32 {
@@ -1253,26 +1434,21 @@ func (x *PeekMessagesRequest) GetPageToken() string {
 	return ""
 }
 
-func (x *PeekMessagesRequest) GetAttributes() map[string]string {
-	if x != nil {
-		return x.Attributes
-	}
-	return nil
-}
-
 type PeekMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One page of messages, ordered by sequence number.
 	Messages []*PeekedMessage `protobuf:"bytes,1,rep,name=messages,proto3" json:"messages,omitempty"`
 	// The `page_token` for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The queue that holds `messages`, which can be the dead-letter queue.
+	Queue         string `protobuf:"bytes,3,opt,name=queue,proto3" json:"queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PeekMessagesResponse) Reset() {
 	*x = PeekMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[16]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1284,7 +1460,7 @@ func (x *PeekMessagesResponse) String() string {
 func (*PeekMessagesResponse) ProtoMessage() {}
 
 func (x *PeekMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[16]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1297,7 +1473,7 @@ func (x *PeekMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PeekMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{16}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PeekMessagesResponse) GetMessages() []*PeekedMessage {
@@ -1314,6 +1490,13 @@ func (x *PeekMessagesResponse) GetNextPageToken() string {
 	return ""
 }
 
+func (x *PeekMessagesResponse) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
 // A stored message and its delivery state.
 type PeekedMessage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1323,7 +1506,7 @@ type PeekedMessage struct {
 	State MessageState `protobuf:"varint,2,opt,name=state,proto3,enum=bbq.v1.MessageState" json:"state,omitempty"`
 	// The number of attempts counted so far. For a dead letter that has not been delivered from this queue, the
 	// number of attempts in the queue that it came from.
-	Attempt uint32 `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	Attempts uint32 `protobuf:"varint,3,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	// When the server first accepted the message. Dead-lettering and redrive do not change it.
 	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
 	// The message as published.
@@ -1340,7 +1523,7 @@ type PeekedMessage struct {
 
 func (x *PeekedMessage) Reset() {
 	*x = PeekedMessage{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[17]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1352,7 +1535,7 @@ func (x *PeekedMessage) String() string {
 func (*PeekedMessage) ProtoMessage() {}
 
 func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[17]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1365,7 +1548,7 @@ func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekedMessage.ProtoReflect.Descriptor instead.
 func (*PeekedMessage) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{17}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PeekedMessage) GetSequence() uint64 {
@@ -1382,9 +1565,9 @@ func (x *PeekedMessage) GetState() MessageState {
 	return MessageState_MESSAGE_STATE_UNSPECIFIED
 }
 
-func (x *PeekedMessage) GetAttempt() uint32 {
+func (x *PeekedMessage) GetAttempts() uint32 {
 	if x != nil {
-		return x.Attempt
+		return x.Attempts
 	}
 	return 0
 }
@@ -1441,7 +1624,7 @@ type DeadLetter struct {
 
 func (x *DeadLetter) Reset() {
 	*x = DeadLetter{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1453,7 +1636,7 @@ func (x *DeadLetter) String() string {
 func (*DeadLetter) ProtoMessage() {}
 
 func (x *DeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[18]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1466,7 +1649,7 @@ func (x *DeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
 func (*DeadLetter) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{18}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DeadLetter) GetSourceQueue() string {
@@ -1514,7 +1697,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1526,7 +1709,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[19]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1539,7 +1722,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{19}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Failure) GetError() string {
@@ -1584,7 +1767,7 @@ type ListOutcomesRequest struct {
 
 func (x *ListOutcomesRequest) Reset() {
 	*x = ListOutcomesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1596,7 +1779,7 @@ func (x *ListOutcomesRequest) String() string {
 func (*ListOutcomesRequest) ProtoMessage() {}
 
 func (x *ListOutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[20]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1609,7 +1792,7 @@ func (x *ListOutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOutcomesRequest.ProtoReflect.Descriptor instead.
 func (*ListOutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{20}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListOutcomesRequest) GetQueue() string {
@@ -1646,7 +1829,7 @@ type ListOutcomesResponse struct {
 
 func (x *ListOutcomesResponse) Reset() {
 	*x = ListOutcomesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1658,7 +1841,7 @@ func (x *ListOutcomesResponse) String() string {
 func (*ListOutcomesResponse) ProtoMessage() {}
 
 func (x *ListOutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1671,7 +1854,7 @@ func (x *ListOutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOutcomesResponse.ProtoReflect.Descriptor instead.
 func (*ListOutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{21}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListOutcomesResponse) GetOutcomes() []*MessageStatus {
@@ -1702,7 +1885,7 @@ type ListLeasesRequest struct {
 
 func (x *ListLeasesRequest) Reset() {
 	*x = ListLeasesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1714,7 +1897,7 @@ func (x *ListLeasesRequest) String() string {
 func (*ListLeasesRequest) ProtoMessage() {}
 
 func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1727,7 +1910,7 @@ func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ListLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListLeasesRequest) GetQueue() string {
@@ -1763,7 +1946,7 @@ type ListLeasesResponse struct {
 
 func (x *ListLeasesResponse) Reset() {
 	*x = ListLeasesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1775,7 +1958,7 @@ func (x *ListLeasesResponse) String() string {
 func (*ListLeasesResponse) ProtoMessage() {}
 
 func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1788,7 +1971,7 @@ func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ListLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{23}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListLeasesResponse) GetLeases() []*Lease {
@@ -1835,7 +2018,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1847,7 +2030,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1860,7 +2043,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{24}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Lease) GetSequence() uint64 {
@@ -1947,7 +2130,7 @@ type ListConsumersRequest struct {
 
 func (x *ListConsumersRequest) Reset() {
 	*x = ListConsumersRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1959,7 +2142,7 @@ func (x *ListConsumersRequest) String() string {
 func (*ListConsumersRequest) ProtoMessage() {}
 
 func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1972,7 +2155,7 @@ func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumersRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{25}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListConsumersRequest) GetQueue() string {
@@ -2008,7 +2191,7 @@ type ListConsumersResponse struct {
 
 func (x *ListConsumersResponse) Reset() {
 	*x = ListConsumersResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2020,7 +2203,7 @@ func (x *ListConsumersResponse) String() string {
 func (*ListConsumersResponse) ProtoMessage() {}
 
 func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2033,7 +2216,7 @@ func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumersResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListConsumersResponse) GetConsumers() []*Consumer {
@@ -2081,7 +2264,7 @@ type Consumer struct {
 
 func (x *Consumer) Reset() {
 	*x = Consumer{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2093,7 +2276,7 @@ func (x *Consumer) String() string {
 func (*Consumer) ProtoMessage() {}
 
 func (x *Consumer) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2106,7 +2289,7 @@ func (x *Consumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
 func (*Consumer) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Consumer) GetQueue() string {
@@ -2186,77 +2369,12 @@ func (x *Consumer) GetThrottled() bool {
 	return false
 }
 
-// Selects failed messages. A message must match every field that is set.
-type FailureFilter struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Matches only the messages of this `FailureGroup.id`.
-	GroupId string `protobuf:"bytes,1,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
-	// Matches only messages whose error, body or fairness key contains this text, ignoring the case of ASCII
-	// letters. At most 256 bytes.
-	Search string `protobuf:"bytes,2,opt,name=search,proto3" json:"search,omitempty"`
-	// Matches only messages with exactly this `Message.kind`.
-	Kind          string `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FailureFilter) Reset() {
-	*x = FailureFilter{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FailureFilter) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FailureFilter) ProtoMessage() {}
-
-func (x *FailureFilter) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FailureFilter.ProtoReflect.Descriptor instead.
-func (*FailureFilter) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
-}
-
-func (x *FailureFilter) GetGroupId() string {
-	if x != nil {
-		return x.GroupId
-	}
-	return ""
-}
-
-func (x *FailureFilter) GetSearch() string {
-	if x != nil {
-		return x.Search
-	}
-	return ""
-}
-
-func (x *FailureFilter) GetKind() string {
-	if x != nil {
-		return x.Kind
-	}
-	return ""
-}
-
 type ListFailuresRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Default: all failed messages.
-	Filter *FailureFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
+	// Its `failed` is implied. Default: all failed messages.
+	Selector *MessageSelector `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
 	// `next_page_token` from the previous response; empty for the first call.
 	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2300,9 +2418,9 @@ func (x *ListFailuresRequest) GetQueue() string {
 	return ""
 }
 
-func (x *ListFailuresRequest) GetFilter() *FailureFilter {
+func (x *ListFailuresRequest) GetSelector() *MessageSelector {
 	if x != nil {
-		return x.Filter
+		return x.Selector
 	}
 	return nil
 }
@@ -2381,7 +2499,7 @@ func (x *ListFailuresResponse) GetDeadLetterQueue() string {
 // The failed messages whose errors have the same summary.
 type FailureGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Identifies the group in a `FailureFilter`. It depends only on `summary`.
+	// Identifies the group in a `MessageSelector`. It depends only on `summary`.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The first line of the error, with `*` for the words that tend to vary, such as numbers and addresses.
 	Summary string `protobuf:"bytes,2,opt,name=summary,proto3" json:"summary,omitempty"`
@@ -2389,7 +2507,7 @@ type FailureGroup struct {
 	Retrying uint64 `protobuf:"varint,3,opt,name=retrying,proto3" json:"retrying,omitempty"`
 	// The number of dead letters.
 	Dead uint64 `protobuf:"varint,4,opt,name=dead,proto3" json:"dead,omitempty"`
-	// The messages that failed last, latest first: up to 3, or up to 50 if the filter has a `group_id`.
+	// The messages that failed last, latest first: up to 3, or up to 50 if the selector has a `group_id`.
 	Examples      []*FailedMessage `protobuf:"bytes,5,rep,name=examples,proto3" json:"examples,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2578,249 +2696,6 @@ func (x *FailedMessage) GetKind() string {
 	return ""
 }
 
-type RetryFailuresRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name.
-	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Default: all failed messages.
-	Filter *FailureFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
-	// `next_page_token` from the previous response; empty for the first call.
-	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RetryFailuresRequest) Reset() {
-	*x = RetryFailuresRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RetryFailuresRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RetryFailuresRequest) ProtoMessage() {}
-
-func (x *RetryFailuresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RetryFailuresRequest.ProtoReflect.Descriptor instead.
-func (*RetryFailuresRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
-}
-
-func (x *RetryFailuresRequest) GetQueue() string {
-	if x != nil {
-		return x.Queue
-	}
-	return ""
-}
-
-func (x *RetryFailuresRequest) GetFilter() *FailureFilter {
-	if x != nil {
-		return x.Filter
-	}
-	return nil
-}
-
-func (x *RetryFailuresRequest) GetPageToken() string {
-	if x != nil {
-		return x.PageToken
-	}
-	return ""
-}
-
-type RetryFailuresResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of messages whose backoff this call has ended.
-	Promoted uint64 `protobuf:"varint,1,opt,name=promoted,proto3" json:"promoted,omitempty"`
-	// The number of dead letters that this call has moved back.
-	Redriven uint64 `protobuf:"varint,2,opt,name=redriven,proto3" json:"redriven,omitempty"`
-	// The `page_token` that continues the scan; empty once everything has been scanned.
-	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RetryFailuresResponse) Reset() {
-	*x = RetryFailuresResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RetryFailuresResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RetryFailuresResponse) ProtoMessage() {}
-
-func (x *RetryFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RetryFailuresResponse.ProtoReflect.Descriptor instead.
-func (*RetryFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
-}
-
-func (x *RetryFailuresResponse) GetPromoted() uint64 {
-	if x != nil {
-		return x.Promoted
-	}
-	return 0
-}
-
-func (x *RetryFailuresResponse) GetRedriven() uint64 {
-	if x != nil {
-		return x.Redriven
-	}
-	return 0
-}
-
-func (x *RetryFailuresResponse) GetNextPageToken() string {
-	if x != nil {
-		return x.NextPageToken
-	}
-	return ""
-}
-
-type DeleteFailuresRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name.
-	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Required, with at least one field set.
-	Filter *FailureFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
-	// `next_page_token` from the previous response; empty for the first call.
-	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeleteFailuresRequest) Reset() {
-	*x = DeleteFailuresRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeleteFailuresRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeleteFailuresRequest) ProtoMessage() {}
-
-func (x *DeleteFailuresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeleteFailuresRequest.ProtoReflect.Descriptor instead.
-func (*DeleteFailuresRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
-}
-
-func (x *DeleteFailuresRequest) GetQueue() string {
-	if x != nil {
-		return x.Queue
-	}
-	return ""
-}
-
-func (x *DeleteFailuresRequest) GetFilter() *FailureFilter {
-	if x != nil {
-		return x.Filter
-	}
-	return nil
-}
-
-func (x *DeleteFailuresRequest) GetPageToken() string {
-	if x != nil {
-		return x.PageToken
-	}
-	return ""
-}
-
-type DeleteFailuresResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of messages that this call has deleted.
-	Deleted uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	// The `page_token` that continues the scan; empty once everything has been scanned.
-	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeleteFailuresResponse) Reset() {
-	*x = DeleteFailuresResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeleteFailuresResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeleteFailuresResponse) ProtoMessage() {}
-
-func (x *DeleteFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeleteFailuresResponse.ProtoReflect.Descriptor instead.
-func (*DeleteFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
-}
-
-func (x *DeleteFailuresResponse) GetDeleted() uint64 {
-	if x != nil {
-		return x.Deleted
-	}
-	return 0
-}
-
-func (x *DeleteFailuresResponse) GetNextPageToken() string {
-	if x != nil {
-		return x.NextPageToken
-	}
-	return ""
-}
-
 type ExplainDeliveryRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name. Set this or `topic`.
@@ -2839,7 +2714,7 @@ type ExplainDeliveryRequest struct {
 
 func (x *ExplainDeliveryRequest) Reset() {
 	*x = ExplainDeliveryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2851,7 +2726,7 @@ func (x *ExplainDeliveryRequest) String() string {
 func (*ExplainDeliveryRequest) ProtoMessage() {}
 
 func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2864,7 +2739,7 @@ func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ExplainDeliveryRequest) GetQueue() string {
@@ -2917,7 +2792,7 @@ type ExplainDeliveryResponse struct {
 
 func (x *ExplainDeliveryResponse) Reset() {
 	*x = ExplainDeliveryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2929,7 +2804,7 @@ func (x *ExplainDeliveryResponse) String() string {
 func (*ExplainDeliveryResponse) ProtoMessage() {}
 
 func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2942,7 +2817,7 @@ func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ExplainDeliveryResponse) GetBlockedReason() BlockedReason {
@@ -2966,79 +2841,21 @@ func (x *ExplainDeliveryResponse) GetAdvice() string {
 	return ""
 }
 
-// Selects messages. A message must match every field that is set.
-type MessageFilter struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Matches only messages in this state. Default: every state.
-	State MessageState `protobuf:"varint,1,opt,name=state,proto3,enum=bbq.v1.MessageState" json:"state,omitempty"`
-	// Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total.
-	Attributes    map[string]string `protobuf:"bytes,2,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *MessageFilter) Reset() {
-	*x = MessageFilter{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *MessageFilter) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*MessageFilter) ProtoMessage() {}
-
-func (x *MessageFilter) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use MessageFilter.ProtoReflect.Descriptor instead.
-func (*MessageFilter) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
-}
-
-func (x *MessageFilter) GetState() MessageState {
-	if x != nil {
-		return x.State
-	}
-	return MessageState_MESSAGE_STATE_UNSPECIFIED
-}
-
-func (x *MessageFilter) GetAttributes() map[string]string {
-	if x != nil {
-		return x.Attributes
-	}
-	return nil
-}
-
 type DeleteMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The sequence numbers of the messages: at most `ServerLimits.batch_items`. Set this or `filter`.
-	Sequences []uint64 `protobuf:"varint,2,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
-	// Selects the messages instead of `sequences`. Each call scans a part of the queue. Use PurgeQueue to
-	// delete everything.
-	Filter *MessageFilter `protobuf:"bytes,3,opt,name=filter,proto3" json:"filter,omitempty"`
-	// With a filter, `next_page_token` from the previous response; empty for the first call.
-	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Required, with a field other than `failed` set. Use PurgeQueue to delete everything.
+	Selector *MessageSelector `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
+	// `next_page_token` from the previous response; empty for the first call.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteMessagesRequest) Reset() {
 	*x = DeleteMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3050,7 +2867,7 @@ func (x *DeleteMessagesRequest) String() string {
 func (*DeleteMessagesRequest) ProtoMessage() {}
 
 func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3063,7 +2880,7 @@ func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DeleteMessagesRequest) GetQueue() string {
@@ -3073,16 +2890,9 @@ func (x *DeleteMessagesRequest) GetQueue() string {
 	return ""
 }
 
-func (x *DeleteMessagesRequest) GetSequences() []uint64 {
+func (x *DeleteMessagesRequest) GetSelector() *MessageSelector {
 	if x != nil {
-		return x.Sequences
-	}
-	return nil
-}
-
-func (x *DeleteMessagesRequest) GetFilter() *MessageFilter {
-	if x != nil {
-		return x.Filter
+		return x.Selector
 	}
 	return nil
 }
@@ -3098,9 +2908,9 @@ type DeleteMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of messages that this call deleted.
 	Deleted uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	// The `page_token` that continues the scan; empty once the whole queue has been scanned.
+	// The `page_token` that continues the scan; empty once it is complete.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Those of `sequences` that were not in the queue, in ascending order.
+	// Those of `selector.sequences` that this call did not find, or that do not match the selector's other fields.
 	Missing       []uint64 `protobuf:"varint,3,rep,packed,name=missing,proto3" json:"missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3108,7 +2918,7 @@ type DeleteMessagesResponse struct {
 
 func (x *DeleteMessagesResponse) Reset() {
 	*x = DeleteMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3120,7 +2930,7 @@ func (x *DeleteMessagesResponse) String() string {
 func (*DeleteMessagesResponse) ProtoMessage() {}
 
 func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3133,7 +2943,7 @@ func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *DeleteMessagesResponse) GetDeleted() uint64 {
@@ -3161,20 +2971,17 @@ type PromoteMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The sequence numbers of the messages: at most `ServerLimits.batch_items`. Set this or `filter`.
-	Sequences []uint64 `protobuf:"varint,2,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
-	// Selects the messages instead of `sequences`. Each call scans a part of the queue. Its `state` must be
-	// SCHEDULED, RETRYING or unset.
-	Filter *MessageFilter `protobuf:"bytes,3,opt,name=filter,proto3" json:"filter,omitempty"`
-	// With a filter, `next_page_token` from the previous response; empty for the first call.
-	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Required, with at least one field set. Its `state` must be SCHEDULED, RETRYING or unset.
+	Selector *MessageSelector `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
+	// `next_page_token` from the previous response; empty for the first call.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PromoteMessagesRequest) Reset() {
 	*x = PromoteMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3186,7 +2993,7 @@ func (x *PromoteMessagesRequest) String() string {
 func (*PromoteMessagesRequest) ProtoMessage() {}
 
 func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3199,7 +3006,7 @@ func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PromoteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PromoteMessagesRequest) GetQueue() string {
@@ -3209,16 +3016,9 @@ func (x *PromoteMessagesRequest) GetQueue() string {
 	return ""
 }
 
-func (x *PromoteMessagesRequest) GetSequences() []uint64 {
+func (x *PromoteMessagesRequest) GetSelector() *MessageSelector {
 	if x != nil {
-		return x.Sequences
-	}
-	return nil
-}
-
-func (x *PromoteMessagesRequest) GetFilter() *MessageFilter {
-	if x != nil {
-		return x.Filter
+		return x.Selector
 	}
 	return nil
 }
@@ -3234,17 +3034,19 @@ type PromoteMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of messages that this call made ready.
 	Promoted uint64 `protobuf:"varint,1,opt,name=promoted,proto3" json:"promoted,omitempty"`
-	// The `page_token` that continues the scan; empty once the whole queue has been scanned.
+	// The `page_token` that continues the scan; empty once it is complete.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Those of `sequences` that were not in the queue, in ascending order.
-	Missing       []uint64 `protobuf:"varint,3,rep,packed,name=missing,proto3" json:"missing,omitempty"`
+	// Those of `selector.sequences` that this call did not find, or that do not match the selector's other fields.
+	Missing []uint64 `protobuf:"varint,3,rep,packed,name=missing,proto3" json:"missing,omitempty"`
+	// The selected messages that this call left unchanged, with one entry per reason.
+	Skipped       []*SkippedMessages `protobuf:"bytes,4,rep,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PromoteMessagesResponse) Reset() {
 	*x = PromoteMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3256,7 +3058,7 @@ func (x *PromoteMessagesResponse) String() string {
 func (*PromoteMessagesResponse) ProtoMessage() {}
 
 func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3269,7 +3071,7 @@ func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PromoteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PromoteMessagesResponse) GetPromoted() uint64 {
@@ -3293,28 +3095,34 @@ func (x *PromoteMessagesResponse) GetMissing() []uint64 {
 	return nil
 }
 
+func (x *PromoteMessagesResponse) GetSkipped() []*SkippedMessages {
+	if x != nil {
+		return x.Skipped
+	}
+	return nil
+}
+
 type RedriveMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue to move messages out of. If it holds no dead letters, its dead-letter queue is meant instead,
-	// unless `source_queue` names another queue or only `target_queue` is set. A queue counts as holding dead
-	// letters if it is a dead-letter queue, or if its first messages include one.
+	// The queue name. If it is no dead-letter queue and its first messages include no dead letter, it is also the
+	// default of `selector.source_queue`, unless `target_queue` or `selector.failed` is set.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The maximum number of messages to move. 0 means no limit.
-	MaxMessages uint64 `protobuf:"varint,2,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
-	// Moves only messages that were dead-lettered from this queue. Empty matches all.
-	SourceQueue string `protobuf:"bytes,3,opt,name=source_queue,json=sourceQueue,proto3" json:"source_queue,omitempty"`
-	// The destination queue. Empty means each message's source queue.
+	// Default: all messages. With `failed` and no `target_queue`, the call retries the queue's failures: it ends
+	// their backoff, or moves them back from the dead-letter queue.
+	Selector *MessageSelector `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
+	// `next_page_token` from the previous response; empty for the first call.
+	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// The destination: another queue in the same namespace. Empty means each message's source queue.
 	TargetQueue string `protobuf:"bytes,4,opt,name=target_queue,json=targetQueue,proto3" json:"target_queue,omitempty"`
-	// Moves only the messages with these sequence numbers in the dead-letter queue: at most
-	// `ServerLimits.batch_items`. Empty matches all.
-	Sequences     []uint64 `protobuf:"varint,5,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
+	// The maximum number of messages that this call moves. 0 leaves that to the server.
+	MaxMessages   uint64 `protobuf:"varint,5,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RedriveMessagesRequest) Reset() {
 	*x = RedriveMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3326,7 +3134,7 @@ func (x *RedriveMessagesRequest) String() string {
 func (*RedriveMessagesRequest) ProtoMessage() {}
 
 func (x *RedriveMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3339,7 +3147,7 @@ func (x *RedriveMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveMessagesRequest.ProtoReflect.Descriptor instead.
 func (*RedriveMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RedriveMessagesRequest) GetQueue() string {
@@ -3349,16 +3157,16 @@ func (x *RedriveMessagesRequest) GetQueue() string {
 	return ""
 }
 
-func (x *RedriveMessagesRequest) GetMaxMessages() uint64 {
+func (x *RedriveMessagesRequest) GetSelector() *MessageSelector {
 	if x != nil {
-		return x.MaxMessages
+		return x.Selector
 	}
-	return 0
+	return nil
 }
 
-func (x *RedriveMessagesRequest) GetSourceQueue() string {
+func (x *RedriveMessagesRequest) GetPageToken() string {
 	if x != nil {
-		return x.SourceQueue
+		return x.PageToken
 	}
 	return ""
 }
@@ -3370,32 +3178,34 @@ func (x *RedriveMessagesRequest) GetTargetQueue() string {
 	return ""
 }
 
-func (x *RedriveMessagesRequest) GetSequences() []uint64 {
+func (x *RedriveMessagesRequest) GetMaxMessages() uint64 {
 	if x != nil {
-		return x.Sequences
+		return x.MaxMessages
 	}
-	return nil
+	return 0
 }
 
 type RedriveMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of messages moved so far.
+	// The number of messages that this call moved.
 	Moved uint64 `protobuf:"varint,1,opt,name=moved,proto3" json:"moved,omitempty"`
-	// An upper bound on the number of messages still to be moved.
-	Remaining uint64 `protobuf:"varint,2,opt,name=remaining,proto3" json:"remaining,omitempty"`
-	// The queue that the messages are moved out of. Empty if `queue` has no dead-letter queue yet.
-	DeadLetterQueue string `protobuf:"bytes,3,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
-	// The number of selected messages that stayed so far, because they were leased, scheduled, retrying or
-	// blocked, had no source queue to return to, had lost their bodies to disk damage, or because the target has
-	// a newer or unfinished message with their `id`.
-	Skipped       uint64 `protobuf:"varint,4,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	// The `page_token` that continues the scan; empty once it is complete.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Those of `selector.sequences` that this call did not find, or that do not match the selector's other fields.
+	Missing []uint64 `protobuf:"varint,3,rep,packed,name=missing,proto3" json:"missing,omitempty"`
+	// The selected messages that this call left unchanged, with one entry per reason.
+	Skipped []*SkippedMessages `protobuf:"bytes,4,rep,name=skipped,proto3" json:"skipped,omitempty"`
+	// The number of failed messages that were still in their queue, and whose backoff this call ended.
+	Promoted uint64 `protobuf:"varint,5,opt,name=promoted,proto3" json:"promoted,omitempty"`
+	// The queue that this call scanned last. Empty if that would be a dead-letter queue that does not exist yet.
+	Queue         string `protobuf:"bytes,6,opt,name=queue,proto3" json:"queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RedriveMessagesResponse) Reset() {
 	*x = RedriveMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3407,7 +3217,7 @@ func (x *RedriveMessagesResponse) String() string {
 func (*RedriveMessagesResponse) ProtoMessage() {}
 
 func (x *RedriveMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3420,7 +3230,7 @@ func (x *RedriveMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveMessagesResponse.ProtoReflect.Descriptor instead.
 func (*RedriveMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RedriveMessagesResponse) GetMoved() uint64 {
@@ -3430,23 +3240,92 @@ func (x *RedriveMessagesResponse) GetMoved() uint64 {
 	return 0
 }
 
-func (x *RedriveMessagesResponse) GetRemaining() uint64 {
+func (x *RedriveMessagesResponse) GetNextPageToken() string {
 	if x != nil {
-		return x.Remaining
-	}
-	return 0
-}
-
-func (x *RedriveMessagesResponse) GetDeadLetterQueue() string {
-	if x != nil {
-		return x.DeadLetterQueue
+		return x.NextPageToken
 	}
 	return ""
 }
 
-func (x *RedriveMessagesResponse) GetSkipped() uint64 {
+func (x *RedriveMessagesResponse) GetMissing() []uint64 {
+	if x != nil {
+		return x.Missing
+	}
+	return nil
+}
+
+func (x *RedriveMessagesResponse) GetSkipped() []*SkippedMessages {
 	if x != nil {
 		return x.Skipped
+	}
+	return nil
+}
+
+func (x *RedriveMessagesResponse) GetPromoted() uint64 {
+	if x != nil {
+		return x.Promoted
+	}
+	return 0
+}
+
+func (x *RedriveMessagesResponse) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+// The selected messages that a call left unchanged for one reason.
+type SkippedMessages struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Why they were skipped.
+	Reason SkipReason `protobuf:"varint,1,opt,name=reason,proto3,enum=bbq.v1.SkipReason" json:"reason,omitempty"`
+	// Their number.
+	Count         uint64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SkippedMessages) Reset() {
+	*x = SkippedMessages{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SkippedMessages) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SkippedMessages) ProtoMessage() {}
+
+func (x *SkippedMessages) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SkippedMessages.ProtoReflect.Descriptor instead.
+func (*SkippedMessages) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *SkippedMessages) GetReason() SkipReason {
+	if x != nil {
+		return x.Reason
+	}
+	return SkipReason_SKIP_REASON_UNSPECIFIED
+}
+
+func (x *SkippedMessages) GetCount() uint64 {
+	if x != nil {
+		return x.Count
 	}
 	return 0
 }
@@ -3466,7 +3345,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3478,7 +3357,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3491,7 +3370,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Topic) GetName() string {
@@ -3531,7 +3410,7 @@ type Binding struct {
 
 func (x *Binding) Reset() {
 	*x = Binding{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3543,7 +3422,7 @@ func (x *Binding) String() string {
 func (*Binding) ProtoMessage() {}
 
 func (x *Binding) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3556,7 +3435,7 @@ func (x *Binding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Binding.ProtoReflect.Descriptor instead.
 func (*Binding) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Binding) GetQueue() string {
@@ -3590,7 +3469,7 @@ type CreateTopicRequest struct {
 
 func (x *CreateTopicRequest) Reset() {
 	*x = CreateTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3602,7 +3481,7 @@ func (x *CreateTopicRequest) String() string {
 func (*CreateTopicRequest) ProtoMessage() {}
 
 func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3615,7 +3494,7 @@ func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicRequest.ProtoReflect.Descriptor instead.
 func (*CreateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *CreateTopicRequest) GetName() string {
@@ -3635,7 +3514,7 @@ type CreateTopicResponse struct {
 
 func (x *CreateTopicResponse) Reset() {
 	*x = CreateTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3647,7 +3526,7 @@ func (x *CreateTopicResponse) String() string {
 func (*CreateTopicResponse) ProtoMessage() {}
 
 func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3660,7 +3539,7 @@ func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicResponse.ProtoReflect.Descriptor instead.
 func (*CreateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *CreateTopicResponse) GetTopic() *Topic {
@@ -3682,7 +3561,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3694,7 +3573,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3707,7 +3586,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ListTopicsRequest) GetPageSize() uint32 {
@@ -3736,7 +3615,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3748,7 +3627,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3761,7 +3640,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -3788,7 +3667,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3800,7 +3679,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3813,7 +3692,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -3831,7 +3710,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3843,7 +3722,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3856,7 +3735,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
 }
 
 type CreateBindingRequest struct {
@@ -3871,7 +3750,7 @@ type CreateBindingRequest struct {
 
 func (x *CreateBindingRequest) Reset() {
 	*x = CreateBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3883,7 +3762,7 @@ func (x *CreateBindingRequest) String() string {
 func (*CreateBindingRequest) ProtoMessage() {}
 
 func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3896,7 +3775,7 @@ func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingRequest.ProtoReflect.Descriptor instead.
 func (*CreateBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *CreateBindingRequest) GetTopic() string {
@@ -3921,7 +3800,7 @@ type CreateBindingResponse struct {
 
 func (x *CreateBindingResponse) Reset() {
 	*x = CreateBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3933,7 +3812,7 @@ func (x *CreateBindingResponse) String() string {
 func (*CreateBindingResponse) ProtoMessage() {}
 
 func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3946,7 +3825,7 @@ func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingResponse.ProtoReflect.Descriptor instead.
 func (*CreateBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
 }
 
 type DeleteBindingRequest struct {
@@ -3961,7 +3840,7 @@ type DeleteBindingRequest struct {
 
 func (x *DeleteBindingRequest) Reset() {
 	*x = DeleteBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3973,7 +3852,7 @@ func (x *DeleteBindingRequest) String() string {
 func (*DeleteBindingRequest) ProtoMessage() {}
 
 func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3986,7 +3865,7 @@ func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingRequest.ProtoReflect.Descriptor instead.
 func (*DeleteBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *DeleteBindingRequest) GetTopic() string {
@@ -4011,7 +3890,7 @@ type DeleteBindingResponse struct {
 
 func (x *DeleteBindingResponse) Reset() {
 	*x = DeleteBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4023,7 +3902,7 @@ func (x *DeleteBindingResponse) String() string {
 func (*DeleteBindingResponse) ProtoMessage() {}
 
 func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4036,7 +3915,7 @@ func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingResponse.ProtoReflect.Descriptor instead.
 func (*DeleteBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
 }
 
 // The configuration of a schedule.
@@ -4070,7 +3949,7 @@ type ScheduleSpec struct {
 
 func (x *ScheduleSpec) Reset() {
 	*x = ScheduleSpec{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4082,7 +3961,7 @@ func (x *ScheduleSpec) String() string {
 func (*ScheduleSpec) ProtoMessage() {}
 
 func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4095,7 +3974,7 @@ func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleSpec.ProtoReflect.Descriptor instead.
 func (*ScheduleSpec) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ScheduleSpec) GetCron() string {
@@ -4178,7 +4057,7 @@ type Schedule struct {
 
 func (x *Schedule) Reset() {
 	*x = Schedule{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4190,7 +4069,7 @@ func (x *Schedule) String() string {
 func (*Schedule) ProtoMessage() {}
 
 func (x *Schedule) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4203,7 +4082,7 @@ func (x *Schedule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Schedule.ProtoReflect.Descriptor instead.
 func (*Schedule) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Schedule) GetName() string {
@@ -4290,7 +4169,7 @@ type CreateScheduleRequest struct {
 
 func (x *CreateScheduleRequest) Reset() {
 	*x = CreateScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4302,7 +4181,7 @@ func (x *CreateScheduleRequest) String() string {
 func (*CreateScheduleRequest) ProtoMessage() {}
 
 func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4315,7 +4194,7 @@ func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateScheduleRequest.ProtoReflect.Descriptor instead.
 func (*CreateScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *CreateScheduleRequest) GetName() string {
@@ -4349,7 +4228,7 @@ type CreateScheduleResponse struct {
 
 func (x *CreateScheduleResponse) Reset() {
 	*x = CreateScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4361,7 +4240,7 @@ func (x *CreateScheduleResponse) String() string {
 func (*CreateScheduleResponse) ProtoMessage() {}
 
 func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4374,7 +4253,7 @@ func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateScheduleResponse.ProtoReflect.Descriptor instead.
 func (*CreateScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *CreateScheduleResponse) GetSchedule() *Schedule {
@@ -4394,7 +4273,7 @@ type GetScheduleRequest struct {
 
 func (x *GetScheduleRequest) Reset() {
 	*x = GetScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4406,7 +4285,7 @@ func (x *GetScheduleRequest) String() string {
 func (*GetScheduleRequest) ProtoMessage() {}
 
 func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4419,7 +4298,7 @@ func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetScheduleRequest.ProtoReflect.Descriptor instead.
 func (*GetScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *GetScheduleRequest) GetName() string {
@@ -4439,7 +4318,7 @@ type GetScheduleResponse struct {
 
 func (x *GetScheduleResponse) Reset() {
 	*x = GetScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4451,7 +4330,7 @@ func (x *GetScheduleResponse) String() string {
 func (*GetScheduleResponse) ProtoMessage() {}
 
 func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4464,7 +4343,7 @@ func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetScheduleResponse.ProtoReflect.Descriptor instead.
 func (*GetScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *GetScheduleResponse) GetSchedule() *Schedule {
@@ -4488,7 +4367,7 @@ type ListSchedulesRequest struct {
 
 func (x *ListSchedulesRequest) Reset() {
 	*x = ListSchedulesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4500,7 +4379,7 @@ func (x *ListSchedulesRequest) String() string {
 func (*ListSchedulesRequest) ProtoMessage() {}
 
 func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4513,7 +4392,7 @@ func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSchedulesRequest.ProtoReflect.Descriptor instead.
 func (*ListSchedulesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListSchedulesRequest) GetPageSize() uint32 {
@@ -4549,7 +4428,7 @@ type ListSchedulesResponse struct {
 
 func (x *ListSchedulesResponse) Reset() {
 	*x = ListSchedulesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4561,7 +4440,7 @@ func (x *ListSchedulesResponse) String() string {
 func (*ListSchedulesResponse) ProtoMessage() {}
 
 func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4574,7 +4453,7 @@ func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSchedulesResponse.ProtoReflect.Descriptor instead.
 func (*ListSchedulesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ListSchedulesResponse) GetSchedules() []*Schedule {
@@ -4607,7 +4486,7 @@ type UpdateScheduleRequest struct {
 
 func (x *UpdateScheduleRequest) Reset() {
 	*x = UpdateScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4619,7 +4498,7 @@ func (x *UpdateScheduleRequest) String() string {
 func (*UpdateScheduleRequest) ProtoMessage() {}
 
 func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4632,7 +4511,7 @@ func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateScheduleRequest.ProtoReflect.Descriptor instead.
 func (*UpdateScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *UpdateScheduleRequest) GetName() string {
@@ -4673,7 +4552,7 @@ type UpdateScheduleResponse struct {
 
 func (x *UpdateScheduleResponse) Reset() {
 	*x = UpdateScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4685,7 +4564,7 @@ func (x *UpdateScheduleResponse) String() string {
 func (*UpdateScheduleResponse) ProtoMessage() {}
 
 func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4698,7 +4577,7 @@ func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateScheduleResponse.ProtoReflect.Descriptor instead.
 func (*UpdateScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *UpdateScheduleResponse) GetSchedule() *Schedule {
@@ -4718,7 +4597,7 @@ type DeleteScheduleRequest struct {
 
 func (x *DeleteScheduleRequest) Reset() {
 	*x = DeleteScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4730,7 +4609,7 @@ func (x *DeleteScheduleRequest) String() string {
 func (*DeleteScheduleRequest) ProtoMessage() {}
 
 func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4743,7 +4622,7 @@ func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteScheduleRequest.ProtoReflect.Descriptor instead.
 func (*DeleteScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *DeleteScheduleRequest) GetName() string {
@@ -4761,7 +4640,7 @@ type DeleteScheduleResponse struct {
 
 func (x *DeleteScheduleResponse) Reset() {
 	*x = DeleteScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4773,7 +4652,7 @@ func (x *DeleteScheduleResponse) String() string {
 func (*DeleteScheduleResponse) ProtoMessage() {}
 
 func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4786,7 +4665,7 @@ func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteScheduleResponse.ProtoReflect.Descriptor instead.
 func (*DeleteScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
 }
 
 type RunScheduleRequest struct {
@@ -4799,7 +4678,7 @@ type RunScheduleRequest struct {
 
 func (x *RunScheduleRequest) Reset() {
 	*x = RunScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4811,7 +4690,7 @@ func (x *RunScheduleRequest) String() string {
 func (*RunScheduleRequest) ProtoMessage() {}
 
 func (x *RunScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4824,7 +4703,7 @@ func (x *RunScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunScheduleRequest.ProtoReflect.Descriptor instead.
 func (*RunScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *RunScheduleRequest) GetName() string {
@@ -4847,7 +4726,7 @@ type RunScheduleResponse struct {
 
 func (x *RunScheduleResponse) Reset() {
 	*x = RunScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4859,7 +4738,7 @@ func (x *RunScheduleResponse) String() string {
 func (*RunScheduleResponse) ProtoMessage() {}
 
 func (x *RunScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4872,7 +4751,7 @@ func (x *RunScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunScheduleResponse.ProtoReflect.Descriptor instead.
 func (*RunScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *RunScheduleResponse) GetSequence() uint64 {
@@ -4899,7 +4778,7 @@ type GetStatsHistoryRequest struct {
 
 func (x *GetStatsHistoryRequest) Reset() {
 	*x = GetStatsHistoryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4911,7 +4790,7 @@ func (x *GetStatsHistoryRequest) String() string {
 func (*GetStatsHistoryRequest) ProtoMessage() {}
 
 func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4924,7 +4803,7 @@ func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatsHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetStatsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *GetStatsHistoryRequest) GetQueue() string {
@@ -4949,7 +4828,7 @@ type GetStatsHistoryResponse struct {
 
 func (x *GetStatsHistoryResponse) Reset() {
 	*x = GetStatsHistoryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4961,7 +4840,7 @@ func (x *GetStatsHistoryResponse) String() string {
 func (*GetStatsHistoryResponse) ProtoMessage() {}
 
 func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4974,7 +4853,7 @@ func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatsHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetStatsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *GetStatsHistoryResponse) GetIntervals() []*StatsInterval {
@@ -5017,7 +4896,7 @@ type StatsInterval struct {
 
 func (x *StatsInterval) Reset() {
 	*x = StatsInterval{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5029,7 +4908,7 @@ func (x *StatsInterval) String() string {
 func (*StatsInterval) ProtoMessage() {}
 
 func (x *StatsInterval) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5042,7 +4921,7 @@ func (x *StatsInterval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsInterval.ProtoReflect.Descriptor instead.
 func (*StatsInterval) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *StatsInterval) GetStart() *timestamppb.Timestamp {
@@ -5094,7 +4973,7 @@ type WatchStatsRequest struct {
 
 func (x *WatchStatsRequest) Reset() {
 	*x = WatchStatsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5106,7 +4985,7 @@ func (x *WatchStatsRequest) String() string {
 func (*WatchStatsRequest) ProtoMessage() {}
 
 func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5119,7 +4998,7 @@ func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsRequest.ProtoReflect.Descriptor instead.
 func (*WatchStatsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *WatchStatsRequest) GetQueue() string {
@@ -5157,7 +5036,7 @@ type WatchStatsResponse struct {
 
 func (x *WatchStatsResponse) Reset() {
 	*x = WatchStatsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5169,7 +5048,7 @@ func (x *WatchStatsResponse) String() string {
 func (*WatchStatsResponse) ProtoMessage() {}
 
 func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5182,7 +5061,7 @@ func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsResponse.ProtoReflect.Descriptor instead.
 func (*WatchStatsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *WatchStatsResponse) GetAt() *timestamppb.Timestamp {
@@ -5228,7 +5107,7 @@ type QueueReport struct {
 
 func (x *QueueReport) Reset() {
 	*x = QueueReport{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5240,7 +5119,7 @@ func (x *QueueReport) String() string {
 func (*QueueReport) ProtoMessage() {}
 
 func (x *QueueReport) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5253,7 +5132,7 @@ func (x *QueueReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueReport.ProtoReflect.Descriptor instead.
 func (*QueueReport) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *QueueReport) GetQueue() string {
@@ -5311,7 +5190,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5323,7 +5202,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5336,7 +5215,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *Grant) GetPermission() Permission {
@@ -5378,7 +5257,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5390,7 +5269,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5403,7 +5282,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *Token) GetId() string {
@@ -5474,7 +5353,7 @@ type SqsAccess struct {
 
 func (x *SqsAccess) Reset() {
 	*x = SqsAccess{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5486,7 +5365,7 @@ func (x *SqsAccess) String() string {
 func (*SqsAccess) ProtoMessage() {}
 
 func (x *SqsAccess) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5499,7 +5378,7 @@ func (x *SqsAccess) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqsAccess.ProtoReflect.Descriptor instead.
 func (*SqsAccess) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *SqsAccess) GetNamespace() string {
@@ -5530,7 +5409,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5542,7 +5421,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5555,7 +5434,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *CreateTokenRequest) GetName() string {
@@ -5608,7 +5487,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5620,7 +5499,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5633,7 +5512,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *CreateTokenResponse) GetToken() *Token {
@@ -5669,7 +5548,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5681,7 +5560,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5694,7 +5573,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *ListTokensRequest) GetPageSize() uint32 {
@@ -5723,7 +5602,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5735,7 +5614,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5748,7 +5627,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *ListTokensResponse) GetTokens() []*Token {
@@ -5777,7 +5656,7 @@ type RotateTokenRequest struct {
 
 func (x *RotateTokenRequest) Reset() {
 	*x = RotateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5789,7 +5668,7 @@ func (x *RotateTokenRequest) String() string {
 func (*RotateTokenRequest) ProtoMessage() {}
 
 func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5802,7 +5681,7 @@ func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenRequest.ProtoReflect.Descriptor instead.
 func (*RotateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *RotateTokenRequest) GetId() string {
@@ -5833,7 +5712,7 @@ type RotateTokenResponse struct {
 
 func (x *RotateTokenResponse) Reset() {
 	*x = RotateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5845,7 +5724,7 @@ func (x *RotateTokenResponse) String() string {
 func (*RotateTokenResponse) ProtoMessage() {}
 
 func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5858,7 +5737,7 @@ func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenResponse.ProtoReflect.Descriptor instead.
 func (*RotateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *RotateTokenResponse) GetToken() *Token {
@@ -5892,7 +5771,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5904,7 +5783,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5917,7 +5796,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -5937,7 +5816,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5949,7 +5828,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5962,7 +5841,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *RevokeTokenResponse) GetSchedules() []string {
@@ -5980,7 +5859,7 @@ type CreateWebLoginRequest struct {
 
 func (x *CreateWebLoginRequest) Reset() {
 	*x = CreateWebLoginRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5992,7 +5871,7 @@ func (x *CreateWebLoginRequest) String() string {
 func (*CreateWebLoginRequest) ProtoMessage() {}
 
 func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6005,7 +5884,7 @@ func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateWebLoginRequest.ProtoReflect.Descriptor instead.
 func (*CreateWebLoginRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{89}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
 }
 
 type CreateWebLoginResponse struct {
@@ -6026,7 +5905,7 @@ type CreateWebLoginResponse struct {
 
 func (x *CreateWebLoginResponse) Reset() {
 	*x = CreateWebLoginResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6038,7 +5917,7 @@ func (x *CreateWebLoginResponse) String() string {
 func (*CreateWebLoginResponse) ProtoMessage() {}
 
 func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6051,7 +5930,7 @@ func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateWebLoginResponse.ProtoReflect.Descriptor instead.
 func (*CreateWebLoginResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{90}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *CreateWebLoginResponse) GetUrl() string {
@@ -6090,7 +5969,7 @@ type BackupRequest struct {
 
 func (x *BackupRequest) Reset() {
 	*x = BackupRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[91]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6102,7 +5981,7 @@ func (x *BackupRequest) String() string {
 func (*BackupRequest) ProtoMessage() {}
 
 func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[91]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6115,7 +5994,7 @@ func (x *BackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
 func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{91}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
 }
 
 type BackupResponse struct {
@@ -6130,7 +6009,7 @@ type BackupResponse struct {
 
 func (x *BackupResponse) Reset() {
 	*x = BackupResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[92]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6142,7 +6021,7 @@ func (x *BackupResponse) String() string {
 func (*BackupResponse) ProtoMessage() {}
 
 func (x *BackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[92]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6155,7 +6034,7 @@ func (x *BackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupResponse.ProtoReflect.Descriptor instead.
 func (*BackupResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{92}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *BackupResponse) GetData() []byte {
@@ -6236,26 +6115,35 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x11PurgeQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\",\n" +
 	"\x12PurgeQueueResponse\x12\x16\n" +
-	"\x06purged\x18\x01 \x01(\x04R\x06purged\"\x9f\x02\n" +
-	"\x13PeekMessagesRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12*\n" +
-	"\x05state\x18\x02 \x01(\x0e2\x14.bbq.v1.MessageStateR\x05state\x12\x1b\n" +
-	"\tpage_size\x18\x03 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\x06purged\x18\x01 \x01(\x04R\x06purged\"\xe5\x02\n" +
+	"\x0fMessageSelector\x12\x1c\n" +
+	"\tsequences\x18\x01 \x03(\x04R\tsequences\x12*\n" +
+	"\x05state\x18\x02 \x01(\x0e2\x14.bbq.v1.MessageStateR\x05state\x12G\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageToken\x12K\n" +
-	"\n" +
-	"attributes\x18\x05 \x03(\v2+.bbq.v1.PeekMessagesRequest.AttributesEntryR\n" +
-	"attributes\x1a=\n" +
+	"attributes\x18\x03 \x03(\v2'.bbq.v1.MessageSelector.AttributesEntryR\n" +
+	"attributes\x12\x12\n" +
+	"\x04kind\x18\x04 \x01(\tR\x04kind\x12\x19\n" +
+	"\bgroup_id\x18\x05 \x01(\tR\agroupId\x12\x16\n" +
+	"\x06search\x18\x06 \x01(\tR\x06search\x12!\n" +
+	"\fsource_queue\x18\a \x01(\tR\vsourceQueue\x12\x16\n" +
+	"\x06failed\x18\b \x01(\bR\x06failed\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"q\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x9c\x01\n" +
+	"\x13PeekMessagesRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x123\n" +
+	"\bselector\x18\x02 \x01(\v2\x17.bbq.v1.MessageSelectorR\bselector\x12\x1b\n" +
+	"\tpage_size\x18\x03 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\"\x87\x01\n" +
 	"\x14PeekMessagesResponse\x121\n" +
 	"\bmessages\x18\x01 \x03(\v2\x15.bbq.v1.PeekedMessageR\bmessages\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xfb\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x14\n" +
+	"\x05queue\x18\x03 \x01(\tR\x05queue\"\xfd\x02\n" +
 	"\rPeekedMessage\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12*\n" +
-	"\x05state\x18\x02 \x01(\x0e2\x14.bbq.v1.MessageStateR\x05state\x12\x18\n" +
-	"\aattempt\x18\x03 \x01(\rR\aattempt\x12=\n" +
+	"\x05state\x18\x02 \x01(\x0e2\x14.bbq.v1.MessageStateR\x05state\x12\x1a\n" +
+	"\battempts\x18\x03 \x01(\rR\battempts\x12=\n" +
 	"\fpublished_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\vpublishedAt\x12)\n" +
 	"\amessage\x18\x05 \x01(\v2\x0f.bbq.v1.MessageR\amessage\x122\n" +
 	"\flast_failure\x18\x06 \x01(\v2\x0f.bbq.v1.FailureR\vlastFailure\x123\n" +
@@ -6324,14 +6212,10 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\fleased_bytes\x18\t \x01(\x04R\vleasedBytes\x12\x1c\n" +
 	"\tsequences\x18\n" +
 	" \x03(\x04R\tsequences\x12\x1c\n" +
-	"\tthrottled\x18\v \x01(\bR\tthrottled\"V\n" +
-	"\rFailureFilter\x12\x19\n" +
-	"\bgroup_id\x18\x01 \x01(\tR\agroupId\x12\x16\n" +
-	"\x06search\x18\x02 \x01(\tR\x06search\x12\x12\n" +
-	"\x04kind\x18\x03 \x01(\tR\x04kind\"y\n" +
+	"\tthrottled\x18\v \x01(\bR\tthrottled\"\x7f\n" +
 	"\x13ListFailuresRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12-\n" +
-	"\x06filter\x18\x02 \x01(\v2\x15.bbq.v1.FailureFilterR\x06filter\x12\x1d\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x123\n" +
+	"\bselector\x18\x02 \x01(\v2\x17.bbq.v1.MessageSelectorR\bselector\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"\x98\x01\n" +
 	"\x14ListFailuresResponse\x12,\n" +
@@ -6354,24 +6238,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\vbody_prefix\x18\a \x01(\fR\n" +
 	"bodyPrefix\x12\x0e\n" +
 	"\x02id\x18\b \x01(\tR\x02id\x12\x12\n" +
-	"\x04kind\x18\t \x01(\tR\x04kind\"z\n" +
-	"\x14RetryFailuresRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12-\n" +
-	"\x06filter\x18\x02 \x01(\v2\x15.bbq.v1.FailureFilterR\x06filter\x12\x1d\n" +
-	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"w\n" +
-	"\x15RetryFailuresResponse\x12\x1a\n" +
-	"\bpromoted\x18\x01 \x01(\x04R\bpromoted\x12\x1a\n" +
-	"\bredriven\x18\x02 \x01(\x04R\bredriven\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"{\n" +
-	"\x15DeleteFailuresRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12-\n" +
-	"\x06filter\x18\x02 \x01(\v2\x15.bbq.v1.FailureFilterR\x06filter\x12\x1d\n" +
-	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"Z\n" +
-	"\x16DeleteFailuresResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x90\x02\n" +
+	"\x04kind\x18\t \x01(\tR\x04kind\"\x90\x02\n" +
 	"\x16ExplainDeliveryRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x14\n" +
@@ -6387,46 +6254,43 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x17ExplainDeliveryResponse\x12<\n" +
 	"\x0eblocked_reason\x18\x01 \x01(\x0e2\x15.bbq.v1.BlockedReasonR\rblockedReason\x12 \n" +
 	"\vexplanation\x18\x02 \x01(\tR\vexplanation\x12\x16\n" +
-	"\x06advice\x18\x03 \x01(\tR\x06advice\"\xc1\x01\n" +
-	"\rMessageFilter\x12*\n" +
-	"\x05state\x18\x01 \x01(\x0e2\x14.bbq.v1.MessageStateR\x05state\x12E\n" +
-	"\n" +
-	"attributes\x18\x02 \x03(\v2%.bbq.v1.MessageFilter.AttributesEntryR\n" +
-	"attributes\x1a=\n" +
-	"\x0fAttributesEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x99\x01\n" +
+	"\x06advice\x18\x03 \x01(\tR\x06advice\"\x81\x01\n" +
 	"\x15DeleteMessagesRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1c\n" +
-	"\tsequences\x18\x02 \x03(\x04R\tsequences\x12-\n" +
-	"\x06filter\x18\x03 \x01(\v2\x15.bbq.v1.MessageFilterR\x06filter\x12\x1d\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x123\n" +
+	"\bselector\x18\x02 \x01(\v2\x17.bbq.v1.MessageSelectorR\bselector\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageToken\"t\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"t\n" +
 	"\x16DeleteMessagesResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x18\n" +
-	"\amissing\x18\x03 \x03(\x04R\amissing\"\x9a\x01\n" +
+	"\amissing\x18\x03 \x03(\x04R\amissing\"\x82\x01\n" +
 	"\x16PromoteMessagesRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1c\n" +
-	"\tsequences\x18\x02 \x03(\x04R\tsequences\x12-\n" +
-	"\x06filter\x18\x03 \x01(\v2\x15.bbq.v1.MessageFilterR\x06filter\x12\x1d\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x123\n" +
+	"\bselector\x18\x02 \x01(\v2\x17.bbq.v1.MessageSelectorR\bselector\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageToken\"w\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"\xaa\x01\n" +
 	"\x17PromoteMessagesResponse\x12\x1a\n" +
 	"\bpromoted\x18\x01 \x01(\x04R\bpromoted\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x18\n" +
-	"\amissing\x18\x03 \x03(\x04R\amissing\"\xb5\x01\n" +
+	"\amissing\x18\x03 \x03(\x04R\amissing\x121\n" +
+	"\askipped\x18\x04 \x03(\v2\x17.bbq.v1.SkippedMessagesR\askipped\"\xc8\x01\n" +
 	"\x16RedriveMessagesRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12!\n" +
-	"\fmax_messages\x18\x02 \x01(\x04R\vmaxMessages\x12!\n" +
-	"\fsource_queue\x18\x03 \x01(\tR\vsourceQueue\x12!\n" +
-	"\ftarget_queue\x18\x04 \x01(\tR\vtargetQueue\x12\x1c\n" +
-	"\tsequences\x18\x05 \x03(\x04R\tsequences\"\x93\x01\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x123\n" +
+	"\bselector\x18\x02 \x01(\v2\x17.bbq.v1.MessageSelectorR\bselector\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\x12!\n" +
+	"\ftarget_queue\x18\x04 \x01(\tR\vtargetQueue\x12!\n" +
+	"\fmax_messages\x18\x05 \x01(\x04R\vmaxMessages\"\xd6\x01\n" +
 	"\x17RedriveMessagesResponse\x12\x14\n" +
-	"\x05moved\x18\x01 \x01(\x04R\x05moved\x12\x1c\n" +
-	"\tremaining\x18\x02 \x01(\x04R\tremaining\x12*\n" +
-	"\x11dead_letter_queue\x18\x03 \x01(\tR\x0fdeadLetterQueue\x12\x18\n" +
-	"\askipped\x18\x04 \x01(\x04R\askipped\"\x83\x01\n" +
+	"\x05moved\x18\x01 \x01(\x04R\x05moved\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x18\n" +
+	"\amissing\x18\x03 \x03(\x04R\amissing\x121\n" +
+	"\askipped\x18\x04 \x03(\v2\x17.bbq.v1.SkippedMessagesR\askipped\x12\x1a\n" +
+	"\bpromoted\x18\x05 \x01(\x04R\bpromoted\x12\x14\n" +
+	"\x05queue\x18\x06 \x01(\tR\x05queue\"S\n" +
+	"\x0fSkippedMessages\x12*\n" +
+	"\x06reason\x18\x01 \x01(\x0e2\x12.bbq.v1.SkipReasonR\x06reason\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\x04R\x05count\"\x83\x01\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
 	"\bbindings\x18\x02 \x03(\v2\x0f.bbq.v1.BindingR\bbindings\x129\n" +
@@ -6640,7 +6504,16 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x19BLOCKED_REASON_LOOK_AHEAD\x10\x14\x12#\n" +
 	"\x1fBLOCKED_REASON_WORKER_THROTTLED\x10\x15\x12\x1b\n" +
 	"\x17BLOCKED_REASON_CRASHING\x10\x16\x12\x1a\n" +
-	"\x16BLOCKED_REASON_DROPPED\x10\x17*b\n" +
+	"\x16BLOCKED_REASON_DROPPED\x10\x17*\xd3\x01\n" +
+	"\n" +
+	"SkipReason\x12\x1b\n" +
+	"\x17SKIP_REASON_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12SKIP_REASON_LEASED\x10\x01\x12\x1b\n" +
+	"\x17SKIP_REASON_NOT_DELAYED\x10\x02\x12\x1b\n" +
+	"\x17SKIP_REASON_ID_CONFLICT\x10\x03\x12\x19\n" +
+	"\x15SKIP_REASON_NO_SOURCE\x10\x04\x12\x1e\n" +
+	"\x1aSKIP_REASON_SOURCE_DELETED\x10\x05\x12\x1b\n" +
+	"\x17SKIP_REASON_DISK_DAMAGE\x10\x06*b\n" +
 	"\fMissedPolicy\x12\x1d\n" +
 	"\x19MISSED_POLICY_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17MISSED_POLICY_FIRE_ONCE\x10\x01\x12\x16\n" +
@@ -6651,7 +6524,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x12PERMISSION_PUBLISH\x10\x01\x12\x16\n" +
 	"\x12PERMISSION_CONSUME\x10\x02\x12\x15\n" +
 	"\x11PERMISSION_MANAGE\x10\x03\x12\x14\n" +
-	"\x10PERMISSION_ADMIN\x10\x042\xd6\x16\n" +
+	"\x10PERMISSION_ADMIN\x10\x042\xb5\x15\n" +
 	"\fAdminService\x12E\n" +
 	"\tGetServer\x12\x18.bbq.v1.GetServerRequest\x1a\x19.bbq.v1.GetServerResponse\"\x03\x90\x02\x01\x12K\n" +
 	"\vCreateQueue\x12\x1a.bbq.v1.CreateQueueRequest\x1a\x1b.bbq.v1.CreateQueueResponse\"\x03\x90\x02\x02\x12B\n" +
@@ -6667,13 +6540,11 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"ListLeases\x12\x19.bbq.v1.ListLeasesRequest\x1a\x1a.bbq.v1.ListLeasesResponse\"\x03\x90\x02\x01\x12N\n" +
 	"\fListOutcomes\x12\x1b.bbq.v1.ListOutcomesRequest\x1a\x1c.bbq.v1.ListOutcomesResponse\"\x03\x90\x02\x01\x12Q\n" +
 	"\rListConsumers\x12\x1c.bbq.v1.ListConsumersRequest\x1a\x1d.bbq.v1.ListConsumersResponse\"\x03\x90\x02\x01\x12N\n" +
-	"\fListFailures\x12\x1b.bbq.v1.ListFailuresRequest\x1a\x1c.bbq.v1.ListFailuresResponse\"\x03\x90\x02\x01\x12L\n" +
-	"\rRetryFailures\x12\x1c.bbq.v1.RetryFailuresRequest\x1a\x1d.bbq.v1.RetryFailuresResponse\x12O\n" +
-	"\x0eDeleteFailures\x12\x1d.bbq.v1.DeleteFailuresRequest\x1a\x1e.bbq.v1.DeleteFailuresResponse\x12W\n" +
+	"\fListFailures\x12\x1b.bbq.v1.ListFailuresRequest\x1a\x1c.bbq.v1.ListFailuresResponse\"\x03\x90\x02\x01\x12W\n" +
 	"\x0fExplainDelivery\x12\x1e.bbq.v1.ExplainDeliveryRequest\x1a\x1f.bbq.v1.ExplainDeliveryResponse\"\x03\x90\x02\x01\x12T\n" +
 	"\x0eDeleteMessages\x12\x1d.bbq.v1.DeleteMessagesRequest\x1a\x1e.bbq.v1.DeleteMessagesResponse\"\x03\x90\x02\x02\x12W\n" +
-	"\x0fPromoteMessages\x12\x1e.bbq.v1.PromoteMessagesRequest\x1a\x1f.bbq.v1.PromoteMessagesResponse\"\x03\x90\x02\x02\x12T\n" +
-	"\x0fRedriveMessages\x12\x1e.bbq.v1.RedriveMessagesRequest\x1a\x1f.bbq.v1.RedriveMessagesResponse0\x01\x12K\n" +
+	"\x0fPromoteMessages\x12\x1e.bbq.v1.PromoteMessagesRequest\x1a\x1f.bbq.v1.PromoteMessagesResponse\"\x03\x90\x02\x02\x12R\n" +
+	"\x0fRedriveMessages\x12\x1e.bbq.v1.RedriveMessagesRequest\x1a\x1f.bbq.v1.RedriveMessagesResponse\x12K\n" +
 	"\vCreateTopic\x12\x1a.bbq.v1.CreateTopicRequest\x1a\x1b.bbq.v1.CreateTopicResponse\"\x03\x90\x02\x02\x12H\n" +
 	"\n" +
 	"ListTopics\x12\x19.bbq.v1.ListTopicsRequest\x1a\x1a.bbq.v1.ListTopicsResponse\"\x03\x90\x02\x01\x12F\n" +
@@ -6710,285 +6581,278 @@ func file_bbq_v1_admin_service_proto_rawDescGZIP() []byte {
 	return file_bbq_v1_admin_service_proto_rawDescData
 }
 
-var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 100)
+var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
+var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 95)
 var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(MessageState)(0),               // 0: bbq.v1.MessageState
 	(BlockedReason)(0),              // 1: bbq.v1.BlockedReason
-	(MissedPolicy)(0),               // 2: bbq.v1.MissedPolicy
-	(Permission)(0),                 // 3: bbq.v1.Permission
-	(*GetServerRequest)(nil),        // 4: bbq.v1.GetServerRequest
-	(*GetServerResponse)(nil),       // 5: bbq.v1.GetServerResponse
-	(*ServerLimits)(nil),            // 6: bbq.v1.ServerLimits
-	(*CreateQueueRequest)(nil),      // 7: bbq.v1.CreateQueueRequest
-	(*CreateQueueResponse)(nil),     // 8: bbq.v1.CreateQueueResponse
-	(*GetQueueRequest)(nil),         // 9: bbq.v1.GetQueueRequest
-	(*GetQueueResponse)(nil),        // 10: bbq.v1.GetQueueResponse
-	(*ListQueuesRequest)(nil),       // 11: bbq.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),      // 12: bbq.v1.ListQueuesResponse
-	(*UpdateQueueRequest)(nil),      // 13: bbq.v1.UpdateQueueRequest
-	(*UpdateQueueResponse)(nil),     // 14: bbq.v1.UpdateQueueResponse
-	(*DeleteQueueRequest)(nil),      // 15: bbq.v1.DeleteQueueRequest
-	(*DeleteQueueResponse)(nil),     // 16: bbq.v1.DeleteQueueResponse
-	(*PurgeQueueRequest)(nil),       // 17: bbq.v1.PurgeQueueRequest
-	(*PurgeQueueResponse)(nil),      // 18: bbq.v1.PurgeQueueResponse
-	(*PeekMessagesRequest)(nil),     // 19: bbq.v1.PeekMessagesRequest
-	(*PeekMessagesResponse)(nil),    // 20: bbq.v1.PeekMessagesResponse
-	(*PeekedMessage)(nil),           // 21: bbq.v1.PeekedMessage
-	(*DeadLetter)(nil),              // 22: bbq.v1.DeadLetter
-	(*Failure)(nil),                 // 23: bbq.v1.Failure
-	(*ListOutcomesRequest)(nil),     // 24: bbq.v1.ListOutcomesRequest
-	(*ListOutcomesResponse)(nil),    // 25: bbq.v1.ListOutcomesResponse
-	(*ListLeasesRequest)(nil),       // 26: bbq.v1.ListLeasesRequest
-	(*ListLeasesResponse)(nil),      // 27: bbq.v1.ListLeasesResponse
-	(*Lease)(nil),                   // 28: bbq.v1.Lease
-	(*ListConsumersRequest)(nil),    // 29: bbq.v1.ListConsumersRequest
-	(*ListConsumersResponse)(nil),   // 30: bbq.v1.ListConsumersResponse
-	(*Consumer)(nil),                // 31: bbq.v1.Consumer
-	(*FailureFilter)(nil),           // 32: bbq.v1.FailureFilter
-	(*ListFailuresRequest)(nil),     // 33: bbq.v1.ListFailuresRequest
-	(*ListFailuresResponse)(nil),    // 34: bbq.v1.ListFailuresResponse
-	(*FailureGroup)(nil),            // 35: bbq.v1.FailureGroup
-	(*FailedMessage)(nil),           // 36: bbq.v1.FailedMessage
-	(*RetryFailuresRequest)(nil),    // 37: bbq.v1.RetryFailuresRequest
-	(*RetryFailuresResponse)(nil),   // 38: bbq.v1.RetryFailuresResponse
-	(*DeleteFailuresRequest)(nil),   // 39: bbq.v1.DeleteFailuresRequest
-	(*DeleteFailuresResponse)(nil),  // 40: bbq.v1.DeleteFailuresResponse
-	(*ExplainDeliveryRequest)(nil),  // 41: bbq.v1.ExplainDeliveryRequest
-	(*ExplainDeliveryResponse)(nil), // 42: bbq.v1.ExplainDeliveryResponse
-	(*MessageFilter)(nil),           // 43: bbq.v1.MessageFilter
-	(*DeleteMessagesRequest)(nil),   // 44: bbq.v1.DeleteMessagesRequest
-	(*DeleteMessagesResponse)(nil),  // 45: bbq.v1.DeleteMessagesResponse
-	(*PromoteMessagesRequest)(nil),  // 46: bbq.v1.PromoteMessagesRequest
-	(*PromoteMessagesResponse)(nil), // 47: bbq.v1.PromoteMessagesResponse
-	(*RedriveMessagesRequest)(nil),  // 48: bbq.v1.RedriveMessagesRequest
-	(*RedriveMessagesResponse)(nil), // 49: bbq.v1.RedriveMessagesResponse
-	(*Topic)(nil),                   // 50: bbq.v1.Topic
-	(*Binding)(nil),                 // 51: bbq.v1.Binding
-	(*CreateTopicRequest)(nil),      // 52: bbq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),     // 53: bbq.v1.CreateTopicResponse
-	(*ListTopicsRequest)(nil),       // 54: bbq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),      // 55: bbq.v1.ListTopicsResponse
-	(*DeleteTopicRequest)(nil),      // 56: bbq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),     // 57: bbq.v1.DeleteTopicResponse
-	(*CreateBindingRequest)(nil),    // 58: bbq.v1.CreateBindingRequest
-	(*CreateBindingResponse)(nil),   // 59: bbq.v1.CreateBindingResponse
-	(*DeleteBindingRequest)(nil),    // 60: bbq.v1.DeleteBindingRequest
-	(*DeleteBindingResponse)(nil),   // 61: bbq.v1.DeleteBindingResponse
-	(*ScheduleSpec)(nil),            // 62: bbq.v1.ScheduleSpec
-	(*Schedule)(nil),                // 63: bbq.v1.Schedule
-	(*CreateScheduleRequest)(nil),   // 64: bbq.v1.CreateScheduleRequest
-	(*CreateScheduleResponse)(nil),  // 65: bbq.v1.CreateScheduleResponse
-	(*GetScheduleRequest)(nil),      // 66: bbq.v1.GetScheduleRequest
-	(*GetScheduleResponse)(nil),     // 67: bbq.v1.GetScheduleResponse
-	(*ListSchedulesRequest)(nil),    // 68: bbq.v1.ListSchedulesRequest
-	(*ListSchedulesResponse)(nil),   // 69: bbq.v1.ListSchedulesResponse
-	(*UpdateScheduleRequest)(nil),   // 70: bbq.v1.UpdateScheduleRequest
-	(*UpdateScheduleResponse)(nil),  // 71: bbq.v1.UpdateScheduleResponse
-	(*DeleteScheduleRequest)(nil),   // 72: bbq.v1.DeleteScheduleRequest
-	(*DeleteScheduleResponse)(nil),  // 73: bbq.v1.DeleteScheduleResponse
-	(*RunScheduleRequest)(nil),      // 74: bbq.v1.RunScheduleRequest
-	(*RunScheduleResponse)(nil),     // 75: bbq.v1.RunScheduleResponse
-	(*GetStatsHistoryRequest)(nil),  // 76: bbq.v1.GetStatsHistoryRequest
-	(*GetStatsHistoryResponse)(nil), // 77: bbq.v1.GetStatsHistoryResponse
-	(*StatsInterval)(nil),           // 78: bbq.v1.StatsInterval
-	(*WatchStatsRequest)(nil),       // 79: bbq.v1.WatchStatsRequest
-	(*WatchStatsResponse)(nil),      // 80: bbq.v1.WatchStatsResponse
-	(*QueueReport)(nil),             // 81: bbq.v1.QueueReport
-	(*Grant)(nil),                   // 82: bbq.v1.Grant
-	(*Token)(nil),                   // 83: bbq.v1.Token
-	(*SqsAccess)(nil),               // 84: bbq.v1.SqsAccess
-	(*CreateTokenRequest)(nil),      // 85: bbq.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 86: bbq.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 87: bbq.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 88: bbq.v1.ListTokensResponse
-	(*RotateTokenRequest)(nil),      // 89: bbq.v1.RotateTokenRequest
-	(*RotateTokenResponse)(nil),     // 90: bbq.v1.RotateTokenResponse
-	(*RevokeTokenRequest)(nil),      // 91: bbq.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 92: bbq.v1.RevokeTokenResponse
-	(*CreateWebLoginRequest)(nil),   // 93: bbq.v1.CreateWebLoginRequest
-	(*CreateWebLoginResponse)(nil),  // 94: bbq.v1.CreateWebLoginResponse
-	(*BackupRequest)(nil),           // 95: bbq.v1.BackupRequest
-	(*BackupResponse)(nil),          // 96: bbq.v1.BackupResponse
-	nil,                             // 97: bbq.v1.CreateQueueRequest.LabelsEntry
-	nil,                             // 98: bbq.v1.UpdateQueueRequest.LabelsEntry
-	nil,                             // 99: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
-	nil,                             // 100: bbq.v1.PeekMessagesRequest.AttributesEntry
-	nil,                             // 101: bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	nil,                             // 102: bbq.v1.MessageFilter.AttributesEntry
-	nil,                             // 103: bbq.v1.Binding.AttributesEntry
-	(*QueueSettings)(nil),           // 104: bbq.v1.QueueSettings
-	(*Queue)(nil),                   // 105: bbq.v1.Queue
-	(*fieldmaskpb.FieldMask)(nil),   // 106: google.protobuf.FieldMask
-	(*timestamppb.Timestamp)(nil),   // 107: google.protobuf.Timestamp
-	(*Message)(nil),                 // 108: bbq.v1.Message
-	(*MessageStatus)(nil),           // 109: bbq.v1.MessageStatus
-	(*durationpb.Duration)(nil),     // 110: google.protobuf.Duration
-	(*QueueStats)(nil),              // 111: bbq.v1.QueueStats
+	(SkipReason)(0),                 // 2: bbq.v1.SkipReason
+	(MissedPolicy)(0),               // 3: bbq.v1.MissedPolicy
+	(Permission)(0),                 // 4: bbq.v1.Permission
+	(*GetServerRequest)(nil),        // 5: bbq.v1.GetServerRequest
+	(*GetServerResponse)(nil),       // 6: bbq.v1.GetServerResponse
+	(*ServerLimits)(nil),            // 7: bbq.v1.ServerLimits
+	(*CreateQueueRequest)(nil),      // 8: bbq.v1.CreateQueueRequest
+	(*CreateQueueResponse)(nil),     // 9: bbq.v1.CreateQueueResponse
+	(*GetQueueRequest)(nil),         // 10: bbq.v1.GetQueueRequest
+	(*GetQueueResponse)(nil),        // 11: bbq.v1.GetQueueResponse
+	(*ListQueuesRequest)(nil),       // 12: bbq.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),      // 13: bbq.v1.ListQueuesResponse
+	(*UpdateQueueRequest)(nil),      // 14: bbq.v1.UpdateQueueRequest
+	(*UpdateQueueResponse)(nil),     // 15: bbq.v1.UpdateQueueResponse
+	(*DeleteQueueRequest)(nil),      // 16: bbq.v1.DeleteQueueRequest
+	(*DeleteQueueResponse)(nil),     // 17: bbq.v1.DeleteQueueResponse
+	(*PurgeQueueRequest)(nil),       // 18: bbq.v1.PurgeQueueRequest
+	(*PurgeQueueResponse)(nil),      // 19: bbq.v1.PurgeQueueResponse
+	(*MessageSelector)(nil),         // 20: bbq.v1.MessageSelector
+	(*PeekMessagesRequest)(nil),     // 21: bbq.v1.PeekMessagesRequest
+	(*PeekMessagesResponse)(nil),    // 22: bbq.v1.PeekMessagesResponse
+	(*PeekedMessage)(nil),           // 23: bbq.v1.PeekedMessage
+	(*DeadLetter)(nil),              // 24: bbq.v1.DeadLetter
+	(*Failure)(nil),                 // 25: bbq.v1.Failure
+	(*ListOutcomesRequest)(nil),     // 26: bbq.v1.ListOutcomesRequest
+	(*ListOutcomesResponse)(nil),    // 27: bbq.v1.ListOutcomesResponse
+	(*ListLeasesRequest)(nil),       // 28: bbq.v1.ListLeasesRequest
+	(*ListLeasesResponse)(nil),      // 29: bbq.v1.ListLeasesResponse
+	(*Lease)(nil),                   // 30: bbq.v1.Lease
+	(*ListConsumersRequest)(nil),    // 31: bbq.v1.ListConsumersRequest
+	(*ListConsumersResponse)(nil),   // 32: bbq.v1.ListConsumersResponse
+	(*Consumer)(nil),                // 33: bbq.v1.Consumer
+	(*ListFailuresRequest)(nil),     // 34: bbq.v1.ListFailuresRequest
+	(*ListFailuresResponse)(nil),    // 35: bbq.v1.ListFailuresResponse
+	(*FailureGroup)(nil),            // 36: bbq.v1.FailureGroup
+	(*FailedMessage)(nil),           // 37: bbq.v1.FailedMessage
+	(*ExplainDeliveryRequest)(nil),  // 38: bbq.v1.ExplainDeliveryRequest
+	(*ExplainDeliveryResponse)(nil), // 39: bbq.v1.ExplainDeliveryResponse
+	(*DeleteMessagesRequest)(nil),   // 40: bbq.v1.DeleteMessagesRequest
+	(*DeleteMessagesResponse)(nil),  // 41: bbq.v1.DeleteMessagesResponse
+	(*PromoteMessagesRequest)(nil),  // 42: bbq.v1.PromoteMessagesRequest
+	(*PromoteMessagesResponse)(nil), // 43: bbq.v1.PromoteMessagesResponse
+	(*RedriveMessagesRequest)(nil),  // 44: bbq.v1.RedriveMessagesRequest
+	(*RedriveMessagesResponse)(nil), // 45: bbq.v1.RedriveMessagesResponse
+	(*SkippedMessages)(nil),         // 46: bbq.v1.SkippedMessages
+	(*Topic)(nil),                   // 47: bbq.v1.Topic
+	(*Binding)(nil),                 // 48: bbq.v1.Binding
+	(*CreateTopicRequest)(nil),      // 49: bbq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),     // 50: bbq.v1.CreateTopicResponse
+	(*ListTopicsRequest)(nil),       // 51: bbq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),      // 52: bbq.v1.ListTopicsResponse
+	(*DeleteTopicRequest)(nil),      // 53: bbq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),     // 54: bbq.v1.DeleteTopicResponse
+	(*CreateBindingRequest)(nil),    // 55: bbq.v1.CreateBindingRequest
+	(*CreateBindingResponse)(nil),   // 56: bbq.v1.CreateBindingResponse
+	(*DeleteBindingRequest)(nil),    // 57: bbq.v1.DeleteBindingRequest
+	(*DeleteBindingResponse)(nil),   // 58: bbq.v1.DeleteBindingResponse
+	(*ScheduleSpec)(nil),            // 59: bbq.v1.ScheduleSpec
+	(*Schedule)(nil),                // 60: bbq.v1.Schedule
+	(*CreateScheduleRequest)(nil),   // 61: bbq.v1.CreateScheduleRequest
+	(*CreateScheduleResponse)(nil),  // 62: bbq.v1.CreateScheduleResponse
+	(*GetScheduleRequest)(nil),      // 63: bbq.v1.GetScheduleRequest
+	(*GetScheduleResponse)(nil),     // 64: bbq.v1.GetScheduleResponse
+	(*ListSchedulesRequest)(nil),    // 65: bbq.v1.ListSchedulesRequest
+	(*ListSchedulesResponse)(nil),   // 66: bbq.v1.ListSchedulesResponse
+	(*UpdateScheduleRequest)(nil),   // 67: bbq.v1.UpdateScheduleRequest
+	(*UpdateScheduleResponse)(nil),  // 68: bbq.v1.UpdateScheduleResponse
+	(*DeleteScheduleRequest)(nil),   // 69: bbq.v1.DeleteScheduleRequest
+	(*DeleteScheduleResponse)(nil),  // 70: bbq.v1.DeleteScheduleResponse
+	(*RunScheduleRequest)(nil),      // 71: bbq.v1.RunScheduleRequest
+	(*RunScheduleResponse)(nil),     // 72: bbq.v1.RunScheduleResponse
+	(*GetStatsHistoryRequest)(nil),  // 73: bbq.v1.GetStatsHistoryRequest
+	(*GetStatsHistoryResponse)(nil), // 74: bbq.v1.GetStatsHistoryResponse
+	(*StatsInterval)(nil),           // 75: bbq.v1.StatsInterval
+	(*WatchStatsRequest)(nil),       // 76: bbq.v1.WatchStatsRequest
+	(*WatchStatsResponse)(nil),      // 77: bbq.v1.WatchStatsResponse
+	(*QueueReport)(nil),             // 78: bbq.v1.QueueReport
+	(*Grant)(nil),                   // 79: bbq.v1.Grant
+	(*Token)(nil),                   // 80: bbq.v1.Token
+	(*SqsAccess)(nil),               // 81: bbq.v1.SqsAccess
+	(*CreateTokenRequest)(nil),      // 82: bbq.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 83: bbq.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 84: bbq.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 85: bbq.v1.ListTokensResponse
+	(*RotateTokenRequest)(nil),      // 86: bbq.v1.RotateTokenRequest
+	(*RotateTokenResponse)(nil),     // 87: bbq.v1.RotateTokenResponse
+	(*RevokeTokenRequest)(nil),      // 88: bbq.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 89: bbq.v1.RevokeTokenResponse
+	(*CreateWebLoginRequest)(nil),   // 90: bbq.v1.CreateWebLoginRequest
+	(*CreateWebLoginResponse)(nil),  // 91: bbq.v1.CreateWebLoginResponse
+	(*BackupRequest)(nil),           // 92: bbq.v1.BackupRequest
+	(*BackupResponse)(nil),          // 93: bbq.v1.BackupResponse
+	nil,                             // 94: bbq.v1.CreateQueueRequest.LabelsEntry
+	nil,                             // 95: bbq.v1.UpdateQueueRequest.LabelsEntry
+	nil,                             // 96: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	nil,                             // 97: bbq.v1.MessageSelector.AttributesEntry
+	nil,                             // 98: bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	nil,                             // 99: bbq.v1.Binding.AttributesEntry
+	(*QueueSettings)(nil),           // 100: bbq.v1.QueueSettings
+	(*Queue)(nil),                   // 101: bbq.v1.Queue
+	(*fieldmaskpb.FieldMask)(nil),   // 102: google.protobuf.FieldMask
+	(*timestamppb.Timestamp)(nil),   // 103: google.protobuf.Timestamp
+	(*Message)(nil),                 // 104: bbq.v1.Message
+	(*MessageStatus)(nil),           // 105: bbq.v1.MessageStatus
+	(*durationpb.Duration)(nil),     // 106: google.protobuf.Duration
+	(*QueueStats)(nil),              // 107: bbq.v1.QueueStats
 }
 var file_bbq_v1_admin_service_proto_depIdxs = []int32{
-	6,   // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
-	82,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
-	104, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	97,  // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
-	105, // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
-	105, // 5: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
-	105, // 6: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
-	104, // 7: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	106, // 8: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
-	98,  // 9: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
-	99,  // 10: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
-	105, // 11: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
-	0,   // 12: bbq.v1.PeekMessagesRequest.state:type_name -> bbq.v1.MessageState
-	100, // 13: bbq.v1.PeekMessagesRequest.attributes:type_name -> bbq.v1.PeekMessagesRequest.AttributesEntry
-	21,  // 14: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
-	0,   // 15: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
-	107, // 16: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
-	108, // 17: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
-	23,  // 18: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
-	22,  // 19: bbq.v1.PeekedMessage.dead_letter:type_name -> bbq.v1.DeadLetter
-	107, // 20: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
-	107, // 21: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
-	109, // 22: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
-	28,  // 23: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
-	107, // 24: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
-	107, // 25: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
-	31,  // 26: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
-	107, // 27: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
-	32,  // 28: bbq.v1.ListFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
-	35,  // 29: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
-	36,  // 30: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
-	23,  // 31: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
-	107, // 32: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
-	32,  // 33: bbq.v1.RetryFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
-	32,  // 34: bbq.v1.DeleteFailuresRequest.filter:type_name -> bbq.v1.FailureFilter
-	101, // 35: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	1,   // 36: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
-	0,   // 37: bbq.v1.MessageFilter.state:type_name -> bbq.v1.MessageState
-	102, // 38: bbq.v1.MessageFilter.attributes:type_name -> bbq.v1.MessageFilter.AttributesEntry
-	43,  // 39: bbq.v1.DeleteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
-	43,  // 40: bbq.v1.PromoteMessagesRequest.filter:type_name -> bbq.v1.MessageFilter
-	51,  // 41: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
-	107, // 42: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
-	103, // 43: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
-	50,  // 44: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
-	50,  // 45: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
-	51,  // 46: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
-	51,  // 47: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
-	108, // 48: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
-	2,   // 49: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
-	110, // 50: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
-	62,  // 51: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
-	107, // 52: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
-	107, // 53: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
-	107, // 54: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
-	107, // 55: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
-	62,  // 56: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	63,  // 57: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	63,  // 58: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	63,  // 59: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
-	62,  // 60: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	106, // 61: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
-	63,  // 62: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	78,  // 63: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
-	110, // 64: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
-	107, // 65: bbq.v1.StatsInterval.start:type_name -> google.protobuf.Timestamp
-	110, // 66: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
-	107, // 67: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
-	81,  // 68: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
-	111, // 69: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
-	3,   // 70: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
-	82,  // 71: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
-	107, // 72: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
-	107, // 73: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
-	107, // 74: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
-	84,  // 75: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
-	82,  // 76: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
-	110, // 77: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
-	84,  // 78: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
-	83,  // 79: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
-	83,  // 80: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
-	110, // 81: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
-	83,  // 82: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
-	4,   // 83: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
-	7,   // 84: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
-	9,   // 85: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
-	11,  // 86: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
-	13,  // 87: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
-	15,  // 88: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
-	17,  // 89: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
-	19,  // 90: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
-	26,  // 91: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
-	24,  // 92: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
-	29,  // 93: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
-	33,  // 94: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
-	37,  // 95: bbq.v1.AdminService.RetryFailures:input_type -> bbq.v1.RetryFailuresRequest
-	39,  // 96: bbq.v1.AdminService.DeleteFailures:input_type -> bbq.v1.DeleteFailuresRequest
-	41,  // 97: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
-	44,  // 98: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
-	46,  // 99: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
-	48,  // 100: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
-	52,  // 101: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
-	54,  // 102: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
-	56,  // 103: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
-	58,  // 104: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
-	60,  // 105: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
-	64,  // 106: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
-	66,  // 107: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
-	68,  // 108: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
-	70,  // 109: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
-	72,  // 110: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
-	74,  // 111: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
-	76,  // 112: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
-	79,  // 113: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
-	85,  // 114: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
-	87,  // 115: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
-	89,  // 116: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
-	91,  // 117: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
-	93,  // 118: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
-	95,  // 119: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
-	5,   // 120: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
-	8,   // 121: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
-	10,  // 122: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
-	12,  // 123: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
-	14,  // 124: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
-	16,  // 125: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
-	18,  // 126: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
-	20,  // 127: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
-	27,  // 128: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
-	25,  // 129: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
-	30,  // 130: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
-	34,  // 131: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
-	38,  // 132: bbq.v1.AdminService.RetryFailures:output_type -> bbq.v1.RetryFailuresResponse
-	40,  // 133: bbq.v1.AdminService.DeleteFailures:output_type -> bbq.v1.DeleteFailuresResponse
-	42,  // 134: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
-	45,  // 135: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
-	47,  // 136: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
-	49,  // 137: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
-	53,  // 138: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
-	55,  // 139: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
-	57,  // 140: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
-	59,  // 141: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
-	61,  // 142: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
-	65,  // 143: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
-	67,  // 144: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
-	69,  // 145: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
-	71,  // 146: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
-	73,  // 147: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
-	75,  // 148: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
-	77,  // 149: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
-	80,  // 150: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
-	86,  // 151: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
-	88,  // 152: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
-	90,  // 153: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
-	92,  // 154: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
-	94,  // 155: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
-	96,  // 156: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
-	120, // [120:157] is the sub-list for method output_type
-	83,  // [83:120] is the sub-list for method input_type
-	83,  // [83:83] is the sub-list for extension type_name
-	83,  // [83:83] is the sub-list for extension extendee
-	0,   // [0:83] is the sub-list for field type_name
+	7,   // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
+	79,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
+	100, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	94,  // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
+	101, // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
+	101, // 5: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
+	101, // 6: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
+	100, // 7: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	102, // 8: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
+	95,  // 9: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
+	96,  // 10: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	101, // 11: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
+	0,   // 12: bbq.v1.MessageSelector.state:type_name -> bbq.v1.MessageState
+	97,  // 13: bbq.v1.MessageSelector.attributes:type_name -> bbq.v1.MessageSelector.AttributesEntry
+	20,  // 14: bbq.v1.PeekMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	23,  // 15: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
+	0,   // 16: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
+	103, // 17: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
+	104, // 18: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
+	25,  // 19: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
+	24,  // 20: bbq.v1.PeekedMessage.dead_letter:type_name -> bbq.v1.DeadLetter
+	103, // 21: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
+	103, // 22: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
+	105, // 23: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
+	30,  // 24: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
+	103, // 25: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
+	103, // 26: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
+	33,  // 27: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
+	103, // 28: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
+	20,  // 29: bbq.v1.ListFailuresRequest.selector:type_name -> bbq.v1.MessageSelector
+	36,  // 30: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
+	37,  // 31: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
+	25,  // 32: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
+	103, // 33: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
+	98,  // 34: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	1,   // 35: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
+	20,  // 36: bbq.v1.DeleteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	20,  // 37: bbq.v1.PromoteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	46,  // 38: bbq.v1.PromoteMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
+	20,  // 39: bbq.v1.RedriveMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	46,  // 40: bbq.v1.RedriveMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
+	2,   // 41: bbq.v1.SkippedMessages.reason:type_name -> bbq.v1.SkipReason
+	48,  // 42: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
+	103, // 43: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
+	99,  // 44: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
+	47,  // 45: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
+	47,  // 46: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
+	48,  // 47: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
+	48,  // 48: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
+	104, // 49: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
+	3,   // 50: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
+	106, // 51: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
+	59,  // 52: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
+	103, // 53: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
+	103, // 54: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
+	103, // 55: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
+	103, // 56: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
+	59,  // 57: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	60,  // 58: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	60,  // 59: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	60,  // 60: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
+	59,  // 61: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	102, // 62: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
+	60,  // 63: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	75,  // 64: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
+	106, // 65: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
+	103, // 66: bbq.v1.StatsInterval.start:type_name -> google.protobuf.Timestamp
+	106, // 67: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
+	103, // 68: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
+	78,  // 69: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
+	107, // 70: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
+	4,   // 71: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
+	79,  // 72: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
+	103, // 73: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
+	103, // 74: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
+	103, // 75: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
+	81,  // 76: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
+	79,  // 77: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
+	106, // 78: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
+	81,  // 79: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
+	80,  // 80: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
+	80,  // 81: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
+	106, // 82: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
+	80,  // 83: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
+	5,   // 84: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
+	8,   // 85: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
+	10,  // 86: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
+	12,  // 87: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
+	14,  // 88: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
+	16,  // 89: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
+	18,  // 90: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
+	21,  // 91: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
+	28,  // 92: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
+	26,  // 93: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
+	31,  // 94: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
+	34,  // 95: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
+	38,  // 96: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
+	40,  // 97: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
+	42,  // 98: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
+	44,  // 99: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
+	49,  // 100: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
+	51,  // 101: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
+	53,  // 102: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
+	55,  // 103: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
+	57,  // 104: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
+	61,  // 105: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
+	63,  // 106: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
+	65,  // 107: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
+	67,  // 108: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
+	69,  // 109: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
+	71,  // 110: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
+	73,  // 111: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
+	76,  // 112: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
+	82,  // 113: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
+	84,  // 114: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
+	86,  // 115: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
+	88,  // 116: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
+	90,  // 117: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
+	92,  // 118: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
+	6,   // 119: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
+	9,   // 120: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
+	11,  // 121: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
+	13,  // 122: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
+	15,  // 123: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
+	17,  // 124: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
+	19,  // 125: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
+	22,  // 126: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
+	29,  // 127: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
+	27,  // 128: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
+	32,  // 129: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
+	35,  // 130: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
+	39,  // 131: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
+	41,  // 132: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
+	43,  // 133: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
+	45,  // 134: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
+	50,  // 135: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
+	52,  // 136: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
+	54,  // 137: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
+	56,  // 138: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
+	58,  // 139: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
+	62,  // 140: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
+	64,  // 141: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
+	66,  // 142: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
+	68,  // 143: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
+	70,  // 144: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
+	72,  // 145: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
+	74,  // 146: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
+	77,  // 147: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
+	83,  // 148: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
+	85,  // 149: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
+	87,  // 150: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
+	89,  // 151: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
+	91,  // 152: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
+	93,  // 153: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
+	119, // [119:154] is the sub-list for method output_type
+	84,  // [84:119] is the sub-list for method input_type
+	84,  // [84:84] is the sub-list for extension type_name
+	84,  // [84:84] is the sub-list for extension extendee
+	0,   // [0:84] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_admin_service_proto_init() }
@@ -7003,8 +6867,8 @@ func file_bbq_v1_admin_service_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_admin_service_proto_rawDesc), len(file_bbq_v1_admin_service_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   100,
+			NumEnums:      5,
+			NumMessages:   95,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -9,7 +9,6 @@ package bbqv1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
-	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -214,7 +213,10 @@ type ClusterNode struct {
 	// behind, and 0 if unknown.
 	ClockOffsetMs int64 `protobuf:"varint,11,opt,name=clock_offset_ms,json=clockOffsetMs,proto3" json:"clock_offset_ms,omitempty"`
 	// True if the queues' state needs more memory than the node has.
-	MemoryLow     bool `protobuf:"varint,12,opt,name=memory_low,json=memoryLow,proto3" json:"memory_low,omitempty"`
+	MemoryLow bool `protobuf:"varint,12,opt,name=memory_low,json=memoryLow,proto3" json:"memory_low,omitempty"`
+	// True if the node is one of several, and runs without the setting `cluster.peers`. After losing its data
+	// directory, it would start as a separate, empty server.
+	PeersUnset    bool `protobuf:"varint,13,opt,name=peers_unset,json=peersUnset,proto3" json:"peers_unset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -333,103 +335,11 @@ func (x *ClusterNode) GetMemoryLow() bool {
 	return false
 }
 
-type InviteNodeRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *InviteNodeRequest) Reset() {
-	*x = InviteNodeRequest{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *InviteNodeRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*InviteNodeRequest) ProtoMessage() {}
-
-func (x *InviteNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[3]
+func (x *ClusterNode) GetPeersUnset() bool {
 	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
+		return x.PeersUnset
 	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use InviteNodeRequest.ProtoReflect.Descriptor instead.
-func (*InviteNodeRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{3}
-}
-
-type InviteNodeResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The argument for `bbq serve --join`. It lets one node join and read all data, so keep it secret.
-	JoinToken string `protobuf:"bytes,1,opt,name=join_token,json=joinToken,proto3" json:"join_token,omitempty"`
-	// When the join token expires: one hour after its creation.
-	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	// The ID that is reserved for the new node.
-	Node          uint64 `protobuf:"varint,3,opt,name=node,proto3" json:"node,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *InviteNodeResponse) Reset() {
-	*x = InviteNodeResponse{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *InviteNodeResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*InviteNodeResponse) ProtoMessage() {}
-
-func (x *InviteNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use InviteNodeResponse.ProtoReflect.Descriptor instead.
-func (*InviteNodeResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *InviteNodeResponse) GetJoinToken() string {
-	if x != nil {
-		return x.JoinToken
-	}
-	return ""
-}
-
-func (x *InviteNodeResponse) GetExpiresAt() *timestamppb.Timestamp {
-	if x != nil {
-		return x.ExpiresAt
-	}
-	return nil
-}
-
-func (x *InviteNodeResponse) GetNode() uint64 {
-	if x != nil {
-		return x.Node
-	}
-	return 0
+	return false
 }
 
 type TransferLeaderRequest struct {
@@ -442,7 +352,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[5]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -454,7 +364,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[5]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -467,7 +377,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{5}
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *TransferLeaderRequest) GetNode() uint64 {
@@ -485,7 +395,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[6]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -497,7 +407,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[6]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -510,7 +420,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{6}
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{4}
 }
 
 type RemoveNodeRequest struct {
@@ -523,7 +433,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[7]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -535,7 +445,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[7]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -548,7 +458,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{7}
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RemoveNodeRequest) GetNode() uint64 {
@@ -566,7 +476,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[8]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -578,7 +488,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[8]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -591,7 +501,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{8}
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{6}
 }
 
 type RotateCaRequest struct {
@@ -604,7 +514,7 @@ type RotateCaRequest struct {
 
 func (x *RotateCaRequest) Reset() {
 	*x = RotateCaRequest{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[9]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -616,7 +526,7 @@ func (x *RotateCaRequest) String() string {
 func (*RotateCaRequest) ProtoMessage() {}
 
 func (x *RotateCaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[9]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -629,7 +539,7 @@ func (x *RotateCaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateCaRequest.ProtoReflect.Descriptor instead.
 func (*RotateCaRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{9}
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RotateCaRequest) GetFinish() bool {
@@ -649,7 +559,7 @@ type RotateCaResponse struct {
 
 func (x *RotateCaResponse) Reset() {
 	*x = RotateCaResponse{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[10]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -661,7 +571,7 @@ func (x *RotateCaResponse) String() string {
 func (*RotateCaResponse) ProtoMessage() {}
 
 func (x *RotateCaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[10]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -674,7 +584,7 @@ func (x *RotateCaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateCaResponse.ProtoReflect.Descriptor instead.
 func (*RotateCaResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{10}
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RotateCaResponse) GetCa() string {
@@ -688,13 +598,13 @@ var File_bbq_v1_cluster_service_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1cbbq/v1/cluster_service.proto\x12\x06bbq.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x13\n" +
+	"\x1cbbq/v1/cluster_service.proto\x12\x06bbq.v1\"\x13\n" +
 	"\x11GetClusterRequest\"\xbc\x01\n" +
 	"\x12GetClusterResponse\x12)\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x13.bbq.v1.ClusterNodeR\x05nodes\x12!\n" +
 	"\fcommit_index\x18\x02 \x01(\x04R\vcommitIndex\x12!\n" +
 	"\fdisk_stalled\x18\x03 \x01(\bR\vdiskStalled\x125\n" +
-	"\x17ca_rotation_in_progress\x18\x04 \x01(\bR\x14caRotationInProgress\"\x84\x03\n" +
+	"\x17ca_rotation_in_progress\x18\x04 \x01(\bR\x14caRotationInProgress\"\xa5\x03\n" +
 	"\vClusterNode\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12$\n" +
@@ -711,14 +621,9 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	" \x01(\tR\aversion\x12&\n" +
 	"\x0fclock_offset_ms\x18\v \x01(\x03R\rclockOffsetMs\x12\x1d\n" +
 	"\n" +
-	"memory_low\x18\f \x01(\bR\tmemoryLow\"\x13\n" +
-	"\x11InviteNodeRequest\"\x82\x01\n" +
-	"\x12InviteNodeResponse\x12\x1d\n" +
-	"\n" +
-	"join_token\x18\x01 \x01(\tR\tjoinToken\x129\n" +
-	"\n" +
-	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x12\n" +
-	"\x04node\x18\x03 \x01(\x04R\x04node\"+\n" +
+	"memory_low\x18\f \x01(\bR\tmemoryLow\x12\x1f\n" +
+	"\vpeers_unset\x18\r \x01(\bR\n" +
+	"peersUnset\"+\n" +
 	"\x15TransferLeaderRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\"\x18\n" +
 	"\x16TransferLeaderResponse\"'\n" +
@@ -733,12 +638,10 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\x15NODE_ROLE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10NODE_ROLE_LEADER\x10\x01\x12\x16\n" +
 	"\x12NODE_ROLE_FOLLOWER\x10\x02\x12\x15\n" +
-	"\x11NODE_ROLE_LEARNER\x10\x032\xf4\x02\n" +
+	"\x11NODE_ROLE_LEARNER\x10\x032\xaf\x02\n" +
 	"\x0eClusterService\x12H\n" +
 	"\n" +
-	"GetCluster\x12\x19.bbq.v1.GetClusterRequest\x1a\x1a.bbq.v1.GetClusterResponse\"\x03\x90\x02\x01\x12C\n" +
-	"\n" +
-	"InviteNode\x12\x19.bbq.v1.InviteNodeRequest\x1a\x1a.bbq.v1.InviteNodeResponse\x12O\n" +
+	"GetCluster\x12\x19.bbq.v1.GetClusterRequest\x1a\x1a.bbq.v1.GetClusterResponse\"\x03\x90\x02\x01\x12O\n" +
 	"\x0eTransferLeader\x12\x1d.bbq.v1.TransferLeaderRequest\x1a\x1e.bbq.v1.TransferLeaderResponse\x12C\n" +
 	"\n" +
 	"RemoveNode\x12\x19.bbq.v1.RemoveNodeRequest\x1a\x1a.bbq.v1.RemoveNodeResponse\x12=\n" +
@@ -758,41 +661,35 @@ func file_bbq_v1_cluster_service_proto_rawDescGZIP() []byte {
 }
 
 var file_bbq_v1_cluster_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_bbq_v1_cluster_service_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_bbq_v1_cluster_service_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_bbq_v1_cluster_service_proto_goTypes = []any{
 	(NodeRole)(0),                  // 0: bbq.v1.NodeRole
 	(*GetClusterRequest)(nil),      // 1: bbq.v1.GetClusterRequest
 	(*GetClusterResponse)(nil),     // 2: bbq.v1.GetClusterResponse
 	(*ClusterNode)(nil),            // 3: bbq.v1.ClusterNode
-	(*InviteNodeRequest)(nil),      // 4: bbq.v1.InviteNodeRequest
-	(*InviteNodeResponse)(nil),     // 5: bbq.v1.InviteNodeResponse
-	(*TransferLeaderRequest)(nil),  // 6: bbq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil), // 7: bbq.v1.TransferLeaderResponse
-	(*RemoveNodeRequest)(nil),      // 8: bbq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),     // 9: bbq.v1.RemoveNodeResponse
-	(*RotateCaRequest)(nil),        // 10: bbq.v1.RotateCaRequest
-	(*RotateCaResponse)(nil),       // 11: bbq.v1.RotateCaResponse
-	(*timestamppb.Timestamp)(nil),  // 12: google.protobuf.Timestamp
+	(*TransferLeaderRequest)(nil),  // 4: bbq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil), // 5: bbq.v1.TransferLeaderResponse
+	(*RemoveNodeRequest)(nil),      // 6: bbq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),     // 7: bbq.v1.RemoveNodeResponse
+	(*RotateCaRequest)(nil),        // 8: bbq.v1.RotateCaRequest
+	(*RotateCaResponse)(nil),       // 9: bbq.v1.RotateCaResponse
 }
 var file_bbq_v1_cluster_service_proto_depIdxs = []int32{
-	3,  // 0: bbq.v1.GetClusterResponse.nodes:type_name -> bbq.v1.ClusterNode
-	0,  // 1: bbq.v1.ClusterNode.role:type_name -> bbq.v1.NodeRole
-	12, // 2: bbq.v1.InviteNodeResponse.expires_at:type_name -> google.protobuf.Timestamp
-	1,  // 3: bbq.v1.ClusterService.GetCluster:input_type -> bbq.v1.GetClusterRequest
-	4,  // 4: bbq.v1.ClusterService.InviteNode:input_type -> bbq.v1.InviteNodeRequest
-	6,  // 5: bbq.v1.ClusterService.TransferLeader:input_type -> bbq.v1.TransferLeaderRequest
-	8,  // 6: bbq.v1.ClusterService.RemoveNode:input_type -> bbq.v1.RemoveNodeRequest
-	10, // 7: bbq.v1.ClusterService.RotateCa:input_type -> bbq.v1.RotateCaRequest
-	2,  // 8: bbq.v1.ClusterService.GetCluster:output_type -> bbq.v1.GetClusterResponse
-	5,  // 9: bbq.v1.ClusterService.InviteNode:output_type -> bbq.v1.InviteNodeResponse
-	7,  // 10: bbq.v1.ClusterService.TransferLeader:output_type -> bbq.v1.TransferLeaderResponse
-	9,  // 11: bbq.v1.ClusterService.RemoveNode:output_type -> bbq.v1.RemoveNodeResponse
-	11, // 12: bbq.v1.ClusterService.RotateCa:output_type -> bbq.v1.RotateCaResponse
-	8,  // [8:13] is the sub-list for method output_type
-	3,  // [3:8] is the sub-list for method input_type
-	3,  // [3:3] is the sub-list for extension type_name
-	3,  // [3:3] is the sub-list for extension extendee
-	0,  // [0:3] is the sub-list for field type_name
+	3, // 0: bbq.v1.GetClusterResponse.nodes:type_name -> bbq.v1.ClusterNode
+	0, // 1: bbq.v1.ClusterNode.role:type_name -> bbq.v1.NodeRole
+	1, // 2: bbq.v1.ClusterService.GetCluster:input_type -> bbq.v1.GetClusterRequest
+	4, // 3: bbq.v1.ClusterService.TransferLeader:input_type -> bbq.v1.TransferLeaderRequest
+	6, // 4: bbq.v1.ClusterService.RemoveNode:input_type -> bbq.v1.RemoveNodeRequest
+	8, // 5: bbq.v1.ClusterService.RotateCa:input_type -> bbq.v1.RotateCaRequest
+	2, // 6: bbq.v1.ClusterService.GetCluster:output_type -> bbq.v1.GetClusterResponse
+	5, // 7: bbq.v1.ClusterService.TransferLeader:output_type -> bbq.v1.TransferLeaderResponse
+	7, // 8: bbq.v1.ClusterService.RemoveNode:output_type -> bbq.v1.RemoveNodeResponse
+	9, // 9: bbq.v1.ClusterService.RotateCa:output_type -> bbq.v1.RotateCaResponse
+	6, // [6:10] is the sub-list for method output_type
+	2, // [2:6] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_cluster_service_proto_init() }
@@ -806,7 +703,7 @@ func file_bbq_v1_cluster_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_cluster_service_proto_rawDesc), len(file_bbq_v1_cluster_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   11,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

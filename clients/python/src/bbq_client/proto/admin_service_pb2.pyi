@@ -48,6 +48,16 @@ class BlockedReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     BLOCKED_REASON_CRASHING: _ClassVar[BlockedReason]
     BLOCKED_REASON_DROPPED: _ClassVar[BlockedReason]
 
+class SkipReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SKIP_REASON_UNSPECIFIED: _ClassVar[SkipReason]
+    SKIP_REASON_LEASED: _ClassVar[SkipReason]
+    SKIP_REASON_NOT_DELAYED: _ClassVar[SkipReason]
+    SKIP_REASON_ID_CONFLICT: _ClassVar[SkipReason]
+    SKIP_REASON_NO_SOURCE: _ClassVar[SkipReason]
+    SKIP_REASON_SOURCE_DELETED: _ClassVar[SkipReason]
+    SKIP_REASON_DISK_DAMAGE: _ClassVar[SkipReason]
+
 class MissedPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     MISSED_POLICY_UNSPECIFIED: _ClassVar[MissedPolicy]
@@ -92,6 +102,13 @@ BLOCKED_REASON_LOOK_AHEAD: BlockedReason
 BLOCKED_REASON_WORKER_THROTTLED: BlockedReason
 BLOCKED_REASON_CRASHING: BlockedReason
 BLOCKED_REASON_DROPPED: BlockedReason
+SKIP_REASON_UNSPECIFIED: SkipReason
+SKIP_REASON_LEASED: SkipReason
+SKIP_REASON_NOT_DELAYED: SkipReason
+SKIP_REASON_ID_CONFLICT: SkipReason
+SKIP_REASON_NO_SOURCE: SkipReason
+SKIP_REASON_SOURCE_DELETED: SkipReason
+SKIP_REASON_DISK_DAMAGE: SkipReason
 MISSED_POLICY_UNSPECIFIED: MissedPolicy
 MISSED_POLICY_FIRE_ONCE: MissedPolicy
 MISSED_POLICY_SKIP: MissedPolicy
@@ -246,8 +263,8 @@ class PurgeQueueResponse(_message.Message):
     purged: int
     def __init__(self, purged: _Optional[int] = ...) -> None: ...
 
-class PeekMessagesRequest(_message.Message):
-    __slots__ = ("queue", "state", "page_size", "page_token", "attributes")
+class MessageSelector(_message.Message):
+    __slots__ = ("sequences", "state", "attributes", "kind", "group_id", "search", "source_queue", "failed")
     class AttributesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -255,31 +272,51 @@ class PeekMessagesRequest(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCES_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
+    ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    GROUP_ID_FIELD_NUMBER: _ClassVar[int]
+    SEARCH_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_QUEUE_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    sequences: _containers.RepeatedScalarFieldContainer[int]
+    state: MessageState
+    attributes: _containers.ScalarMap[str, str]
+    kind: str
+    group_id: str
+    search: str
+    source_queue: str
+    failed: bool
+    def __init__(self, sequences: _Optional[_Iterable[int]] = ..., state: _Optional[_Union[MessageState, str]] = ..., attributes: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., group_id: _Optional[str] = ..., search: _Optional[str] = ..., source_queue: _Optional[str] = ..., failed: bool = ...) -> None: ...
+
+class PeekMessagesRequest(_message.Message):
+    __slots__ = ("queue", "selector", "page_size", "page_token")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    SELECTOR_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
     queue: str
-    state: MessageState
+    selector: MessageSelector
     page_size: int
     page_token: str
-    attributes: _containers.ScalarMap[str, str]
-    def __init__(self, queue: _Optional[str] = ..., state: _Optional[_Union[MessageState, str]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., attributes: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class PeekMessagesResponse(_message.Message):
-    __slots__ = ("messages", "next_page_token")
+    __slots__ = ("messages", "next_page_token", "queue")
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
     messages: _containers.RepeatedCompositeFieldContainer[PeekedMessage]
     next_page_token: str
-    def __init__(self, messages: _Optional[_Iterable[_Union[PeekedMessage, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+    queue: str
+    def __init__(self, messages: _Optional[_Iterable[_Union[PeekedMessage, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., queue: _Optional[str] = ...) -> None: ...
 
 class PeekedMessage(_message.Message):
-    __slots__ = ("sequence", "state", "attempt", "published_at", "message", "last_failure", "dead_letter", "ready_at")
+    __slots__ = ("sequence", "state", "attempts", "published_at", "message", "last_failure", "dead_letter", "ready_at")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     PUBLISHED_AT_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     LAST_FAILURE_FIELD_NUMBER: _ClassVar[int]
@@ -287,13 +324,13 @@ class PeekedMessage(_message.Message):
     READY_AT_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     state: MessageState
-    attempt: int
+    attempts: int
     published_at: _timestamp_pb2.Timestamp
     message: _message_pb2.Message
     last_failure: Failure
     dead_letter: DeadLetter
     ready_at: _timestamp_pb2.Timestamp
-    def __init__(self, sequence: _Optional[int] = ..., state: _Optional[_Union[MessageState, str]] = ..., attempt: _Optional[int] = ..., published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., last_failure: _Optional[_Union[Failure, _Mapping]] = ..., dead_letter: _Optional[_Union[DeadLetter, _Mapping]] = ..., ready_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., state: _Optional[_Union[MessageState, str]] = ..., attempts: _Optional[int] = ..., published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., last_failure: _Optional[_Union[Failure, _Mapping]] = ..., dead_letter: _Optional[_Union[DeadLetter, _Mapping]] = ..., ready_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class DeadLetter(_message.Message):
     __slots__ = ("source_queue", "source_sequence", "reason", "attempts")
@@ -423,25 +460,15 @@ class Consumer(_message.Message):
     throttled: bool
     def __init__(self, queue: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., connected_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: bool = ..., max_in_flight: _Optional[int] = ..., leased: _Optional[int] = ..., leased_bytes: _Optional[int] = ..., sequences: _Optional[_Iterable[int]] = ..., throttled: bool = ...) -> None: ...
 
-class FailureFilter(_message.Message):
-    __slots__ = ("group_id", "search", "kind")
-    GROUP_ID_FIELD_NUMBER: _ClassVar[int]
-    SEARCH_FIELD_NUMBER: _ClassVar[int]
-    KIND_FIELD_NUMBER: _ClassVar[int]
-    group_id: str
-    search: str
-    kind: str
-    def __init__(self, group_id: _Optional[str] = ..., search: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
-
 class ListFailuresRequest(_message.Message):
-    __slots__ = ("queue", "filter", "page_token")
+    __slots__ = ("queue", "selector", "page_token")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
-    FILTER_FIELD_NUMBER: _ClassVar[int]
+    SELECTOR_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     queue: str
-    filter: FailureFilter
+    selector: MessageSelector
     page_token: str
-    def __init__(self, queue: _Optional[str] = ..., filter: _Optional[_Union[FailureFilter, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListFailuresResponse(_message.Message):
     __slots__ = ("groups", "next_page_token", "dead_letter_queue")
@@ -489,44 +516,6 @@ class FailedMessage(_message.Message):
     kind: str
     def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ..., dead: bool = ..., attempts: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., retry_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., body_prefix: _Optional[bytes] = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
-class RetryFailuresRequest(_message.Message):
-    __slots__ = ("queue", "filter", "page_token")
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
-    FILTER_FIELD_NUMBER: _ClassVar[int]
-    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    queue: str
-    filter: FailureFilter
-    page_token: str
-    def __init__(self, queue: _Optional[str] = ..., filter: _Optional[_Union[FailureFilter, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
-
-class RetryFailuresResponse(_message.Message):
-    __slots__ = ("promoted", "redriven", "next_page_token")
-    PROMOTED_FIELD_NUMBER: _ClassVar[int]
-    REDRIVEN_FIELD_NUMBER: _ClassVar[int]
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    promoted: int
-    redriven: int
-    next_page_token: str
-    def __init__(self, promoted: _Optional[int] = ..., redriven: _Optional[int] = ..., next_page_token: _Optional[str] = ...) -> None: ...
-
-class DeleteFailuresRequest(_message.Message):
-    __slots__ = ("queue", "filter", "page_token")
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
-    FILTER_FIELD_NUMBER: _ClassVar[int]
-    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    queue: str
-    filter: FailureFilter
-    page_token: str
-    def __init__(self, queue: _Optional[str] = ..., filter: _Optional[_Union[FailureFilter, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
-
-class DeleteFailuresResponse(_message.Message):
-    __slots__ = ("deleted", "next_page_token")
-    DELETED_FIELD_NUMBER: _ClassVar[int]
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    deleted: int
-    next_page_token: str
-    def __init__(self, deleted: _Optional[int] = ..., next_page_token: _Optional[str] = ...) -> None: ...
-
 class ExplainDeliveryRequest(_message.Message):
     __slots__ = ("queue", "sequence", "topic", "routing_key", "attributes")
     class AttributesEntry(_message.Message):
@@ -558,32 +547,15 @@ class ExplainDeliveryResponse(_message.Message):
     advice: str
     def __init__(self, blocked_reason: _Optional[_Union[BlockedReason, str]] = ..., explanation: _Optional[str] = ..., advice: _Optional[str] = ...) -> None: ...
 
-class MessageFilter(_message.Message):
-    __slots__ = ("state", "attributes")
-    class AttributesEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: str
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    STATE_FIELD_NUMBER: _ClassVar[int]
-    ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
-    state: MessageState
-    attributes: _containers.ScalarMap[str, str]
-    def __init__(self, state: _Optional[_Union[MessageState, str]] = ..., attributes: _Optional[_Mapping[str, str]] = ...) -> None: ...
-
 class DeleteMessagesRequest(_message.Message):
-    __slots__ = ("queue", "sequences", "filter", "page_token")
+    __slots__ = ("queue", "selector", "page_token")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
-    SEQUENCES_FIELD_NUMBER: _ClassVar[int]
-    FILTER_FIELD_NUMBER: _ClassVar[int]
+    SELECTOR_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     queue: str
-    sequences: _containers.RepeatedScalarFieldContainer[int]
-    filter: MessageFilter
+    selector: MessageSelector
     page_token: str
-    def __init__(self, queue: _Optional[str] = ..., sequences: _Optional[_Iterable[int]] = ..., filter: _Optional[_Union[MessageFilter, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class DeleteMessagesResponse(_message.Message):
     __slots__ = ("deleted", "next_page_token", "missing")
@@ -596,52 +568,64 @@ class DeleteMessagesResponse(_message.Message):
     def __init__(self, deleted: _Optional[int] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PromoteMessagesRequest(_message.Message):
-    __slots__ = ("queue", "sequences", "filter", "page_token")
+    __slots__ = ("queue", "selector", "page_token")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
-    SEQUENCES_FIELD_NUMBER: _ClassVar[int]
-    FILTER_FIELD_NUMBER: _ClassVar[int]
+    SELECTOR_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     queue: str
-    sequences: _containers.RepeatedScalarFieldContainer[int]
-    filter: MessageFilter
+    selector: MessageSelector
     page_token: str
-    def __init__(self, queue: _Optional[str] = ..., sequences: _Optional[_Iterable[int]] = ..., filter: _Optional[_Union[MessageFilter, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class PromoteMessagesResponse(_message.Message):
-    __slots__ = ("promoted", "next_page_token", "missing")
+    __slots__ = ("promoted", "next_page_token", "missing", "skipped")
     PROMOTED_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_FIELD_NUMBER: _ClassVar[int]
     promoted: int
     next_page_token: str
     missing: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, promoted: _Optional[int] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ...) -> None: ...
+    skipped: _containers.RepeatedCompositeFieldContainer[SkippedMessages]
+    def __init__(self, promoted: _Optional[int] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ..., skipped: _Optional[_Iterable[_Union[SkippedMessages, _Mapping]]] = ...) -> None: ...
 
 class RedriveMessagesRequest(_message.Message):
-    __slots__ = ("queue", "max_messages", "source_queue", "target_queue", "sequences")
+    __slots__ = ("queue", "selector", "page_token", "target_queue", "max_messages")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
-    MAX_MESSAGES_FIELD_NUMBER: _ClassVar[int]
-    SOURCE_QUEUE_FIELD_NUMBER: _ClassVar[int]
+    SELECTOR_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     TARGET_QUEUE_FIELD_NUMBER: _ClassVar[int]
-    SEQUENCES_FIELD_NUMBER: _ClassVar[int]
+    MAX_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     queue: str
-    max_messages: int
-    source_queue: str
+    selector: MessageSelector
+    page_token: str
     target_queue: str
-    sequences: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, queue: _Optional[str] = ..., max_messages: _Optional[int] = ..., source_queue: _Optional[str] = ..., target_queue: _Optional[str] = ..., sequences: _Optional[_Iterable[int]] = ...) -> None: ...
+    max_messages: int
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ..., target_queue: _Optional[str] = ..., max_messages: _Optional[int] = ...) -> None: ...
 
 class RedriveMessagesResponse(_message.Message):
-    __slots__ = ("moved", "remaining", "dead_letter_queue", "skipped")
+    __slots__ = ("moved", "next_page_token", "missing", "skipped", "promoted", "queue")
     MOVED_FIELD_NUMBER: _ClassVar[int]
-    REMAINING_FIELD_NUMBER: _ClassVar[int]
-    DEAD_LETTER_QUEUE_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    MISSING_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
+    PROMOTED_FIELD_NUMBER: _ClassVar[int]
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
     moved: int
-    remaining: int
-    dead_letter_queue: str
-    skipped: int
-    def __init__(self, moved: _Optional[int] = ..., remaining: _Optional[int] = ..., dead_letter_queue: _Optional[str] = ..., skipped: _Optional[int] = ...) -> None: ...
+    next_page_token: str
+    missing: _containers.RepeatedScalarFieldContainer[int]
+    skipped: _containers.RepeatedCompositeFieldContainer[SkippedMessages]
+    promoted: int
+    queue: str
+    def __init__(self, moved: _Optional[int] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ..., skipped: _Optional[_Iterable[_Union[SkippedMessages, _Mapping]]] = ..., promoted: _Optional[int] = ..., queue: _Optional[str] = ...) -> None: ...
+
+class SkippedMessages(_message.Message):
+    __slots__ = ("reason", "count")
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    reason: SkipReason
+    count: int
+    def __init__(self, reason: _Optional[_Union[SkipReason, str]] = ..., count: _Optional[int] = ...) -> None: ...
 
 class Topic(_message.Message):
     __slots__ = ("name", "bindings", "created_at")

@@ -1,7 +1,7 @@
 //! Removes the messages whose time to live (TTL) has ended, wherever they stand in their queue, and the
 //! *tombstones* (deleted messages that are still stored) that have reached its front.
 //!
-//! The engine knows no publish times, so a paced [`Sweep`] reads them, one [`Window`] at a time.
+//! The engine knows no publish times, so a paced [`ExpirySweep`] reads them, one [`Window`] at a time.
 //!
 //! Invariants:
 //! - An expired message is never leased, because the dispatcher checks every message as well.
@@ -17,7 +17,7 @@ use bbq_engine::{Outcome, Queue};
 use bbq_store::Pressure;
 use bbq_types::{Command, MessageRef, MoveKind, QueueId, Sequence, StoredMessage, Timestamp};
 
-use self::sweep::Sweep;
+use self::sweep::ExpirySweep;
 pub(crate) use self::window::is_expired;
 use self::window::{Findings, RETRY_AFTER, Window};
 use super::dead_letters::move_expired;
@@ -25,7 +25,7 @@ use super::stalled::StallReason;
 use crate::batch::Batch;
 use crate::error::Stopped;
 use crate::paging::{Among, Fetch, Fetched, Selection};
-use crate::reads::{Pending, Progress, QueueRead, ReadSlot};
+use crate::reads::{Pending, QueueRead, ReadSlot, ReadStatus};
 use crate::removals::{RemovalReason, WarningLimiter};
 use crate::state::State;
 use crate::waits::{Job, Wake};
@@ -46,7 +46,7 @@ pub(crate) struct Expiry {
 }
 
 struct QueueExpiry {
-    sweep: Sweep,
+    sweep: ExpirySweep,
     /// The messages that have expired, and are paged or gone. Collecting them lets one read of a page find many.
     overdue: BTreeSet<Sequence>,
 }
@@ -57,10 +57,10 @@ enum Read {
 }
 
 impl QueueRead for Read {
-    fn progress(&self) -> Progress {
+    fn status(&self) -> ReadStatus {
         match self {
-            Self::Overdue(fetch) => fetch.progress(),
-            Self::Window(pending) => pending.progress(),
+            Self::Overdue(fetch) => fetch.status(),
+            Self::Window(pending) => pending.status(),
         }
     }
 }
@@ -105,7 +105,7 @@ impl Expiry {
             state.waits_mut().set_timer(Job::Expire, id, None);
             return 0;
         };
-        let new = || QueueExpiry { sweep: Sweep::new(queue), overdue: BTreeSet::new() };
+        let new = || QueueExpiry { sweep: ExpirySweep::new(queue), overdue: BTreeSet::new() };
         let entry = self.queues.entry(id).or_insert_with(new);
         if entry.sweep.is_outdated(queue) {
             *entry = new();
@@ -147,12 +147,15 @@ impl Expiry {
                 (Read::Window(pending), Some(_)) => {
                     pending.take().into_iter().for_each(|window| self.examine(state, batch, &window));
                 }
+                // An earlier window found expired messages that may be paged. They must be paged in to be
+                // removed.
                 (Read::Overdue(fetch), Some(entry)) => match fetch.step(state, batch)? {
                     Fetched::Waiting => {
                         self.read.insert(id, read);
                         break;
                     }
                     Fetched::Messages(messages) => {
+                        // The fetch hands them over in pieces, so it keeps the read slot until it is done.
                         expire(state, batch, id, messages);
                         self.read.insert(id, read);
                     }
@@ -182,7 +185,7 @@ impl Expiry {
         let Some(cutoff) = entry.sweep.cutoff() else { return };
         let tombstones_max =
             usize::try_from(state.accounts().tombstone_capacity(queue)).unwrap_or(usize::MAX);
-        let Findings { expired, expired_behind, passed, passed_tombstones, progress } =
+        let Findings { expired, expired_behind, passed, passed_tombstones, summary } =
             window.examine(queue, cutoff, tombstones_max);
         expire(state, batch, id, expired);
         if !expired_behind.is_empty() {
@@ -203,9 +206,9 @@ impl Expiry {
         }
         expire(state, batch, id, passed_tombstones);
         if let Some(queue) = state.engine().queue(id) {
-            entry.sweep.record(queue, &progress, batch.now);
+            entry.sweep.record(queue, &summary, batch.now);
         }
-        entry.overdue.extend(progress.overdue_paged);
+        entry.overdue.extend(summary.overdue_paged);
         state.waits_mut().make_runnable(Job::Expire, id);
     }
 }

@@ -12,7 +12,7 @@ use std::ops::Range;
 use bbq_engine::Queue;
 use bbq_types::{Duration, Sequence, Timestamp};
 
-use super::window::{Progress, should_pass_live_messages};
+use super::window::{WindowSummary, should_pass_live_messages};
 
 /// The shortest pause between two rounds.
 const PAUSE_MIN: Duration = Duration(20);
@@ -21,7 +21,7 @@ const MESSAGES_PER_PAUSE_MS: u64 = 50;
 
 /// The expiry sweep of one queue. It exists only on the leader, and starts over after a restart.
 #[derive(Debug)]
-pub(super) struct Sweep {
+pub(super) struct ExpirySweep {
     /// The queue's TTL, from which the times were computed.
     time_to_live: Duration,
     /// The earliest expiry among the messages before the tail.
@@ -47,7 +47,7 @@ struct Round {
     kept: u64,
 }
 
-impl Sweep {
+impl ExpirySweep {
     pub(super) fn new(queue: &Queue) -> Self {
         Self {
             time_to_live: queue.settings().time_to_live,
@@ -118,21 +118,21 @@ impl Sweep {
     }
 
     /// Records what a window has shown.
-    pub(super) fn record(&mut self, queue: &Queue, progress: &Progress, now: Timestamp) {
-        let range = &progress.range;
-        progress.earliest.into_iter().for_each(|at| self.expect_expiry(at));
+    pub(super) fn record(&mut self, queue: &Queue, summary: &WindowSummary, now: Timestamp) {
+        let range = &summary.range;
+        summary.earliest.into_iter().for_each(|at| self.expect_expiry(at));
 
         if range.contains(&self.tail) {
             self.tail = range.end;
             let is_empty = self.tail == queue.next_sequence();
             self.tail_published_at =
-                if is_empty { now } else { self.tail_published_at.max(progress.published_at) };
+                if is_empty { now } else { self.tail_published_at.max(summary.published_at) };
         }
         let Some(round) = &mut self.round else { return };
         round.position = range.end;
-        round.kept += progress.kept;
+        round.kept += summary.kept;
         if range.contains(&round.remaining.start) {
-            round.remaining.start = if progress.is_rest_later { round.remaining.end } else { range.end };
+            round.remaining.start = if summary.is_rest_later { round.remaining.end } else { range.end };
         }
     }
 }

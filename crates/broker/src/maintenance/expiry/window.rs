@@ -20,7 +20,7 @@ use bbq_types::{
 
 /// The maximum number of sequences in a window.
 const WINDOW_SEQUENCES: u64 = 512;
-/// When an expired message is tried again that was leased, or that there was no room to remove.
+/// Retry delay for expired messages that are leased, or that exceed the tombstone limit.
 pub(super) const RETRY_AFTER: Duration = Duration::seconds(1);
 /// The number of tombstones from which the cursor may pass live messages to reach them.
 const TOMBSTONES_MIN: u64 = 1024;
@@ -54,12 +54,12 @@ pub(super) struct Findings<'a> {
     /// Messages that become tracked, so that the cursor can reach the tombstones behind them.
     pub(super) passed: Vec<MoveEntry>,
     pub(super) passed_tombstones: Vec<MessageRef>,
-    pub(super) progress: Progress,
+    pub(super) summary: WindowSummary,
 }
 
 /// The result of scanning a window.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct WindowSummary {
     /// The sequences that were examined.
     pub(super) range: Range<Sequence>,
     /// When to look again at the messages that stay.
@@ -228,7 +228,7 @@ impl Window {
     /// At most `tombstones_max` are removed from behind a live message.
     pub(super) fn examine(&self, queue: &Queue, cutoff: Timestamp, tombstones_max: usize) -> Findings<'_> {
         let mut findings = Findings::default();
-        findings.progress.range = self.range.clone();
+        findings.summary.range = self.range.clone();
         let mut cursors = [Cursor::Behind; Priority::COUNT];
         self.at_front.iter().for_each(|priority| cursors[usize::from(priority.number())] = Cursor::Here);
         let passes_live_messages = should_pass_live_messages(queue);
@@ -236,7 +236,7 @@ impl Window {
         for (sub_queue, message) in &self.messages {
             let sequence = message.sequence;
             let priority = sub_queue.priority();
-            findings.progress.published_at = message.published_at;
+            findings.summary.published_at = message.published_at;
             let candidate = MessageRef { sequence, size: message.content.size(), priority };
             let cursor = &mut cursors[usize::from(priority.number())];
             let expires_at = expires_at(queue, message);
@@ -244,6 +244,8 @@ impl Window {
             let state = queue.delivery_state(sequence);
             let mut check_again_at = expires_at.filter(|_| !is_overdue);
             if queue.is_deleted(priority, sequence) {
+                // A tombstone, left by a removal ahead of the cursor. It goes only when the cursor reaches
+                // it.
                 match cursor {
                     Cursor::Here => findings.expired.push(candidate),
                     Cursor::Passing => findings.passed_tombstones.push(candidate),
@@ -251,14 +253,17 @@ impl Window {
                 }
                 continue;
             } else if queue.is_untracked(*sub_queue, sequence) {
+                // The message is at or after the cursor of its sub-queue.
                 let can_pass = || {
                     passes_live_messages
                         && !queue.is_held_back(sequence)
                         && queue.last_deleted(priority).is_some_and(|last| last > sequence)
                 };
                 if is_overdue && *cursor == Cursor::Here {
+                    // Nothing live precedes it, so it leaves without a tombstone.
                     findings.expired.push(candidate);
                 } else if *cursor != Cursor::Behind && can_pass() {
+                    // Tombstones have piled up behind it. Once it is tracked, the cursor can move on to them.
                     *cursor = Cursor::Passing;
                     let key = message.content.envelope().and_then(|envelope| envelope.key);
                     findings.passed.push(MoveEntry {
@@ -268,33 +273,43 @@ impl Window {
                         key,
                         target: None,
                     });
+                    // If it has already expired, the next round removes it as a tracked message.
                     check_again_at = expires_at;
                 } else {
+                    // The cursor stops at this message or an earlier one, so each removal from here on leaves
+                    // a tombstone.
                     *cursor = Cursor::Behind;
                     if is_overdue && findings.expired_behind.len() < tombstones_max {
                         findings.expired_behind.push((candidate, message));
                     } else if is_overdue {
+                        // The tombstone limit is reached.
                         check_again_at = Some(cutoff.after(RETRY_AFTER));
                     }
                 }
             } else if state.is_none() && paged_sub_queues.contains(sub_queue) {
-                findings.progress.overdue_paged.extend(is_overdue.then_some(sequence));
+                // The message is paged out or already settled. Only reading its page can tell which.
+                findings.summary.overdue_paged.extend(is_overdue.then_some(sequence));
             } else if !state.map_or_else(|| queue.is_blocked(sequence), |state| !state.is_dead()) {
+                // The message has left the queue but is still stored, or it is dead and no longer expires.
                 continue;
             } else if is_overdue && state.is_some_and(|state| state.lease().is_some()) {
+                // A consumer is working on it, and may still ack it.
                 check_again_at = Some(cutoff.after(RETRY_AFTER));
             } else if is_overdue {
+                // A tracked or blocked message can be removed wherever it is, without a tombstone.
                 findings.expired.push(candidate);
             }
-            findings.progress.earliest = findings.progress.earliest.into_iter().chain(check_again_at).min();
-            findings.progress.is_rest_later |= !is_overdue && sequence >= queue.record().message_ttl_end;
-            if findings.progress.is_rest_later && queue.deleted_count() == 0 {
-                findings.progress.range.end = sequence.next();
+            findings.summary.earliest = findings.summary.earliest.into_iter().chain(check_again_at).min();
+            // From `message_ttl_end` on, only the queue's TTL applies, so messages expire in sequence order.
+            findings.summary.is_rest_later |= !is_overdue && sequence >= queue.record().message_ttl_end;
+            if findings.summary.is_rest_later && queue.deleted_count() == 0 {
+                // The rest of the window has neither an expired message nor a tombstone.
+                findings.summary.range.end = sequence.next();
                 break;
             }
         }
-        let examined = self.messages.partition_point(|(_, it)| it.sequence < findings.progress.range.end);
-        findings.progress.kept = (examined - findings.expired.len() - findings.expired_behind.len()) as u64;
+        let examined = self.messages.partition_point(|(_, it)| it.sequence < findings.summary.range.end);
+        findings.summary.kept = (examined - findings.expired.len() - findings.expired_behind.len()) as u64;
         findings
     }
 }

@@ -36,7 +36,7 @@ impl Paging {
         keys
     }
 
-    async fn explain(&self, queue: &QueueName) -> BlockedReason {
+    async fn explain(&self, queue: &QueueName) -> Explanation {
         self.rig.handle.explain(queue.clone(), None).await.unwrap()
     }
 }
@@ -50,7 +50,7 @@ async fn a_rate_limit_wakes_a_waiting_stream_and_survives_a_restart() {
     let mut stream = test.rig.subscribe(&queue, 100).await;
     assert_eq!(test.consume((&queue, &mut stream), 3, &Settlement::Ack).await, [1, 2, 3]);
     advance(9_999).await;
-    assert!(matches!(test.explain(&queue).await, BlockedReason::RateLimit { ready: 7, .. }));
+    assert!(test.explain(&queue).await.text.contains("delivering its 7 ready messages"));
     advance(1).await;
     assert_eq!(test.consume((&queue, &mut stream), 1, &Settlement::Ack).await, [4]);
     test.restart(1000).await;
@@ -130,7 +130,7 @@ async fn a_key_at_its_limit_holds_up_no_other_and_a_late_extension_cannot_exceed
 /// Keys, priorities, delays, failures and restarts at random, under settings drawn at random.
 #[tokio::test(start_paused = true)]
 async fn random_work_under_flow_control_keeps_every_limit_and_loses_nothing() {
-    for seed in 0..12 {
+    for seed in 0..scaled(4, 12) {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut test = Paging::with(BrokerSettings {
             paging_threshold_bytes: [0, 20_000, THRESHOLD][random.random_range(0..3_usize)],
@@ -259,21 +259,15 @@ async fn explain_names_the_limit_that_holds_back_a_polled_queue() {
     let limit = RateLimit { messages: 1, period: Duration::seconds(10), burst: 1 };
     let max_in_flight_per_key = NonZeroU32::new(1);
     for (settings, expected) in [
-        (
-            QueueSettings { rate_limit: Some(limit), ..QueueSettings::default() },
-            BlockedReason::RateLimit { limit, ready: 2 },
-        ),
-        (
-            QueueSettings { max_in_flight_per_key, ..QueueSettings::default() },
-            BlockedReason::KeyLimit { limit: 1 },
-        ),
+        (QueueSettings { rate_limit: Some(limit), ..QueueSettings::default() }, BlockedReason::RateLimit),
+        (QueueSettings { max_in_flight_per_key, ..QueueSettings::default() }, BlockedReason::KeyLimit),
     ] {
         let test = Paging::new(THRESHOLD);
         let queue = test.rig.create(settings).await;
         test.publish_keys(&queue, [1; 3]).await;
-        assert!(matches!(test.explain(&queue).await, BlockedReason::NoConsumer { .. }));
+        assert_eq!(test.explain(&queue).await.reason, BlockedReason::NoConsumer);
         assert_eq!(test.rig.receive(&queue, 8).await.len(), 1);
-        assert_eq!(test.explain(&queue).await, expected);
+        assert_eq!(test.explain(&queue).await.reason, expected);
     }
 }
 
@@ -285,10 +279,11 @@ async fn explain_names_failures_and_an_open_circuit_rather_than_busy_workers() {
     test.publish_keys(&queue, [0; 20]).await;
     let mut stream = test.rig.subscribe(&queue, 1).await;
     test.consume((&queue, &mut stream), 3, &nack(Retry::Backoff)).await;
-    assert!(matches!(test.explain(&queue).await, BlockedReason::Failing { .. }));
+    assert_eq!(test.explain(&queue).await.reason, BlockedReason::Failing);
     test.consume((&queue, &mut stream), 2, &nack(Retry::Backoff)).await;
-    let reason = test.explain(&queue).await;
-    assert!(matches!(reason, BlockedReason::CircuitOpen { has_consumers: true, .. }), "{reason:?}");
+    let explained = test.explain(&queue).await;
+    assert_eq!(explained.reason, BlockedReason::CircuitOpen);
+    assert!(!explained.advice.contains("No worker is connected"), "{explained:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -341,7 +336,7 @@ async fn a_schedule_whose_queue_is_full_or_gone_says_so_and_fires_later() {
     let problem = async || test.rig.handle.schedule(name.clone()).await.unwrap().problem;
     advance(20_000).await;
     assert!(problem().await.contains("max_messages"));
-    assert!(matches!(test.explain(&queue).await, BlockedReason::Full { .. }));
+    assert_eq!(test.explain(&queue).await.reason, BlockedReason::Full);
     test.rig.handle.delete(queue.clone()).await.unwrap();
     assert!(problem().await.contains("does not exist"));
     test.rig.create(QueueSettings::default()).await;

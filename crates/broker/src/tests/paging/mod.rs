@@ -7,7 +7,6 @@ use std::sync::mpsc;
 
 use bbq_engine::{Footprint, PAGE_RECORD_BYTES};
 use bbq_types::SettingsField;
-use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::*;
@@ -20,7 +19,7 @@ mod operations;
 /// A broker whose clock only the test moves.
 struct Paging {
     rig: Rig,
-    directory: TempDir,
+    directory: DataDirectory,
     disk: FaultyDisk,
     settings: BrokerSettings,
     started: Instant,
@@ -38,7 +37,7 @@ impl Paging {
         let (sender, receiver) = mpsc::channel();
         let holder =
             tokio::task::spawn_blocking(move || _ = receiver.recv_timeout(StdDuration::from_secs(300)));
-        let directory = tempfile::tempdir().unwrap();
+        let directory = DataDirectory::new();
         let started = Instant::now();
         let disk = FaultyDisk::default();
         let rig = Rig::on_paused_clock(&disk, directory.path(), &settings, started);
@@ -70,6 +69,8 @@ impl Paging {
                 return view;
             }
             assert!(!self.clock_holder.1.is_finished(), "gave up at {:?} {:?}", view.depth, view.footprint);
+            // Leave the CPU to the store's threads. Tokio's `sleep` would never end on this clock.
+            std::thread::sleep(StdDuration::from_millis(1));
         }
     }
 

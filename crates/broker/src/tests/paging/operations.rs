@@ -111,9 +111,10 @@ async fn single_messages_can_be_explained_deleted_promoted_and_moved() {
             priority: Priority::default(),
             key: None,
             fairness_key: None,
+            expires_at: None,
         };
         let reason = handle.explain(queue.clone(), Some(target)).await.unwrap();
-        assert!(matches!(reason, BlockedReason::Delayed { cause: DelayCause::Own, .. }), "{reason:?}");
+        assert!(reason.text.contains("is delayed for another"), "{reason:?}");
 
         let select = |PeekedMessage { message, sub_queue, .. }| SelectedMessage {
             sequence: message.sequence,
@@ -161,10 +162,8 @@ async fn late_calls_with_receipts_get_the_same_answers() {
 
         let rig = &paging.rig;
         let reason = rig.handle.explain(queue.clone(), None).await.unwrap();
-        let BlockedReason::NoneReady { example: Some((Sequence(1), example)), .. } = reason else {
-            panic!("{place:?}: {reason:?}")
-        };
-        assert!(matches!(*example, BlockedReason::Failed { .. }), "{example:?}");
+        assert!(reason.text.starts_with("No message of queue"), "{place:?}: {reason:?}");
+        assert!(reason.text.contains("Message 1 last failed"), "{place:?}: {reason:?}");
         assert_eq!(rig.settle(&queue, receipts[0], Settlement::Ack).await, None);
         assert_eq!(
             rig.settle(&queue, receipts[0], Settlement::Extend(None)).await,

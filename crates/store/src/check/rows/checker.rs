@@ -1,6 +1,7 @@
 //! The state that the checks of all trees share, and how they read a row.
 //!
-//! Each row that is read counts as progress. One that does not decode is reported as damage, and the check goes on.
+//! Each row that is read counts as progress. A row that does not decode is reported as damage, and the check
+//! goes on.
 
 use std::collections::BTreeMap;
 use std::path::Path;

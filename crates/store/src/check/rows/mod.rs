@@ -119,11 +119,14 @@ impl RowChecker<'_, '_> {
                 continue;
             };
             let Some(queue) = self.queues.get(&key.sub_queue.queue).cloned() else {
+                // The queue was deleted and awaits its sweep, or the checkpoint that created it never
+                // committed.
                 orphans +=
                     u64::from(!self.sweeps.iter().any(|sweep| sweep.covers_whole_queue(key.sub_queue.queue)));
                 continue;
             };
             if key.first >= queue.end_of(key.sub_queue.sub_queue) {
+                // Chunks are written ahead of their checkpoint's commit, and this commit never happened.
                 orphans += 1;
                 continue;
             }
@@ -134,6 +137,7 @@ impl RowChecker<'_, '_> {
                 continue;
             };
             if tally.as_ref().is_none_or(|tally| tally.sub_queue != key.sub_queue) {
+                // Keys sort by sub-queue, so the previous sub-queue is complete.
                 finish_tally(tally.take(), &mut tallies);
                 tally =
                     Some(SubQueueTally { sub_queue: key.sub_queue, end: Sequence(0), messages: 0, bytes: 0 });
@@ -143,6 +147,7 @@ impl RowChecker<'_, '_> {
                 self.add_damage(location(), "the chunk overlaps the previous chunk");
             }
             tally.end = decoded.slots.last().map_or(key.first, |slot| slot.sequence).next();
+            // Payload chunks hold results and error texts, which have no delivery records.
             if key.sub_queue.sub_queue != SubQueue::PAYLOADS
                 && !self.check_chunk(&queue, key, &decoded.slots, tally)?
             {
@@ -185,6 +190,7 @@ impl RowChecker<'_, '_> {
                 Ok(_) => {}
             }
         }
+        // A delayed sub-queue has no cursor: each of its live messages is tracked or paged.
         let is_untracked = |slot: &&Slot| !key.sub_queue.sub_queue.is_delayed() && slot.sequence >= cursor;
         let is_deleted = |delivery_state: &&DeliveryState| delivery_state.status == DeliveryStatus::Deleted;
         let tombstones = to_u64(states.values().filter(is_deleted).count());
@@ -199,6 +205,7 @@ impl RowChecker<'_, '_> {
         self.report.messages += needed_messages.saturating_sub(tombstones);
         for slot in slots {
             if let ContentLocation::Parts { length, checksum, count } = &slot.location {
+                // The body was too large for a chunk, and is split across rows of `parts`.
                 self.check_large_message(queue, key, (*length, *checksum, *count))?;
             }
         }

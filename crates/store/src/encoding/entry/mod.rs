@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The timestamp is from the engine's clock, and each [`Command`] has its [`derived`] encoding. Kinds
-//! 2 (membership), 5 (certificate authority) and 6 (invitations) are cluster configuration entries. The
+//! 2 (membership) and 5 (certificate authority) are cluster configuration entries. The
 //! Raft driver encodes those, and here they decode as entries without commands.
 
 use bbq_types::{Command, Content, RowChange, Timestamp};
@@ -16,7 +16,7 @@ use super::{Input, Malformed, derived, page};
 /// The size of the journal's record header, reserved at the start of each entry's buffer.
 pub(crate) const RECORD_HEADER_BYTES: usize = 32;
 const COMMANDS_KIND: u8 = 1;
-const CONFIG_KINDS: [u8; 3] = [2, 5, 6];
+const CONFIG_KINDS: [u8; 2] = [2, 5];
 /// The extra initial capacity of an entry's buffer, which is enough for a few small commands.
 const SMALL_ENTRY_BYTES: usize = 512;
 
@@ -105,7 +105,7 @@ impl EntryBuilder {
     }
 }
 
-/// Whether an encoded entry changes the cluster configuration: members, CA or invitations.
+/// Whether an encoded entry changes the cluster configuration: members or CA.
 #[must_use]
 pub fn is_config(payload: &[u8]) -> bool {
     payload.first().is_some_and(|kind| CONFIG_KINDS.contains(kind))

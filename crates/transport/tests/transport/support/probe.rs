@@ -98,7 +98,7 @@ impl Drop for DisconnectBody {
 }
 
 /// The header of a call that does not authenticate its connection.
-pub const STRANGER: &str = "stranger";
+pub const UNAUTHENTICATED: &str = "unauthenticated";
 
 #[derive(Clone)]
 pub struct Probe {
@@ -226,7 +226,7 @@ impl tower_service::Service<Request<Body>> for Probe {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         // Every call counts as authenticated, unless it says that it is not.
         if let Some(slot) = request.extensions().get::<Arc<ConnectionSlot>>()
-            && !request.headers().contains_key(STRANGER)
+            && !request.headers().contains_key(UNAUTHENTICATED)
         {
             slot.authenticate(&Owner::Token("probe".into()));
         }

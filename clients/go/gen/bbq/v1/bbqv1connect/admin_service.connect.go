@@ -64,12 +64,6 @@ const (
 	// AdminServiceListFailuresProcedure is the fully-qualified name of the AdminService's ListFailures
 	// RPC.
 	AdminServiceListFailuresProcedure = "/bbq.v1.AdminService/ListFailures"
-	// AdminServiceRetryFailuresProcedure is the fully-qualified name of the AdminService's
-	// RetryFailures RPC.
-	AdminServiceRetryFailuresProcedure = "/bbq.v1.AdminService/RetryFailures"
-	// AdminServiceDeleteFailuresProcedure is the fully-qualified name of the AdminService's
-	// DeleteFailures RPC.
-	AdminServiceDeleteFailuresProcedure = "/bbq.v1.AdminService/DeleteFailures"
 	// AdminServiceExplainDeliveryProcedure is the fully-qualified name of the AdminService's
 	// ExplainDelivery RPC.
 	AdminServiceExplainDeliveryProcedure = "/bbq.v1.AdminService/ExplainDelivery"
@@ -157,7 +151,7 @@ type AdminServiceClient interface {
 	DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error)
 	// Deletes all messages that are not leased, and forgets their deduplication IDs.
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
-	// Returns messages in any state without leasing them.
+	// Returns the selected messages without leasing them.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
 	// Lists the current leases of a queue and their consumers.
 	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
@@ -168,23 +162,18 @@ type AdminServiceClient interface {
 	// Groups a queue's failed messages by error: those that wait for a retry, and its dead letters. Each call
 	// scans up to 50,000 of them.
 	ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error)
-	// Retries failed messages now: ends their backoff, or moves them back from the dead-letter queue. Fails
-	// with QUEUE_FULL when the queue is full; the rest stays where it is.
-	RetryFailures(context.Context, *v1.RetryFailuresRequest) (*v1.RetryFailuresResponse, error)
-	// Deletes failed messages from a queue and its dead-letter queue.
-	DeleteFailures(context.Context, *v1.DeleteFailuresRequest) (*v1.DeleteFailuresResponse, error)
 	// Explains why a queue, or one message, is not being delivered, and suggests a remedy.
 	ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error)
-	// Deletes messages in any state, by sequence number or filter. A subscriber that holds one of them is
+	// Deletes the selected messages, in any state. A subscriber that holds one of them is
 	// notified through `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
-	// Makes scheduled and retrying messages ready immediately, by sequence number or filter. The queue's `delay`
+	// Makes the selected messages ready now, if they are scheduled or retrying. The queue's `delay`
 	// ends in publish order: ending it for one message ends it for all earlier ones too.
 	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
-	// Moves dead letters back to their source queues, or the messages of any queue to another, and streams the
-	// progress. Cancel the call to stop. Fails with QUEUE_FULL when a target is full, whatever its `overflow`;
-	// the rest stays where it is.
-	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*connect.ServerStreamForClient[v1.RedriveMessagesResponse], error)
+	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`,
+	// unless they are leased. A message keeps the rest of its own delay unless the target is ordered. A full target
+	// ends the call, whatever its `overflow`; a call that could change nothing then fails with QUEUE_FULL.
+	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error)
 	// Creates a topic. Succeeds if it already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
 	// Lists topics with their bindings, ordered by name.
@@ -324,18 +313,6 @@ func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			baseURL+AdminServiceListFailuresProcedure,
 			connect.WithSchema(adminServiceMethods.ByName("ListFailures")),
 			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		retryFailures: connect.NewClient[v1.RetryFailuresRequest, v1.RetryFailuresResponse](
-			httpClient,
-			baseURL+AdminServiceRetryFailuresProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("RetryFailures")),
-			connect.WithClientOptions(opts...),
-		),
-		deleteFailures: connect.NewClient[v1.DeleteFailuresRequest, v1.DeleteFailuresResponse](
-			httpClient,
-			baseURL+AdminServiceDeleteFailuresProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("DeleteFailures")),
 			connect.WithClientOptions(opts...),
 		),
 		explainDelivery: connect.NewClient[v1.ExplainDeliveryRequest, v1.ExplainDeliveryResponse](
@@ -508,8 +485,6 @@ type adminServiceClient struct {
 	listOutcomes    *connect.Client[v1.ListOutcomesRequest, v1.ListOutcomesResponse]
 	listConsumers   *connect.Client[v1.ListConsumersRequest, v1.ListConsumersResponse]
 	listFailures    *connect.Client[v1.ListFailuresRequest, v1.ListFailuresResponse]
-	retryFailures   *connect.Client[v1.RetryFailuresRequest, v1.RetryFailuresResponse]
-	deleteFailures  *connect.Client[v1.DeleteFailuresRequest, v1.DeleteFailuresResponse]
 	explainDelivery *connect.Client[v1.ExplainDeliveryRequest, v1.ExplainDeliveryResponse]
 	deleteMessages  *connect.Client[v1.DeleteMessagesRequest, v1.DeleteMessagesResponse]
 	promoteMessages *connect.Client[v1.PromoteMessagesRequest, v1.PromoteMessagesResponse]
@@ -643,24 +618,6 @@ func (c *adminServiceClient) ListFailures(ctx context.Context, req *v1.ListFailu
 	return nil, err
 }
 
-// RetryFailures calls bbq.v1.AdminService.RetryFailures.
-func (c *adminServiceClient) RetryFailures(ctx context.Context, req *v1.RetryFailuresRequest) (*v1.RetryFailuresResponse, error) {
-	response, err := c.retryFailures.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// DeleteFailures calls bbq.v1.AdminService.DeleteFailures.
-func (c *adminServiceClient) DeleteFailures(ctx context.Context, req *v1.DeleteFailuresRequest) (*v1.DeleteFailuresResponse, error) {
-	response, err := c.deleteFailures.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
 // ExplainDelivery calls bbq.v1.AdminService.ExplainDelivery.
 func (c *adminServiceClient) ExplainDelivery(ctx context.Context, req *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error) {
 	response, err := c.explainDelivery.CallUnary(ctx, connect.NewRequest(req))
@@ -689,8 +646,12 @@ func (c *adminServiceClient) PromoteMessages(ctx context.Context, req *v1.Promot
 }
 
 // RedriveMessages calls bbq.v1.AdminService.RedriveMessages.
-func (c *adminServiceClient) RedriveMessages(ctx context.Context, req *v1.RedriveMessagesRequest) (*connect.ServerStreamForClient[v1.RedriveMessagesResponse], error) {
-	return c.redriveMessages.CallServerStream(ctx, connect.NewRequest(req))
+func (c *adminServiceClient) RedriveMessages(ctx context.Context, req *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error) {
+	response, err := c.redriveMessages.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
 }
 
 // CreateTopic calls bbq.v1.AdminService.CreateTopic.
@@ -876,7 +837,7 @@ type AdminServiceHandler interface {
 	DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error)
 	// Deletes all messages that are not leased, and forgets their deduplication IDs.
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
-	// Returns messages in any state without leasing them.
+	// Returns the selected messages without leasing them.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
 	// Lists the current leases of a queue and their consumers.
 	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
@@ -887,23 +848,18 @@ type AdminServiceHandler interface {
 	// Groups a queue's failed messages by error: those that wait for a retry, and its dead letters. Each call
 	// scans up to 50,000 of them.
 	ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error)
-	// Retries failed messages now: ends their backoff, or moves them back from the dead-letter queue. Fails
-	// with QUEUE_FULL when the queue is full; the rest stays where it is.
-	RetryFailures(context.Context, *v1.RetryFailuresRequest) (*v1.RetryFailuresResponse, error)
-	// Deletes failed messages from a queue and its dead-letter queue.
-	DeleteFailures(context.Context, *v1.DeleteFailuresRequest) (*v1.DeleteFailuresResponse, error)
 	// Explains why a queue, or one message, is not being delivered, and suggests a remedy.
 	ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error)
-	// Deletes messages in any state, by sequence number or filter. A subscriber that holds one of them is
+	// Deletes the selected messages, in any state. A subscriber that holds one of them is
 	// notified through `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
-	// Makes scheduled and retrying messages ready immediately, by sequence number or filter. The queue's `delay`
+	// Makes the selected messages ready now, if they are scheduled or retrying. The queue's `delay`
 	// ends in publish order: ending it for one message ends it for all earlier ones too.
 	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
-	// Moves dead letters back to their source queues, or the messages of any queue to another, and streams the
-	// progress. Cancel the call to stop. Fails with QUEUE_FULL when a target is full, whatever its `overflow`;
-	// the rest stays where it is.
-	RedriveMessages(context.Context, *v1.RedriveMessagesRequest, *connect.ServerStream[v1.RedriveMessagesResponse]) error
+	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`,
+	// unless they are leased. A message keeps the rest of its own delay unless the target is ordered. A full target
+	// ends the call, whatever its `overflow`; a call that could change nothing then fails with QUEUE_FULL.
+	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error)
 	// Creates a topic. Succeeds if it already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
 	// Lists topics with their bindings, ordered by name.
@@ -1041,18 +997,6 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
 		connect.WithHandlerOptions(opts...),
 	)
-	adminServiceRetryFailuresHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceRetryFailuresProcedure,
-		svc.RetryFailures,
-		connect.WithSchema(adminServiceMethods.ByName("RetryFailures")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceDeleteFailuresHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceDeleteFailuresProcedure,
-		svc.DeleteFailures,
-		connect.WithSchema(adminServiceMethods.ByName("DeleteFailures")),
-		connect.WithHandlerOptions(opts...),
-	)
 	adminServiceExplainDeliveryHandler := connect.NewUnaryHandlerSimple(
 		AdminServiceExplainDeliveryProcedure,
 		svc.ExplainDelivery,
@@ -1074,7 +1018,7 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 		connect.WithIdempotency(connect.IdempotencyIdempotent),
 		connect.WithHandlerOptions(opts...),
 	)
-	adminServiceRedriveMessagesHandler := connect.NewServerStreamHandlerSimple(
+	adminServiceRedriveMessagesHandler := connect.NewUnaryHandlerSimple(
 		AdminServiceRedriveMessagesProcedure,
 		svc.RedriveMessages,
 		connect.WithSchema(adminServiceMethods.ByName("RedriveMessages")),
@@ -1232,10 +1176,6 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 			adminServiceListConsumersHandler.ServeHTTP(w, r)
 		case AdminServiceListFailuresProcedure:
 			adminServiceListFailuresHandler.ServeHTTP(w, r)
-		case AdminServiceRetryFailuresProcedure:
-			adminServiceRetryFailuresHandler.ServeHTTP(w, r)
-		case AdminServiceDeleteFailuresProcedure:
-			adminServiceDeleteFailuresHandler.ServeHTTP(w, r)
 		case AdminServiceExplainDeliveryProcedure:
 			adminServiceExplainDeliveryHandler.ServeHTTP(w, r)
 		case AdminServiceDeleteMessagesProcedure:
@@ -1339,14 +1279,6 @@ func (UnimplementedAdminServiceHandler) ListFailures(context.Context, *v1.ListFa
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListFailures is not implemented"))
 }
 
-func (UnimplementedAdminServiceHandler) RetryFailures(context.Context, *v1.RetryFailuresRequest) (*v1.RetryFailuresResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.RetryFailures is not implemented"))
-}
-
-func (UnimplementedAdminServiceHandler) DeleteFailures(context.Context, *v1.DeleteFailuresRequest) (*v1.DeleteFailuresResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.DeleteFailures is not implemented"))
-}
-
 func (UnimplementedAdminServiceHandler) ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ExplainDelivery is not implemented"))
 }
@@ -1359,8 +1291,8 @@ func (UnimplementedAdminServiceHandler) PromoteMessages(context.Context, *v1.Pro
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.PromoteMessages is not implemented"))
 }
 
-func (UnimplementedAdminServiceHandler) RedriveMessages(context.Context, *v1.RedriveMessagesRequest, *connect.ServerStream[v1.RedriveMessagesResponse]) error {
-	return connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.RedriveMessages is not implemented"))
+func (UnimplementedAdminServiceHandler) RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.RedriveMessages is not implemented"))
 }
 
 func (UnimplementedAdminServiceHandler) CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error) {

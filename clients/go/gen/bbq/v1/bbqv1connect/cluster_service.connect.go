@@ -36,9 +36,6 @@ const (
 	// ClusterServiceGetClusterProcedure is the fully-qualified name of the ClusterService's GetCluster
 	// RPC.
 	ClusterServiceGetClusterProcedure = "/bbq.v1.ClusterService/GetCluster"
-	// ClusterServiceInviteNodeProcedure is the fully-qualified name of the ClusterService's InviteNode
-	// RPC.
-	ClusterServiceInviteNodeProcedure = "/bbq.v1.ClusterService/InviteNode"
 	// ClusterServiceTransferLeaderProcedure is the fully-qualified name of the ClusterService's
 	// TransferLeader RPC.
 	ClusterServiceTransferLeaderProcedure = "/bbq.v1.ClusterService/TransferLeader"
@@ -53,13 +50,10 @@ const (
 type ClusterServiceClient interface {
 	// Returns the nodes of the cluster and their replication status.
 	GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error)
-	// Creates a join token for a new node. A standalone server becomes the first node of a cluster.
-	InviteNode(context.Context, *v1.InviteNodeRequest) (*v1.InviteNodeResponse, error)
 	// Transfers Raft leadership to another node.
 	TransferLeader(context.Context, *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error)
-	// Permanently removes a node, or revokes the join token of a node that has not joined yet. Fails with
-	// NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with FAILED_PRECONDITION (CLUSTER_NOT_READY) for the
-	// leader.
+	// Permanently removes a node. Fails with NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with
+	// FAILED_PRECONDITION (CLUSTER_NOT_READY) for the leader.
 	RemoveNode(context.Context, *v1.RemoveNodeRequest) (*v1.RemoveNodeResponse, error)
 	// Replaces the certificate authority (CA) that signs the generated certificates, in two steps. After the
 	// first, the nodes' certificates verify under both the old and the new root. Repeating that step changes
@@ -86,12 +80,6 @@ func NewClusterServiceClient(httpClient connect.HTTPClient, baseURL string, opts
 			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
 			connect.WithClientOptions(opts...),
 		),
-		inviteNode: connect.NewClient[v1.InviteNodeRequest, v1.InviteNodeResponse](
-			httpClient,
-			baseURL+ClusterServiceInviteNodeProcedure,
-			connect.WithSchema(clusterServiceMethods.ByName("InviteNode")),
-			connect.WithClientOptions(opts...),
-		),
 		transferLeader: connect.NewClient[v1.TransferLeaderRequest, v1.TransferLeaderResponse](
 			httpClient,
 			baseURL+ClusterServiceTransferLeaderProcedure,
@@ -116,7 +104,6 @@ func NewClusterServiceClient(httpClient connect.HTTPClient, baseURL string, opts
 // clusterServiceClient implements ClusterServiceClient.
 type clusterServiceClient struct {
 	getCluster     *connect.Client[v1.GetClusterRequest, v1.GetClusterResponse]
-	inviteNode     *connect.Client[v1.InviteNodeRequest, v1.InviteNodeResponse]
 	transferLeader *connect.Client[v1.TransferLeaderRequest, v1.TransferLeaderResponse]
 	removeNode     *connect.Client[v1.RemoveNodeRequest, v1.RemoveNodeResponse]
 	rotateCa       *connect.Client[v1.RotateCaRequest, v1.RotateCaResponse]
@@ -125,15 +112,6 @@ type clusterServiceClient struct {
 // GetCluster calls bbq.v1.ClusterService.GetCluster.
 func (c *clusterServiceClient) GetCluster(ctx context.Context, req *v1.GetClusterRequest) (*v1.GetClusterResponse, error) {
 	response, err := c.getCluster.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// InviteNode calls bbq.v1.ClusterService.InviteNode.
-func (c *clusterServiceClient) InviteNode(ctx context.Context, req *v1.InviteNodeRequest) (*v1.InviteNodeResponse, error) {
-	response, err := c.inviteNode.CallUnary(ctx, connect.NewRequest(req))
 	if response != nil {
 		return response.Msg, err
 	}
@@ -171,13 +149,10 @@ func (c *clusterServiceClient) RotateCa(ctx context.Context, req *v1.RotateCaReq
 type ClusterServiceHandler interface {
 	// Returns the nodes of the cluster and their replication status.
 	GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error)
-	// Creates a join token for a new node. A standalone server becomes the first node of a cluster.
-	InviteNode(context.Context, *v1.InviteNodeRequest) (*v1.InviteNodeResponse, error)
 	// Transfers Raft leadership to another node.
 	TransferLeader(context.Context, *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error)
-	// Permanently removes a node, or revokes the join token of a node that has not joined yet. Fails with
-	// NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with FAILED_PRECONDITION (CLUSTER_NOT_READY) for the
-	// leader.
+	// Permanently removes a node. Fails with NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with
+	// FAILED_PRECONDITION (CLUSTER_NOT_READY) for the leader.
 	RemoveNode(context.Context, *v1.RemoveNodeRequest) (*v1.RemoveNodeResponse, error)
 	// Replaces the certificate authority (CA) that signs the generated certificates, in two steps. After the
 	// first, the nodes' certificates verify under both the old and the new root. Repeating that step changes
@@ -198,12 +173,6 @@ func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.Handler
 		svc.GetCluster,
 		connect.WithSchema(clusterServiceMethods.ByName("GetCluster")),
 		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	clusterServiceInviteNodeHandler := connect.NewUnaryHandlerSimple(
-		ClusterServiceInviteNodeProcedure,
-		svc.InviteNode,
-		connect.WithSchema(clusterServiceMethods.ByName("InviteNode")),
 		connect.WithHandlerOptions(opts...),
 	)
 	clusterServiceTransferLeaderHandler := connect.NewUnaryHandlerSimple(
@@ -228,8 +197,6 @@ func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.Handler
 		switch r.URL.Path {
 		case ClusterServiceGetClusterProcedure:
 			clusterServiceGetClusterHandler.ServeHTTP(w, r)
-		case ClusterServiceInviteNodeProcedure:
-			clusterServiceInviteNodeHandler.ServeHTTP(w, r)
 		case ClusterServiceTransferLeaderProcedure:
 			clusterServiceTransferLeaderHandler.ServeHTTP(w, r)
 		case ClusterServiceRemoveNodeProcedure:
@@ -247,10 +214,6 @@ type UnimplementedClusterServiceHandler struct{}
 
 func (UnimplementedClusterServiceHandler) GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.GetCluster is not implemented"))
-}
-
-func (UnimplementedClusterServiceHandler) InviteNode(context.Context, *v1.InviteNodeRequest) (*v1.InviteNodeResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.InviteNode is not implemented"))
 }
 
 func (UnimplementedClusterServiceHandler) TransferLeader(context.Context, *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error) {

@@ -4,15 +4,13 @@
 
 import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
-import type { Timestamp } from "@bufbuild/protobuf/wkt";
-import { file_google_protobuf_timestamp } from "@bufbuild/protobuf/wkt";
 import type { Message } from "@bufbuild/protobuf";
 
 /**
  * Describes the file bbq/v1/cluster_service.proto.
  */
 export const file_bbq_v1_cluster_service: GenFile = /*@__PURE__*/
-  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3QihQEKEkdldENsdXN0ZXJSZXNwb25zZRIiCgVub2RlcxgBIAMoCzITLmJicS52MS5DbHVzdGVyTm9kZRIUCgxjb21taXRfaW5kZXgYAiABKAQSFAoMZGlza19zdGFsbGVkGAMgASgIEh8KF2NhX3JvdGF0aW9uX2luX3Byb2dyZXNzGAQgASgIIoYCCgtDbHVzdGVyTm9kZRIKCgJpZBgBIAEoBBIPCgdhZGRyZXNzGAIgASgJEh4KBHJvbGUYAyABKA4yEC5iYnEudjEuTm9kZVJvbGUSEQoJcmVhY2hhYmxlGAQgASgIEhMKC21hdGNoX2luZGV4GAUgASgEEhcKD2Rpc2tfZnJlZV9ieXRlcxgGIAEoBBIQCghkaXNrX2xvdxgHIAEoCBIUCgxkaXNrX3N0YWxsZWQYCCABKAgSEwoLY2F0Y2hpbmdfdXAYCSABKAgSDwoHdmVyc2lvbhgKIAEoCRIXCg9jbG9ja19vZmZzZXRfbXMYCyABKAMSEgoKbWVtb3J5X2xvdxgMIAEoCCITChFJbnZpdGVOb2RlUmVxdWVzdCJmChJJbnZpdGVOb2RlUmVzcG9uc2USEgoKam9pbl90b2tlbhgBIAEoCRIuCgpleHBpcmVzX2F0GAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIMCgRub2RlGAMgASgEIiUKFVRyYW5zZmVyTGVhZGVyUmVxdWVzdBIMCgRub2RlGAEgASgEIhgKFlRyYW5zZmVyTGVhZGVyUmVzcG9uc2UiIQoRUmVtb3ZlTm9kZVJlcXVlc3QSDAoEbm9kZRgBIAEoBCIUChJSZW1vdmVOb2RlUmVzcG9uc2UiIQoPUm90YXRlQ2FSZXF1ZXN0Eg4KBmZpbmlzaBgBIAEoCCIeChBSb3RhdGVDYVJlc3BvbnNlEgoKAmNhGAEgASgJKmoKCE5vZGVSb2xlEhkKFU5PREVfUk9MRV9VTlNQRUNJRklFRBAAEhQKEE5PREVfUk9MRV9MRUFERVIQARIWChJOT0RFX1JPTEVfRk9MTE9XRVIQAhIVChFOT0RFX1JPTEVfTEVBUk5FUhADMvQCCg5DbHVzdGVyU2VydmljZRJICgpHZXRDbHVzdGVyEhkuYmJxLnYxLkdldENsdXN0ZXJSZXF1ZXN0GhouYmJxLnYxLkdldENsdXN0ZXJSZXNwb25zZSIDkAIBEkMKCkludml0ZU5vZGUSGS5iYnEudjEuSW52aXRlTm9kZVJlcXVlc3QaGi5iYnEudjEuSW52aXRlTm9kZVJlc3BvbnNlEk8KDlRyYW5zZmVyTGVhZGVyEh0uYmJxLnYxLlRyYW5zZmVyTGVhZGVyUmVxdWVzdBoeLmJicS52MS5UcmFuc2ZlckxlYWRlclJlc3BvbnNlEkMKClJlbW92ZU5vZGUSGS5iYnEudjEuUmVtb3ZlTm9kZVJlcXVlc3QaGi5iYnEudjEuUmVtb3ZlTm9kZVJlc3BvbnNlEj0KCFJvdGF0ZUNhEhcuYmJxLnYxLlJvdGF0ZUNhUmVxdWVzdBoYLmJicS52MS5Sb3RhdGVDYVJlc3BvbnNlQkUKBmJicS52MUITQ2x1c3RlclNlcnZpY2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_google_protobuf_timestamp]);
+  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3QihQEKEkdldENsdXN0ZXJSZXNwb25zZRIiCgVub2RlcxgBIAMoCzITLmJicS52MS5DbHVzdGVyTm9kZRIUCgxjb21taXRfaW5kZXgYAiABKAQSFAoMZGlza19zdGFsbGVkGAMgASgIEh8KF2NhX3JvdGF0aW9uX2luX3Byb2dyZXNzGAQgASgIIpsCCgtDbHVzdGVyTm9kZRIKCgJpZBgBIAEoBBIPCgdhZGRyZXNzGAIgASgJEh4KBHJvbGUYAyABKA4yEC5iYnEudjEuTm9kZVJvbGUSEQoJcmVhY2hhYmxlGAQgASgIEhMKC21hdGNoX2luZGV4GAUgASgEEhcKD2Rpc2tfZnJlZV9ieXRlcxgGIAEoBBIQCghkaXNrX2xvdxgHIAEoCBIUCgxkaXNrX3N0YWxsZWQYCCABKAgSEwoLY2F0Y2hpbmdfdXAYCSABKAgSDwoHdmVyc2lvbhgKIAEoCRIXCg9jbG9ja19vZmZzZXRfbXMYCyABKAMSEgoKbWVtb3J5X2xvdxgMIAEoCBITCgtwZWVyc191bnNldBgNIAEoCCIlChVUcmFuc2ZlckxlYWRlclJlcXVlc3QSDAoEbm9kZRgBIAEoBCIYChZUcmFuc2ZlckxlYWRlclJlc3BvbnNlIiEKEVJlbW92ZU5vZGVSZXF1ZXN0EgwKBG5vZGUYASABKAQiFAoSUmVtb3ZlTm9kZVJlc3BvbnNlIiEKD1JvdGF0ZUNhUmVxdWVzdBIOCgZmaW5pc2gYASABKAgiHgoQUm90YXRlQ2FSZXNwb25zZRIKCgJjYRgBIAEoCSpqCghOb2RlUm9sZRIZChVOT0RFX1JPTEVfVU5TUEVDSUZJRUQQABIUChBOT0RFX1JPTEVfTEVBREVSEAESFgoSTk9ERV9ST0xFX0ZPTExPV0VSEAISFQoRTk9ERV9ST0xFX0xFQVJORVIQAzKvAgoOQ2x1c3RlclNlcnZpY2USSAoKR2V0Q2x1c3RlchIZLmJicS52MS5HZXRDbHVzdGVyUmVxdWVzdBoaLmJicS52MS5HZXRDbHVzdGVyUmVzcG9uc2UiA5ACARJPCg5UcmFuc2ZlckxlYWRlchIdLmJicS52MS5UcmFuc2ZlckxlYWRlclJlcXVlc3QaHi5iYnEudjEuVHJhbnNmZXJMZWFkZXJSZXNwb25zZRJDCgpSZW1vdmVOb2RlEhkuYmJxLnYxLlJlbW92ZU5vZGVSZXF1ZXN0GhouYmJxLnYxLlJlbW92ZU5vZGVSZXNwb25zZRI9CghSb3RhdGVDYRIXLmJicS52MS5Sb3RhdGVDYVJlcXVlc3QaGC5iYnEudjEuUm90YXRlQ2FSZXNwb25zZUJFCgZiYnEudjFCE0NsdXN0ZXJTZXJ2aWNlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM");
 
 /**
  * @generated from message bbq.v1.GetClusterRequest
@@ -157,6 +155,14 @@ export type ClusterNode = Message<"bbq.v1.ClusterNode"> & {
    * @generated from field: bool memory_low = 12;
    */
   memoryLow: boolean;
+
+  /**
+   * True if the node is one of several, and runs without the setting `cluster.peers`. After losing its data
+   * directory, it would start as a separate, empty server.
+   *
+   * @generated from field: bool peers_unset = 13;
+   */
+  peersUnset: boolean;
 };
 
 /**
@@ -165,52 +171,6 @@ export type ClusterNode = Message<"bbq.v1.ClusterNode"> & {
  */
 export const ClusterNodeSchema: GenMessage<ClusterNode> = /*@__PURE__*/
   messageDesc(file_bbq_v1_cluster_service, 2);
-
-/**
- * @generated from message bbq.v1.InviteNodeRequest
- */
-export type InviteNodeRequest = Message<"bbq.v1.InviteNodeRequest"> & {
-};
-
-/**
- * Describes the message bbq.v1.InviteNodeRequest.
- * Use `create(InviteNodeRequestSchema)` to create a new message.
- */
-export const InviteNodeRequestSchema: GenMessage<InviteNodeRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 3);
-
-/**
- * @generated from message bbq.v1.InviteNodeResponse
- */
-export type InviteNodeResponse = Message<"bbq.v1.InviteNodeResponse"> & {
-  /**
-   * The argument for `bbq serve --join`. It lets one node join and read all data, so keep it secret.
-   *
-   * @generated from field: string join_token = 1;
-   */
-  joinToken: string;
-
-  /**
-   * When the join token expires: one hour after its creation.
-   *
-   * @generated from field: google.protobuf.Timestamp expires_at = 2;
-   */
-  expiresAt?: Timestamp | undefined;
-
-  /**
-   * The ID that is reserved for the new node.
-   *
-   * @generated from field: uint64 node = 3;
-   */
-  node: bigint;
-};
-
-/**
- * Describes the message bbq.v1.InviteNodeResponse.
- * Use `create(InviteNodeResponseSchema)` to create a new message.
- */
-export const InviteNodeResponseSchema: GenMessage<InviteNodeResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 4);
 
 /**
  * @generated from message bbq.v1.TransferLeaderRequest
@@ -229,7 +189,7 @@ export type TransferLeaderRequest = Message<"bbq.v1.TransferLeaderRequest"> & {
  * Use `create(TransferLeaderRequestSchema)` to create a new message.
  */
 export const TransferLeaderRequestSchema: GenMessage<TransferLeaderRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 5);
+  messageDesc(file_bbq_v1_cluster_service, 3);
 
 /**
  * @generated from message bbq.v1.TransferLeaderResponse
@@ -242,7 +202,7 @@ export type TransferLeaderResponse = Message<"bbq.v1.TransferLeaderResponse"> & 
  * Use `create(TransferLeaderResponseSchema)` to create a new message.
  */
 export const TransferLeaderResponseSchema: GenMessage<TransferLeaderResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 6);
+  messageDesc(file_bbq_v1_cluster_service, 4);
 
 /**
  * @generated from message bbq.v1.RemoveNodeRequest
@@ -261,7 +221,7 @@ export type RemoveNodeRequest = Message<"bbq.v1.RemoveNodeRequest"> & {
  * Use `create(RemoveNodeRequestSchema)` to create a new message.
  */
 export const RemoveNodeRequestSchema: GenMessage<RemoveNodeRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 7);
+  messageDesc(file_bbq_v1_cluster_service, 5);
 
 /**
  * @generated from message bbq.v1.RemoveNodeResponse
@@ -274,7 +234,7 @@ export type RemoveNodeResponse = Message<"bbq.v1.RemoveNodeResponse"> & {
  * Use `create(RemoveNodeResponseSchema)` to create a new message.
  */
 export const RemoveNodeResponseSchema: GenMessage<RemoveNodeResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 8);
+  messageDesc(file_bbq_v1_cluster_service, 6);
 
 /**
  * @generated from message bbq.v1.RotateCaRequest
@@ -293,7 +253,7 @@ export type RotateCaRequest = Message<"bbq.v1.RotateCaRequest"> & {
  * Use `create(RotateCaRequestSchema)` to create a new message.
  */
 export const RotateCaRequestSchema: GenMessage<RotateCaRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 9);
+  messageDesc(file_bbq_v1_cluster_service, 7);
 
 /**
  * @generated from message bbq.v1.RotateCaResponse
@@ -312,7 +272,7 @@ export type RotateCaResponse = Message<"bbq.v1.RotateCaResponse"> & {
  * Use `create(RotateCaResponseSchema)` to create a new message.
  */
 export const RotateCaResponseSchema: GenMessage<RotateCaResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 10);
+  messageDesc(file_bbq_v1_cluster_service, 8);
 
 /**
  * The Raft role of a node.
@@ -372,16 +332,6 @@ export const ClusterService: GenService<{
     output: typeof GetClusterResponseSchema;
   },
   /**
-   * Creates a join token for a new node. A standalone server becomes the first node of a cluster.
-   *
-   * @generated from rpc bbq.v1.ClusterService.InviteNode
-   */
-  inviteNode: {
-    methodKind: "unary";
-    input: typeof InviteNodeRequestSchema;
-    output: typeof InviteNodeResponseSchema;
-  },
-  /**
    * Transfers Raft leadership to another node.
    *
    * @generated from rpc bbq.v1.ClusterService.TransferLeader
@@ -392,9 +342,8 @@ export const ClusterService: GenService<{
     output: typeof TransferLeaderResponseSchema;
   },
   /**
-   * Permanently removes a node, or revokes the join token of a node that has not joined yet. Fails with
-   * NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with FAILED_PRECONDITION (CLUSTER_NOT_READY) for the
-   * leader.
+   * Permanently removes a node. Fails with NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with
+   * FAILED_PRECONDITION (CLUSTER_NOT_READY) for the leader.
    *
    * @generated from rpc bbq.v1.ClusterService.RemoveNode
    */

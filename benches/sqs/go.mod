@@ -1,3 +1,0 @@
-module bbq.internal/benches/sqs
-
-go 1.26.0

@@ -1,0 +1,220 @@
+//! The flags that select messages, and the paging of an action on them.
+//!
+//! `peek`, `failures`, `message delete`, `message promote` and `redrive` share the flags, so a listing previews
+//! an action. An action is applied page by page, so an error says how many messages were changed before it.
+//!
+//! Flags that match nothing are not an error. A listed message that is missing is one, because it may have been
+//! processed.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, bail};
+use bbq_client::proto::{self, MessageSelector, SkipReason};
+use bbq_client::{Client, Error};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, ValueEnum};
+use indicatif::ProgressBar;
+
+use crate::argument::{attribute, check_one_value_per_key, integer};
+use crate::output::print_stderr;
+use crate::record::count_with_verb;
+
+#[derive(Debug, Args)]
+#[group(id = "selector", multiple = true)]
+pub(super) struct SelectorArgs {
+    /// Only the messages with these sequence numbers
+    #[arg(value_name = "MESSAGE", value_parser = integer::<u64>(1..=u64::MAX))]
+    messages: Vec<u64>,
+    /// Only messages in this state
+    #[arg(long, value_enum)]
+    state: Option<StateFlag>,
+    /// Only messages with this attribute; may be repeated
+    #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
+    attributes: Vec<(String, String)>,
+    /// Only messages whose error, body or fairness key contains this text, ignoring case
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    search: Option<String>,
+    /// Only messages of exactly this kind
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    kind: Option<String>,
+    /// Only this group of `bbq failures`, which then shows each message with its worker and stack trace
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+    group: Option<String>,
+    /// Only dead letters that came from this queue
+    #[arg(long, value_name = "QUEUE", value_parser = NonEmptyStringValueParser::new())]
+    source: Option<String>,
+    /// Only failed messages, including those in the queue's dead-letter queue
+    #[arg(long)]
+    failed: bool,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum StateFlag {
+    Ready,
+    Scheduled,
+    Retrying,
+    Leased,
+    Blocked,
+    Dead,
+}
+
+impl SelectorArgs {
+    pub(super) fn to_proto(&self) -> Result<MessageSelector> {
+        check_one_value_per_key("--attr", &self.attributes)?;
+        let state = match self.state {
+            None => proto::MessageState::Unspecified,
+            Some(StateFlag::Ready) => proto::MessageState::Ready,
+            Some(StateFlag::Scheduled) => proto::MessageState::Scheduled,
+            Some(StateFlag::Retrying) => proto::MessageState::Retrying,
+            Some(StateFlag::Leased) => proto::MessageState::Leased,
+            Some(StateFlag::Blocked) => proto::MessageState::Blocked,
+            Some(StateFlag::Dead) => proto::MessageState::Dead,
+        };
+        Ok(MessageSelector {
+            sequences: self.messages.clone(),
+            state: state.into(),
+            attributes: self.attributes.iter().cloned().collect(),
+            kind: self.kind.clone().unwrap_or_default(),
+            group_id: self.group.clone().unwrap_or_default(),
+            search: self.search.clone().unwrap_or_default(),
+            source_queue: self.source.clone().unwrap_or_default(),
+            failed: self.failed,
+        })
+    }
+}
+
+/// What a command does with the selected messages. A redrive with an empty `target` returns them to their sources.
+pub(super) enum Action {
+    Delete,
+    Promote,
+    Redrive { target: String, count: Option<u64> },
+}
+
+/// The sum of an action's pages.
+#[derive(Default)]
+pub(super) struct Totals {
+    /// The number of messages that were deleted, promoted or moved.
+    pub(super) changed: u64,
+    /// The number of backoffs that a redrive has ended.
+    pub(super) promoted: u64,
+    /// The queue that a redrive has scanned last. Empty if there is no dead-letter queue yet.
+    pub(super) scanned_queue: String,
+    skipped: BTreeMap<SkipReason, u64>,
+    missing: Vec<u64>,
+}
+
+impl Action {
+    pub(super) fn past_tense(&self) -> &'static str {
+        match self {
+            Self::Delete => "deleted",
+            Self::Promote => "promoted",
+            Self::Redrive { .. } => "moved",
+        }
+    }
+
+    pub(super) async fn apply(
+        &self,
+        client: &Client,
+        queue: &str,
+        selector: &MessageSelector,
+    ) -> Result<Totals> {
+        // Drawn on standard error, if that is a terminal, and cleared when dropped.
+        let spinner = ProgressBar::new_spinner();
+        let mut totals = Totals::default();
+        let mut page_token = String::new();
+        loop {
+            let page = self.apply_page(client, queue, selector, page_token, &mut totals).await;
+            let progress = format!("{} {}", count_with_verb(totals.changed, "message"), self.past_tense());
+            page_token = if totals.changed == 0 { page? } else { page.context(progress.clone())? };
+            let is_enough =
+                matches!(self, Self::Redrive { count: Some(count), .. } if totals.changed >= *count);
+            if page_token.is_empty() || is_enough {
+                return Ok(totals);
+            }
+            spinner.set_message(progress);
+        }
+    }
+
+    /// Makes one call, adds its result to `totals`, and returns the next page token.
+    async fn apply_page(
+        &self,
+        client: &Client,
+        queue: &str,
+        selector: &MessageSelector,
+        page_token: String,
+        totals: &mut Totals,
+    ) -> Result<String, Error> {
+        let queue = queue.to_owned();
+        let selector = Some(selector.clone());
+        match self {
+            Self::Delete => {
+                let request = proto::DeleteMessagesRequest { queue, selector, page_token };
+                let page = client.delete_messages(request).await?;
+                totals.add(page.deleted, &page.missing, &[]);
+                Ok(page.next_page_token)
+            }
+            Self::Promote => {
+                let request = proto::PromoteMessagesRequest { queue, selector, page_token };
+                let page = client.promote_messages(request).await?;
+                totals.add(page.promoted, &page.missing, &page.skipped);
+                Ok(page.next_page_token)
+            }
+            Self::Redrive { target, count } => {
+                let target_queue = target.clone();
+                let max_messages = count.map_or(0, |count| count - totals.changed);
+                let request =
+                    proto::RedriveMessagesRequest { queue, selector, page_token, target_queue, max_messages };
+                let page = client.redrive_messages(request).await?;
+                totals.add(page.moved, &page.missing, &page.skipped);
+                totals.promoted += page.promoted;
+                totals.scanned_queue = page.queue;
+                Ok(page.next_page_token)
+            }
+        }
+    }
+}
+
+impl Totals {
+    fn add(&mut self, changed: u64, missing: &[u64], skipped: &[proto::SkippedMessages]) {
+        self.changed += changed;
+        self.missing.extend(missing);
+        for entry in skipped {
+            *self.skipped.entry(entry.reason()).or_default() += entry.count;
+        }
+    }
+
+    pub(super) fn skipped_count(&self) -> u64 {
+        self.skipped.values().sum()
+    }
+
+    /// Prints why messages were skipped, and fails if a listed one was not found in `queue`.
+    pub(super) fn report(&self, queue: &str) -> Result<()> {
+        if !self.skipped.is_empty() {
+            print_stderr(format_args!("{} skipped:", count_with_verb(self.skipped_count(), "message")));
+        }
+        for (&reason, count) in &self.skipped {
+            print_stderr(format_args!("  {count} {}", explain_skip(reason)));
+        }
+        if let Some(first) = self.missing.first() {
+            let sequences = self.missing.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
+            bail!("{queue} has no message {sequences} that matches; `bbq explain {queue} {first}` says more");
+        }
+        Ok(())
+    }
+}
+
+fn explain_skip(reason: SkipReason) -> &'static str {
+    match reason {
+        SkipReason::Leased => "taken by a consumer; try again when the lease has ended",
+        SkipReason::NotDelayed => "neither scheduled nor retrying",
+        SkipReason::IdConflict => {
+            "because a newer or unfinished message has the same id; `bbq message show QUEUE ID` shows it"
+        }
+        SkipReason::NoSource => "published there directly; --target QUEUE moves them",
+        SkipReason::SourceDeleted => {
+            "from a queue that is gone; --target QUEUE moves them, or create it again"
+        }
+        SkipReason::DiskDamage => "destroyed by disk damage; publish them again, and delete them here",
+        SkipReason::Unspecified => "for a reason that only a newer version of bbq knows",
+    }
+}

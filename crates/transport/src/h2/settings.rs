@@ -1,0 +1,96 @@
+//! The limits and timeouts of the HTTP/2 listeners.
+
+use bbq_limits::WindowPool;
+use bbq_types::{MemoryBudget, cap};
+use serde::{Deserialize, Serialize};
+
+use crate::{slots, unauthenticated};
+
+/// Limits and timeouts of HTTP/2 connections.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct H2Settings {
+    /// The maximum number of open connections per listener. The clients that share a token name may hold at
+    /// most as many connections as remain free. Each connection costs memory and a file descriptor. The
+    /// server lowers this limit at startup if it has too few descriptors.
+    #[serde(skip)]
+    pub connections_max: usize,
+    /// The maximum number of connections whose ClientHello or plaintext preface has not arrived, capped at
+    /// half of `connections_max`.
+    #[serde(skip)]
+    pub handshakes_max: usize,
+    /// The maximum number of connections that are past that stage, but have not authenticated.
+    #[serde(skip)]
+    pub unauthenticated_max: usize,
+    /// How long a connection may stay without an authenticated call before it is drained.
+    #[serde(skip)]
+    pub authentication_timeout_ms: u64,
+    /// How long TLS and the HTTP/2 preface may take. Raising it lets stalled handshakes hold their slot
+    /// longer.
+    #[serde(skip)]
+    pub handshake_timeout_ms: u64,
+    /// How often an idle connection is pinged. Raising it delays the detection of a silent client.
+    pub keep_alive_ms: u64,
+    /// How long to wait for a ping's reply while no data moves. After that, a stream without a session loses
+    /// its messages, and a session keeps them until their leases expire. Raising it delays the former.
+    pub keep_alive_timeout_ms: u64,
+    /// The receive window of a stream. Each stream may use this much memory.
+    #[serde(skip)]
+    pub stream_window_bytes: u32,
+    /// The size up to which traffic grows the receive window of a connection.
+    #[serde(skip)]
+    pub connection_window_bytes: u32,
+    /// The maximum number of concurrent calls per connection. Each call costs a task and its buffers.
+    #[serde(skip)]
+    pub streams_max: u32,
+    /// How many calls a client may cancel in a burst, each within a second of its start, before the client is
+    /// disconnected. Raising the limit lets a client waste more of the server's work.
+    #[serde(skip)]
+    pub early_cancels_burst: u32,
+    /// The rate at which `early_cancels_burst` refills.
+    #[serde(skip)]
+    pub early_cancels_per_second: u32,
+    /// The send buffer of a stream. Each stream may use this much memory.
+    #[serde(skip)]
+    pub send_buffer_bytes: usize,
+    /// How long calls in flight may take to finish when the server drains. Raising it delays the exit.
+    #[serde(skip)]
+    pub drain_ms: u64,
+}
+
+impl Default for H2Settings {
+    fn default() -> Self {
+        Self {
+            connections_max: 8192,
+            handshakes_max: 2048,
+            unauthenticated_max: 512,
+            authentication_timeout_ms: 20_000,
+            handshake_timeout_ms: 10_000,
+            keep_alive_ms: 3_000,
+            keep_alive_timeout_ms: 7_000,
+            stream_window_bytes: 1 << 20,
+            connection_window_bytes: 16 << 20,
+            streams_max: 1024,
+            early_cancels_burst: 1024,
+            early_cancels_per_second: 256,
+            send_buffer_bytes: 1 << 20,
+            drain_ms: 10_000,
+        }
+    }
+}
+
+impl H2Settings {
+    /// Sizes the limits on memory for `budget`.
+    pub fn fit(&mut self, budget: MemoryBudget) {
+        self.connections_max = slots::connections_max(budget);
+        cap(&mut self.unauthenticated_max, unauthenticated::connections_max(budget));
+        cap(&mut self.handshakes_max, 4 * unauthenticated::connections_max(budget));
+        cap(&mut self.stream_window_bytes, WindowPool::stream_window(budget));
+        cap(&mut self.send_buffer_bytes, WindowPool::stream_window(budget));
+    }
+
+    /// How many connections may be in the first stage of their handshake. They must not crowd out the others.
+    pub(crate) fn first_stage_max(&self) -> usize {
+        self.handshakes_max.min(self.connections_max.div_ceil(2))
+    }
+}

@@ -1,0 +1,34 @@
+//! Where this node sends calls. The supervisor sets the [`Route`]; the router and the readiness check follow it.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use http::{Request, Response};
+use tonic::body::Body;
+use tower::util::BoxCloneSyncService;
+
+use super::forward::Forwarder;
+use super::repair::Cause;
+
+pub(super) const FORMING_MESSAGE: &str = "the cluster is forming, and serves once most of the nodes in cluster.peers have \
+    joined; start them, and see their logs";
+
+/// The middleware and services that handle calls on the leader.
+pub type Stack = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+
+/// Where this node sends calls.
+#[derive(Clone)]
+pub enum Route {
+    /// No leader is known.
+    NoLeader,
+    /// This node was the leader, and does not know its successor yet.
+    Deposed,
+    /// This node is the leader, but too few of its listed peers have joined.
+    Forming,
+    /// This node has no usable data.
+    Repairing(Cause),
+    /// Another node is the leader.
+    Forward(Arc<Forwarder>),
+    /// This node is the leader.
+    Local(Stack),
+}
