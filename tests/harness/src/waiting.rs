@@ -1,6 +1,8 @@
 //! Waiting with a timeout.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// Only a broken test reaches this, however busy the machine is.
 pub const TIMEOUT: Duration = Duration::from_secs(60);

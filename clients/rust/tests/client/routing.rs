@@ -1,5 +1,7 @@
 //! The router chooses a handler by kind, and that handler's result or failure settles the message.
 
+#![expect(clippy::disallowed_methods, reason = "the router compares publish times with the wall clock")]
+
 use std::backtrace::Backtrace;
 use std::fmt;
 use std::hint::black_box;

@@ -1,4 +1,4 @@
-// What a task is: its function, its options, and the job that a running attempt sees.
+// A task's function and options, and the job that a running attempt sees.
 //
 // Invariant: a bad option fails at the declaration or, if it depends on the queue, at the worker's start.
 
