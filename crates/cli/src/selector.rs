@@ -83,7 +83,7 @@ impl SelectorArgs {
     }
 }
 
-/// What a command does with the selected messages. A redrive with an empty `target` returns them to their sources.
+/// The action on the selected messages. A redrive with an empty `target` returns them to their sources.
 pub(super) enum Action {
     Delete,
     Promote,

@@ -1,4 +1,4 @@
-//! What a queue keeps for messages without a resident delivery state: those that are paged out, blocked behind
+//! The indexes of messages without a resident delivery state: those that are paged out, blocked behind
 //! their ordering key, or deleted while untracked.
 //!
 //! The rules and invariants are in `pages`, `ordering` and `tombstones`.

@@ -1,4 +1,4 @@
-//! What the operating system reports, in a form that is the same on every platform.
+//! The reports of the operating system, in a form that is the same on every platform.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -27,7 +27,7 @@ const SLOT_BYTES: usize = 4096;
 /// How long a change of the mark may wait for its fsync.
 const SYNC_DELAY: Duration = Duration::from_secs(1);
 
-/// What `journal/mark` claims.
+/// The claims of `journal/mark`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Mark {
     /// The last entry that was fsynced.
