@@ -116,8 +116,10 @@ generate: $(BUF) $(DEBUG_BINARY) ## Format proto/, and generate the clients' cod
 # Tests that `cargo test` leaves out
 
 test-faults: $(DEBUG_BINARY) ## Short runs of power cuts, kills, full disks and hostile clients; needs root and /dev/fuse
-	$(STEP) 'faults' $(TEST) $(PACKAGES) --test faults -- --skip ::slow:: $(ONLY)
+	$(STEP) 'faults' $(TEST) $(PACKAGES) --test faults -- --skip ::slow:: $(or $(ONLY),--skip powerloss::cluster::)
 ifeq ($(ONLY),)
+	@# Alone, because unoptimised nodes that share two cores with other loads keep losing their leader.
+	$(STEP) 'cluster faults' $(TEST) $(PACKAGES) --test faults -- --skip ::slow:: powerloss::cluster::
 	@# Repeating the unit tests of bbq costs less than compiling the harness's dependencies with other features.
 	$(STEP) 'history checker' cargo test --locked --package bbq-harness --package bbq --lib
 endif
