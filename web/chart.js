@@ -16,11 +16,11 @@ const HEIGHT = 100;
 
 export class Chart {
   #queue;
-  /** The intervals, oldest first: `{ start, published, acked, failed, depth }`. */
+  /** The intervals, oldest first: `{ startedAt, published, acked, failed, depth }`. */
   #intervals = [];
   #intervalSeconds = 10;
   #isIncomplete = false;
-  /** The `start` of the interval under the cursor, if there is one. */
+  /** The `startedAt` of the interval under the cursor, if there is one. */
   #cursor = null;
   #plots = { rates: plot(RATES, [[], [], []], 0), depth: plot(["depth"], [[]], 0) };
   #error = "";
@@ -47,7 +47,7 @@ export class Chart {
   async #read(signal) {
     const history = await call("AdminService/GetStatsHistory", { queue: this.#queue }, signal);
     this.#intervals = (history.intervals ?? []).map((interval) => ({
-      start: interval.start,
+      startedAt: interval.startedAt,
       ...Object.fromEntries([...RATES, "depth"].map((name) => [name, Number(interval[name] ?? 0)])),
     }));
     this.#intervalSeconds = milliseconds(history.interval) / 1000;
@@ -69,11 +69,11 @@ export class Chart {
   }
 
   get #cursorIndex() {
-    return this.#intervals.findIndex(({ start }) => start === this.#cursor);
+    return this.#intervals.findIndex(({ startedAt }) => startedAt === this.#cursor);
   }
 
   #moveCursor(index) {
-    this.#cursor = this.#intervals[Math.max(0, Math.min(index, this.#intervals.length - 1))]?.start;
+    this.#cursor = this.#intervals[Math.max(0, Math.min(index, this.#intervals.length - 1))]?.startedAt;
     requestRender();
   }
 

@@ -106,7 +106,8 @@ async function candidates(signal) {
   const found = [];
   for (const queue of queues.values()) {
     if (!queue.settings || !hasPermission("MANAGE", queue.name)) continue;
-    const failed = queue.stats.retrying + queue.stats.dead + depthOf(deadLetterQueueOf(queue, queues));
+    const failed =
+      queue.stats.retrying + queue.stats.deadLetterPending + depthOf(deadLetterQueueOf(queue, queues));
     // The messages of a dead-letter queue are found through their source.
     const mayHaveMore = depthOf(queue) > 0 && !isDeadLetterQueue(queue, queues);
     if (failed || mayHaveMore) found.push({ name: queue.name, failed });

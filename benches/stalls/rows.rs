@@ -170,7 +170,8 @@ async fn dead_letters(size: Size) -> Measurements {
         let deliveries = queues.receive(request).await.unwrap().into_inner().deliveries;
         dead.set(dead.get() + u64::try_from(deliveries.len()).unwrap());
         let receipts = deliveries.into_iter().map(|delivery| delivery.receipt).collect();
-        let request = proto::NackRequest { queue, receipts, dead_letter: true, ..Default::default() };
+        let action = proto::NackAction::DeadLetter.into();
+        let request = proto::NackRequest { queue, receipts, action, ..Default::default() };
         queues.nack(request).await.unwrap();
     });
     all(16, dead_lettering).await;

@@ -150,7 +150,7 @@ func (d *Delivery) Snooze(ctx context.Context, delay time.Duration) error {
 // DeadLetter moves the message to the dead-letter queue with this reason. See [Delivery.Ack] for errors and
 // retries.
 func (d *Delivery) DeadLetter(ctx context.Context, reason string) error {
-	return d.settle(ctx, disposition{deadLetter: true, reason: truncateReason(reason)})
+	return d.settle(ctx, deadLetterDisposition(reason))
 }
 
 // AckAndPublish atomically acks the message and publishes others to a queue of the same namespace. If it

@@ -56,6 +56,26 @@ func (s JobState) String() string {
 	return strings.ToLower(strings.TrimPrefix(bbqv1.JobState(s).String(), "JOB_STATE_"))
 }
 
+// DropReason is why a message is in [StateDropped].
+type DropReason bbqv1.DropReason
+
+// The reasons for which a message is dropped.
+const (
+	// DropReasonPurged means that its queue was purged.
+	DropReasonPurged = DropReason(bbqv1.DropReason_DROP_REASON_PURGED)
+	// DropReasonDeleted means that it was deleted from its queue.
+	DropReasonDeleted = DropReason(bbqv1.DropReason_DROP_REASON_DELETED)
+	// DropReasonMoved means that a redrive moved it to another queue.
+	DropReasonMoved = DropReason(bbqv1.DropReason_DROP_REASON_MOVED)
+	// DropReasonOverflow means that its queue was full, and dropped it for a newer message.
+	DropReasonOverflow = DropReason(bbqv1.DropReason_DROP_REASON_OVERFLOW)
+)
+
+// String returns the reason in lower case, such as "purged".
+func (r DropReason) String() string {
+	return strings.ToLower(strings.TrimPrefix(bbqv1.DropReason(r).String(), "DROP_REASON_"))
+}
+
 // MessageStatus is the state of a message with an ID or, once it has finished, its outcome. Its times are by
 // the server's clock, and zero if they do not apply.
 type MessageStatus struct {
@@ -82,8 +102,8 @@ type MessageStatus struct {
 	ResultDropped bool
 	// CancelRequested is true if the message is running, and its worker has been asked to stop.
 	CancelRequested bool
-	// DropReason is purged, deleted, moved or overflow, for [StateDropped].
-	DropReason string
+	// DropReason is zero unless the state is [StateDropped].
+	DropReason DropReason
 }
 
 // Finished reports whether the state is final. Only a redrive, or a new message with the ID, changes it then.
@@ -105,7 +125,7 @@ func toStatus(wire *bbqv1.MessageStatus) MessageStatus {
 		Result:          wire.GetResult(),
 		ResultDropped:   wire.GetResultDropped(),
 		CancelRequested: wire.GetCancelRequested(),
-		DropReason:      wire.GetDropReason(),
+		DropReason:      DropReason(wire.GetDropReason()),
 	}
 }
 

@@ -369,7 +369,8 @@ func (s *session) returnWaiting() {
 func (s *session) returnUnstarted(receipt string) {
 	// Leaving has the same effect.
 	if s.state != leaving {
-		s.pending = append(s.pending, &settlement{receipt: receipt, disposition: disposition{unstarted: true}})
+		unstarted := disposition{action: bbqv1.NackAction_NACK_ACTION_UNSTARTED}
+		s.pending = append(s.pending, &settlement{receipt: receipt, disposition: unstarted})
 		s.requestHeartbeat()
 	}
 }

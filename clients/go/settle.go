@@ -39,7 +39,7 @@ func (d Delay) nack(disposition *disposition) {
 	disposition.delayed, disposition.delay = true, min(max(time.Duration(d), 0), delayMax)
 }
 func (s Snooze) nack(disposition *disposition) {
-	disposition.snooze = true
+	disposition.action = bbqv1.NackAction_NACK_ACTION_SNOOZE
 	Delay(s).nack(disposition)
 }
 func (r Reason) nack(disposition *disposition) { disposition.reason = truncateReason(string(r)) }
@@ -48,13 +48,15 @@ func (r Reason) nack(disposition *disposition) { disposition.reason = truncateRe
 // invalid one would fail its whole heartbeat.
 type disposition struct {
 	ack bool
-	// unstarted means that processing never began, so the attempt does not count.
-	unstarted  bool
-	snooze     bool
-	delayed    bool
-	delay      time.Duration
-	deadLetter bool
-	reason     string
+	// action is unset for a retry.
+	action  bbqv1.NackAction
+	delayed bool
+	delay   time.Duration
+	reason  string
+}
+
+func deadLetterDisposition(reason string) disposition {
+	return disposition{action: bbqv1.NackAction_NACK_ACTION_DEAD_LETTER, reason: truncateReason(reason)}
 }
 
 func nackDisposition(options []NackOption) disposition {
@@ -67,8 +69,7 @@ func nackDisposition(options []NackOption) disposition {
 
 // nackRequest returns a request without a queue and receipts.
 func (d disposition) nackRequest() *bbqv1.NackRequest {
-	request := &bbqv1.NackRequest{DeadLetter: d.deadLetter, Reason: d.reason, Unstarted: d.unstarted,
-		Snooze: d.snooze}
+	request := &bbqv1.NackRequest{Action: d.action, Reason: d.reason}
 	if d.delayed {
 		request.Delay = durationpb.New(d.delay)
 	}
@@ -102,7 +103,7 @@ func (c *Client) Nack(
 func (c *Client) DeadLetter(
 	ctx context.Context, queue string, receipts []string, reason string,
 ) ([]*ReceiptError, error) {
-	return c.settleTraced(ctx, queue, receipts, disposition{deadLetter: true, reason: truncateReason(reason)})
+	return c.settleTraced(ctx, queue, receipts, deadLetterDisposition(reason))
 }
 
 // Extend makes leases end this long from now; 0 means the queue's lease duration. It returns the receipts

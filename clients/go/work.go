@@ -311,14 +311,17 @@ func process(ctx context.Context, job *Delivery, handler Handler) {
 
 // handleFailure logs a handler's error and chooses the nack for it.
 func handleFailure(ctx context.Context, job *Delivery, err *report) disposition {
-	nack := disposition{reason: err.reason(), deadLetter: err.isPermanent}
+	nack := disposition{reason: err.reason()}
+	if err.isPermanent {
+		nack = deadLetterDisposition(nack.reason)
+	}
 	switch {
 	case job.CancelRequested():
 		// Any nack ends the message as cancelled.
 	case job.Settled():
 		log(ctx, slog.LevelError, "bbq: a handler failed after its own ack or nack, so no nack follows", job,
 			err)
-	case nack.deadLetter:
+	case err.isPermanent:
 		log(ctx, slog.LevelError, "bbq: a handler failed permanently", job, err)
 	case job.Receipt == "":
 		log(ctx, slog.LevelError, "bbq: a handler failed, and its at-most-once message is lost", job, err)

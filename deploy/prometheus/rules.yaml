@@ -40,7 +40,7 @@ groups:
           description: "Look at them in its dead-letter queue with `bbq peek`, which shows why they failed. `bbq redrive` sends them back once the cause is gone."
 
       - alert: BbqDeadLettersStalled
-        expr: bbq_queue_dead > 0 or on (instance) bbq_messages_dead > 0
+        expr: bbq_queue_dead_letter_pending > 0 or on (instance) bbq_messages_dead_letter_pending > 0
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -12,7 +12,7 @@ tests:
       - { series: 'bbq_queue_delivered_total{queue="jobs"}', values: '7x120' }
       - { series: 'bbq_queue_is_dead_letter_queue{queue="jobs"}', values: '0x120' }
       - { series: 'bbq_queue_dead_lettered_total{queue="mails"}', values: '0+1x120' }
-      - { series: 'bbq_queue_dead{queue="mails"}', values: '2x120' }
+      - { series: 'bbq_queue_dead_letter_pending{queue="mails"}', values: '2x120' }
       - { series: 'bbq_queue_dropped_total{queue="mails",reason="expired"}', values: '0+1x120' }
       - { series: 'bbq_queue_delivered_total{queue="mails"}', values: '0+100x120' }
       - { series: 'bbq_queue_redelivered_total{queue="mails"}', values: '0+20x120' }
@@ -89,7 +89,7 @@ tests:
       - { series: 'bbq_messages_dropped_total{reason="overflow"}', values: '0+1x20' }
       - { series: 'bbq_messages_dropped_total{reason="discarded"}', values: '0+1x20' }
       - { series: bbq_messages_dead_lettered_total, values: '0+1x20' }
-      - { series: bbq_messages_dead, values: '3x20' }
+      - { series: bbq_messages_dead_letter_pending, values: '3x20' }
     promql_expr_test:
       - expr: group by (alertname, queue, topic, reason) (ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -131,7 +131,7 @@ tests:
       - { series: 'bbq_queue_delivered_total{queue="jobs"}', values: '0+100x120' }
       - { series: 'bbq_queue_redelivered_total{queue="jobs"}', values: '0+1x120' }
       - { series: 'bbq_queue_dead_lettered_total{queue="jobs"}', values: '3x120' }
-      - { series: 'bbq_queue_dead{queue="jobs"}', values: '0x100 1x3 0x20' }
+      - { series: 'bbq_queue_dead_letter_pending{queue="jobs"}', values: '0x100 1x3 0x20' }
       - { series: 'bbq_queue_dropped_total{queue="jobs",reason="expired"}', values: '3x120' }
       - { series: 'bbq_queue_is_dead_letter_queue{queue="jobs"}', values: '0x120' }
       - { series: 'bbq_queue_oldest_message_age_seconds{queue="jobs-failed"}', values: '0+60x120' }

@@ -49,6 +49,14 @@ def test_the_usual_values_reach_the_pod():
     assert "Secret" not in objects
 
 
+def test_only_a_single_node_creates_its_data_without_peers():
+    one, three, stopped = (
+        render("--set", value)["StatefulSet"]["spec"]["template"]["spec"] for value in ["nodes=1", "nodes=3", "maintenance=true"]
+    )
+    assert one["initContainers"][0]["env"] == one["containers"][0]["env"]
+    assert "initContainers" not in three and "initContainers" not in stopped
+
+
 def test_the_service_and_the_network_policy_have_the_ports_that_are_on():
     for options, expected in [([], {"TCP 6789", "UDP 6789"}), (EVERY_OPTION, {"TCP 6789", "TCP 9324", "TCP 6791"})]:
         objects = render(*options)

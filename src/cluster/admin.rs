@@ -175,7 +175,7 @@ impl service::ClusterControl for ClusterAdmin {
                         .is_some_and(|node| node.report.disk_health == bbq_raft::DiskHealth::Stalled),
                     catching_up: peer.is_some_and(|node| node.is_catching_up),
                     version: peer.map(|node| node.report.version.to_string()).unwrap_or_default(),
-                    clock_offset_ms: peer.map_or(0, |node| node.clock_offset_ms),
+                    clock_offset: peer.and_then(|node| node.clock_offset_ms).map(signed_duration),
                     memory_low: peer.is_some_and(|node| node.report.memory_low),
                     peers_unset: config.nodes.len() > 1 && self.0.peers.members.has_peers_unset(node.id),
                 }
@@ -212,4 +212,9 @@ async fn run_to_completion<T: Send + 'static>(
     change: impl Future<Output = Result<T, ClusterError>> + Send + 'static,
 ) -> Result<T, ClusterError> {
     tokio::spawn(change).await.map_err(|_| ClusterError::Unavailable("the server is shutting down".into()))?
+}
+
+/// Both parts have the sign of `ms`, as `google.protobuf.Duration` requires.
+fn signed_duration(ms: i64) -> prost_types::Duration {
+    prost_types::Duration { seconds: ms / 1000, nanos: i32::try_from(ms % 1000 * 1_000_000).unwrap_or(0) }
 }

@@ -60,6 +60,21 @@ impl NodeContext {
         }
         Ok(())
     }
+
+    /// Fails if a server without `cluster.peers` has the secret and no data. It may have admitted other nodes before
+    /// its directory was emptied, and has no address at which to ask. Blocks, and writes nothing.
+    pub(crate) fn check_may_serve_alone(&self) -> anyhow::Result<()> {
+        let directory = &self.config.data_dir;
+        if self.config.cluster.secret_file.is_some() && !bbq_store::has_data(directory) {
+            bail!(
+                "{} has no data, and cluster.secret_file is set without cluster.peers, so this may be a cluster's \
+                 node that has lost its disk. To join or found a cluster, set cluster.peers. To create a single \
+                 server, make its first start without cluster.secret_file",
+                directory.display()
+            );
+        }
+        Ok(())
+    }
 }
 
 /// This node's [`RaftOptions`]. `ca` becomes the cluster's authority if the node is creating the cluster.

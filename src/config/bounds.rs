@@ -29,7 +29,7 @@ const BOUNDS: &[Bound] = &[
     ("limits.upload_idle_ms", 100, HOUR_MS),
     ("limits.handshake_timeout_ms", 100, HOUR_MS),
     ("limits.batch_items", 1, 100_000),
-    ("limits.stream_heartbeat_ms", 0, HOUR_MS),
+    ("limits.stream_keep_alive_ms", 0, HOUR_MS),
     ("limits.connection_age_ms", 0, 24 * HOUR_MS),
     // The clients' subscriptions ask for 100 messages by default.
     ("limits.in_flight_messages", 100, MILLION),

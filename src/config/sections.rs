@@ -94,7 +94,7 @@ pub struct ClusterSection {
     /// same list and secret form one cluster, and none of them serves alone.
     pub peers: Vec<String>,
     /// A file with the secret that admits the `peers`: at least 32 bytes. It is read at each use. A server
-    /// without `peers` admits every server that has the secret.
+    /// without `peers` admits every server that has the secret, and refuses to start on an empty data directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_file: Option<PathBuf>,
     /// Whether the `peers` found a cluster if none of them has one. Set it to false once the cluster exists, so

@@ -10,7 +10,7 @@ use bbq_api::local::LocalClient;
 use bbq_auth::Authenticator;
 use bbq_sqs::{Buffers, Sqs};
 use bbq_telemetry::operations::Readiness;
-use bbq_transport::gateway::{self, Gateway};
+use bbq_transport::gateway::{self, Gateway, Listener};
 use bbq_transport::h2::H2Settings;
 use bbq_transport::tls::ServerIdentity;
 use bbq_transport::{Drain, TransportObserver};
@@ -42,9 +42,10 @@ impl Gateways<'_> {
         let config = self.config;
         let on_loopback = address.ip().is_loopback();
         let guard = OriginGuard::new(on_loopback, config.tls.names.clone());
-        let web = (Gateway::Web, Web::new(translator, guard, logins));
+        let web = Web::new(translator, guard, logins);
         let settings = H2Settings { connections_max: config.web.connections_max, ..config.http2.clone() };
-        let listener = (listener, (!on_loopback).then_some(self.identity));
+        let identity = (!on_loopback).then_some(self.identity);
+        let listener = Listener { gateway: Gateway::Web, socket: listener, identity };
         self.tasks.spawn(gateway::serve(
             listener,
             web,
@@ -84,13 +85,8 @@ impl Gateways<'_> {
         let settings = config.http2.clone();
         let drain = self.drain.clone();
         let observer = Arc::clone(&self.observer);
-        self.tasks.spawn(gateway::serve(
-            (listener, identity),
-            (Gateway::Sqs, sqs),
-            settings,
-            drain,
-            observer,
-        )?);
+        let listener = Listener { gateway: Gateway::Sqs, socket: listener, identity };
+        self.tasks.spawn(gateway::serve(listener, sqs, settings, drain, observer)?);
         Ok(format!("{scheme}://{}", first_start::replace_wildcard_address(address)))
     }
 }

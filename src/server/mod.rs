@@ -149,8 +149,14 @@ pub async fn run(
     let peers = PeerConnections::new(&config, audit.clone());
     let joining = async {
         context.check_listed()?;
-        if membership.is_some() || config.cluster.peers.is_empty() {
-            return Ok(membership.is_some());
+        // A member restarts.
+        if membership.is_some() {
+            return Ok(true);
+        }
+        // A single server, which may admit others later.
+        if config.cluster.peers.is_empty() {
+            context.check_may_serve_alone()?;
+            return Ok(false);
         }
         readiness.set(Phase::Forming);
         let formed = cluster::form(&context, &sockets.tcp).await?;

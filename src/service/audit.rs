@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bbq_api::proto;
 use bbq_types::{
-    DeliveryMode, Durability, Duration, Ordering, Overflow, QueueName, QueueSettings, RetryBackoff,
+    DeliveryMode, Durability, Millis, Ordering, Overflow, QueueName, QueueSettings, RetryBackoff,
     SettingsField, each_setting,
 };
 
@@ -73,6 +73,11 @@ impl AuditContext {
         if let Some(mut fields) = self.lock() {
             fields.request = Some(truncated(&join(parts))).filter(|text| !text.is_empty());
         }
+    }
+
+    /// Adds `parts` to the description of the request.
+    pub(super) fn extend_request(&self, parts: &[String]) {
+        self.set_request(&[self.fields().request.unwrap_or_default(), join(parts)]);
     }
 
     /// Replaces the result, so that a stream can keep it current.
@@ -194,15 +199,15 @@ macro_rules! describe_as_debug {
 }
 describe_as_debug!(Ordering DeliveryMode Durability Overflow u32 u64 bool String);
 
-impl Describe for Duration {
+impl Describe for Millis {
     fn describe(&self) -> String {
         self.to_string()
     }
 }
 
-impl Describe for Option<Duration> {
+impl Describe for Option<Millis> {
     fn describe(&self) -> String {
-        self.as_ref().map_or_else(|| "(default)".to_owned(), Duration::describe)
+        self.as_ref().map_or_else(|| "(default)".to_owned(), Millis::describe)
     }
 }
 

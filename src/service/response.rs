@@ -107,13 +107,13 @@ where
         let Some(timer) = this.timer else { return Poll::Pending };
         while timer.as_mut().poll(context).is_ready() {
             // Reset the timer only when it fires, which is cheaper than resetting it for every message.
-            let heartbeat_at = *this.last_sent_at + *this.interval;
-            if heartbeat_at <= Instant::now() {
+            let keep_alive_at = *this.last_sent_at + *this.interval;
+            if keep_alive_at <= Instant::now() {
                 *this.last_sent_at = Instant::now();
                 timer.as_mut().reset(*this.last_sent_at + *this.interval);
                 return Poll::Ready(Some(Ok(T::default())));
             }
-            timer.as_mut().reset(heartbeat_at);
+            timer.as_mut().reset(keep_alive_at);
         }
         Poll::Pending
     }
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_an_idle_stream_gets_heartbeats() {
+    async fn only_an_idle_stream_gets_keep_alives() {
         let (sender, inner) = mpsc::unbounded_channel::<Result<u32, Status>>();
         let mut stream = KeepAlive::new(UnboundedReceiverStream::new(inner), 1000);
         let start = Instant::now();

@@ -23,7 +23,7 @@ pub struct RequestLimits {
     pub batch_items: usize,
     /// The idle time after which a stream sends an empty response to keep proxies from closing it, in
     /// milliseconds. Default: 30 s. 0 sends none.
-    pub stream_heartbeat_ms: u64,
+    pub stream_keep_alive_ms: u64,
     /// The maximum age of a connection, in milliseconds, with 10 % jitter. Reconnecting lets a load balancer
     /// rebalance long-lived streams. Default: 0, which means no limit.
     pub connection_age_ms: u64,
@@ -100,7 +100,7 @@ impl Default for RequestLimits {
             upload_idle_ms: 30_000,
             handshake_timeout_ms: 10_000,
             batch_items: 10_000,
-            stream_heartbeat_ms: 30_000,
+            stream_keep_alive_ms: 30_000,
             connection_age_ms: 0,
             in_flight_messages: 10_000,
             in_flight_bytes: 256 << 20,

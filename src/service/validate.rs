@@ -9,9 +9,9 @@ use bbq_api::status::InvalidField;
 use bbq_api::{ATTRIBUTE_BYTES_MAX, is_server_attribute, proto};
 use bbq_broker::{BrokerError, PageRequest, Refusal};
 use bbq_types::{
-    Attributes, Content, Duration, Envelope, FairnessKey, IdClaim, IdHash, LEASE_MAX, LEASE_MIN,
-    MESSAGE_DELAY_MAX, MessageId, OrderingKey, PackedAttributes, Priority, QueueName, RETRY_DELAY_MAX,
-    Receipt, ReceiptFailure, RoutingKey, Sequence, SmallList, TopicName, WallTime,
+    Attributes, Content, Envelope, FairnessKey, IdClaim, IdHash, LEASE_MAX, LEASE_MIN, MESSAGE_DELAY_MAX,
+    MessageId, Millis, OrderingKey, PackedAttributes, Priority, QueueName, RETRY_DELAY_MAX, Receipt,
+    ReceiptFailure, RoutingKey, Sequence, SmallList, TopicName, WallTime,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -38,10 +38,10 @@ const ORDERING_KEY_MAX: usize = 256;
 /// The maximum length of an id of either kind.
 pub(super) const ID_BYTES_MAX: usize = 256;
 const KIND_BYTES_MAX: usize = 128;
-const WAIT_MAX: Duration = Duration::seconds(60);
+const WAIT_MAX: Millis = Millis::seconds(60);
 const CONSUMER_NAME_MAX: usize = 128;
 /// The longest `google.protobuf.Duration`: 10,000 years.
-const DURATION_MAX: Duration = Duration::seconds(315_576_000_000);
+const DURATION_MAX: Millis = Millis::seconds(315_576_000_000);
 
 pub(super) fn queue_name(field: &str, name: &str) -> Result<QueueName, InvalidField> {
     name.parse().map_err(|error: bbq_types::NameError| InvalidField::new(field, error.to_string()))
@@ -279,13 +279,13 @@ fn parse_id(message: &proto::Message, publisher: Publisher<'_>) -> Result<Option
 }
 
 /// Converts `delay` or `deliver_at`.
-fn parse_delay(field: &str, message: &proto::Message, now: WallTime) -> Result<Duration, InvalidField> {
+fn parse_delay(field: &str, message: &proto::Message, now: WallTime) -> Result<Millis, InvalidField> {
     /// The seconds of `google.protobuf.Timestamp`: the years 1 to 9999.
     const SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;
     let delay = duration(field, message.delay.unwrap_or_default())?;
     let delay = match message.deliver_at {
         None => delay,
-        Some(_) if delay > Duration(0) => {
+        Some(_) if delay > Millis(0) => {
             return Err(InvalidField::new(field, "cannot be combined with delay; set one of them"));
         }
         Some(prost_types::Timestamp { seconds, nanos }) => {
@@ -296,7 +296,7 @@ fn parse_delay(field: &str, message: &proto::Message, now: WallTime) -> Result<D
                 InvalidField::new(field, "is not a valid Timestamp; its seconds count from 1970")
             })?;
             let at = u64::try_from(seconds).map_or(0, |seconds| seconds * 1000 + nanos.div_ceil(1_000_000));
-            Duration(at.saturating_sub(now.0))
+            Millis(at.saturating_sub(now.0))
         }
     };
     if delay > MESSAGE_DELAY_MAX {
@@ -306,9 +306,9 @@ fn parse_delay(field: &str, message: &proto::Message, now: WallTime) -> Result<D
 }
 
 /// Converts the `wait` of a long poll. Unset or negative is zero.
-pub(super) fn wait(wait: Option<prost_types::Duration>) -> Result<Duration, InvalidField> {
+pub(super) fn wait(wait: Option<prost_types::Duration>) -> Result<Millis, InvalidField> {
     let wait =
-        wait.filter(|&wait| !is_negative(wait)).map_or(Ok(Duration(0)), |wait| duration("wait", wait))?;
+        wait.filter(|&wait| !is_negative(wait)).map_or(Ok(Millis(0)), |wait| duration("wait", wait))?;
     if wait > WAIT_MAX {
         return Err(InvalidField::new(
             "wait",
@@ -425,14 +425,14 @@ pub(super) fn bounded<T: Copy + PartialOrd + Default + std::fmt::Display>(
 ///
 /// It must be within the ranges that `google.protobuf.Duration` defines. Durations are sent back in messages
 /// and settings, and protobuf libraries refuse to convert any other to JSON or to a native type.
-pub(super) fn duration(field: &str, wire: prost_types::Duration) -> Result<Duration, InvalidField> {
+pub(super) fn duration(field: &str, wire: prost_types::Duration) -> Result<Millis, InvalidField> {
     let (Ok(seconds), Ok(nanos)) = (u64::try_from(wire.seconds), u64::try_from(wire.nanos)) else {
         return Err(InvalidField::new(field, "must not be negative"));
     };
     if nanos >= 1_000_000_000 {
         return Err(InvalidField::new(field, format!("nanos must be at most 999999999, got {nanos}")));
     }
-    let duration = Duration(seconds.saturating_mul(1000).saturating_add(nanos.div_ceil(1_000_000)));
+    let duration = Millis(seconds.saturating_mul(1000).saturating_add(nanos.div_ceil(1_000_000)));
     if duration > DURATION_MAX {
         return Err(InvalidField::new(field, "the duration is too long; the limit is 10,000 years"));
     }
@@ -453,9 +453,9 @@ pub(super) fn is_negative(wire: prost_types::Duration) -> bool {
 pub(super) fn duration_in(
     field: &str,
     wire: Option<prost_types::Duration>,
-    default: Duration,
-    range: std::ops::RangeInclusive<Duration>,
-) -> Result<Duration, InvalidField> {
+    default: Millis,
+    range: std::ops::RangeInclusive<Millis>,
+) -> Result<Millis, InvalidField> {
     let value = wire.map_or(Ok(default), |wire| duration(field, wire))?;
     if !range.contains(&value) {
         return Err(InvalidField::new(
@@ -467,15 +467,15 @@ pub(super) fn duration_in(
 }
 
 /// Converts a duration to the nearest value in `min..=max`, rounding up to whole milliseconds.
-pub(super) fn clamped(wire: prost_types::Duration, min: Duration, max: Duration) -> Duration {
+pub(super) fn clamped(wire: prost_types::Duration, min: Millis, max: Millis) -> Millis {
     let ms = u128::try_from(total_nanos(wire)).unwrap_or(0).div_ceil(1_000_000);
-    Duration(u64::try_from(ms).unwrap_or(u64::MAX)).clamp(min, max)
+    Millis(u64::try_from(ms).unwrap_or(u64::MAX)).clamp(min, max)
 }
 
 pub(super) fn lease_duration(
     field: &str,
     lease: Option<prost_types::Duration>,
-) -> Result<Option<Duration>, InvalidField> {
+) -> Result<Option<Millis>, InvalidField> {
     let Some(lease) = lease else { return Ok(None) };
     let lease = duration(field, lease)?;
     if lease < LEASE_MIN || lease > LEASE_MAX {
@@ -516,8 +516,8 @@ pub(super) fn routing_key(field: &str, key: &str) -> Result<RoutingKey, InvalidF
 pub(super) fn retry_delay(
     field: &str,
     wire: prost_types::Duration,
-    min: Duration,
-) -> Result<Duration, InvalidField> {
+    min: Millis,
+) -> Result<Millis, InvalidField> {
     let delay = duration(field, wire)?;
     if delay < min || delay > RETRY_DELAY_MAX {
         let problem = format!("must be {min} to 30days, got {delay}");
@@ -591,7 +591,7 @@ mod tests {
     #[test]
     fn a_duration_must_be_one_that_protobuf_defines() {
         let convert = |seconds, nanos| duration("wait", prost_types::Duration { seconds, nanos }).ok();
-        assert_eq!(convert(1, 999_999_999), Some(Duration(2000)));
+        assert_eq!(convert(1, 999_999_999), Some(Millis(2000)));
         assert_eq!(convert(315_576_000_000, 0), Some(DURATION_MAX));
         for (seconds, nanos) in
             [(i64::MIN, 0), (0, i32::MIN), (1, -1), (0, 1_000_000_000), (315_576_000_000, 1), (i64::MAX, 1)]
@@ -652,7 +652,7 @@ mod tests {
                 .map(|envelope| envelope.delay)
         };
         assert_eq!(delayed(3653 * 86_400, 0), Some(MESSAGE_DELAY_MAX));
-        assert_eq!(delayed(0, 1), Some(Duration(1)));
+        assert_eq!(delayed(0, 1), Some(Millis(1)));
         assert_eq!(delayed(0, 0), None);
     }
 

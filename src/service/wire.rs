@@ -7,7 +7,7 @@ use bbq_broker::{
     CircuitView, ClockView, Depth, LeaseView, MessageState, PeekedMessage, dead_letter_attribute,
 };
 use bbq_types::{
-    CircuitState, DeliveryState, DeliveryStatus, Duration, LeaseOwner, REASON_DISK_DAMAGE, Sequence, WallTime,
+    CircuitState, DeliveryState, DeliveryStatus, LeaseOwner, Millis, REASON_DISK_DAMAGE, Sequence, WallTime,
 };
 use prost_types::{Duration as WireDuration, Timestamp as WireTimestamp};
 
@@ -39,7 +39,7 @@ pub(super) fn queue_stats(
         bytes: depth.bytes,
         consumers,
         oldest_published_at: None,
-        dead: depth.dead,
+        dead_letter_pending: depth.dead,
         blocked: depth.blocked,
     }
 }
@@ -128,7 +128,7 @@ pub(super) fn timestamp(at: WallTime) -> WireTimestamp {
     WireTimestamp { seconds, nanos: subsecond_nanos(at.0) }
 }
 
-pub(super) fn duration(duration: Duration) -> WireDuration {
+pub(super) fn duration(duration: Millis) -> WireDuration {
     let seconds = i64::try_from(duration.0 / 1000).unwrap_or(i64::MAX);
     WireDuration { seconds, nanos: subsecond_nanos(duration.0) }
 }

@@ -4,6 +4,7 @@ import test from "node:test";
 import assert from "node:assert/strict";
 import { button, open, row, waitForStatus } from "./browser.js";
 import {
+  DEAD_LETTER,
   bodies,
   call,
   createQueue,
@@ -90,7 +91,7 @@ test("outcomes are listed newest first, a page at a time, and lead to their jobs
   await publish("ended", ...Array.from({ length: 50 }, (_, number) => job(`old-${number}`)));
   const receipts = (await receive("ended", 50)).map(({ receipt }) => receipt);
   await call("QueueService/Ack", { queue: "ended", receipts });
-  await fail("ended", "no such mailbox\n  at send", [job("newest")], { deadLetter: true });
+  await fail("ended", "no such mailbox\n  at send", [job("newest")], DEAD_LETTER);
   await open("/queues/ended/jobs", async (page) => {
     await row(page, "newest", "dead", "no such mailbox");
     const ids = page.getByRole("rowheader");
@@ -105,7 +106,7 @@ test("outcomes are listed newest first, a page at a time, and lead to their jobs
 
 test("a dead letter shows its ID, and leads to the job in its source queue", async () => {
   await createQueue("traced");
-  await fail("traced", "timeout", [job("mail-7")], { deadLetter: true });
+  await fail("traced", "timeout", [job("mail-7")], DEAD_LETTER);
   await open("/queues/traced.dead", async (page) => {
     await button(await row(page, "1", "mail-7"), "1").click();
     await page.getByRole("link", { name: "mail-7" }).click();
@@ -117,7 +118,7 @@ test("a dead letter shows its ID, and leads to the job in its source queue", asy
 test("a dead job is listed by its kind and a short ID, shows its arguments, and is retried", async () => {
   const id = "0123456789abcdef".repeat(4);
   await createQueue("tasks");
-  await fail("tasks", "timeout", [job(id, { kind: "send_invoice", body: "order 7" })], { deadLetter: true });
+  await fail("tasks", "timeout", [job(id, { kind: "send_invoice", body: "order 7" })], DEAD_LETTER);
   await open("/queues/tasks/jobs", async (page) => {
     await page.getByRole("link", { name: "send_invoice 0123456789abcdef…89abcdef" }).click();
     await inState(page, "dead");

@@ -3,6 +3,7 @@
 import { join } from "node:path";
 import { browser as executablePath, chromium } from "./packages.js";
 import {
+  DEAD_LETTER,
   address,
   call,
   createQueue,
@@ -27,7 +28,7 @@ async function fillJobs() {
     const [{ receipt }] = await receive(queue);
     await succeed(queue, receipt, JSON.stringify({ file: `${id}.csv` }));
   }
-  await fail(queue, "PermissionError: the account is closed", [job("export-1040")], { deadLetter: true });
+  await fail(queue, "PermissionError: the account is closed", [job("export-1040")], DEAD_LETTER);
   await publish(queue, job("export-1041"));
   await call("QueueService/CancelMessage", { queue, id: "export-1041" });
   const reset = "ConnectionError: connection reset by peer\n    at query (orders.js:52)";
@@ -58,7 +59,7 @@ async function fill() {
     timeout,
     Array.from({ length: 17 }, (_, at) => mail("kim", 1045 + at)),
   );
-  await fail("mails", "KeyError: 'first_name'", [mail("lee", 1062)], { deadLetter: true });
+  await fail("mails", "KeyError: 'first_name'", [mail("lee", 1062)], DEAD_LETTER);
   for (const [name, cron, timeZone, queue, paused] of [
     ["nightly-invoices", "0 3 * * *", "Europe/Berlin", "invoices"],
     ["sync-stock", "*/5 * * * * *", "UTC", "shop-sync"],
@@ -78,8 +79,9 @@ function history() {
     const isDown = at >= 200 && at < 230;
     const acked = isDown ? 0 : Math.min(depth + published, 2700 + Math.round(200 * Math.random()));
     depth += published - acked;
-    const start = new Date(Date.now() - (359 - at) * 10_000).toISOString();
-    return { start, published, acked, failed: Math.round((isDown ? 500 : 0) + 30 * Math.random()), depth };
+    const startedAt = new Date(Date.now() - (359 - at) * 10_000).toISOString();
+    const failed = Math.round((isDown ? 500 : 0) + 30 * Math.random());
+    return { startedAt, published, acked, failed, depth };
   });
   return { intervals, interval: "10s" };
 }

@@ -4,6 +4,7 @@ import test from "node:test";
 import assert from "node:assert/strict";
 import { button, open, row, waitForStatus } from "./browser.js";
 import {
+  DEAD_LETTER,
   bodies,
   call,
   createQueue,
@@ -121,7 +122,7 @@ test("a dead letter is not shown as ready, and links to its queue and back", asy
 test("a failing queue opens with one sentence and a button, and has the details on request", async () => {
   await createQueue("ailing");
   await fail("ailing", "timeout", ["a", "b"]);
-  await fail("ailing", "no such mailbox", ["c"], { deadLetter: true });
+  await fail("ailing", "no such mailbox", ["c"], DEAD_LETTER);
   await open("/queues/ailing", async (page) => {
     await page.getByText("2 messages wait for a retry, and 1 message has failed for good.").waitFor();
     await button(page, "Details").waitFor();
@@ -137,7 +138,7 @@ test("failures are grouped by error, searched, retried, and deleted only after c
   await createQueue("failing");
   const trace = "timeout after 30 s\n  at send (mail.js:7)";
   await fail("failing", trace, ["ada", "bob"]);
-  await fail("failing", "no such mailbox", ["eve", "joe"], { deadLetter: true });
+  await fail("failing", "no such mailbox", ["eve", "joe"], DEAD_LETTER);
   await open("/queues/failing/failures", async (page) => {
     const group = (text) => page.locator("[data-group]").filter({ hasText: text });
     await group("no such mailbox").getByText("2 dead").waitFor();

@@ -3,7 +3,7 @@
 import test from "node:test";
 import assert from "node:assert/strict";
 import { button, open, row } from "./browser.js";
-import { createQueue, deadLetter, fail, publish, receive } from "./server.js";
+import { DEAD_LETTER, createQueue, deadLetter, fail, publish, receive } from "./server.js";
 
 const names = (page) => page.locator("tr[data-row] th").allTextContents();
 
@@ -57,7 +57,7 @@ test("a queue's dead letters are one click away", async () => {
 
 test("a failing queue is marked, and its .dead queue has no row unless it is asked for", async () => {
   for (const name of ["fold-dead", "fold-fine", "fold-retrying", "fold-orphan.dead"]) await createQueue(name);
-  await fail("fold-dead", "no such address", ["a", "b"], { deadLetter: true });
+  await fail("fold-dead", "no such address", ["a", "b"], DEAD_LETTER);
   await fail("fold-retrying", "timeout", ["a"]);
   await open("/queues", async (page) => {
     const shows = async (caption, expected) => {
@@ -77,7 +77,7 @@ test("a failing queue is marked, and its .dead queue has no row unless it is ask
 
 test("the failures of all queues are listed once each, and lead to their group", async () => {
   for (const name of ["all-mails", "all-reports", "all-due"]) await createQueue(name);
-  await fail("all-mails", "mailbox is full\n  at send", ["a", "b"], { deadLetter: true });
+  await fail("all-mails", "mailbox is full\n  at send", ["a", "b"], DEAD_LETTER);
   await fail("all-reports", "database is down", ["a", "b", "c"]);
   await fail("all-due", "backoff is over", ["a"], { delay: "0s" });
   await open("/failures", async (page) => {

@@ -51,13 +51,16 @@ export const reportProgress = (queue, receipt, progress) =>
 export const succeed = (queue, receipt, result) =>
   call("QueueService/Ack", { queue, receipts: [receipt], results: { [receipt]: base64(result) } });
 
+/** The fields of a Nack request that dead-letters its messages. */
+export const DEAD_LETTER = { action: "NACK_ACTION_DEAD_LETTER" };
+
 /** Creates `source` with the dead-letter queue `failed`, and dead-letters one message per body. */
 export async function deadLetter(source, failed, reason, ...bodies) {
   await createQueue(failed);
   await createQueue(source, { deadLetterQueue: failed });
   await publish(source, ...bodies);
   const receipts = (await receive(source, bodies.length)).map((delivery) => delivery.receipt);
-  await call("QueueService/Nack", { queue: source, receipts, deadLetter: true, reason });
+  await call("QueueService/Nack", { queue: source, receipts, reason, ...DEAD_LETTER });
 }
 
 /** Publishes one message per body and fails it once. `nack` has further fields of the Nack request. */

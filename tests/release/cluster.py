@@ -25,6 +25,8 @@ def serve_as_cluster(shell):
     """Like `shell.serve()`, but the server is the only member of a cluster."""
     command = f"bbq serve --set {secret_setting(shell.directory)}"
     ports = [free_port(), free_port()]
+    # Without peers, a server takes the secret only once it has data.
+    shell.serve(port=ports[0]).stop(signal.SIGTERM)
     server = shell.serve(command, port=ports[0])
     shell.serve(f"{command} --data-dir peer --set {peers_setting(ports)}", port=ports[1]).stop()
     shell.run("bbq cluster remove 2")
@@ -34,13 +36,16 @@ def serve_as_cluster(shell):
 class Cluster:
     def __init__(self, shell, flags=""):
         self._shell, self._processes = shell, {}
-        self._flags = f"--set {secret_setting(shell.directory)} --set {peers_setting(NODES.values())} {flags}"
+        self._flags = flags
+        self._cluster_flags = f"--set {secret_setting(shell.directory)} --set {peers_setting(NODES.values())}"
         shell.enter_context(eventually("another run to release the ports", try_lock_ports))
         urls = ",".join(f"https://{HOST}:{port}" for port in NODES.values())
         shell.environment |= {"BBQ_PROFILE": "node-1/client.toml", "BBQ_URL": urls}
 
     def create(self, binary=BINARY):
         # The first node starts alone and admits the others in turn, so that the ids match the directories.
+        # It takes the secret only once it has data.
+        self._shell.serve(f"'{binary}' serve --data-dir node-1 {self._flags}", port=NODES[1]).stop(signal.SIGTERM)
         self.start(1, binary, "--set cluster.peers=[]")
         eventually("the admin's profile", (self._shell.directory / "node-1/client.toml").exists)
         for node in (2, 3):
@@ -53,7 +58,7 @@ class Cluster:
         self.wait_until_healthy()
 
     def start(self, node, binary=BINARY, flags=""):
-        command = f"'{binary}' serve --data-dir node-{node} {self._flags} {flags}"
+        command = f"'{binary}' serve --data-dir node-{node} {self._cluster_flags} {self._flags} {flags}"
         self._processes[node] = self._shell.serve(command, port=NODES[node])
 
     def stop(self, node, how=signal.SIGTERM):

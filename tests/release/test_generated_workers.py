@@ -112,7 +112,8 @@ class Case(ExitStack):
 
     def unfinished(self):
         stats = self.stats()
-        return stats.ready + stats.leased + stats.scheduled + stats.retrying + stats.blocked + stats.dead
+        live = stats.ready + stats.leased + stats.scheduled + stats.retrying + stats.blocked
+        return live + stats.dead_letter_pending
 
     def dead_letters(self):
         queues = self.site.client.call(proto.ListQueuesRequest(prefix=f"{self.queue}.dead")).queues

@@ -63,7 +63,7 @@ impl SharedState {
 
 pub fn consumer_options(messages: u32, lease_ms: u64) -> ConsumerOptions {
     let credit = Credit { messages, bytes: 1 << 20 };
-    let lease_duration = Some(bbq_types::Duration(lease_ms));
+    let lease_duration = Some(bbq_types::Millis(lease_ms));
     ConsumerOptions {
         credit,
         prefetch_max: 0,

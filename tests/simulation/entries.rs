@@ -10,8 +10,8 @@ use bbq_engine::{Effects, Engine, Outcome, Queue};
 use bbq_raft::replica::Replica;
 use bbq_store::{EntryBuilder, Lookup};
 use bbq_types::{
-    Command, Consumer, Content, Duration, Envelope, IdHash, LeaseCandidate, LeaseOwner, LeaseOwnerId,
-    LeaseRef, LeaseTerms, LogId, PageEntry, PageId, Priority, Publication, Published, QueueId, QueueSettings,
+    Command, Consumer, Content, Envelope, IdHash, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef,
+    LeaseTerms, LogId, Millis, PageEntry, PageId, Priority, Publication, Published, QueueId, QueueSettings,
     Retry, Sequence, SmallList, SubQueue, SubQueueId, Timestamp,
 };
 use xxhash_rust::xxh3::Xxh3;
@@ -185,7 +185,7 @@ fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
     let queues: Vec<&Queue> = engine.queues().collect();
     if queues.is_empty() || queues.len() < 4 && draw(20) == 0 {
         let name = format!("q{}-{}", id.term, id.index).parse().unwrap();
-        let deduplication_window = Duration(draw(2) * 50);
+        let deduplication_window = Millis(draw(2) * 50);
         return Command::CreateQueue {
             name,
             settings: QueueSettings { deduplication_window, retry_backoff: None, ..QueueSettings::default() },
@@ -232,14 +232,14 @@ fn command(engine: &Engine, id: LogId, scheduler: &Scheduler) -> Command {
             let lease_owner = LeaseOwner::Receive(LeaseOwnerId(draw(5)));
             let consumer = Arc::new(Consumer::default());
             let offers =
-                vec![LeaseTerms { lease_owner, duration: Duration(5 + draw(50)), consumer, is_final: false }];
+                vec![LeaseTerms { lease_owner, duration: Millis(5 + draw(50)), consumer, is_final: false }];
             Command::Lease { queue: queue_id, terms: offers, candidates: all.map(pick).collect() }
         }
         70..88 => Command::Ack { queue: queue_id, lease_refs: lease_refs() },
         88..93 => Command::Nack {
             queue: queue_id,
             lease_refs: lease_refs(),
-            retry: Retry::After(Duration(draw(3) * 100)),
+            retry: Retry::After(Millis(draw(3) * 100)),
             reason: "".into(),
         },
         93..96 => Command::FireTimers { limit: 10 },

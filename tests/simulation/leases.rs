@@ -82,7 +82,7 @@ impl Client {
         let longer = self.random_lease_ms();
         let before = Instant::now();
         let receipts = deliveries.iter().map(|delivery| Ok(delivery.receipt)).collect();
-        let settlement = Settlement::Extend(Some(bbq_types::Duration(longer)));
+        let settlement = Settlement::Extend(Some(bbq_types::Millis(longer)));
         let rejected = self.handle.settle(queue.clone(), receipts, settlement).await?;
         if !rejected.is_empty() {
             self.report_violation(format!("nobody else uses {queue}, but extensions failed: {rejected:?}"));

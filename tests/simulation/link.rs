@@ -326,7 +326,7 @@ impl Link for Client {
     }
 
     async fn extend(&self, queue: &str, receipt: &Receipt, lease: u64) -> CallResult<bool> {
-        self.is_accepted(queue, *receipt, Settlement::Extend(Some(bbq_types::Duration(lease)))).await
+        self.is_accepted(queue, *receipt, Settlement::Extend(Some(bbq_types::Millis(lease)))).await
     }
 }
 
@@ -340,7 +340,7 @@ fn part(target: Target, messages: Vec<Message>) -> Part {
 
 /// The workload's keys and ids are numbers, so they need no hash.
 fn encode(message: Message) -> Content {
-    let time = |time: Duration| bbq_types::Duration(time.as_millis().try_into().unwrap());
+    let time = |time: Duration| bbq_types::Millis(time.as_millis().try_into().unwrap());
     let envelope = Envelope {
         first_published_at: None,
         key: message.ordering_key.parse().ok().map(|key| OrderingKey([0, key])),

@@ -507,12 +507,13 @@ impl World {
         }
         let crash = if self.rng.random_bool(0.6) { Crash::PowerCut } else { Crash::Kill };
         let image = self.images[node].take().expect("the node is down");
+        let marked_index = image.marked_index();
         let disk = SimDisk::new(self.rng.random(), image, self.bugs.bug.filter(|_| !is_calm));
         if !is_calm && self.rng.random_bool(0.3) {
             disk.crash_after(CrashPoint::Any(self.rng.random_range(1..800)), crash);
         }
         let scheduler = Scheduler::new(self.rng.random(), 0);
-        let started = Node::start(id, self, &disk, &scheduler);
+        let started = Node::start(id, marked_index, self, &disk, &scheduler);
         if disk.has_crashed() {
             self.keep_image(node, disk.end(crash), crash);
             return Ok(None);
@@ -537,9 +538,10 @@ impl World {
 
     /// Whether damage has removed synced entries after `last` from a node whose mark a power cut left stale.
     /// That is the one loss that a node need not notice.
-    fn has_undetectable_loss(&self, node_id: u64, last: LogId) -> bool {
+    fn has_undetectable_loss(&self, node_id: u64, last: LogId, marked_index: Option<u64>) -> bool {
         let model = self.model.lock().unwrap();
         self.lost_power.contains(&node_id)
+            && marked_index.is_none_or(|marked| marked <= last.index)
             && model.repairs.contains_key(&node_id)
             && model.durable_indexes.get(&node_id).is_some_and(|durable| last.index < *durable)
     }
@@ -600,6 +602,7 @@ impl World {
 impl Node {
     fn start(
         node_id: u64,
+        marked_index: Option<u64>,
         world: &mut World,
         disk: &SimDisk,
         scheduler: &Scheduler,
@@ -609,7 +612,7 @@ impl Node {
         let opened = bbq_store::open_with_env(&host(disk, scheduler), &options);
         let Opened { journal, store, snapshot, replay, mut events } =
             opened.map_err(|error| Failure::new(error.is_damage(), &error))?;
-        if world.has_undetectable_loss(node_id, journal.last_id()) {
+        if world.has_undetectable_loss(node_id, journal.last_id(), marked_index) {
             // Reporting it for the node keeps every check in force for the rest of the run.
             return Err(Failure::Damage("a synced entry beyond the mark is damaged".to_owned()));
         }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::JoinHandle;
 
-use bbq_store::env::{JobFuture, Task, Threads};
+use bbq_store::env::{BlockingFuture, Task, Threads};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
@@ -202,12 +202,12 @@ impl Threads for Scheduler {
         Ok(None)
     }
 
-    fn spawn_blocking(&self, job: Box<dyn FnOnce() + Send>) -> JobFuture {
+    fn spawn_blocking(&self, call: Box<dyn FnOnce() + Send>) -> BlockingFuture {
         let (done, ran) = tokio::sync::oneshot::channel();
         let scheduler = self.clone();
         self.spawn(async move {
             std::future::poll_fn(|cx| scheduler.poll_yield(cx)).await;
-            job();
+            call();
             let _ = done.send(());
         });
         Box::pin(async move { ran.await.map_err(|_| "the reader failed".to_owned()) })

@@ -38,7 +38,7 @@ impl Client {
             let none = Envelope::default();
             let envelope = match queue {
                 "remembered" => Envelope { deduplication: Some(IdHash::from(id)), ..none },
-                "tried" => Envelope { delay: bbq_types::Duration(delay), ..none },
+                "tried" => Envelope { delay: bbq_types::Millis(delay), ..none },
                 _ => Envelope { priority: Priority::new(priority).unwrap_or_default(), ..none },
             };
             let mut messages = self.untracked_messages(count);
@@ -70,7 +70,7 @@ impl Client {
             let settlement = self.draw(|rng| match rng.random_range(0..4) {
                 0 => Settlement::Nack { retry: Retry::Backoff, reason: "no".into() },
                 1 => Settlement::Nack { retry: Retry::Never, reason: "never".into() },
-                2 => Settlement::Extend(Some(bbq_types::Duration(2000))),
+                2 => Settlement::Extend(Some(bbq_types::Millis(2000))),
                 _ => Settlement::Ack,
             });
             let settling = self.handle.settle(name(queue), receipts, settlement);
@@ -141,7 +141,7 @@ fn queue_settings(queue: &str) -> QueueSettings {
             QueueSettings { max_messages: 30, max_bytes: 20_000, overflow: Overflow::DropOldest, ..plain }
         }
         "remembered" => QueueSettings {
-            deduplication_window: bbq_types::Duration(2000),
+            deduplication_window: bbq_types::Millis(2000),
             single_active_consumer: true,
             ..plain
         },

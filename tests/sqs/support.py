@@ -33,7 +33,7 @@ def doc_block(name):
 
 
 class Node(Server):
-    """A running server. Node 0 has the documentation's ports, and each further one adds 10 to them."""
+    """A server. Node 0 has the documentation's ports, and each further one adds 10 to them."""
 
     def __init__(self, index=0, settings=()):
         directory = Path(tempfile.mkdtemp(prefix="bbq-test-"))
@@ -43,8 +43,11 @@ class Node(Server):
         self.sqs_port = 9324 + 10 * index
         self.url = f"http://{HOST}:{self.sqs_port}"
         defaults = [f"sqs.listen={HOST}:{self.sqs_port}", f"operations_listen={operations}", "store.segment_bytes=16777216"]
-        super().__init__(BINARY, directory, port=6789 + 10 * index, settings=[*defaults, secret_setting(directory), *settings])
-        self.start()
+        super().__init__(BINARY, directory, port=6789 + 10 * index, settings=[*defaults, *settings])
+
+    def add_secret(self):
+        """Gives the server the cluster's secret from its next start on."""
+        self._command.append(f"--set={secret_setting(self.directory)}")
 
     def close(self):
         self.stop()
@@ -57,10 +60,20 @@ class Cluster:
     def __init__(self, count=1, settings=(), first_index=0):
         self.nodes = []
         try:
-            self.nodes.append(Node(first_index, settings))
+            first = Node(first_index, settings)
+            self.nodes.append(first)
+            first.start()
+            if count > 1:
+                # Without peers, a server takes the secret only once it has data.
+                first.stop()
+                first.add_secret()
+                first.start()
             peers = peers_setting([6789 + 10 * index for index in range(first_index, first_index + count)])
             for index in range(first_index + 1, first_index + count):
-                self.nodes.append(Node(index, [*settings, peers]))
+                node = Node(index, [*settings, peers])
+                self.nodes.append(node)
+                node.add_secret()
+                node.start()
             if count > 1:
                 eventually("all nodes to vote", lambda: "learner" not in self.cli("cluster", "status").lower())
         except BaseException:

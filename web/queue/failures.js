@@ -364,10 +364,7 @@ export class Failures {
     const { queue, sequence, dead, retryAt, bodyPrefix = "" } = example;
     const actions = new Actions(queue, this.#changed);
     const one = { sequences: [sequence] };
-    // A dead letter that has not moved yet has no number in the dead-letter queue to redrive it by.
-    const retry = dead
-      ? queue !== this.#queue && (() => actions.retry(one))
-      : retryAt && (() => actions.promote(one));
+    const retry = dead ? () => actions.retry(one) : retryAt && (() => actions.promote(one));
     const isCut = atob(bodyPrefix).length >= BODY_PREFIX_BYTES;
     return html`<div class="failure-details">
       <pre class="trace" tabindex="0" aria-label="Error">${error || "no reason given"}</pre>

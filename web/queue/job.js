@@ -26,10 +26,10 @@ const PAUSE = 250;
 const FINISHED_PAUSE = 3000;
 
 const DROP_REASONS = {
-  purged: "Its queue was purged.",
-  deleted: "It was deleted.",
-  moved: "It was moved to another queue.",
-  overflow: "The queue was full, and dropped it for a newer message.",
+  DROP_REASON_PURGED: "Its queue was purged.",
+  DROP_REASON_DELETED: "It was deleted.",
+  DROP_REASON_MOVED: "It was moved to another queue.",
+  DROP_REASON_OVERFLOW: "The queue was full, and dropped it for a newer message.",
 };
 
 const dueIn = (readyAt) => (readyAt && until(readyAt) ? `in ${age(until(readyAt) + 999)}` : "now");

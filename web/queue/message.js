@@ -31,6 +31,9 @@ export const stateName = (state = "") => state.replace("MESSAGE_STATE_", "").toL
 /** Whether the message was dead-lettered from another queue. */
 export const isDeadLetter = ({ deadLetter }) => Boolean(deadLetter);
 
+/** Whether the message is a dead letter, including one that is still pending in its own queue. */
+export const canRetry = (peeked) => isDeadLetter(peeked) || peeked.state === "MESSAGE_STATE_DEAD";
+
 /** A dead letter is "ready" only for a consumer of the dead-letter queue, which rarely has one. */
 export const stateOf = (peeked) =>
   isDeadLetter(peeked) && peeked.state === "MESSAGE_STATE_READY" ? "dead letter" : stateName(peeked.state);
@@ -123,7 +126,7 @@ export class MessageDetails {
     const button = (name, action) =>
       html`<button type="button" @click=${() => actions[action](one)}>${name}</button>`;
     return html`<div class="actions">
-      ${isDeadLetter(this.#peeked) ? button("Retry", "retry") : nothing}
+      ${canRetry(this.#peeked) ? button("Retry", "retry") : nothing}
       ${PROMOTABLE_STATES.includes(this.#peeked.state) ? button("Promote", "promote") : nothing}
       ${button("Delete", "delete")}
     </div>`;

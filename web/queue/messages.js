@@ -10,6 +10,7 @@ import {
   MessageDetails,
   attemptsOf,
   bodyStart,
+  canRetry,
   isDeadLetter,
   jobName,
   lengthOf,
@@ -112,7 +113,7 @@ export class Messages {
 
   /** Whether the list contains dead letters. */
   get hasDeadLetters() {
-    return this.#list.some(isDeadLetter);
+    return this.#list.some(canRetry);
   }
 
   /** The queues that the listed dead letters came from. */

@@ -158,8 +158,9 @@ export class QueueView {
 
   async #watchStats(signal) {
     const request = { queue: this.name, interval: "1s" };
-    for await (const { at, queues = [] } of stream("AdminService/WatchStats", request, signal, 10_000)) {
-      syncClock(at);
+    const reports = stream("AdminService/WatchStats", request, signal, 10_000);
+    for await (const { sampledAt, queues = [] } of reports) {
+      syncClock(sampledAt);
       const [report = {}] = queues;
       this.#setStats(report.stats);
       for (const name of Object.keys(RATES)) {
@@ -203,7 +204,7 @@ export class QueueView {
   }
 
   #setStats(stats = {}) {
-    const names = [...LIVE_STATES, "dead", "bytes", "consumers", "waitingKeys"];
+    const names = [...LIVE_STATES, "deadLetterPending", "bytes", "consumers", "waitingKeys"];
     this.#stats = Object.fromEntries(names.map((name) => [name, Number(stats[name] ?? 0)]));
     this.#oldest = stats.oldestPublishedAt ?? null;
     this.#circuit = { state: stats.circuitState, openedAt: stats.circuitOpenedAt };
@@ -232,8 +233,8 @@ export class QueueView {
   }
 
   async #purge() {
-    const { ready, scheduled, retrying, blocked, dead } = this.#stats;
-    const number = ready + scheduled + retrying + blocked + dead;
+    const { ready, scheduled, retrying, blocked, deadLetterPending } = this.#stats;
+    const number = ready + scheduled + retrying + blocked + deadLetterPending;
     const text = `${plural(number, "message")} will be deleted permanently. Leased messages are kept.`;
     if (!(await confirmAction(`Delete all messages of ${this.name}?`, text, "Delete all"))) return;
     try {
@@ -351,11 +352,11 @@ export class QueueView {
 
   /** Like the circuit's banner, it comes from the statistics, which every token may read. */
   #failureBanner() {
-    const { retrying, dead } = this.#stats;
+    const { retrying, deadLetterPending } = this.#stats;
     const moved = depthOf(this.#deadLetterQueue);
     // Other queues may share a dead-letter queue that the settings name, so its messages need not be ours.
     const named = this.#queue.settings.deadLetterQueue;
-    const own = dead + (named ? 0 : moved);
+    const own = deadLetterPending + (named ? 0 : moved);
     const clauses = [
       retrying && `${plural(retrying, "message")} ${retrying === 1 ? "waits" : "wait"} for a retry`,
       own && `${plural(own, "message")} ${own === 1 ? "has" : "have"} failed for good`,
@@ -382,7 +383,8 @@ export class QueueView {
   }
 
   #statistics() {
-    const { ready, leased, scheduled, retrying, blocked, dead, bytes, consumers, waitingKeys } = this.#stats;
+    const { ready, leased, scheduled, retrying, blocked, deadLetterPending, bytes, consumers, waitingKeys } =
+      this.#stats;
     const holdsDeadLetters = this.#sources.length > 0;
     const statistic = (name, value, isAlarm) =>
       html`<div class=${Object.values(RATES).includes(name) ? "medium" : nothing}>
@@ -396,7 +398,7 @@ export class QueueView {
       ${scheduled ? statistic("scheduled", count(scheduled)) : nothing}
       ${retrying ? statistic("retrying", count(retrying)) : nothing}
       ${blocked ? statistic("blocked", count(blocked)) : nothing}
-      ${dead ? statistic("dead", count(dead), true) : nothing}
+      ${deadLetterPending ? statistic("dead letters pending", count(deadLetterPending), true) : nothing}
       ${this.#deadLetterQueue ? statistic("dead letters", deadLettersLink(this.#deadLetterQueue)) : nothing}
       ${waitingKeys ? statistic("waiting keys", count(waitingKeys)) : nothing}
       ${this.#circuit.openedAt ? statistic("circuit opened", `${age(since(this.#circuit.openedAt))} ago`, true) : nothing}

@@ -110,8 +110,8 @@ export class Catalog {
     queue.settings = response.settings;
   }
 
-  #report({ at, queues = [], truncated = false }, prefix) {
-    syncClock(at);
+  #report({ sampledAt, queues = [], truncated = false }, prefix) {
+    syncClock(sampledAt);
     this.readAt = Date.now();
     if (!prefix) this.isTruncated = truncated;
     for (const report of queues) {
@@ -155,7 +155,7 @@ function setStats(queue, stats = {}) {
     scheduled: number("scheduled"),
     retrying: number("retrying"),
     blocked: number("blocked"),
-    dead: number("dead"),
+    deadLetterPending: number("deadLetterPending"),
     bytes: number("bytes"),
     consumers: number("consumers"),
     isCircuitOpen: ["CIRCUIT_STATE_OPEN", "CIRCUIT_STATE_HALF_OPEN"].includes(stats.circuitState),

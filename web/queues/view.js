@@ -64,7 +64,7 @@ function badges(queue, queues) {
 /** A queue's dead letters: those in a dead-letter queue of its own, plus those waiting to be moved. */
 function ownDeadLetters(queue, queues) {
   const target = deadLetterQueueOf(queue, queues);
-  return (queue.stats.dead ?? 0) + (target && !isShared(target, queues) ? depthOf(target) : 0);
+  return (queue.stats.deadLetterPending ?? 0) + (target && !isShared(target, queues) ? depthOf(target) : 0);
 }
 
 /** The messages of a shared dead-letter queue count for that queue, because they may come from any source. */

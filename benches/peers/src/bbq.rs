@@ -63,14 +63,23 @@ impl Bbq {
         for (number, (&port, plaintext)) in (1..).zip(ports.iter().zip(plaintext_ports)) {
             let own = directory.join(number.to_string());
             std::fs::create_dir(&own)?;
-            let mut command = Command::new(program);
-            command.current_dir(&own).args(["serve", "--operations-listen", "", "--log-level", "warn"]);
+            let serve = || {
+                let mut command = Command::new(program);
+                command.current_dir(&own).args(["serve", "--operations-listen", "", "--log-level", "warn"]);
+                command.args(["--listen", &format!("127.0.0.1:{port}"), "--data-dir", "data"]);
+                command
+            };
+            let mut command = serve();
             command.args(["--set", "cluster.secret_file=../cluster.secret"]);
-            // The first node starts alone and admits the others, so that it is the leader.
-            if number > 1 {
+            if number == 1 {
+                // The first node starts alone and admits the others, so that it is the leader. It takes the
+                // secret only once it has data.
+                let mut first_run = Process::start("bbq", serve(), &own, port).await?;
+                first_run.says("next, ").await?;
+                first_run.end(Signal::TERM).await?;
+            } else {
                 command.args(["--set", &format!("cluster.peers=[{}]", peers.join(","))]);
             }
-            command.args(["--listen", &format!("127.0.0.1:{port}"), "--data-dir", "data"]);
             if transport == Transport::Plaintext {
                 command.args(["--set", &format!("plaintext.listen=127.0.0.1:{plaintext}")]);
                 urls.push(format!("http://127.0.0.1:{plaintext}"));

@@ -10,7 +10,7 @@ require "bbq/v1/queue_service_services_pb"
 class Worker
   include Bbq::V1
 
-  # Raise it to choose fields of the Nack: `Nack.new("busy", snooze: true, delay: { seconds: 5 })`.
+  # Raise it to choose fields of the Nack: `Nack.new("busy", action: :NACK_ACTION_SNOOZE, delay: { seconds: 5 })`.
   class Nack < StandardError
     attr_reader :fields
 
@@ -177,13 +177,13 @@ class Worker
 
   # Returns the messages that have not started.
   def hand_back
-    nack(@waiting.shift, unstarted: true) while @waiting.any?
+    nack(@waiting.shift, action: :NACK_ACTION_UNSTARTED) while @waiting.any?
   end
 
   def lose(failure)
     @running.each { |job| cancel(job) if leased?(job) && job.delivery.receipt == failure.receipt }
     lost, @waiting = @waiting.partition { |delivery| delivery.receipt == failure.receipt }
-    lost.each { |delivery| nack(delivery, unstarted: true) }
+    lost.each { |delivery| nack(delivery, action: :NACK_ACTION_UNSTARTED) }
   end
 
   # Handlers

@@ -109,9 +109,10 @@ func (r *recorder) Nack(_ context.Context, request *bbqv1.NackRequest) (*bbqv1.N
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
 	r.outcome.Settlement, r.outcome.Reason = Nacked, request.GetReason()
-	if request.GetDeadLetter() {
+	switch request.GetAction() {
+	case bbqv1.NackAction_NACK_ACTION_DEAD_LETTER:
 		r.outcome.Settlement = DeadLettered
-	} else if request.GetSnooze() {
+	case bbqv1.NackAction_NACK_ACTION_SNOOZE:
 		r.outcome.Settlement = Snoozed
 	}
 	if request.GetDelay() != nil {

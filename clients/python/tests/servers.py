@@ -1,4 +1,4 @@
-"""The real server for the tests, and a proxy in front of it whose behaviour a test controls."""
+"""The real server for the tests, and proxies in front of it whose behaviour a test controls."""
 
 from __future__ import annotations
 
@@ -6,7 +6,12 @@ import asyncio
 import atexit
 import functools
 import secrets
+import select
+import socket
+import threading
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from socketserver import BaseRequestHandler, ThreadingTCPServer
 from typing import Any, cast
 from unittest import IsolatedAsyncioTestCase
 
@@ -74,6 +79,36 @@ class ServerTest(IsolatedAsyncioTestCase):
 
     async def stored(self, queue: str) -> list[proto.PeekedMessage]:
         return list((await self.client.call(proto.PeekMessagesRequest(queue=queue, page_size=100))).messages)
+
+
+class LatePort(ThreadingTCPServer):
+    """Refuses connections like a server that has not started. After `open`, it forwards them to a real one."""
+
+    daemon_threads = True
+
+    def __init__(self, upstream: EphemeralServer) -> None:
+        super().__init__(("127.0.0.1", 0), BaseRequestHandler, bind_and_activate=False)
+        self.server_bind()
+        self.url = f"https://127.0.0.1:{self.server_address[1]}"
+        self._upstream = ("127.0.0.1", int(upstream.url.rpartition(":")[2]))
+        self._accepting = threading.Thread(target=self.serve_forever)
+
+    def open(self) -> None:
+        self.server_activate()
+        self._accepting.start()
+
+    def server_close(self) -> None:
+        if self._accepting.is_alive():
+            self.shutdown()
+        super().server_close()
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        with suppress(ConnectionError), socket.create_connection(self._upstream) as upstream:
+            other_end = {request: upstream, upstream: request}
+            while readable := select.select(list(other_end), [], [], TIMEOUT)[0]:
+                if not (data := readable[0].recv(65536)):
+                    return
+                other_end[readable[0]].sendall(data)
 
 
 class Proxy:

@@ -16,7 +16,7 @@ import pytest
 import task_app as app
 from bbq_client import CircuitBreaker, Job, JobFailed, Message, ResultLost, Task, proto
 from bbq_client.testing import EphemeralServer
-from servers import TIMEOUT
+from servers import TIMEOUT, LatePort
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
@@ -226,6 +226,22 @@ def test_a_crash_of_the_worker_uses_an_attempt_of_the_running_job_only(worker: W
     assert error_of(job).startswith("TaskCrashed")
     assert worker.events(job) == ["attempt 1", "hook TaskCrashed []"]
     behind.result(TIMEOUT)
+
+
+def test_a_worker_that_starts_before_its_server_waits_for_it(
+    server: EphemeralServer, worker: Worker, tmp_path: Path
+) -> None:
+    with LatePort(server) as port:
+        # The worker must outlast the deadline of its first call, which is 30 s by default.
+        (tmp_path / "early.py").write_text(
+            "import os, application\n"
+            f"os.environ['BBQ_URL'] = {port.url!r}\n"
+            "application.tasks.client = application.tasks.client.with_deadline(3)\n"
+        )
+        worker.start("early")
+        until(lambda: "waiting for the server" in worker.log.read_text())
+        port.open()
+        assert worker.pid_of_next_job() == worker.process.pid
 
 
 def test_the_retries_of_a_hanging_job_do_not_fill_the_threads(worker: Worker) -> None:

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use crate::message::proto_duration;
+use crate::proto::explain_delivery_request::Target;
 use crate::rpc::{ResponseStream, admin_service, call};
 use crate::{Client, Error, proto};
 
@@ -270,8 +271,8 @@ impl Client {
         queue: &str,
         sequence: u64,
     ) -> Result<proto::ExplainDeliveryResponse, Error> {
-        let request =
-            proto::ExplainDeliveryRequest { queue: queue.to_owned(), sequence, ..Default::default() };
+        let target = Some(Target::Queue(queue.to_owned()));
+        let request = proto::ExplainDeliveryRequest { target, sequence, ..Default::default() };
         call!(self.rpc, admin_service, explain_delivery, request).await
     }
 
@@ -287,7 +288,7 @@ impl Client {
         attributes: HashMap<String, String>,
     ) -> Result<proto::ExplainDeliveryResponse, Error> {
         let request = proto::ExplainDeliveryRequest {
-            topic: topic.to_owned(),
+            target: Some(Target::Topic(topic.to_owned())),
             routing_key: routing_key.to_owned(),
             attributes,
             ..Default::default()
@@ -317,8 +318,8 @@ impl Client {
         call!(self.rpc, admin_service, promote_messages, request).await
     }
 
-    /// Moves one page of the selected messages to their source queues or a target. Not safe to repeat
-    /// with `max_messages` set, because each call moves up to that many.
+    /// Moves one page of the selected messages to their source queues or a target. The request names
+    /// the queue that holds them, or else their source as both `queue` and `selector.source_queue`.
     ///
     /// # Errors
     /// [`Error::NotFound`] without such a queue, and those of any call.
@@ -404,7 +405,7 @@ impl Client {
         let open = |route, request| async move { admin_service(route).watch_stats(request).await };
         Ok(Responses {
             stream: self.rpc.open_stream(request, open).await?,
-            is_heartbeat: |report| report.at.is_none(),
+            is_heartbeat: |report| report.sampled_at.is_none(),
         })
     }
 
@@ -610,7 +611,7 @@ impl Client {
     /// # Errors
     /// [`Error::NotFound`] if there is no such node, and those of any call.
     pub async fn transfer_leader(&self, node: u64) -> Result<(), Error> {
-        call!(self.rpc, cluster_service, transfer_leader, proto::TransferLeaderRequest { node })
+        call!(self.rpc, cluster_service, transfer_leader, proto::TransferLeaderRequest { node_id: node })
             .await
             .map(drop)
     }
@@ -620,7 +621,9 @@ impl Client {
     /// # Errors
     /// [`Error::NotFound`] if there is no such node, and those of any call.
     pub async fn remove_node(&self, node: u64) -> Result<(), Error> {
-        call!(self.rpc, cluster_service, remove_node, proto::RemoveNodeRequest { node }).await.map(drop)
+        call!(self.rpc, cluster_service, remove_node, proto::RemoveNodeRequest { node_id: node })
+            .await
+            .map(drop)
     }
 
     /// Begins to replace the server's certificate authority, and returns the new root certificate as PEM.

@@ -89,8 +89,8 @@ pub use message::Message;
 pub use panic::Panic;
 pub use profile::{Pem, Profile, Transport};
 pub use proto::{
-    CancelResult, CircuitBreaker, DeliveryMode, Durability, JobState, MessageSelector, MessageStatus,
-    Ordering, Overflow, RateLimit, ScheduleSpec,
+    CancelResult, CircuitBreaker, DeliveryMode, DropReason, Durability, JobState, MessageSelector,
+    MessageStatus, Ordering, Overflow, RateLimit, ScheduleSpec,
 };
 pub use publish::Published;
 pub use publisher::{Confirmation, Publisher, PublisherOptions};

@@ -2,7 +2,7 @@
 
 use tonic::Request;
 
-use crate::proto::{self, publish_request::Target};
+use crate::proto::{self, explain_delivery_request::Target as ExplainTarget, publish_request::Target};
 
 const HEADER: &str = "bbq-namespace";
 
@@ -67,7 +67,7 @@ impl Named for proto::WatchStatsRequest {
 
 impl Named for proto::ExplainDeliveryRequest {
     fn name(&self) -> &str {
-        if self.queue.is_empty() { &self.topic } else { &self.queue }
+        self.target.as_ref().map_or("", |(ExplainTarget::Queue(name) | ExplainTarget::Topic(name))| name)
     }
 }
 
@@ -95,11 +95,12 @@ mod tests {
     #[test]
     fn schedules_and_explained_topics_are_routed_by_their_namespace() {
         let name = || "shop/a".to_owned();
+        let explain = |target| proto::ExplainDeliveryRequest { target: Some(target), ..Default::default() };
         for header in [
             header(proto::GetScheduleRequest { name: name() }),
             header(proto::ListSchedulesRequest { queue: name(), ..Default::default() }),
-            header(proto::ExplainDeliveryRequest { queue: name(), ..Default::default() }),
-            header(proto::ExplainDeliveryRequest { topic: name(), ..Default::default() }),
+            header(explain(ExplainTarget::Queue(name()))),
+            header(explain(ExplainTarget::Topic(name()))),
         ] {
             assert_eq!(header.as_deref(), Some("shop"));
         }

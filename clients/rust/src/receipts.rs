@@ -73,7 +73,7 @@ impl Nack {
         Self { unstarted: true, ..Self::default() }
     }
 
-    /// Checks what the server would refuse. One invalid nack would fail a whole heartbeat.
+    /// Refuses options that contradict each other. One invalid nack would fail a whole heartbeat.
     pub(crate) fn validate(&self) -> Result<(), Error> {
         let kinds = [self.dead_letter, self.unstarted, self.snooze].into_iter().filter(|is_set| *is_set);
         let is_delayed = self.delay.is_some_and(|delay| !delay.is_zero());
@@ -85,15 +85,22 @@ impl Nack {
         Err(Error::InvalidArgument(CallError::unprocessed(problem)))
     }
 
+    fn action(&self) -> proto::NackAction {
+        match self {
+            Self { dead_letter: true, .. } => proto::NackAction::DeadLetter,
+            Self { snooze: true, .. } => proto::NackAction::Snooze,
+            Self { unstarted: true, .. } => proto::NackAction::Unstarted,
+            _ => proto::NackAction::Retry,
+        }
+    }
+
     pub(crate) fn request(&self, queue: &str, receipts: Vec<String>) -> proto::NackRequest {
         proto::NackRequest {
             queue: queue.to_owned(),
             receipts,
             delay: self.delay.map(|delay| proto_duration(delay.min(DELAY_MAX))),
-            dead_letter: self.dead_letter,
+            action: self.action().into(),
             reason: self.reason[..self.reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
-            unstarted: self.unstarted,
-            snooze: self.snooze,
         }
     }
 }
@@ -124,6 +131,7 @@ impl Rpc {
         receipts: &[S],
         options: &Nack,
     ) -> Result<Vec<FailedReceipt>, Error> {
+        options.validate()?;
         let mut failed = Vec::new();
         for receipts in receipts.chunks(RECEIPTS_MAX) {
             let request = options.request(queue, to_owned_strings(receipts));

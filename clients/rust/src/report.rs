@@ -114,7 +114,8 @@ impl Report {
 /// failed, and the outermost are the handler's own.
 fn with_frames(summary: &str, frames: &[String]) -> String {
     let keeping = |kept: usize| {
-        let (inner, outer) = (&frames[..kept / 2], &frames[frames.len() - kept.div_ceil(2)..]);
+        let inner = &frames[..kept / 2];
+        let outer = &frames[frames.len() - kept.div_ceil(2)..];
         let gap = if kept < frames.len() { "\n  ..." } else { "" };
         format!("{summary}{}{gap}{}", inner.concat(), outer.concat())
     };

@@ -144,7 +144,7 @@ mod tests {
         for method in ["ack", "list_queues", "create_schedule"] {
             assert_eq!(RetryPolicy::for_method(method), RetryPolicy::Idempotent, "{method}");
         }
-        for method in ["create_token", "receive", "redrive_messages"] {
+        for method in ["create_token", "receive", "delete_messages", "promote_messages", "redrive_messages"] {
             assert_eq!(RetryPolicy::for_method(method), RetryPolicy::IfUnprocessed, "{method}");
         }
     }

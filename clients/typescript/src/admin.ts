@@ -57,7 +57,7 @@ export function adminClient(connection: Connection, timeoutMs: number): AdminCli
 async function* withoutHeartbeats(
   responses: AsyncIterable<WatchStatsResponse>,
 ): AsyncIterable<WatchStatsResponse> {
-  for await (const response of responses) if (response.at !== undefined) yield response;
+  for await (const response of responses) if (response.sampledAt !== undefined) yield response;
 }
 
 /** How often `ensureQueue` starts over if the queue is deleted concurrently. */

@@ -16,7 +16,14 @@ export {
 } from "./error.js";
 export { Permanent, RetryAfter, Snooze } from "./failure.js";
 export type { Handler, Middleware } from "./handlers.js";
-export type { Cancellation, JobState, MessageDetails, MessageStatus, WaitOptions } from "./jobs.js";
+export type {
+  Cancellation,
+  DropReason,
+  JobState,
+  MessageDetails,
+  MessageStatus,
+  WaitOptions,
+} from "./jobs.js";
 export { json } from "./json.js";
 export type { Message, Publishable, Published, Target } from "./message.js";
 export type { FailureFilter } from "./pages.js";

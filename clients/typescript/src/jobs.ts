@@ -7,7 +7,11 @@ import { type Timestamp, timestampDate } from "@bufbuild/protobuf/wkt";
 
 import type { AdminClient } from "./admin.js";
 import { BbqError, invalidArgument, MessageNotFoundError, TimeoutError } from "./error.js";
-import { JobState as WireState, type MessageStatus as WireStatus } from "./gen/bbq/v1/message_pb.js";
+import {
+  DropReason as WireDropReason,
+  JobState as WireState,
+  type MessageStatus as WireStatus,
+} from "./gen/bbq/v1/message_pb.js";
 import { CancelResult, QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import { type Message, plainMessage } from "./message.js";
 import type { QueueStub } from "./stub.js";
@@ -37,6 +41,9 @@ export type JobState =
   | "dropped"
   | "replaced";
 
+/** Why a message is `dropped`. */
+export type DropReason = "purged" | "deleted" | "moved" | "overflow";
+
 /** The state of a message with an id or, once it has finished, its outcome. Times are the server's. */
 export class MessageStatus {
   readonly id: string;
@@ -65,8 +72,8 @@ export class MessageStatus {
   readonly resultDropped: boolean;
   /** Whether the message is running, and its worker has been asked to stop. */
   readonly cancelRequested: boolean;
-  /** For `dropped`: `purged`, `deleted`, `moved` or `overflow`. */
-  readonly dropReason: string;
+  /** Why the message is `dropped`; undefined in every other state. */
+  readonly dropReason: DropReason | undefined;
 
   /** @internal */
   constructor(wire: WireStatus) {
@@ -86,7 +93,10 @@ export class MessageStatus {
     this.result = wire.result;
     this.resultDropped = wire.resultDropped;
     this.cancelRequested = wire.cancelRequested;
-    this.dropReason = wire.dropReason;
+    this.dropReason =
+      wire.dropReason === WireDropReason.UNSPECIFIED
+        ? undefined
+        : (String(WireDropReason[wire.dropReason]).toLowerCase() as DropReason);
   }
 
   /** The result as UTF-8. */

@@ -536,8 +536,9 @@ function nextSettlements(pending: Iterable<Settlement>) {
       }
       continue;
     }
-    const key = [nack.delayMs, nack.deadLetter, nack.unstarted, nack.snooze, nack.reason].join();
-    if (!groups.has(key)) groups.set(key, { ...wireNack(nack), receipts: [] });
+    const fields = wireNack(nack);
+    const key = [fields.action, nack.delayMs, fields.reason].join();
+    if (!groups.has(key)) groups.set(key, { ...fields, receipts: [] });
     groups.get(key)!.receipts.push(receipt);
   }
   return { settlements, acks, results, nacks: [...groups.values()] };

@@ -12,7 +12,7 @@ import {
   type ReceiptFailure as WireFailure,
   ReceiptFailureReason as Reason,
 } from "./gen/bbq/v1/message_pb.js";
-import { type PublishResult, QueueService } from "./gen/bbq/v1/queue_service_pb.js";
+import { NackAction, type PublishResult, QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import {
   type Publishable,
   type Published,
@@ -75,7 +75,7 @@ const ACKS: Shape<NonNullable<Transaction["acks"]>[number]> = {
 };
 const TRANSACTION: Shape<Transaction> = { acks: "an array", publishes: "an array" };
 
-/** Throws INVALID_ARGUMENT if the server would. In a heartbeat, an invalid nack would fail all others too. */
+/** Throws INVALID_ARGUMENT for invalid options. In a heartbeat, one such nack would fail all others too. */
 export function checkNack(options: Nack): void {
   checkShape("the nack options", options, NACK);
   const { deadLetter, unstarted, snooze, delayMs = 0 } = options;
@@ -219,10 +219,17 @@ export class QueueStub {
 
 /** The fields of a NackRequest that say what happens to its messages. */
 export function wireNack(nack: Nack) {
-  const { deadLetter = false, reason = "", unstarted = false, snooze = false, delayMs = NaN } = nack;
+  const { reason = "", delayMs = NaN } = nack;
   const clamped = Math.min(Math.max(delayMs, 0), DELAY_MAX_MS);
   const delay = Number.isNaN(clamped) ? {} : { delay: duration(clamped) };
-  return { deadLetter, reason: truncate(reason, REASON_BYTES_MAX), unstarted, snooze, ...delay };
+  return { action: nackAction(nack), reason: truncate(reason, REASON_BYTES_MAX), ...delay };
+}
+
+function nackAction({ deadLetter, snooze, unstarted }: Nack): NackAction {
+  if (deadLetter) return NackAction.DEAD_LETTER;
+  if (snooze) return NackAction.SNOOZE;
+  if (unstarted) return NackAction.UNSTARTED;
+  return NackAction.RETRY;
 }
 
 /** A request's `lease_duration`. Without it, the queue's applies. */

@@ -136,6 +136,25 @@ test("the hook runs once, before the dead letter, and may fail", TIMEOUT, async 
   assert.deepEqual(seen, ["1 running", "2 running", "3 running"]);
 });
 
+test("a hanging hook gives up its slot after a minute, and the job is dead", TIMEOUT, async (context) => {
+  const log = context.mock.method(console, "error", nothing);
+  const started = gate();
+  const onFailure = () => {
+    started.open();
+    return gate().opened;
+  };
+  const task = { name: "a", queue: "q", run: broken, attempts: 1, onFailure };
+  const { handle } = new Runner(new Map([["a", task]]));
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  // A worker frees the slot when the handler ends.
+  const ended = runHandler(handle, new TestDelivery({ body: "", kind: "a" }));
+  await started.opened;
+  context.mock.timers.tick(60_000);
+  context.mock.timers.reset();
+  assert.equal((await ended).kind, "dead-lettered");
+  assert(log.mock.calls.some((call) => /onFailure .* still runs/.test(String(call.arguments))));
+});
+
 test("a lost lease uses an attempt", TIMEOUT, async (context) => {
   const { tasks, queue } = await setUp(context);
   let failure: unknown;

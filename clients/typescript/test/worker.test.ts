@@ -16,7 +16,7 @@ import {
   Snooze,
   type WorkOptions,
 } from "../src/index.js";
-import { QueueService } from "../src/proto.js";
+import { NackAction, QueueService } from "../src/proto.js";
 import { createQueue, gate, page, peek, server, setUp, TIMEOUT, until, untilCounts } from "./server.js";
 
 const EMPTY = { ready: 0, leased: 0 };
@@ -71,19 +71,17 @@ test("the handler's outcome decides the settlement", TIMEOUT, async (context) =>
   const heartbeats = proxy.requests(QueueService.method.heartbeat);
   const nacks = heartbeats
     .flatMap(({ nacks }) => nacks)
-    .map(({ deadLetter, snooze, delay, reason }) =>
-      [deadLetter && "dead", snooze && "snoozed", delay?.seconds, reason.split(":")[0]]
-        .filter(Boolean)
-        .join(" "),
+    .map(({ action, delay, reason }) =>
+      [NackAction[action], delay?.seconds, reason.split(":")[0]].filter(Boolean).join(" "),
     );
   const expected = [
-    "600 RetryAfter",
-    "700",
-    "BbqError",
-    "Error",
-    "dead Permanent",
-    "dead by hand",
-    "snoozed 500",
+    "DEAD_LETTER Permanent",
+    "DEAD_LETTER by hand",
+    "RETRY 600 RetryAfter",
+    "RETRY 700",
+    "RETRY BbqError",
+    "RETRY Error",
+    "SNOOZE 500",
   ];
   assert.deepEqual(nacks.sort(), expected);
   assert.equal(heartbeats.flatMap(({ acks }) => acks).length, 1);

@@ -82,9 +82,10 @@ sections! {
         Gauge bbq_queue_ready(queue) "Messages ready for delivery, even if the queue is paused or throttled.";
         Gauge bbq_queue_scheduled(queue) "Messages waiting for a delay or a snooze to end.";
         Gauge bbq_queue_retrying(queue) "Messages waiting for the backoff after a failed attempt to end.";
-        Gauge bbq_queue_blocked(queue) "Messages waiting behind an earlier one with the same ordering key.";
+        Gauge bbq_queue_blocked(queue) "Messages waiting behind one with the same ordering key or id.";
         Gauge bbq_queue_leased(queue) "Messages leased to consumers.";
-        Gauge bbq_queue_dead(queue) "Messages waiting to be moved to the dead-letter queue.";
+        Gauge bbq_queue_dead_letter_pending(queue)
+            "Messages waiting to be moved to the dead-letter queue.";
         Gauge bbq_queue_bytes(queue) "Size of the messages in all states, in bytes.";
         Gauge bbq_queue_consumers(queue) "Subscribe streams and waiting Receive calls.";
         Gauge bbq_queue_oldest_message_age_seconds(queue)
@@ -126,9 +127,10 @@ sections! {
         Gauge bbq_messages_ready() "Messages ready for delivery, even if their queue is paused or throttled.";
         Gauge bbq_messages_scheduled() "Messages waiting for a delay or a snooze to end.";
         Gauge bbq_messages_retrying() "Messages waiting for the backoff after a failed attempt to end.";
-        Gauge bbq_messages_blocked() "Messages waiting behind an earlier one with the same ordering key.";
+        Gauge bbq_messages_blocked() "Messages waiting behind one with the same ordering key or id.";
         Gauge bbq_messages_leased() "Messages leased to consumers.";
-        Gauge bbq_messages_dead() "Messages waiting to be moved to a dead-letter queue.";
+        Gauge bbq_messages_dead_letter_pending()
+            "Messages waiting to be moved to a dead-letter queue.";
         Gauge bbq_messages_bytes() "Size of the messages in all states, in bytes.";
         Counter bbq_messages_published_total()
             "Messages stored by a publish or a schedule, once for each queue that they reach. Duplicates do \

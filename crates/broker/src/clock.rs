@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use bbq_types::{ClockOffset, Duration, EngineRecord, Timestamp, WallTime};
+use bbq_types::{ClockOffset, EngineRecord, Millis, Timestamp, WallTime};
 use tokio::time::Instant;
 
 /// A source of wall-clock time, in microseconds since the Unix epoch.
@@ -72,13 +72,13 @@ impl ClockView {
 
     /// The time remaining until `at`; zero if it has passed.
     #[must_use]
-    pub fn until(&self, at: Timestamp) -> Duration {
+    pub fn until(&self, at: Timestamp) -> Millis {
         at.since(self.now())
     }
 
     /// The time elapsed since `at`.
     #[must_use]
-    pub fn since(&self, at: Timestamp) -> Duration {
+    pub fn since(&self, at: Timestamp) -> Millis {
         self.now().since(at)
     }
 
@@ -256,7 +256,7 @@ mod tests {
             let now = clock.now();
             assert_eq!((now.since(before).0, clock.view().wall(now).0), (1000, stepped_ms));
             tokio::time::advance(std::time::Duration::from_secs(2)).await;
-            assert_eq!(clock.view().until(now.after(Duration::seconds(5))), Duration::seconds(3));
+            assert_eq!(clock.view().until(now.after(Millis::seconds(5))), Millis::seconds(3));
         }
     }
 

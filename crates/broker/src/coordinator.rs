@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bbq_engine::PriorResult;
 use bbq_raft::PeerDiskSpace;
 use bbq_raft::replica::Replica;
-use bbq_types::{ClockOffset, Command, Duration, FoundIds, Timestamp};
+use bbq_types::{ClockOffset, Command, FoundIds, Millis, Timestamp};
 
 use super::admin::explain::{Explainer, explain_missing, explain_route};
 use super::admin::{peek, tokens, topics};
@@ -103,7 +103,7 @@ impl Coordinator {
     /// Starts a new epoch, which ends the streams of earlier epochs. Must be called before any request is
     /// handled.
     pub(crate) fn start_epoch(&mut self, batch: &mut Batch) {
-        let grace = Duration(self.state.settings().session_grace_ms);
+        let grace = Millis(self.state.settings().session_grace_ms);
         if let skipped @ 1.. = self.state.settings().skipped_epochs {
             self.state.apply(batch, Command::SkipEpochs(skipped));
         }

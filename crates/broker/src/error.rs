@@ -11,7 +11,7 @@ use bbq_api::status::InvalidField;
 use bbq_raft::replica::RecoveryError;
 use bbq_store::ReadError;
 use bbq_types::{
-    Attributes, BINDINGS_BYTES_MAX, Duration, LimitExceeded, PageId, QueueId, QueueName, ReceiptFailure,
+    Attributes, BINDINGS_BYTES_MAX, LimitExceeded, Millis, PageId, QueueId, QueueName, ReceiptFailure,
     RoutingPattern, Sequence, SettingsError, SettingsField, TopicName,
 };
 
@@ -162,13 +162,13 @@ pub enum BrokerError {
         "a message's delay is {delay}, but messages in queue {queue} expire after {limit} (time_to_live); \
          shorten the delay, or raise the queue's time_to_live"
     )]
-    DelayTooLong { queue: QueueName, delay: Duration, limit: Duration },
+    DelayTooLong { queue: QueueName, delay: Millis, limit: Millis },
     /// A message would expire before the queue's `delay` ends.
     #[error(
         "a message's time_to_live is {time_to_live}, but queue {queue} delays every message by {delay} \
          (delay); raise the time_to_live, or shorten the queue's delay"
     )]
-    TimeToLiveTooShort { queue: QueueName, time_to_live: Duration, delay: Duration },
+    TimeToLiveTooShort { queue: QueueName, time_to_live: Millis, delay: Millis },
     #[error(
         "queue {queue} has no room for more delayed messages: {share}; publish without a delay, delete \
          delayed messages or wait until they are consumed, or raise `memory`"
@@ -198,7 +198,7 @@ pub enum BrokerError {
          ago (outcome_retention), or its outcome was given up for disk space; for a dead letter, ask the queue that it \
          came from"
     )]
-    NoMessageWithId { queue: QueueName, id: String, retention: Duration },
+    NoMessageWithId { queue: QueueName, id: String, retention: Millis },
     #[error(
         "the message with the id {id:?} in queue {queue} was published under another token name; use a token of \
          that name, or one with the manage permission on the queue"
@@ -302,7 +302,7 @@ pub enum BrokerError {
         "this stream did not ack or nack message {sequence} within {limit}, so that attempt has failed. Subscribe \
          again; settle every delivery, and raise the queue's processing_timeout for longer jobs"
     )]
-    ConsumerTimeout { sequence: Sequence, limit: bbq_types::Duration },
+    ConsumerTimeout { sequence: Sequence, limit: bbq_types::Millis },
     #[error(
         "request_sequence {0} of this producer was already used for a different request; nothing was \
          stored. Give each process its own producer_id, also after a fork, and each request its own \

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use bbq_engine::Depth;
 use bbq_types::{
-    Attributes, Content, Credit, DEDUPLICATION_MAX, DELAY_MAX, Duration, LEASE_MAX, LEASE_MIN, QueueId,
+    Attributes, Content, Credit, DEDUPLICATION_MAX, DELAY_MAX, LEASE_MAX, LEASE_MIN, Millis, QueueId,
     QueueName, QueueRecord, QueueSettings, RETRY_DELAY_MAX, Receipt, ReceiptFailure, Retry, RetryBackoff,
     RoutingKey, RoutingPattern, Timestamp, TopicName,
 };
@@ -117,6 +117,7 @@ impl Listener {
         assert!(namespaces.iter().all(|namespace| *namespace == namespaces[0]));
         assert!((1..=self.bounds.items).contains(&items));
         assert_eq!(messages.is_empty(), targets.is_empty());
+        // An independent batch may hold invalid messages, which the service has marked for refusal.
         let invalid = match &atomicity {
             Atomicity::Atomic => &[][..],
             Atomicity::Independent { invalid } => &invalid[..],
@@ -272,7 +273,7 @@ impl Listener {
         assert!(settings.deduplication_window <= DEDUPLICATION_MAX);
         assert!(settings.delay <= DELAY_MAX && settings.processing_timeout <= DELAY_MAX);
         if let Some(RetryBackoff { initial, multiplier_thousandths, max }) = settings.retry_backoff {
-            assert!((Duration(1)..=max).contains(&initial) && max <= RETRY_DELAY_MAX);
+            assert!((Millis(1)..=max).contains(&initial) && max <= RETRY_DELAY_MAX);
             assert!((1000..=1_000_000).contains(&multiplier_thousandths));
         }
         if let Some(dead_letter_queue) = &settings.dead_letter_queue {
@@ -312,7 +313,7 @@ fn check_settlement(receipts: &[Result<Receipt, ReceiptFailure>], kind: &Settlem
     }
 }
 
-fn check_lease_duration(duration: &Duration) {
+fn check_lease_duration(duration: &Millis) {
     assert!((LEASE_MIN..=LEASE_MAX).contains(duration));
 }
 

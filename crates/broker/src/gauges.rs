@@ -53,7 +53,7 @@ fn set_queue_gauges(total: Depth, queues: u64, consumers: u64) {
         ("bbq_messages_retrying", total.retrying),
         ("bbq_messages_leased", total.leased),
         ("bbq_messages_blocked", total.blocked),
-        ("bbq_messages_dead", total.dead),
+        ("bbq_messages_dead_letter_pending", total.dead),
         ("bbq_messages_bytes", total.bytes),
         ("bbq_consumers", consumers),
     ]);

@@ -7,10 +7,10 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use bbq_types::{Duration, QueueId, Timestamp};
+use bbq_types::{Millis, QueueId, Timestamp};
 
 /// The length of an interval.
-pub const HISTORY_INTERVAL: Duration = Duration::seconds(10);
+pub const HISTORY_INTERVAL: Millis = Millis::seconds(10);
 const INTERVALS_MAX: u64 = 360;
 /// The most queues whose counts a past interval keeps.
 const QUEUES_MAX: usize = 128;

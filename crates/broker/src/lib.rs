@@ -92,7 +92,8 @@ pub use types::{
     CircuitView, ConsumerOptions, Disconnect, FailedReceipt, IfMissing, IfReplaced, LeaseView, MessageMove,
     MessageState, MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part, PartResult, Patch,
     PeekedMessage, Precondition, QueueView, Receipts, Refusal, Results, Routed, RunMode, SelectedMessage,
-    Settlement, Submission, Target, TopicResult, TopicView, UpdatedQueue, Waiting, WorkerState, WorkerStatus,
+    Settlement, Submission, Target, TargetFull, TopicResult, TopicView, UpdatedQueue, Waiting, WorkerState,
+    WorkerStatus,
 };
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use super::inbox::Handle;
 use super::settings::BrokerSettings;
 use super::task::{Broker, BrokerEnd, handle_store_event, recover};
 
-const DOWNTIME_LOGGED_MIN: bbq_types::Duration = bbq_types::Duration::seconds(60);
+const DOWNTIME_LOGGED_MIN: bbq_types::Millis = bbq_types::Millis::seconds(60);
 const QUEUES_LOGGED_MAX: usize = 20;
 
 /// Which node serves clients, as far as this node knows.
@@ -217,14 +217,14 @@ impl NodeTask {
 
 /// Says how long the server was down, and which messages that can expire. A single server cannot tell downtime
 /// from a clock that is ahead, so this is the operator's only hint.
-fn log_downtime(engine: &Engine, downtime: bbq_types::Duration) {
+fn log_downtime(engine: &Engine, downtime: bbq_types::Millis) {
     if downtime < DOWNTIME_LOGGED_MIN {
         return;
     }
     let expiring = engine.queues().filter(|queue| queue.may_expire() && queue.depth().messages() > 0);
     let describe = |queue: &Queue| {
         let time_to_live = queue.settings().time_to_live;
-        let have_all_expired = time_to_live > bbq_types::Duration(0) && time_to_live <= downtime;
+        let have_all_expired = time_to_live > bbq_types::Millis(0) && time_to_live <= downtime;
         let share = if have_all_expired { "all" } else { "perhaps some" };
         format!("{share} of the {} messages of {}", queue.depth().messages(), queue.record().name)
     };

@@ -15,7 +15,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::error::Stopped;
 use crate::events::BrokerEvent;
-use crate::waits::{Job, Waits, Wake};
+use crate::waits::{Waits, Wake, Work};
 
 /// A read that has not been started.
 pub(crate) struct DiskRead {
@@ -92,9 +92,9 @@ impl<R: QueueRead> ReadSlot<R> {
         self.0.iter().any(|&(id, _)| id == queue)
     }
 
-    /// Whether a read has finished, or a queue whose `job` waits for the slot can have it.
-    pub(crate) fn has_work(&self, waits: &Waits, job: Job) -> bool {
-        self.finished().is_some() || self.is_free() && waits.has_blocked(job, Wake::ReadSlot)
+    /// Whether a read has finished, or a queue whose `work` waits for the slot can have it.
+    pub(crate) fn has_work(&self, waits: &Waits, work: Work) -> bool {
+        self.finished().is_some() || self.is_free() && waits.has_blocked(work, Wake::ReadSlot)
     }
 
     pub(crate) fn insert(&mut self, queue: QueueId, read: R) {

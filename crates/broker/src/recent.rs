@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bbq_engine::{FailedAttempt, FailureKind};
-use bbq_types::{Consumer, Duration, Failure, QueueId, Sequence, Timestamp};
+use bbq_types::{Consumer, Failure, Millis, QueueId, Sequence, Timestamp};
 
 use crate::removals::RemovalReason;
 
 /// How long a generation collects events. An event is remembered for one to two times as long.
-const GENERATION: Duration = Duration::seconds(5 * 60);
+const GENERATION: Millis = Millis::seconds(5 * 60);
 /// The number of entries at which a generation ends early.
 const GENERATION_EVENTS_MAX: usize = 1024;
 

@@ -6,14 +6,14 @@
 
 use std::collections::{HashMap, HashSet};
 
-use bbq_types::{CircuitState, Duration, QueueName, Timestamp, TopicName};
+use bbq_types::{CircuitState, Millis, QueueName, Timestamp, TopicName};
 
 /// The counter for the whole node. Unlike the per-queue counters, it ignores `broker.queues_in_metrics`.
 const TOTAL_METRIC: &str = "bbq_messages_dropped_total";
 /// The `reason` label of messages that matched no binding.
 pub(crate) const UNROUTABLE: &str = "unroutable";
 /// The interval in which a warning is logged at most once.
-const WARNING_INTERVAL: Duration = Duration::seconds(60);
+const WARNING_INTERVAL: Millis = Millis::seconds(60);
 /// The maximum number of different warnings in one interval.
 const WARNINGS_MAX: usize = 100;
 

@@ -24,7 +24,7 @@ use super::recent::{QueueEvent, RecentEvent, RecentEvents, RecentPast};
 use super::removals::{RemovalLog, RemovalReason};
 use super::settings::BrokerSettings;
 use super::types::{IfMissing, Precondition, QueueView};
-use super::waits::{Job, Waits, Wake};
+use super::waits::{Waits, Wake, Work};
 
 /// The state that the coordinator's components share.
 pub(crate) struct State {
@@ -139,18 +139,18 @@ impl State {
         self.engine().queue(id).is_some_and(|queue| queue.settings().overflow == Overflow::DropOldest)
     }
 
-    /// Makes the jobs runnable that a change to a queue may concern. A publish to a topic can reach thousands
-    /// of queues, so those that certainly have no work are left out. A deleted queue's jobs clean up.
+    /// Makes the work runnable that a change to a queue may concern. A publish to a topic can reach thousands
+    /// of queues, so those that certainly have no work are left out. A deleted queue needs cleaning up.
     pub(crate) fn wake_queue(&mut self, id: QueueId) {
         let queue = self.replica.engine.queue(id);
-        let jobs = [
-            (Job::Dispatch, self.consumer_count(id) > 0),
-            (Job::MoveDeadLetters, queue.is_none_or(|queue| queue.dead_count() > 0)),
-            (Job::Expire, queue.is_none_or(Queue::may_expire)),
-            (Job::PageOut, queue.is_none_or(|queue| queue.lane_count() > 0)),
+        let kinds = [
+            (Work::Dispatch, self.consumer_count(id) > 0),
+            (Work::MoveDeadLetters, queue.is_none_or(|queue| queue.dead_count() > 0)),
+            (Work::Expire, queue.is_none_or(Queue::may_expire)),
+            (Work::PageOut, queue.is_none_or(|queue| queue.lane_count() > 0)),
         ];
-        for (job, _) in jobs.into_iter().filter(|&(_, may_have_work)| may_have_work) {
-            self.waits.make_runnable(job, id);
+        for (work, _) in kinds.into_iter().filter(|&(_, may_have_work)| may_have_work) {
+            self.waits.make_runnable(work, id);
         }
         self.waits.wake(Wake::Queue(id));
     }
@@ -181,7 +181,7 @@ impl State {
     /// Schedules a dispatch for the queue of a consumer, if that is connected.
     pub(crate) fn wake_queue_of(&mut self, consumer: LeaseOwnerId) {
         if let Some(queue) = self.consumers.queue_of(consumer) {
-            self.waits.make_runnable(Job::Dispatch, queue);
+            self.waits.make_runnable(Work::Dispatch, queue);
         }
     }
 

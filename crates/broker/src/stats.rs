@@ -326,7 +326,7 @@ const METRICS: [Metric; 20] = [
     ("bbq_queue_scheduled", |row| to_sample(row.stats.depth.scheduled)),
     ("bbq_queue_retrying", |row| to_sample(row.stats.depth.retrying)),
     ("bbq_queue_blocked", |row| to_sample(row.stats.depth.blocked)),
-    ("bbq_queue_dead", |row| to_sample(row.stats.depth.dead)),
+    ("bbq_queue_dead_letter_pending", |row| to_sample(row.stats.depth.dead)),
     ("bbq_queue_leased", |row| to_sample(row.stats.depth.leased)),
     ("bbq_queue_bytes", |row| to_sample(row.stats.depth.bytes)),
     ("bbq_queue_consumers", |row| to_sample(row.stats.consumers)),

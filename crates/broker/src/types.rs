@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bbq_engine::{Depth, Footprint};
 pub use bbq_types::Disconnect;
 use bbq_types::{
-    AckResult, Attributes, Consumer, Content, Credit, DelayCause, DeliveryState, DeliveryStatus, Duration,
-    FoundIds, Lease, PackedAttributes, ProducerRequest, Published, QueueName, QueueOrigin, QueueRecord,
+    AckResult, Attributes, Consumer, Content, Credit, DelayCause, DeliveryState, DeliveryStatus, FoundIds,
+    Lease, Millis, PackedAttributes, ProducerRequest, Published, QueueName, QueueOrigin, QueueRecord,
     QueueSettings, Receipt, ReceiptFailure, Retry, RoutingKey, RoutingPattern, Sequence, SettingsField,
     SmallList, StoredMessage, SubQueue, Timestamp, TopicName,
 };
@@ -40,7 +40,7 @@ pub enum Settlement {
         reason: Arc<str>,
     },
     /// Extends the leases to this long from now; `None` uses the queue's lease duration.
-    Extend(Option<Duration>),
+    Extend(Option<Millis>),
 }
 
 /// The results of acks, each with the receipt of its ack.
@@ -58,7 +58,7 @@ pub struct ConsumerOptions {
     /// The most messages that a stream may hold beyond `credit` while it settles quickly.
     pub prefetch_max: u32,
     /// `None` uses the queue's lease duration.
-    pub lease_duration: Option<Duration>,
+    pub lease_duration: Option<Millis>,
     pub consumer: Arc<Consumer>,
     /// How many messages the consumer processes concurrently; 0 if undeclared.
     pub concurrency: u32,
@@ -172,7 +172,7 @@ pub struct PeekedMessage {
     /// The delivery state, if the message is tracked.
     pub delivery_state: Option<DeliveryState>,
     /// The delay that applies to the message: its own or the queue's.
-    pub delay: Duration,
+    pub delay: Millis,
 }
 
 /// The messages among which to find the oldest. Those that are leased or dead, or whose delay from the
@@ -211,7 +211,7 @@ pub enum MessageState {
     Retrying,
     /// Leased to a consumer.
     Leased,
-    /// Waiting behind another message with the same ordering key.
+    /// Waiting behind another message with the same ordering key or id.
     Blocked,
     /// Waiting to be moved to the dead-letter queue.
     Dead,
@@ -222,14 +222,12 @@ impl MessageState {
     pub(crate) fn of(delivery_state: &DeliveryState) -> Self {
         match &delivery_state.status {
             DeliveryStatus::Ready => Self::Ready,
-            DeliveryStatus::Delayed { .. } | DeliveryStatus::Successor => {
-                match delivery_state.delay_cause() {
-                    Some(DelayCause::Retry) => Self::Retrying,
-                    Some(DelayCause::Scheduled) | None => Self::Scheduled,
-                }
-            }
+            DeliveryStatus::Delayed { .. } => match delivery_state.delay_cause() {
+                Some(DelayCause::Retry) => Self::Retrying,
+                Some(DelayCause::Scheduled) | None => Self::Scheduled,
+            },
             DeliveryStatus::Leased(_) => Self::Leased,
-            DeliveryStatus::Blocked | DeliveryStatus::Deleted => Self::Blocked,
+            DeliveryStatus::Blocked | DeliveryStatus::Successor | DeliveryStatus::Deleted => Self::Blocked,
             DeliveryStatus::Dead { .. } => Self::Dead,
         }
     }
@@ -278,7 +276,7 @@ impl Patch {
     }
 }
 
-/// A message to move (redrive) to another queue.
+/// A message to move (redrive) to another queue or, if it is a pending dead letter, to the end of its own.
 #[derive(Clone, Debug)]
 pub struct MessageMove {
     /// The message, as found by an earlier peek.
@@ -314,7 +312,15 @@ pub struct MoveResult {
     /// The number of messages that stayed, because their target has an unfinished or a newer one with their id.
     pub superseded: u64,
     /// Set if the redrive stopped early because a target queue was full.
-    pub full: Option<BrokerError>,
+    pub full: Option<TargetFull>,
+}
+
+/// Where and why a redrive stopped early.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TargetFull {
+    /// The message that did not fit. Those after it were not tried.
+    pub stopped_at: Sequence,
+    pub error: BrokerError,
 }
 
 /// Whether a change is applied or only validated.

@@ -278,7 +278,7 @@ async fn count_deleted(
     let is_changed = |field: SettingsField| mask.iter().any(|name| name == field.name());
     let after = |field| if is_changed(field) { desired } else { &current };
     let discards = after(SettingsField::DiscardDeadLetters).discard_dead_letters;
-    let mut count = if discards { queue.stats.unwrap_or_default().dead } else { 0 };
+    let mut count = if discards { queue.stats.unwrap_or_default().dead_letter_pending } else { 0 };
     #[expect(clippy::disallowed_methods, reason = "the server reports publish times by the wall clock")]
     let now = SystemTime::now();
     let time_to_live = desired.time_to_live.and_then(|time| Duration::try_from(time).ok());

@@ -230,12 +230,13 @@ fn describe_problem(node: &proto::ClusterNode) -> Option<String> {
 
 /// Describes what should be corrected on a node, although the cluster can count on it for now.
 fn describe_risks(node: &proto::ClusterNode) -> impl Iterator<Item = String> {
-    let seconds = node.clock_offset_ms.unsigned_abs() / 1000;
-    let direction = if node.clock_offset_ms > 0 { "ahead" } else { "behind" };
+    let offset = node.clock_offset.unwrap_or_default();
+    let seconds = offset.seconds.unsigned_abs();
+    let direction = if offset.seconds > 0 { "ahead" } else { "behind" };
     let clock = (seconds >= CLOCK_SKEW_SECONDS_MIN).then(|| format!("its clock is {seconds} s {direction}"));
     let memory = node.memory_low.then(|| "its memory is too small; give it as much as the others".to_owned());
     let peers = node.peers_unset.then(|| {
-        "it has no cluster.peers, and would serve alone after losing its data; restart it with that setting".to_owned()
+        "it has no cluster.peers, and could not rejoin after losing its data; restart it with that setting".to_owned()
     });
     clock
         .into_iter()
@@ -310,7 +311,7 @@ fn node_json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::V
         ("disk_stalled", node.disk_stalled.into()),
         ("memory_low", node.memory_low.into()),
         ("peers_unset", node.peers_unset.into()),
-        ("clock_offset_ms", node.clock_offset_ms.into()),
+        ("clock_offset", node.clock_offset.map(|offset| offset.to_string()).into()),
     ])
 }
 

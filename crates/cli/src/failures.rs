@@ -46,7 +46,7 @@ impl Failures {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let mut output = Output::new(global);
         with_client(global, async |client| {
-            self.warn_of_hidden_dead_letters(&client).await;
+            warn_of_hidden_dead_letters(&client, &self.queue).await;
             if self.retry {
                 self.retry(&client, &mut output).await
             } else if self.delete {
@@ -56,18 +56,6 @@ impl Failures {
             }
         })
         .await
-    }
-
-    /// The server leaves out the dead letters in a queue that the token may not manage.
-    async fn warn_of_hidden_dead_letters(&self, client: &Client) {
-        let settings = client.get_queue(&self.queue).await.ok().and_then(|queue| queue.settings);
-        if let Some(name) = settings.map(|it| it.dead_letter_queue).filter(|name| !name.is_empty())
-            && let Err(Error::PermissionDenied(_)) = peek_first(client, &name).await
-        {
-            print_stderr(format_args!(
-                "warning: the dead letters are left out: your token may not manage {name}"
-            ));
-        }
     }
 
     fn selector(&self) -> Result<MessageSelector> {
@@ -119,7 +107,8 @@ impl Failures {
     async fn retry(&self, client: &Client, output: &mut Output) -> Result<()> {
         let action = Action::Redrive { target: String::new(), count: None };
         let totals = action.apply(client, &self.queue, &self.selector()?).await?;
-        let (promoted, redriven) = (totals.promoted, totals.changed);
+        let promoted = totals.promoted;
+        let redriven = totals.changed;
         let text = format!(
             "{} retried: {promoted} waiting for a retry, {}",
             count_with_noun(promoted + redriven, "message"),
@@ -160,7 +149,19 @@ impl Failures {
     }
 }
 
-async fn peek_first(client: &Client, queue: &str) -> Result<Option<proto::PeekedMessage>, Error> {
+/// A scan of failed messages leaves out the dead letters in a queue that the token may not manage.
+pub(super) async fn warn_of_hidden_dead_letters(client: &Client, queue: &str) {
+    let settings = client.get_queue(queue).await.ok().and_then(|queue| queue.settings);
+    if let Some(name) = settings.map(|it| it.dead_letter_queue).filter(|name| !name.is_empty())
+        && let Err(Error::PermissionDenied(_)) = peek_first(client, &name).await
+    {
+        print_stderr(format_args!(
+            "warning: the dead letters are left out: your token may not manage {name}"
+        ));
+    }
+}
+
+pub(super) async fn peek_first(client: &Client, queue: &str) -> Result<Option<proto::PeekedMessage>, Error> {
     let first = PageRequest { size: 1, ..PageRequest::default() };
     Ok(client.peek(queue, proto::MessageState::Unspecified, first).await?.items.pop())
 }

@@ -110,7 +110,9 @@ impl Peek {
                 output.print_table(PEEK_COLUMNS, &rows, "no such messages")?;
             }
             if items.iter().filter_map(|it| it.dead_letter.as_ref()).any(|it| it.source_queue == self.queue) {
-                print_stderr("the sequence numbers of dead letters are those of the dead-letter queue");
+                print_stderr(
+                    "the sequence numbers of dead letters that have moved are those of the dead-letter queue",
+                );
             }
             if !next_page_token.is_empty() {
                 print_stderr(format_args!(

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use bbq_client::{CancelResult, Cancellation, Client, JobState, MessageStatus, Page};
+use bbq_client::{CancelResult, Cancellation, Client, DropReason, JobState, MessageStatus, Page};
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Map, Value};
 
@@ -218,13 +218,18 @@ fn state_name(status: &MessageStatus) -> String {
     enum_name(status.state().as_str_name(), "JOB_STATE_")
 }
 
+fn drop_reason_name(status: &MessageStatus) -> Option<String> {
+    let reason = status.drop_reason();
+    (reason != DropReason::Unspecified).then(|| enum_name(reason.as_str_name(), "DROP_REASON_"))
+}
+
 /// The state for a person, such as `dropped (purged)`.
 fn state_text(status: &MessageStatus) -> String {
     let state = state_name(status);
-    match status.drop_reason.as_str() {
-        "" if status.cancel_requested => format!("{state} (cancel requested)"),
-        "" => state,
-        reason => format!("{state} ({reason})"),
+    match drop_reason_name(status) {
+        None if status.cancel_requested => format!("{state} (cancel requested)"),
+        None => state,
+        Some(reason) => format!("{state} ({reason})"),
     }
 }
 
@@ -239,7 +244,7 @@ fn status_fields(status: &MessageStatus) -> [(&'static str, Value); 15] {
         ("kind", text_json(&status.kind)),
         ("state", state_name(status).into()),
         ("cancel_requested", status.cancel_requested.then_some(true).into()),
-        ("drop_reason", text_json(&status.drop_reason)),
+        ("drop_reason", drop_reason_name(status).into()),
         ("sequence", status.sequence.into()),
         ("attempts", status.attempts.into()),
         ("published_at", format_timestamp(status.published_at).into()),

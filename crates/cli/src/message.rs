@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 
 use crate::argument::{attribute, check_one_value_per_key, integer};
 use crate::connection::with_client;
+use crate::failures::warn_of_hidden_dead_letters;
 use crate::global_args::GlobalArgs;
 use crate::job::JobCommand;
 use crate::output::{Output, escape, escape_lines, print_stderr};
@@ -75,8 +76,6 @@ impl Explain {
             };
             let blocked_reason =
                 response.blocked_reason().as_str_name().trim_start_matches("BLOCKED_REASON_").to_lowercase();
-            let blocked_reason =
-                if blocked_reason == "unspecified" { "none".to_owned() } else { blocked_reason };
             let proto::ExplainDeliveryResponse { explanation, advice, .. } = response;
             let json = json_object([
                 ("blocked_reason", blocked_reason.into()),
@@ -110,6 +109,9 @@ impl SelectionCommand {
         };
         let selector = selector.to_proto()?;
         with_client(global, async |client| {
+            if selector.failed {
+                warn_of_hidden_dead_letters(&client, &queue).await;
+            }
             let totals = action.apply(&client, &queue, &selector).await?;
             let verb = action.past_tense();
             let json = json_object([("queue", queue.as_str().into()), (verb, totals.changed.into())]);

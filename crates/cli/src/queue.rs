@@ -25,8 +25,8 @@ use crate::settings::{
     SettingsArgs, check_complete, flag_names, has_parts, merge_parts, settings_json, split_into_flags,
 };
 
-/// The columns of `list`. BLOCKED, DEAD, WAITING KEYS, STATE and DESCRIPTION appear only if some queue has a
-/// value.
+/// The columns of `list`. BLOCKED, TO DLQ (`dead_letter_pending`), WAITING KEYS, STATE and DESCRIPTION appear
+/// only if some queue has a value.
 const COLUMNS: [Column; 12] = [
     Text("NAME"),
     Number("READY"),
@@ -34,7 +34,7 @@ const COLUMNS: [Column; 12] = [
     Number("RETRYING"),
     Number("LEASED"),
     Number("BLOCKED"),
-    Number("DEAD"),
+    Number("TO DLQ"),
     Number("WAITING KEYS"),
     Number("CONSUMERS"),
     Number("SIZE"),
@@ -53,7 +53,7 @@ const LEADING_FIELDS: [&str; 16] = [
     "retrying",
     "leased",
     "blocked",
-    "dead",
+    "dead_letter_pending",
     "waiting_keys",
     "bytes",
     "consumers",
@@ -252,7 +252,12 @@ async fn warn_if_leased_messages_stay(client: &Client, name: &str) {
 /// Asks before a queue that holds messages is deleted.
 async fn confirm_deletion(client: &Client, name: &str) -> Result<()> {
     let stats = client.get_queue(name).await?.stats.unwrap_or_default();
-    let messages = stats.ready + stats.scheduled + stats.retrying + stats.leased + stats.blocked + stats.dead;
+    let messages = stats.ready
+        + stats.scheduled
+        + stats.retrying
+        + stats.leased
+        + stats.blocked
+        + stats.dead_letter_pending;
     if messages == 0 {
         return Ok(());
     }
@@ -360,7 +365,10 @@ fn queue_json(queue: &proto::Queue) -> Value {
         ("scheduled", stats.scheduled.into()),
         ("retrying", stats.retrying.into()),
         ("leased", stats.leased.into()),
-        ("dead", if stats.dead == 0 { Value::Null } else { stats.dead.into() }),
+        (
+            "dead_letter_pending",
+            if stats.dead_letter_pending == 0 { Value::Null } else { stats.dead_letter_pending.into() },
+        ),
         ("blocked", if stats.blocked == 0 { Value::Null } else { stats.blocked.into() }),
         ("waiting_keys", if stats.waiting_keys == 0 { Value::Null } else { stats.waiting_keys.into() }),
         ("circuit_state", circuit_state_name(&stats).into()),
@@ -377,7 +385,7 @@ fn table_cells(queue: &proto::Queue) -> [String; 12] {
     let [ready, scheduled, retrying, leased, consumers] =
         [stats.ready, stats.scheduled, stats.retrying, stats.leased, stats.consumers]
             .map(|count| count.to_string());
-    let [blocked, dead, keys] = [stats.blocked, stats.dead, stats.waiting_keys]
+    let [blocked, pending, keys] = [stats.blocked, stats.dead_letter_pending, stats.waiting_keys]
         .map(|count| if count == 0 { String::new() } else { count.to_string() });
     let proto::QueueSettings { paused, description, .. } = queue.settings.clone().unwrap_or_default();
     let state = queue_state(&stats, paused);
@@ -389,7 +397,7 @@ fn table_cells(queue: &proto::Queue) -> [String; 12] {
         retrying,
         leased,
         blocked,
-        dead,
+        pending,
         keys,
         consumers,
         size,
@@ -435,6 +443,7 @@ mod tests {
                 ..Default::default()
             }),
             created_at: None,
+            is_dead_letter_queue: false,
             labels: Default::default(),
             stats: Some(proto::QueueStats {
                 ready: 7,
@@ -494,7 +503,7 @@ mod tests {
         };
         let at = Some(prost_types::Timestamp { seconds: 1, nanos: 0 });
         let stats = proto::QueueStats {
-            dead: 1,
+            dead_letter_pending: 1,
             blocked: 1,
             waiting_keys: 4,
             circuit_state: proto::CircuitState::Open.into(),
@@ -507,6 +516,7 @@ mod tests {
             name: "jobs".into(),
             settings: Some(settings),
             created_at: at,
+            is_dead_letter_queue: false,
             stats: Some(stats),
         };
         let text = queue_text(&queue);

@@ -1,6 +1,8 @@
 //! `bbq redrive QUEUE`: moves dead letters back to their source queues, or the messages of any queue to
 //! `--target`.
 //!
+//! Unless QUEUE is a dead-letter queue, or a flag says what to scan, it is also the default of `--source`.
+//!
 //! The command fails if the server skips a selected message. One scan covers one dead-letter queue, so the
 //! command also looks for dead letters that went to the default one before the queue named another.
 
@@ -14,6 +16,7 @@ use serde_json::json;
 
 use crate::argument::integer;
 use crate::connection::with_client;
+use crate::failures::{peek_first, warn_of_hidden_dead_letters};
 use crate::global_args::GlobalArgs;
 use crate::output::{Output, print_stderr};
 use crate::record::{count_with_noun, count_with_verb};
@@ -37,57 +40,112 @@ pub struct Redrive {
 
 impl Redrive {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
-        let selector = self.selector.to_proto()?;
-        with_client(global, async |client| self.redrive(&client, global, &selector).await).await
+        let mut selector = self.selector.to_proto()?;
+        with_client(global, async |client| {
+            if selector.failed {
+                warn_of_hidden_dead_letters(&client, &self.queue).await;
+            }
+            let queue = client.get_queue(&self.queue).await?;
+            let has_only_name =
+                self.target.is_empty() && selector.source_queue.is_empty() && !selector.failed;
+            let names_source = has_only_name && !queue.is_dead_letter_queue;
+            if names_source {
+                selector.source_queue.clone_from(&self.queue);
+            }
+            let moved = self.redrive(&client, global, &queue, &selector).await;
+            if names_source && !matches!(moved, Ok(1..)) {
+                self.check_former_dead_letter_queue(&client).await?;
+            }
+            moved.map(drop)
+        })
+        .await
     }
 
-    async fn redrive(&self, client: &Client, global: &GlobalArgs, selector: &MessageSelector) -> Result<()> {
+    /// Fails with the right command if the queue is no longer a dead-letter queue, but starts with a dead letter.
+    async fn check_former_dead_letter_queue(&self, client: &Client) -> Result<()> {
+        let queue = &self.queue;
+        if let Ok(Some(first)) = peek_first(client, queue).await
+            && let Some(source) = first.dead_letter.map(|dead_letter| dead_letter.source_queue)
+        {
+            bail!(
+                "{queue} is no longer a dead-letter queue, but holds dead letters of {source}; \
+                 `bbq redrive {queue} --source {source}` moves them"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the number of messages that were moved.
+    async fn redrive(
+        &self,
+        client: &Client,
+        global: &GlobalArgs,
+        queue: &proto::Queue,
+        selector: &MessageSelector,
+    ) -> Result<u64> {
+        let source = &selector.source_queue;
+        let means_dead_letters = selector.failed || *source == self.queue;
+        let pending =
+            if means_dead_letters { queue.stats.unwrap_or_default().dead_letter_pending } else { 0 };
         let first = self.action(0).apply(client, &self.queue, selector).await?;
         // A missing message fails the command only after the hints below, which may say where it is.
-        let reported = self.report(global, &first);
-        let (mut moved, mut unmoved) = (first.changed, first.skipped_count());
-        let queue = client.get_queue(&self.queue).await?;
-        warn_if_dead_letters_wait(&queue);
-        // Sequence numbers refer to one queue, and so does a name for which the server scanned that queue itself.
-        let means_all_dead_letters = selector.sequences.is_empty() && first.scanned_queue != self.queue;
-        let source = &selector.source_queue;
-        if source.is_empty() || *source == self.queue {
+        let reported = self.report(global, &first, pending);
+        let mut moved = first.changed;
+        let mut unmoved = first.skipped_count();
+        warn_if_dead_letters_wait(&client.get_queue(&self.queue).await?);
+        if let Some(own) = self.own_dead_letters(selector) {
             // The queue can have dead letters in a queue that the first scan did not cover.
-            let own = MessageSelector {
-                source_queue: self.queue.clone(),
-                sequences: Vec::new(),
-                failed: false,
-                ..selector.clone()
-            };
-            for other in dead_letter_queues(&queue) {
+            for other in dead_letter_queues(queue) {
                 let is_done = other == first.scanned_queue || other == self.target || self.is_enough(moved);
                 if is_done || !may_match(client, &other, own.clone()).await? {
                     continue;
                 }
-                if means_all_dead_letters {
+                if means_dead_letters && selector.sequences.is_empty() {
                     let rest = self.action(moved).apply(client, &other, &own).await?;
-                    self.report(global, &rest)?;
+                    self.report(global, &rest, 0)?;
                     moved += rest.changed;
                     unmoved += rest.skipped_count();
                 } else {
+                    // The command was about the messages in one queue, so it leaves these alone.
                     self.suggest(&other);
                 }
             }
-        } else if moved + unmoved == 0 && matches!(client.get_queue(source).await, Err(Error::NotFound(_))) {
+        } else if moved + unmoved == 0
+            && !source.is_empty()
+            && matches!(client.get_queue(source).await, Err(Error::NotFound(_)))
+        {
+            // Nothing matched, and `--source` is probably misspelled.
             bail!(
                 "there is no queue {source}, and no message of {} came from it; check --source",
                 self.queue
             );
         }
-        // Dead letters that have not reached the dead-letter queue were meant too. `--failed` has scanned them.
-        if means_all_dead_letters && !selector.failed {
-            unmoved += queue.stats.unwrap_or_default().dead;
-        }
         reported?;
         if unmoved > 0 && !self.is_enough(moved) {
             bail!("{} not moved", count_with_verb(unmoved, "message"));
         }
-        Ok(())
+        Ok(moved)
+    }
+
+    /// Translates `selector` for a scan of any queue that holds dead letters of this one. `None` if it
+    /// excludes them.
+    fn own_dead_letters(&self, selector: &MessageSelector) -> Option<MessageSelector> {
+        if !selector.source_queue.is_empty() && selector.source_queue != self.queue {
+            return None;
+        }
+        let state = match selector.state() {
+            // To its source, every dead letter is dead, whatever its state in the queue that holds it.
+            proto::MessageState::Unspecified | proto::MessageState::Dead => proto::MessageState::Unspecified,
+            _ if selector.failed => return None,
+            state => state,
+        };
+        Some(MessageSelector {
+            source_queue: self.queue.clone(),
+            sequences: Vec::new(),
+            state: state.into(),
+            failed: false,
+            ..selector.clone()
+        })
     }
 
     fn is_enough(&self, moved: u64) -> bool {
@@ -99,12 +157,15 @@ impl Redrive {
         Action::Redrive { target: self.target.clone(), count: self.count.map(|count| count - moved) }
     }
 
-    /// Prints the result of one scan, and fails if a listed message was not found.
-    fn report(&self, global: &GlobalArgs, totals: &Totals) -> Result<()> {
+    /// Prints the result of one scan, and fails if a listed message was not found. The scan may also have
+    /// covered `pending` dead letters that had not left the named queue.
+    fn report(&self, global: &GlobalArgs, totals: &Totals, pending: u64) -> Result<()> {
         let named = self.queue.as_str();
+        let messages = count_with_noun(totals.changed, "message");
         let (queue, mut text) = match totals.scanned_queue.as_str() {
             "" => (named, format!("0 messages moved: {named} has no dead-letter queue yet")),
-            queue => (queue, format!("{} moved out of {queue}", count_with_noun(totals.changed, "message"))),
+            queue if pending > 0 => (queue, format!("{messages} of {named} redriven")),
+            queue => (queue, format!("{messages} moved out of {queue}")),
         };
         let mut json = json!({"queue": queue, "moved": totals.changed, "skipped": totals.skipped_count()});
         if totals.promoted > 0 {
@@ -145,7 +206,7 @@ fn dead_letter_queues(queue: &proto::Queue) -> BTreeSet<String> {
 /// Mentions the dead letters of `queue` that have not reached its dead-letter queue.
 pub(super) fn warn_if_dead_letters_wait(queue: &proto::Queue) {
     let name = &queue.name;
-    let dead = queue.stats.unwrap_or_default().dead;
+    let dead = queue.stats.unwrap_or_default().dead_letter_pending;
     if dead > 0 {
         let dead = count_with_noun(dead, "dead letter");
         print_stderr(format!("{name} still holds {dead}; `bbq explain {name}` says why, and what to do"));

@@ -417,7 +417,7 @@ pub(super) fn with_defaults(mut settings: proto::QueueSettings) -> proto::QueueS
             proto::DeliveryMode::AtMostOnce => DeliveryMode::AtMostOnce,
         },
     );
-    let wire = |duration: bbq_types::Duration| Some(to_proto_duration(duration.into()));
+    let wire = |duration: bbq_types::Millis| Some(to_proto_duration(duration.into()));
     settings.outcome_retention = settings.outcome_retention.or(wire(defaults.outcome_retention));
     settings.max_attempts = settings.max_attempts.or(Some(defaults.max_attempts));
     let backoff = match defaults.retry_backoff {
@@ -426,7 +426,7 @@ pub(super) fn with_defaults(mut settings: proto::QueueSettings) -> proto::QueueS
             multiplier: f64::from(multiplier_thousandths) / 1000.0,
             max: wire(max),
         },
-        None => proto::RetryBackoff { initial: wire(bbq_types::Duration(0)), ..Default::default() },
+        None => proto::RetryBackoff { initial: wire(bbq_types::Millis(0)), ..Default::default() },
     };
     settings.retry_backoff.get_or_insert(backoff);
     let breaker = proto::CircuitBreaker::default().with_max_probe_interval(MAX_PROBE_INTERVAL_DEFAULT);

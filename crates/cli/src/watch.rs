@@ -35,7 +35,7 @@ const COLUMNS: [Column; COLUMN_COUNT] = [
     Number("RETRYING"),
     Number("BLOCKED"),
     Number("LEASED"),
-    Number("DEAD"),
+    Number("TO DLQ"),
     Number("CONSUMERS"),
     Number("SIZE"),
     Number("OLDEST"),
@@ -57,7 +57,7 @@ const QUEUE_PRIORITIES: Priorities = Priorities {
         "OUT/S",
         "RETRYING",
         "SCHEDULED",
-        "DEAD",
+        "TO DLQ",
         "BLOCKED",
         "ACK/S",
         "SIZE",
@@ -176,20 +176,21 @@ fn print_report(
     paused: &HashSet<String>,
     output: &mut Output,
 ) -> Result<()> {
-    let report_time = report.at.and_then(|at| SystemTime::try_from(at).ok());
+    let report_time = report.sampled_at.and_then(|at| SystemTime::try_from(at).ok());
     let rows: Vec<_> = report
         .queues
         .iter()
         .map(|queue| table_cells(queue, report_time, paused.contains(&queue.queue)))
         .collect();
-    let mut heading = format_timestamp(report.at).unwrap_or_default();
+    let mut heading = format_timestamp(report.sampled_at).unwrap_or_default();
     if report.truncated {
         heading += &format!(", the first {} queues", rows.len());
     }
     output.redraw_table(&heading, COLUMNS, &QUEUE_PRIORITIES, &rows, || {
         let queues: Vec<_> =
             report.queues.iter().map(|queue| queue_json(queue, paused.contains(&queue.queue))).collect();
-        json!({"at": format_timestamp(report.at), "queues": queues, "truncated": report.truncated})
+        let sampled_at = format_timestamp(report.sampled_at);
+        json!({"sampled_at": sampled_at, "queues": queues, "truncated": report.truncated})
     })
 }
 
@@ -205,8 +206,8 @@ fn table_cells(
         [stats.ready, stats.scheduled, stats.retrying, stats.leased, stats.consumers]
             .map(|count| count.to_string());
     // A column whose cells are all empty is hidden, so these appear only if some count is not zero.
-    let [blocked, dead] =
-        [stats.blocked, stats.dead].map(|count| if count == 0 { String::new() } else { count.to_string() });
+    let [blocked, pending] = [stats.blocked, stats.dead_letter_pending]
+        .map(|count| if count == 0 { String::new() } else { count.to_string() });
     let [published, delivered, acked] =
         [report.published_per_second, report.delivered_per_second, report.acked_per_second]
             .map(|rate| format!("{rate:.0}"));
@@ -216,7 +217,7 @@ fn table_cells(
     let name = report.queue.clone();
     let state = queue_state(&stats, is_paused);
     [
-        name, ready, scheduled, retrying, blocked, leased, dead, consumers, size, oldest, published,
+        name, ready, scheduled, retrying, blocked, leased, pending, consumers, size, oldest, published,
         delivered, acked, state,
     ]
 }
@@ -230,7 +231,7 @@ fn queue_json(report: &proto::QueueReport, is_paused: bool) -> Value {
         ("retrying", stats.retrying.into()),
         ("blocked", stats.blocked.into()),
         ("leased", stats.leased.into()),
-        ("dead", stats.dead.into()),
+        ("dead_letter_pending", stats.dead_letter_pending.into()),
         ("bytes", stats.bytes.into()),
         ("consumers", stats.consumers.into()),
         ("oldest_published_at", format_timestamp(stats.oldest_published_at).into()),

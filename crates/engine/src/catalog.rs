@@ -45,8 +45,16 @@ impl Engine {
         settings: QueueSettings,
         now: Timestamp,
     ) -> Outcome {
-        if let Some(result) = self.check_create(&name, &settings) {
-            return Outcome::Created(result);
+        if let Some(queue) = self.queue_by_name(&name) {
+            let is_same = *queue.settings() == settings;
+            return Outcome::Created(if is_same {
+                Created::Existed(queue.record().id)
+            } else {
+                Created::Conflict
+            });
+        }
+        if let Some(cycle) = self.find_cycle(&name, &settings) {
+            return Outcome::Created(Created::Cycle(cycle));
         }
         self.insert_queue(name, settings, QueueOrigin::User, now)
     }
@@ -109,16 +117,6 @@ impl Engine {
         self.dirty_queues.insert(id);
         self.recount(id);
         Outcome::Created(Created::New(id))
-    }
-
-    /// Predicts the result of creating a queue. `None` means that a new queue would be created.
-    #[must_use]
-    pub fn check_create(&self, name: &QueueName, settings: &QueueSettings) -> Option<Created> {
-        match self.queue_by_name(name) {
-            Some(queue) if queue.settings() == settings => Some(Created::Existed(queue.record().id)),
-            Some(_) => Some(Created::Conflict),
-            None => self.find_cycle(name, settings).map(Created::Cycle),
-        }
     }
 
     /// Returns why `queue` cannot be given `settings`, or `None` if it can.
@@ -225,7 +223,8 @@ impl Engine {
     }
 
     /// The cycle of dead-letter queues that would arise if `name` had `settings`.
-    pub(super) fn find_cycle(&self, name: &QueueName, settings: &QueueSettings) -> Option<Vec<QueueName>> {
+    #[must_use]
+    pub fn find_cycle(&self, name: &QueueName, settings: &QueueSettings) -> Option<Vec<QueueName>> {
         let mut chain = vec![name.clone()];
         let mut next = self.next_in_chain(name, settings);
         while let Some(dead_letter_queue) = next {

@@ -9,8 +9,8 @@ use std::hash::{Hash, Hasher};
 use std::ops::Bound;
 
 use bbq_types::{
-    Change, Command, DeliveryState, DeliveryStatus, DirtyRecords, Duration, EngineRecord, Epoch, Labels,
-    LeaseOwner, LeaseOwnerId, OutcomeKind, Producer, ProducerName, QueueId, QueueName, QueueRecord,
+    Change, Command, DeliveryState, DeliveryStatus, DirtyRecords, EngineRecord, Epoch, Labels, LeaseOwner,
+    LeaseOwnerId, Millis, OutcomeKind, Producer, ProducerName, QueueId, QueueName, QueueRecord,
     RETAINED_BYTES_MAX, RowChange, RowKey, RowKind, RowTable, Sequence, SmallList, Timestamp,
 };
 use bytes::Bytes;
@@ -317,10 +317,10 @@ impl Engine {
         Outcome::EpochsSkipped
     }
 
-    fn start_epoch(&mut self, limit: u32, grace: Duration, effects: &mut Effects) -> Outcome {
+    fn start_epoch(&mut self, limit: u32, grace: Millis, effects: &mut Effects) -> Outcome {
         let epoch = self.record.epoch.0.checked_add(1).expect("fewer than 2^32 epochs");
         self.record.epoch = Epoch(epoch);
-        let has_grace = grace > Duration::default();
+        let has_grace = grace > Millis::default();
         self.record.sessions_until =
             if has_grace { self.record.now.after(grace) } else { Timestamp::default() };
         // The turn is not stored. Resetting it gives the same order after a replay as after a checkpoint.

@@ -10,8 +10,8 @@
 //! - The lease of a cancelled message does not outlast its deadline.
 
 use bbq_types::{
-    AckResult, Change, Content, DeliveryState, DeliveryStatus, Duration, Envelope, ExpiryKey, History,
-    IdChange, IdHash, IdHolder, IdKey, IdKind, IdRecord, Location, MessageOutcome, OutcomeKind, Position,
+    AckResult, Change, Content, DeliveryState, DeliveryStatus, Envelope, ExpiryKey, History, IdChange,
+    IdHash, IdHolder, IdKey, IdKind, IdRecord, Location, MessageOutcome, Millis, OutcomeKind, Position,
     PurgedRange, QueueId, Sequence, SubQueue, TakenIds, Withdrawal,
 };
 
@@ -58,7 +58,7 @@ impl Queue {
     ) -> Option<DeliveryState> {
         let old =
             taken.get(&IdKey { queue: self.record().id, kind: IdKind::Message, hash: envelope.id?.hash })?;
-        let has_delay = envelope.delay.max(self.settings().delay) > Duration(0);
+        let has_delay = envelope.delay.max(self.settings().delay) > Millis(0);
         let changes_lane =
             old.sub_queue.priority() != envelope.priority || old.fairness_key != envelope.fairness_key;
         if self.is_ordered() || has_delay || changes_lane || !self.is_ready(old.sub_queue, old.sequence) {
@@ -162,7 +162,7 @@ impl Engine {
         for (kind, hash) in envelope.ids() {
             let Some(queue) = self.queues.get_mut(&id) else { return };
             // The id is ignored if it has come through a topic to a queue without a window.
-            if kind == IdKind::Deduplication && queue.settings().deduplication_window == Duration(0) {
+            if kind == IdKind::Deduplication && queue.settings().deduplication_window == Millis(0) {
                 continue;
             }
             queue.record_id(holder.sequence);
@@ -188,7 +188,7 @@ impl Engine {
         id: QueueId,
         hash: IdHash,
         holder: Option<IdHolder>,
-        grace: Duration,
+        grace: Millis,
         effects: &mut Effects,
     ) -> Outcome {
         let was_waiting = self.remove_if_waiting(id, holder, OutcomeKind::Cancelled, effects);

@@ -12,8 +12,8 @@ use std::cmp::{Ordering, Reverse};
 use std::sync::Arc;
 
 use bbq_types::{
-    Attempt, Change, DeliveryState, DeliveryStatus, Duration, Epoch, History, LEASE_DEFAULT, Lane, LaneKind,
-    LapsedLease, Lease, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, OnExpiry,
+    Attempt, Change, DeliveryState, DeliveryStatus, Epoch, History, LEASE_DEFAULT, Lane, LaneKind,
+    LapsedLease, Lease, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, Millis, OnExpiry,
     OutcomeKind, QueueId, QueueSettings, Receipt, ReceiptFailure, Retry, Sequence, SubQueue, Timestamp,
 };
 
@@ -145,7 +145,7 @@ impl Engine {
         &mut self,
         id: QueueId,
         lease_refs: &[LeaseRef],
-        duration: Option<Duration>,
+        duration: Option<Millis>,
         effects: &mut Effects,
     ) -> Outcome {
         let now = self.record.now;

@@ -165,7 +165,7 @@ pub struct EndedLease {
     /// The message's size in bytes.
     pub size: u32,
     /// The time since the lease was granted.
-    pub held_for: bbq_types::Duration,
+    pub held_for: bbq_types::Millis,
     /// Whether an earlier consumer of the message has crashed.
     pub was_in_crash: bool,
 }

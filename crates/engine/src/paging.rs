@@ -170,7 +170,7 @@ impl Engine {
 
 #[cfg(test)]
 mod tests {
-    use bbq_types::{Command, Content, Duration, Envelope, QueueSettings, Timestamp};
+    use bbq_types::{Command, Content, Envelope, Millis, QueueSettings, Timestamp};
 
     use super::*;
 
@@ -183,7 +183,7 @@ mod tests {
         let name = "q".parse().unwrap();
         let settings = QueueSettings::default();
         engine.apply(Timestamp(0), Command::CreateQueue { name, settings }, effects);
-        let content = |n| Content::new(&Envelope { delay: Duration(1000 - n), ..Envelope::default() }, b"m");
+        let content = |n| Content::new(&Envelope { delay: Millis(1000 - n), ..Envelope::default() }, b"m");
         engine.store_messages(
             QUEUE,
             (1..=messages).map(content).collect(),

@@ -14,7 +14,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use bbq_types::{
-    CompletedRequest, DirtyRecords, Duration, FairShare, PRODUCER_BYTES, PRODUCER_RETENTION, Producer,
+    CompletedRequest, DirtyRecords, FairShare, Millis, PRODUCER_BYTES, PRODUCER_RETENTION, Producer,
     ProducerId, ProducerName, ProducerRequest, PublishResult, RETAINED_BYTES_MAX, Timestamp,
 };
 
@@ -28,7 +28,7 @@ const PRUNED_PER_NEW_PRODUCER: usize = 2;
 /// The bytes that each owner is guaranteed, however much others use.
 const OWNER_BYTES_MIN: u64 = 64 << 10;
 /// The resolution of `Producer::last_seen`. A coarse value avoids updating `eviction_order` on every request.
-const LAST_SEEN_RESOLUTION: Duration = Duration::seconds(1);
+const LAST_SEEN_RESOLUTION: Millis = Millis::seconds(1);
 
 /// The retained producers of all owners.
 #[derive(Debug)]
@@ -441,7 +441,7 @@ mod tests {
         assert!(!engine.needs_pruning(Timestamp(expiry.0 - 1)) && engine.needs_pruning(expiry));
         engine.apply(expiry, Command::Prune { limit: 4 }, &mut Default::default());
         assert_eq!(engine.take_dirty().producers.len(), 4, "one command prunes a bounded number");
-        engine.apply(expiry.after(Duration(1)), Command::Prune { limit: 1000 }, &mut Default::default());
+        engine.apply(expiry.after(Millis(1)), Command::Prune { limit: 1000 }, &mut Default::default());
         assert!(!engine.needs_pruning(expiry));
         engine.verify();
     }

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bbq_types::{
-    Change, Content, DeliveryState, DeliveryStatus, Duration, Excess, FairnessKey, Fanout, IdClaim, IdHolder,
-    IdKey, IdKind, LeaseRef, LimitExceeded, LimitUnit, OutcomeKind, Overflow, Priority, ProducerRequest,
+    Change, Content, DeliveryState, DeliveryStatus, Excess, FairnessKey, Fanout, IdClaim, IdHolder, IdKey,
+    IdKind, LeaseRef, LimitExceeded, LimitUnit, Millis, OutcomeKind, Overflow, Priority, ProducerRequest,
     Publication, PublishResult, Published, QueueId, QueueRecord, Sequence, SmallList, SubQueue, TakenIds,
     Timestamp,
 };
@@ -192,7 +192,7 @@ impl Queue {
             let mut firsts = [sub_queues.min_cursor(), first_tracked, first_blocked].into_iter().flatten();
             self.page_count() > 0 || firsts.any(|first| first < *message_ttl_end)
         };
-        settings.time_to_live > Duration::default()
+        settings.time_to_live > Millis::default()
             || self.deleted_count() > 0
             || (*message_ttl_end > Sequence(0) && may_have_own_ttl())
     }
@@ -359,7 +359,7 @@ pub struct Deduplicated {
     pub with_ids: Vec<u32>,
     /// The index and delay of each message with a delay of its own. The queue's `delay` applies if it is
     /// longer.
-    pub delays: Vec<(u32, Duration)>,
+    pub delays: Vec<(u32, Millis)>,
     /// The index of the last message that has its own time to live.
     pub last_with_ttl: Option<u32>,
 }
@@ -380,7 +380,7 @@ impl Queue {
     /// sub-queues. Changes nothing.
     #[must_use]
     pub fn deduplicate(&self, messages: &[Content], taken: &TakenIds) -> Deduplicated {
-        let has_window = self.settings().deduplication_window > Duration(0);
+        let has_window = self.settings().deduplication_window > Millis(0);
         let next = self.next_sequence();
         let mut result = Deduplicated {
             messages: messages.len() as u64,
@@ -428,7 +428,7 @@ impl Queue {
             if envelope.time_to_live.is_some() {
                 result.last_with_ttl = Some(stored_index);
             }
-            let is_delayed = self.supports_delays() && envelope.delay > Duration::default();
+            let is_delayed = self.supports_delays() && envelope.delay > Millis::default();
             if is_delayed {
                 // The message has its own delay, which cannot shorten the queue's.
                 result.delays.push((stored_index, envelope.delay.max(self.settings().delay)));
@@ -447,7 +447,7 @@ impl Queue {
     /// a delay of the message, which `DROP_OLDEST` cannot drop.
     pub(super) fn has_key_lanes(&self) -> bool {
         let settings = self.settings();
-        !self.is_ordered() && (settings.delay == Duration(0) || settings.overflow == Overflow::Reject)
+        !self.is_ordered() && (settings.delay == Millis(0) || settings.overflow == Overflow::Reject)
     }
 }
 

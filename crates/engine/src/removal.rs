@@ -345,9 +345,11 @@ impl Engine {
         let mut moved = 0;
         for MoveEntry { sequence, size, priority, key, target } in messages {
             let message = MessageRef { sequence, size, priority };
-            let Some(target) =
-                target.filter(|target| target.queue != id && self.queues.contains_key(&target.queue))
-            else {
+            let is_valid = |target: &MoveTarget| {
+                self.queues.contains_key(&target.queue) && (target.queue != id || kind == MoveKind::Selected)
+            };
+            let Some(target) = target.filter(is_valid) else {
+                // The message stays in its place.
                 if kind == MoveKind::Ready {
                     self.skip_and_track(id, message, key, effects);
                 }

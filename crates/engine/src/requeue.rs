@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bbq_types::{
-    Attempt, DeliveryState, DeliveryStatus, Duration, Failure, FailureCost, History, LapsedLease, Lease,
-    LeaseOwner, OnExpiry, OutcomeKind, QueueId, QueueSettings, REASON_MAX_ATTEMPTS, REASON_NACK, Retry,
-    Sequence, Timestamp,
+    Attempt, DeliveryState, DeliveryStatus, Failure, FailureCost, History, LapsedLease, Lease, LeaseOwner,
+    Millis, OnExpiry, OutcomeKind, QueueId, QueueSettings, REASON_MAX_ATTEMPTS, REASON_NACK, Retry, Sequence,
+    Timestamp,
 };
 
 use crate::engine::Engine;
@@ -145,7 +145,7 @@ impl Engine {
         }
         let now = self.record.now;
         let mut was_counted = cause.counts_as_attempt(&old);
-        let mut wait_min = Duration(0);
+        let mut wait_min = Millis(0);
         // The circuit breaker decides whether the message or an outage caused the failure.
         if cause.may_be_outage() && queue.settings().circuit_breaker.is_some() {
             if let FailureCost::Wait(wait) = queue.record_failure(sequence, now, effects) {
@@ -269,7 +269,7 @@ struct Ending<'a> {
     /// Whether the attempt counts towards `max_attempts`.
     was_counted: bool,
     /// The shortest delay of a retry.
-    wait_min: Duration,
+    wait_min: Millis,
     /// `None` if the attempt did not fail.
     failure: Option<Failure>,
 }
@@ -285,7 +285,7 @@ fn state_after(
 ) -> DeliveryState {
     let uncounted = old.uncounted + u32::from(!was_counted);
     let attempts = old.attempt.0.saturating_sub(uncounted);
-    let backoff = || settings.retry_backoff.map_or(Duration(0), |backoff| backoff.delay(attempts, seed));
+    let backoff = || settings.retry_backoff.map_or(Millis(0), |backoff| backoff.delay(attempts, seed));
     let retry_delay = match cause {
         // The consumer chose the delay.
         RequeueCause::Nack(Retry::After(delay) | Retry::Snooze(delay), _) => Some(delay),

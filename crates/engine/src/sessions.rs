@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use bbq_types::{
-    Duration, Epoch, Lease, LeaseOwnerId, LeaseRef, LeaseTerms, OnExpiry, QueueId, ReceiptFailure, Sequence,
+    Epoch, Lease, LeaseOwnerId, LeaseRef, LeaseTerms, Millis, OnExpiry, QueueId, ReceiptFailure, Sequence,
     SessionId, StreamEnd,
 };
 
@@ -134,7 +134,7 @@ impl Engine {
         &mut self,
         (id, lease_owner): (QueueId, LeaseOwnerId),
         end: StreamEnd,
-        wait: Duration,
+        wait: Millis,
         limit: u32,
         effects: &mut Effects,
     ) -> Outcome {

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use bbq_engine::{Effects, Engine, Outcome, PublishError, RouteBudget, RouteError, TopicOutcome};
 use bbq_types::{
-    Attributes, BINDINGS_MAX, Binding, Command, Consumer, Content, DeliveryMode, Duration, Envelope, Fanout,
-    LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, Ordering, PackedAttributes, Priority,
-    Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, SessionId, StreamEnd, Timestamp,
-    TopicCommand,
+    Attributes, BINDINGS_MAX, Binding, Command, Consumer, Content, DeliveryMode, Envelope, Fanout,
+    LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, Millis, Ordering, PackedAttributes,
+    Priority, Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, SessionId, StreamEnd,
+    Timestamp, TopicCommand,
 };
 
 const QUEUE: QueueId = QueueId(0);
@@ -27,7 +27,7 @@ fn stream_terms(stream: u64, session: u64) -> LeaseTerms {
     let consumer = Arc::new(Consumer { session: Some(SessionId([session, 0])), ..Consumer::default() });
     LeaseTerms {
         lease_owner: LeaseOwner::Stream(LeaseOwnerId(stream)),
-        duration: Duration::seconds(30),
+        duration: Millis::seconds(30),
         consumer,
         is_final: false,
     }
@@ -113,10 +113,10 @@ fn a_lease_command_skips_unavailable_messages() {
 #[test]
 fn a_lease_command_skips_paused_and_delayed_messages() {
     let plain = Envelope::default();
-    let delayed = Envelope { delay: Duration::seconds(1), ..plain };
+    let delayed = Envelope { delay: Millis::seconds(1), ..plain };
     for (settings, envelope) in [
         (QueueSettings { paused: true, ..QueueSettings::default() }, plain),
-        (QueueSettings { delay: Duration::seconds(1), ..QueueSettings::default() }, plain),
+        (QueueSettings { delay: Millis::seconds(1), ..QueueSettings::default() }, plain),
         (QueueSettings::default(), delayed),
     ] {
         assert_eq!(Fixture::with_messages(settings, &envelope, 1).lease(1, &[1]), NONE);
@@ -165,7 +165,7 @@ fn take_random_step(fixture: &mut Fixture, id: u64, [kind, subset, choice, ..]: 
     let lease_owner = fixture.engine.any_stream_owner(queue).map_or(LeaseOwnerId(0), |(_, owner)| owner);
     let end = StreamEnd::Crash;
     let limit = 1 + u32::from(choice % 3);
-    let wait = Duration::seconds(10);
+    let wait = Millis::seconds(10);
     let command = match kind % 32 {
         0..=3 => return drop(fixture.lease_on(terms, sequences)),
         4..=7 => {
@@ -174,11 +174,11 @@ fn take_random_step(fixture: &mut Fixture, id: u64, [kind, subset, choice, ..]: 
             return drop(fixture.lease_on(terms, sequences));
         }
         8..=15 => {
-            fixture.now = fixture.now.after(Duration::seconds(60));
+            fixture.now = fixture.now.after(Millis::seconds(60));
             Command::FireTimers { limit }
         }
         16..=24 => {
-            Command::Extend { queue, lease_refs, duration: Some(Duration::seconds(30 * u64::from(limit))) }
+            Command::Extend { queue, lease_refs, duration: Some(Millis::seconds(30 * u64::from(limit))) }
         }
         25 | 26 => Command::Resume { queue, terms, lease_refs },
         27 => {
@@ -218,7 +218,7 @@ fn detaching_a_session_and_firing_timers_keep_to_their_limits() {
             queue: QUEUE,
             lease_owner: LeaseOwnerId(1),
             end: StreamEnd::Crash,
-            wait: Duration::default(),
+            wait: Millis::default(),
             limit: 2,
         };
         assert_eq!(fixture.apply(step), Outcome::Detached { messages });
@@ -230,7 +230,7 @@ fn detaching_a_session_and_firing_timers_keep_to_their_limits() {
 
 #[test]
 fn a_purge_in_steps_forgets_the_id_of_a_message_whose_lease_ends_before_its_step() {
-    let settings = QueueSettings { deduplication_window: Duration::seconds(600), ..QueueSettings::default() };
+    let settings = QueueSettings { deduplication_window: Millis::seconds(600), ..QueueSettings::default() };
     let envelope = Envelope { deduplication: Some(1_u128.into()), ..Envelope::default() };
     let mut fixture = Fixture::with_messages(settings, &envelope, 1);
     fixture.lease(1, &[1]);
@@ -341,17 +341,17 @@ fn time_does_not_go_back() {
     let mut engine = Engine::default();
     engine.apply(
         Timestamp(2),
-        Command::StartEpoch { limit: u32::MAX, grace: Duration::default() },
+        Command::StartEpoch { limit: u32::MAX, grace: Millis::default() },
         &mut Effects::default(),
     );
     engine.apply(
         Timestamp(2),
-        Command::StartEpoch { limit: u32::MAX, grace: Duration::default() },
+        Command::StartEpoch { limit: u32::MAX, grace: Millis::default() },
         &mut Effects::default(),
     );
     engine.apply(
         Timestamp(1),
-        Command::StartEpoch { limit: u32::MAX, grace: Duration::default() },
+        Command::StartEpoch { limit: u32::MAX, grace: Millis::default() },
         &mut Effects::default(),
     );
 }

@@ -75,10 +75,10 @@ impl PeerClocks {
         }
     }
 
-    /// How many milliseconds the clock of `node` is ahead of the time that the node `own` uses. 0 if unknown.
-    pub(super) fn offset_ms(&self, own: u64, node: u64) -> i64 {
+    /// How many milliseconds the clock of `node` is ahead of the time that the node `own` uses, if known.
+    pub(super) fn offset_ms(&self, own: u64, node: u64) -> Option<i64> {
         let millis = |us: u64| (us / 1000).cast_signed();
-        self.reading_us(own, node).map_or(0, |reading| millis(reading) - millis(self.agreed.now_us()))
+        self.reading_us(own, node).map(|reading| millis(reading) - millis(self.agreed.now_us()))
     }
 }
 

@@ -306,6 +306,7 @@ impl RaftMessage {
     pub fn decode(bytes: Bytes) -> Option<Self> {
         let wire = WireMessage::decode(bytes).ok()?;
         let mut message = Message::default();
+        // A ping is not for raft-rs, so it has no message type.
         if !wire.is_ping {
             message.set_msg_type(peer_message_type(wire.kind)?);
         }
@@ -317,6 +318,7 @@ impl RaftMessage {
         let from_wire_entry =
             |WireEntry { term, index, payload }| entry::to_raft_entry(LogId { term, index }, &payload);
         message.entries = wire.entries.into_iter().map(from_wire_entry).collect::<Vec<_>>().into();
+        // Set when the leader offers a snapshot. The node downloads its data separately.
         if let Some(WireSnapshot { term, index, voters, learners }) = wire.snapshot {
             let metadata = message.mut_snapshot().mut_metadata();
             (metadata.term, metadata.index) = (term, index);

@@ -470,7 +470,7 @@ impl HashLog {
 #[cfg(test)]
 mod tests {
     use bbq_store::{Opened, StoreOptions};
-    use bbq_types::{Command, Content, Duration, Envelope, Fanout, Publication, QueueSettings};
+    use bbq_types::{Command, Content, Envelope, Fanout, Millis, Publication, QueueSettings};
 
     use super::*;
 
@@ -554,7 +554,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let previous = MemoryBudget::new(4 << 30);
         let mut large = Running::create(directory.path(), previous);
-        let delayed = Content::new(&Envelope { delay: Duration(1000), ..Envelope::default() }, b"");
+        let delayed = Content::new(&Envelope { delay: Millis(1000), ..Envelope::default() }, b"");
         while large.replica.engine.memory_bytes() < 2 * MemoryBudget::MIN.state() + (1 << 20) {
             large.publish(&delayed, 5000);
         }

@@ -36,8 +36,8 @@ pub struct NodeStatus {
     /// Whether the node lacks entries that were committed about a second ago; false unless this node is the
     /// leader.
     pub is_catching_up: bool,
-    /// How many milliseconds its wall clock is ahead of the cluster's; 0 if unknown.
-    pub clock_offset_ms: i64,
+    /// How many milliseconds its wall clock is ahead of the cluster's, if known.
+    pub clock_offset_ms: Option<i64>,
     /// The node's latest report.
     pub report: NodeReport,
 }
@@ -68,7 +68,8 @@ pub(super) fn record_metrics(raft: &RaftNode, clocks: &PeerClocks) {
         ("bbq_cluster_entries_behind", raft.term_if_leader().map_or(0, |_| max_lag)),
         ("bbq_cluster_memory_low", raft.peer_report(raft.id()).is_some_and(|it| it.memory_low).into()),
     ];
-    let skew_ms = node_statuses(raft, clocks).map(|node| node.clock_offset_ms.unsigned_abs()).max();
+    let skew_ms =
+        node_statuses(raft, clocks).filter_map(|node| node.clock_offset_ms).map(i64::unsigned_abs).max();
     metrics::gauge!("bbq_cluster_clock_skew_seconds").set(skew_ms.unwrap_or(0) as f64 / 1000.0);
     for (name, value) in gauges {
         metrics::gauge!(name).set(value as f64);

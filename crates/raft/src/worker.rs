@@ -1,7 +1,7 @@
 //! A thread that does disk I/O for the Raft node, so that a slow or hung disk never blocks the node's task.
 //!
-//! Jobs run one at a time, in order. The thread comes from the store's [`Threads`], so a simulation schedules
-//! it from its seed.
+//! Operations run one at a time, in order. The thread comes from the store's [`Threads`], so a simulation
+//! schedules it from its seed.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,19 +12,20 @@ use bbq_store::env::Threads;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-type Job<S, T> = Box<dyn FnOnce(&mut S) -> T + Send>;
+type Operation<S, T> = Box<dyn FnOnce(&mut S) -> T + Send>;
 
 /// Starts the workers of one node.
 #[derive(Clone)]
 pub(super) struct Spawner {
     pub(super) threads: Arc<dyn Threads>,
-    /// Notified whenever a job has finished.
+    /// Notified whenever an operation has finished.
     pub(super) wake: Arc<Notify>,
 }
 
-/// The handle to a thread that owns an `S`, and whose jobs return a `T`. Dropping it waits for all jobs.
+/// The handle to a thread that owns an `S`, and whose operations return a `T`.
+/// Dropping it waits for all operations.
 pub(super) struct Worker<S, T> {
-    jobs: Option<UnboundedSender<Job<S, T>>>,
+    operations: Option<UnboundedSender<Operation<S, T>>>,
     results: UnboundedReceiver<T>,
     thread: Option<JoinHandle<()>>,
 }
@@ -35,29 +36,29 @@ impl Spawner {
         S: Send + 'static,
         T: Send + 'static,
     {
-        let (jobs, mut queue) = unbounded_channel::<Job<S, T>>();
+        let (operations, mut queue) = unbounded_channel::<Operation<S, T>>();
         let (finished, results) = unbounded_channel();
         let Self { threads, wake } = self.clone();
         let task = async move {
-            while let Some(job) = queue.recv().await {
+            while let Some(operation) = queue.recv().await {
                 poll_fn(|cx| threads.poll_yield(cx)).await;
-                _ = finished.send(job(&mut state));
+                _ = finished.send(operation(&mut state));
                 wake.notify_one();
             }
         };
         let thread = self.threads.spawn(name, Box::pin(task))?;
-        Ok(Worker { jobs: Some(jobs), results, thread })
+        Ok(Worker { operations: Some(operations), results, thread })
     }
 }
 
 impl<S, T> Worker<S, T> {
-    pub(super) fn submit(&self, job: impl FnOnce(&mut S) -> T + Send + 'static) {
-        if let Some(jobs) = &self.jobs {
-            _ = jobs.send(Box::new(job));
+    pub(super) fn submit(&self, operation: impl FnOnce(&mut S) -> T + Send + 'static) {
+        if let Some(operations) = &self.operations {
+            _ = operations.send(Box::new(operation));
         }
     }
 
-    /// The result of the oldest job, if it has finished.
+    /// The result of the oldest operation, if it has finished.
     pub(super) fn take_result(&mut self) -> Option<T> {
         self.results.try_recv().ok()
     }
@@ -65,7 +66,7 @@ impl<S, T> Worker<S, T> {
 
 impl<S, T> Drop for Worker<S, T> {
     fn drop(&mut self) {
-        self.jobs = None;
+        self.operations = None;
         if let Some(thread) = self.thread.take() {
             _ = thread.join();
         }

@@ -58,7 +58,7 @@ rpcs! {
     UPDATE_QUEUE = AdminService/UpdateQueue(UpdateQueueRequest) -> UpdateQueueResponse, true;
     DELETE_QUEUE = AdminService/DeleteQueue(DeleteQueueRequest) -> DeleteQueueResponse, false;
     PURGE_QUEUE = AdminService/PurgeQueue(PurgeQueueRequest) -> PurgeQueueResponse, false;
-    DELETE_MESSAGES = AdminService/DeleteMessages(DeleteMessagesRequest) -> DeleteMessagesResponse, true;
+    DELETE_MESSAGES = AdminService/DeleteMessages(DeleteMessagesRequest) -> DeleteMessagesResponse, false;
     REDRIVE_MESSAGES = AdminService/RedriveMessages(RedriveMessagesRequest) -> RedriveMessagesResponse, false;
 }
 

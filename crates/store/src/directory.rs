@@ -274,6 +274,13 @@ pub(crate) fn staging_paths(root: &Path) -> [PathBuf; 3] {
     STAGED_DIRECTORIES.map(|name| root.join(format!("{name}.{INSTALL_MARKER}")))
 }
 
+/// The directory that will be `root/name` once the store is opened. It is the staged one if a crash has
+/// interrupted the installation of a snapshot, which may have deleted the live one.
+pub(crate) fn effective_path(root: &Path, name: &str) -> PathBuf {
+    let staged = root.join(format!("{name}.{INSTALL_MARKER}"));
+    if root.join(INSTALL_MARKER).exists() && staged.is_dir() { staged } else { root.join(name) }
+}
+
 /// Replaces the live directories with the staged ones. If the process crashes after the marker file is
 /// durable, the next startup completes the replacement.
 pub(crate) fn install_staged(disk: &dyn Disk, root: &Path) -> Result<(), OpenError> {

@@ -41,6 +41,7 @@ pub fn records(bytes: &[u8]) {
     if let Ok(page_key) = PageKey::decode(key) {
         pages(page_key, value);
     }
+    // Each arm is one kind of row. Most inputs do not decode, which must not panic.
     match tree_selector % 7 {
         0 => {
             if let Ok(key) = ChunkKey::decode(key) {

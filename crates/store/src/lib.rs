@@ -67,9 +67,7 @@ pub use state::reader::Reader;
 pub use state::snapshot::{Recovered, Snapshot};
 #[cfg(any(test, feature = "test-util"))]
 pub use store::open_with_disk;
-pub use store::{
-    Lookup, Opened, Pressure, Store, has_cluster_config, has_journal, init_directory, open, open_with_env,
-};
+pub use store::{Lookup, Opened, Pressure, Store, has_cluster_config, init_directory, open, open_with_env};
 
 #[cfg(test)]
 mod tests;

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::backup::BackupRequest;
 use crate::checkpoint::Checkpointer;
-use crate::checkpoint::request::CheckpointJob;
+use crate::checkpoint::request::CheckpointInput;
 use crate::checkpoint::worker::SegmentRecycler;
 use crate::directory;
 use crate::encoding::rows::PageKey;
@@ -352,9 +352,17 @@ impl Store {
         let backup = self.backup_request.take();
         let config_index = self.config_index.take();
         let memory_use = self.memory_use;
-        let job =
-            CheckpointJob { applied, truncations, engine, config_index, memory_use, memtable, dirty, backup };
-        self.checkpointer.begin(job);
+        let input = CheckpointInput {
+            applied,
+            truncations,
+            engine,
+            config_index,
+            memory_use,
+            memtable,
+            dirty,
+            backup,
+        };
+        self.checkpointer.begin(input);
     }
 
     /// Processes an event from a background thread.
@@ -652,17 +660,11 @@ pub fn init_directory(path: &Path, options: &StoreOptions) -> Result<(), OpenErr
     directory::Directory::open(Arc::new(OsEnv), path, options.sled_segment_bytes).map(drop)
 }
 
-/// Whether a store was ever opened or restored in the data directory. [`init_directory`] alone leaves the
-/// journal empty. Blocking.
-#[must_use]
-pub fn has_journal(path: &Path) -> bool {
-    std::fs::read_dir(path.join("journal")).is_ok_and(|mut files| files.next().is_some())
-}
-
 /// Whether the data directory belongs to a cluster node. Blocking.
 #[must_use]
 pub fn has_cluster_config(path: &Path) -> bool {
-    journal::raft_state::has_cluster_config(&OsEnv, &path.join("journal")).unwrap_or(false)
+    let journal = directory::effective_path(path, "journal");
+    journal::raft_state::has_cluster_config(&OsEnv, &journal).unwrap_or(false)
 }
 
 /// Like [`open`], but in a custom environment.

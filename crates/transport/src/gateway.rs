@@ -74,6 +74,16 @@ impl Gateway {
     }
 }
 
+/// A bound socket, and how to serve it.
+pub struct Listener<'a> {
+    /// The service behind the socket.
+    pub gateway: Gateway,
+    /// The socket, in non-blocking mode.
+    pub socket: TcpListener,
+    /// The certificate for TLS. `None` serves plaintext.
+    pub identity: Option<&'a ServerIdentity>,
+}
+
 /// The state that all connections of a listener share.
 struct GatewayContext<S> {
     gateway: Gateway,
@@ -84,14 +94,14 @@ struct GatewayContext<S> {
     observer: Arc<dyn TransportObserver>,
 }
 
-/// Serves `service` until the drain has ended every connection. Uses TLS if `identity` is given, and the
-/// limits and timeouts of the HTTP/2 `settings`. Must be called within a tokio runtime.
+/// Serves `service` until the drain has ended every connection. Uses the limits and timeouts of the HTTP/2
+/// `settings`. Must be called within a tokio runtime.
 ///
 /// # Errors
 /// When the listener or the TLS configuration can't be used; nothing is served then.
 pub fn serve<S>(
-    (listener, identity): (TcpListener, Option<&ServerIdentity>),
-    (gateway, service): (Gateway, S),
+    Listener { gateway, socket, identity }: Listener<'_>,
+    service: S,
     settings: H2Settings,
     drain: Drain,
     observer: Arc<dyn TransportObserver>,
@@ -100,7 +110,7 @@ where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
     S::Future: Send,
 {
-    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let listener = tokio::net::TcpListener::from_std(socket)?;
     let tls = match identity {
         Some(identity) => {
             let config = identity.browser_config().map_err(io::Error::other)?;
@@ -254,11 +264,11 @@ mod tests {
             let text = format!("{} {}", peer.transport.as_str(), request.uri());
             Ok(Response::new(Body::new(http_body_util::Full::new(text.into()))))
         });
-        let service = (Gateway::Web, service);
+        let listener = Listener { gateway: Gateway::Web, socket: listener, identity: Some(&identity) };
         let settings = H2Settings::default();
         let drain = Drain::new();
         let observer = Arc::new(NoopObserver);
-        let server = serve((listener, Some(&identity)), service, settings, drain.clone(), observer).unwrap();
+        let server = serve(listener, service, settings, drain.clone(), observer).unwrap();
         let server = tokio::spawn(server);
 
         let mut roots = rustls::RootCertStore::empty();

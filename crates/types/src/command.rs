@@ -23,14 +23,14 @@ use crate::publication::Publication;
 use crate::retry::Retry;
 use crate::settings::QueueSettings;
 use crate::sub_queue::Priority;
-use crate::time::{ClockOffset, Duration};
+use crate::time::{ClockOffset, Millis};
 use crate::topic::{Binding, TopicName};
 
 /// The owner and duration of the leases that a command grants to one consumer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTerms {
     pub lease_owner: LeaseOwner,
-    pub duration: Duration,
+    pub duration: Millis,
     #[serde(with = "crate::codec::shared")]
     pub consumer: Arc<Consumer>,
     /// See [`Lease::is_final`](crate::Lease::is_final). A resumed lease keeps its own value.
@@ -90,7 +90,8 @@ pub enum MoveKind {
     Dead,
     /// Ready messages in queue order. Untracked messages that are skipped become tracked.
     Ready,
-    /// Messages at any position and in any state, unless they are leased.
+    /// Messages at any position and in any state, unless they are leased. The target may be their own queue,
+    /// which they then enter as new messages.
     Selected,
     /// Ready messages at any position that have expired, and become dead letters.
     Expired,
@@ -138,7 +139,7 @@ pub enum Command {
         /// The maximum number of leases to release. [`Command::ReleaseOldStreams`] releases the rest.
         limit: u32,
         /// How long session leases are kept from expiring, so that their consumers can resume.
-        grace: Duration,
+        grace: Millis,
     },
     /// Releases leases that streams of earlier epochs still hold.
     ReleaseOldStreams {
@@ -251,7 +252,7 @@ pub enum Command {
         lease_refs: Vec<LeaseRef>,
         /// `None` means the queue's `lease_duration`. If that is unset too, a plain stream's lease is renewed by its
         /// original length, and any other by [`LEASE_DEFAULT`](crate::LEASE_DEFAULT).
-        duration: Option<Duration>,
+        duration: Option<Millis>,
     },
     /// Requeues the messages that are leased to a call, or to a stream without a session, that has ended.
     Release {
@@ -267,7 +268,7 @@ pub enum Command {
         lease_owner: LeaseOwnerId,
         end: StreamEnd,
         /// The leases end after this long at the latest.
-        wait: Duration,
+        wait: Millis,
         /// The maximum number of leases to detach.
         limit: u32,
     },
@@ -304,7 +305,7 @@ pub enum Command {
         queue: QueueId,
         settings: QueueSettings,
     },
-    /// Moves messages to other queues. Each message is removed from `queue` and stored in its target
+    /// Moves messages between queues. Each message is removed from `queue` and stored in its target
     /// atomically.
     Move {
         queue: QueueId,
@@ -333,7 +334,7 @@ pub enum Command {
         /// The newest message, unless it has finished.
         holder: Option<IdHolder>,
         /// How much longer a lease can last.
-        grace: Duration,
+        grace: Millis,
     },
     /// Adds results to the outcomes of messages that the same entry has acked.
     AddResults {

@@ -8,7 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::id::Sequence;
-use crate::time::{Duration, Timestamp};
+use crate::time::{Millis, Timestamp};
 
 const NANOS_PER_MILLI: u128 = 1_000_000;
 
@@ -18,7 +18,7 @@ pub struct RateLimit {
     /// The deliveries per `period`: 1 to [`Self::MESSAGES_MAX`].
     pub messages: u32,
     /// 1 s to 30 days.
-    pub period: Duration,
+    pub period: Millis,
     /// The deliveries that are allowed at once after an idle time: 1 to [`Self::MESSAGES_MAX`].
     pub burst: u32,
 }
@@ -38,10 +38,10 @@ impl RateLimit {
     /// The largest `messages` and `burst`.
     pub const MESSAGES_MAX: u32 = 1_000_000;
     /// The longest time in which a burst may be earned back. It keeps an [`ArrivalTime`] within its range.
-    pub const REFILL_MAX: Duration = Duration::seconds(365 * 24 * 60 * 60);
+    pub const REFILL_MAX: Millis = Millis::seconds(365 * 24 * 60 * 60);
     /// A delivery that is late by at most this much does not delay the following ones. Otherwise every late
     /// timer would lower the rate.
-    pub const LATENESS_MAX: Duration = Duration(50);
+    pub const LATENESS_MAX: Millis = Millis(50);
 
     /// The time per delivery, in nanoseconds.
     fn interval(self) -> u128 {
@@ -55,10 +55,8 @@ impl RateLimit {
 
     /// The time in which a whole burst is earned back.
     #[must_use]
-    pub fn refill_time(self) -> Duration {
-        Duration(
-            u64::try_from(self.interval() * u128::from(self.burst) / NANOS_PER_MILLI).unwrap_or(u64::MAX),
-        )
+    pub fn refill_time(self) -> Millis {
+        Millis(u64::try_from(self.interval() * u128::from(self.burst) / NANOS_PER_MILLI).unwrap_or(u64::MAX))
     }
 
     /// `arrival` in nanoseconds, or `now` if the queue has been idle.
@@ -111,27 +109,27 @@ pub struct CircuitBreaker {
     /// The number of different messages that must fail in a row: 1 to [`Self::FAILURES_MAX`].
     pub failures: u32,
     /// The longest pause between a failed probe and the next one.
-    pub max_probe_interval: Duration,
+    pub max_probe_interval: Millis,
     /// The longest outage in which no message becomes a dead letter.
-    pub max_open: Duration,
+    pub max_open: Millis,
 }
 
 impl CircuitBreaker {
     /// The largest `failures`.
     pub const FAILURES_MAX: u32 = 10_000;
     /// The pause before the first probe, unless `max_probe_interval` is shorter.
-    pub const FIRST_PAUSE: Duration = Duration(100);
-    const PROBE_TIMEOUT_MIN: Duration = Duration::seconds(5);
+    pub const FIRST_PAUSE: Millis = Millis(100);
+    const PROBE_TIMEOUT_MIN: Millis = Millis::seconds(5);
 
     /// A breaker with the default times.
     #[must_use]
     pub fn new(failures: u32) -> Self {
-        Self { failures, max_probe_interval: Duration::seconds(1), max_open: Duration::seconds(60 * 60) }
+        Self { failures, max_probe_interval: Millis::seconds(1), max_open: Millis::seconds(60 * 60) }
     }
 
     /// How long the circuit waits for the result of a probe before it sends another.
     #[must_use]
-    pub fn probe_timeout(self) -> Duration {
+    pub fn probe_timeout(self) -> Millis {
         self.max_probe_interval.max(Self::PROBE_TIMEOUT_MIN)
     }
 
@@ -168,7 +166,7 @@ pub struct Circuit {
     /// finish after an outage has begun.
     pub succeeded_at: Timestamp,
     /// How long the last acked attempt took.
-    pub succeeded_in: Duration,
+    pub succeeded_in: Millis,
     /// Whether the last acked message had failed before.
     pub has_retry_succeeded: bool,
     /// When a probe last closed the circuit.
@@ -213,12 +211,12 @@ pub enum FailureCost {
     /// It uses an attempt.
     Attempt,
     /// It uses no attempt, and the retry waits at least this long.
-    Wait(Duration),
+    Wait(Millis),
 }
 
 impl FailureCost {
     /// The failure uses no attempt, and is retried as usual.
-    pub const NOTHING: Self = Self::Wait(Duration(0));
+    pub const NOTHING: Self = Self::Wait(Millis(0));
 }
 
 impl Circuit {
@@ -281,9 +279,9 @@ impl Circuit {
             return FailureCost::Attempt;
         }
         // The backoff no longer grows, because it follows the counted attempts. This wait takes its place.
-        let backoff = Duration(failing_for.0 / 4).max(CircuitBreaker::FIRST_PAUSE);
+        let backoff = Millis(failing_for.0 / 4).max(CircuitBreaker::FIRST_PAUSE);
         // Another job must be able to start and succeed before the repeat, or that could never count.
-        let two_jobs = Duration(self.succeeded_in.0.saturating_mul(2)).min(breaker.max_open);
+        let two_jobs = Millis(self.succeeded_in.0.saturating_mul(2)).min(breaker.max_open);
         FailureCost::Wait(backoff.max(two_jobs))
     }
 
@@ -329,7 +327,7 @@ mod tests {
     }
 
     fn per_second(messages: u32, burst: u32) -> RateLimit {
-        RateLimit { messages, period: Duration::seconds(1), burst }
+        RateLimit { messages, period: Millis::seconds(1), burst }
     }
 
     #[test]
@@ -351,7 +349,7 @@ mod tests {
 
     #[test]
     fn a_raised_limit_does_not_wait_for_the_old_one() {
-        let hourly = RateLimit { period: Duration::seconds(3600), ..per_second(1, 1) };
+        let hourly = RateLimit { period: Millis::seconds(3600), ..per_second(1, 1) };
         let now = Timestamp(START);
         let arrival = per_second(10, 1).adopt(hourly.after(ArrivalTime::default(), now, 1), now);
         assert_eq!(per_second(10, 1).next_allowed_at(arrival), Timestamp(START + 100));
@@ -418,7 +416,7 @@ mod tests {
         rig.start(4);
         assert_eq!(pause(&rig), CircuitBreaker::FIRST_PAUSE);
         rig.fail([5]);
-        assert_eq!(pause(&rig), Duration::seconds(1));
+        assert_eq!(pause(&rig), Millis::seconds(1));
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::message::IdHolder;
 use crate::message_id::{IdHash, IdKey, IdKind, PublisherId};
 use crate::retry::REASON_DISK_DAMAGE;
 use crate::sub_queue::{Priority, SubQueue};
-use crate::time::{Duration, Timestamp};
+use crate::time::{Millis, Timestamp};
 
 /// The longest result that is kept, in bytes.
 pub const RESULT_BYTES_MAX: usize = 16 << 10;
@@ -173,7 +173,7 @@ pub struct MessageOutcome {
     /// The attempts that count towards `max_attempts`.
     pub attempts: u32,
     /// How long before `at` the attempt began that has ended the message. `None` if no attempt has.
-    pub ran_for: Option<Duration>,
+    pub ran_for: Option<Millis>,
     /// The error of its last failed attempt, or else the reason why it died.
     #[serde(with = "crate::codec::optional_shared")]
     pub error: Option<Arc<str>>,

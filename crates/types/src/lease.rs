@@ -14,7 +14,7 @@ use crate::id::{Attempt, Epoch, LeaseOwnerId, QueueId, Sequence, SessionId};
 use crate::message::{FairnessKey, IdHolder, OrderingKey};
 use crate::message_id::IdHash;
 use crate::sub_queue::SubQueue;
-use crate::time::{Duration, Timestamp};
+use crate::time::{Millis, Timestamp};
 
 /// An amount of messages and bytes: a consumer's flow-control limit, or its current usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,7 +92,7 @@ pub struct Lease {
     pub granted_at: Timestamp,
     pub deadline: Timestamp,
     /// The duration that was originally granted. Extending the lease does not change it.
-    pub duration: Duration,
+    pub duration: Millis,
     /// Encoded by [`StateList`](crate::StateList).
     #[serde(skip)]
     pub consumer: Arc<Consumer>,

@@ -91,7 +91,7 @@ pub use settings::{
 };
 pub use state_list::StateList;
 pub use sub_queue::{Priority, SubQueue, SubQueueId, SubQueueRecord, SubQueues};
-pub use time::{ClockOffset, Duration, Timestamp, WallTime};
+pub use time::{ClockOffset, Millis, Timestamp, WallTime};
 pub use topic::{
     Attributes, BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, BindingKey, PackedAttributes, PatternWord,
     RoutingError, RoutingKey, RoutingPattern, TopicName,

@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 use crate::id::Sequence;
 use crate::message_id::{IdClaim, IdHash, IdKind, MessageId, PublisherId};
 use crate::sub_queue::{Priority, SubQueue};
-use crate::time::{Duration, Timestamp};
+use crate::time::{Millis, Timestamp};
 
 /// The longest delay of a single message: ten years.
-pub const MESSAGE_DELAY_MAX: Duration = Duration::seconds(3653 * 24 * 60 * 60);
+pub const MESSAGE_DELAY_MAX: Millis = Millis::seconds(3653 * 24 * 60 * 60);
 /// The longest `delay` of a queue.
-pub const DELAY_MAX: Duration = Duration::seconds(30 * 24 * 60 * 60);
+pub const DELAY_MAX: Millis = Millis::seconds(30 * 24 * 60 * 60);
 
 const MAGIC: u8 = 1;
 /// The first byte of [`Content::lost`]. As a protobuf tag, it has an invalid wire type.
@@ -56,10 +56,10 @@ pub struct Envelope {
     pub deduplication: Option<IdHash>,
     pub priority: Priority,
     /// The time before the message becomes ready, up to [`MESSAGE_DELAY_MAX`]. Zero means no delay.
-    pub delay: Duration,
+    pub delay: Millis,
     /// How long after its publish the message expires. If the queue also has a time to live, the shorter of
     /// the two applies.
-    pub time_to_live: Option<Duration>,
+    pub time_to_live: Option<Millis>,
     /// The hash of the message's ordering key. A `BY_KEY` queue delivers messages with the same key in order.
     pub key: Option<OrderingKey>,
     /// When the message was published, if it has since moved to another queue. The server sets it.
@@ -94,7 +94,7 @@ impl Envelope {
         if priority != Priority::default() {
             write_field(2, &[priority.number()]);
         }
-        if delay != Duration::default() {
+        if delay != Millis::default() {
             write_field(4, &delay.0.to_be_bytes());
         }
         time_to_live.iter().for_each(|time| write_field(8, &time.0.to_be_bytes()));
@@ -122,10 +122,10 @@ impl Envelope {
             rest = after;
         }
         if flags & 4 != 0 {
-            envelope.delay = Duration(read_u64(&mut rest)?);
+            envelope.delay = Millis(read_u64(&mut rest)?);
         }
         if flags & 8 != 0 {
-            envelope.time_to_live = Some(Duration(read_u64(&mut rest)?));
+            envelope.time_to_live = Some(Millis(read_u64(&mut rest)?));
         }
         if flags & 16 != 0 {
             envelope.key = Some(OrderingKey([read_u64(&mut rest)?, read_u64(&mut rest)?]));
@@ -317,8 +317,8 @@ mod tests {
         Envelope {
             deduplication: Some(IdHash::from(1 << 64 | 2)),
             priority: Priority::new(3).expect("3 is a valid priority"),
-            delay: Duration(4),
-            time_to_live: Some(Duration(5)),
+            delay: Millis(4),
+            time_to_live: Some(Millis(5)),
             key: Some(OrderingKey([6, 7])),
             first_published_at: Some(Timestamp(8)),
             fairness_key: Some(FairnessKey::from(9)),

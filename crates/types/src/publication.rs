@@ -14,7 +14,7 @@ use crate::id::QueueId;
 use crate::job::TakenIds;
 use crate::lease::LeaseRef;
 use crate::message::{Content, split_u128};
-use crate::time::{Duration, Timestamp};
+use crate::time::{Millis, Timestamp};
 
 /// An atomic set of acks and new messages. Queue publishes, topic publishes and transactions all use it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,7 +94,7 @@ impl Publication {
 
 /// How long an idle producer is retained: 10 minutes, plus the one-second resolution of
 /// [`Producer::last_seen`].
-pub const PRODUCER_RETENTION: Duration = Duration::seconds(10 * 60 + 1);
+pub const PRODUCER_RETENTION: Millis = Millis::seconds(10 * 60 + 1);
 /// The maximum number of unconfirmed requests per producer. A request is unconfirmed until the producer
 /// reports that it will not retry it.
 pub const UNCONFIRMED_REQUESTS_MAX: u64 = 10_000;

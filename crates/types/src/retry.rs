@@ -6,10 +6,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::message::DELAY_MAX;
-use crate::time::Duration;
+use crate::time::Millis;
 
 /// The longest delay before another attempt.
-pub const RETRY_DELAY_MAX: Duration = DELAY_MAX;
+pub const RETRY_DELAY_MAX: Millis = DELAY_MAX;
 
 /// The dead-letter reason when `max_attempts` is reached and the consumer gave no reason.
 pub const REASON_MAX_ATTEMPTS: &str = "max_attempts";
@@ -30,30 +30,30 @@ pub enum Retry {
     #[default]
     Backoff,
     /// Retry after this delay.
-    After(Duration),
+    After(Millis),
     /// Dead-letter the message.
     Never,
     /// Retry immediately. The consumer never started this attempt, so it does not count.
     Unstarted,
     /// Retry after this delay. The attempt did not fail, so it does not count.
-    Snooze(Duration),
+    Snooze(Millis),
 }
 
 /// The delay before the next attempt after a failed one: exponential, with jitter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RetryBackoff {
     /// The shortest delay, and the base of the first: 1 ms to `RETRY_DELAY_MAX`.
-    pub initial: Duration,
+    pub initial: Millis,
     /// The growth factor per attempt, in thousandths: 1,000 to `MULTIPLIER_MAX`.
     pub multiplier_thousandths: u32,
     /// The longest delay: `initial` to `RETRY_DELAY_MAX`.
-    pub max: Duration,
+    pub max: Millis,
 }
 
 impl RetryBackoff {
     /// 1 s, doubling up to 1 h. With 25 attempts, a message is retried for about 12 hours.
     pub const DEFAULT: Self =
-        Self { initial: Duration::seconds(1), multiplier_thousandths: 2000, max: Duration::seconds(60 * 60) };
+        Self { initial: Millis::seconds(1), multiplier_thousandths: 2000, max: Millis::seconds(60 * 60) };
     /// The largest `multiplier_thousandths`, which is a growth factor of 1,000.
     pub const MULTIPLIER_MAX: u32 = 1_000_000;
 
@@ -63,14 +63,14 @@ impl RetryBackoff {
     /// The delay is up to 50 % longer than the exponential one. Where that would exceed `max`, the range is
     /// shifted down instead of cut, so that delays at the maximum are still spread out.
     #[must_use]
-    pub fn delay(&self, attempts: u32, seed: u64) -> Duration {
+    pub fn delay(&self, attempts: u32, seed: u64) -> Millis {
         let base = self.exponential_delay(attempts).0;
         let longest = base.saturating_add(base / 2).min(self.max.0);
         let shortest = (longest - longest / 3).max(self.initial.0).min(base);
-        Duration(shortest + mix(mix(seed) ^ u64::from(attempts)) % (longest - shortest).saturating_add(1))
+        Millis(shortest + mix(mix(seed) ^ u64::from(attempts)) % (longest - shortest).saturating_add(1))
     }
 
-    fn exponential_delay(&self, attempts: u32) -> Duration {
+    fn exponential_delay(&self, attempts: u32) -> Millis {
         let growth = u128::from(self.multiplier_thousandths.max(1000));
         let max = u128::from(self.max.0) * 1_000_000;
         // Work in nanoseconds, so that rounding does not stop a short delay from growing.
@@ -83,7 +83,7 @@ impl RetryBackoff {
                 delay = delay * growth / 1000;
             }
         }
-        Duration(u64::try_from(delay.min(max) / 1_000_000).unwrap_or(self.max.0))
+        Millis(u64::try_from(delay.min(max) / 1_000_000).unwrap_or(self.max.0))
     }
 }
 
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     fn delays(initial: u64, multiplier_thousandths: u32, max: u64) -> Vec<u64> {
-        let backoff = RetryBackoff { initial: Duration(initial), multiplier_thousandths, max: Duration(max) };
+        let backoff = RetryBackoff { initial: Millis(initial), multiplier_thousandths, max: Millis(max) };
         [1, 2, 3, 4, 5, u32::MAX].map(|attempts| backoff.exponential_delay(attempts).0).to_vec()
     }
 
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_backoff_whose_bounds_are_equal_has_no_jitter() {
-        let fixed = RetryBackoff { initial: Duration(700), max: Duration(700), ..RetryBackoff::DEFAULT };
-        assert!((0..100).all(|seed| fixed.delay(2, seed) == Duration(700)));
+        let fixed = RetryBackoff { initial: Millis(700), max: Millis(700), ..RetryBackoff::DEFAULT };
+        assert!((0..100).all(|seed| fixed.delay(2, seed) == Millis(700)));
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::flow_control::{CircuitBreaker, RateLimit};
 use crate::name::QueueName;
 use crate::retry::RetryBackoff;
-use crate::time::{Duration, Timestamp};
+use crate::time::{Millis, Timestamp};
 
 /// The delivery order that a queue promises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -48,18 +48,18 @@ pub enum Durability {
 }
 
 /// The shortest lease.
-pub const LEASE_MIN: Duration = Duration::seconds(1);
+pub const LEASE_MIN: Millis = Millis::seconds(1);
 /// The lease of sessions and Receive calls, unless the call or the queue sets one.
-pub const LEASE_DEFAULT: Duration = Duration::seconds(30);
+pub const LEASE_DEFAULT: Millis = Millis::seconds(30);
 /// The same for a plain stream in a queue without a `processing_timeout`. It is the default of RabbitMQ's
 /// `consumer_timeout`.
-const PLAIN_STREAM_LEASE_DEFAULT: Duration = Duration::seconds(30 * 60);
+const PLAIN_STREAM_LEASE_DEFAULT: Millis = Millis::seconds(30 * 60);
 /// The longest lease that a call or a queue can set.
-pub const LEASE_MAX: Duration = Duration::seconds(12 * 60 * 60);
+pub const LEASE_MAX: Millis = Millis::seconds(12 * 60 * 60);
 /// The longest deduplication window.
-pub const DEDUPLICATION_MAX: Duration = Duration::seconds(24 * 60 * 60);
+pub const DEDUPLICATION_MAX: Millis = Millis::seconds(24 * 60 * 60);
 /// The longest time for which outcomes are kept.
-pub const OUTCOME_RETENTION_MAX: Duration = Duration::seconds(365 * 24 * 60 * 60);
+pub const OUTCOME_RETENTION_MAX: Millis = Millis::seconds(365 * 24 * 60 * 60);
 /// The longest description, in bytes.
 pub const DESCRIPTION_MAX: usize = 256;
 
@@ -81,7 +81,7 @@ macro_rules! each_setting {
             3 durability Durability: Durability = Durability::Synced;
             /// The lease of consumers that choose none: `LEASE_MIN` to `LEASE_MAX`. For `None`, see
             /// [`QueueSettings::default_lease`] and [`QueueSettings::plain_stream_lease`].
-            4 lease_duration LeaseDuration: Option<Duration> = None;
+            4 lease_duration LeaseDuration: Option<Millis> = None;
             /// Counted attempts after which a message is dead-lettered. Zero means no limit. See
             /// [`QueueSettings::defaults_for`] for other kinds of queue.
             5 max_attempts MaxAttempts: u32 = 25;
@@ -91,7 +91,7 @@ macro_rules! each_setting {
             /// `NAME.dead`.
             7 dead_letter_queue DeadLetterQueue: Option<QueueName> = None;
             /// How long after its publish a message expires. Zero means never.
-            8 time_to_live TimeToLive: Duration = Duration(0);
+            8 time_to_live TimeToLive: Millis = Millis(0);
             /// The maximum number of messages in any state. Zero means no limit.
             9 max_messages MaxMessages: u64 = 0;
             /// The maximum total size of the messages. Zero means no limit.
@@ -99,7 +99,7 @@ macro_rules! each_setting {
             /// The policy for a publish that would exceed `max_messages` or `max_bytes`.
             11 overflow Overflow: Overflow = Overflow::Reject;
             /// How long deduplication ids are kept, up to `DEDUPLICATION_MAX`. Zero disables deduplication.
-            12 deduplication_window DeduplicationWindow: Duration = Duration(0);
+            12 deduplication_window DeduplicationWindow: Millis = Millis(0);
             /// Delivers to only one consumer at a time.
             13 single_active_consumer SingleActiveConsumer: bool = false;
             /// Stops delivery. Publishes are still accepted.
@@ -108,9 +108,9 @@ macro_rules! each_setting {
             15 description Description: String = String::new();
             /// The longest time that one attempt may take, whatever the consumer extends. Zero means no
             /// limit.
-            16 processing_timeout ProcessingTimeout: Duration = Duration(0);
+            16 processing_timeout ProcessingTimeout: Millis = Millis(0);
             /// How long after its publish every message becomes ready, up to `DELAY_MAX`.
-            17 delay Delay: Duration = Duration(0);
+            17 delay Delay: Millis = Millis(0);
             /// Deletes dead letters instead of keeping them.
             18 discard_dead_letters DiscardDeadLetters: bool = false;
             /// Turns expired messages into dead letters instead of deleting them.
@@ -122,7 +122,7 @@ macro_rules! each_setting {
             /// Holds deliveries back while all of them fail.
             22 circuit_breaker CircuitBreaker: Option<CircuitBreaker> = None;
             /// How long the outcome of a message with an id is kept, up to `OUTCOME_RETENTION_MAX`.
-            23 outcome_retention OutcomeRetention: Duration = Duration::seconds(3 * 24 * 60 * 60);
+            23 outcome_retention OutcomeRetention: Millis = Millis::seconds(3 * 24 * 60 * 60);
         }
     };
 }
@@ -211,7 +211,7 @@ pub enum SettingsError {
     Discards(SettingsField),
     /// Every message would expire before its delay ends.
     #[error("delay ({delay}) must be shorter than time_to_live ({time_to_live}), or no message is delivered")]
-    DelayOutlastsTtl { delay: Duration, time_to_live: Duration },
+    DelayOutlastsTtl { delay: Millis, time_to_live: Millis },
 }
 
 impl QueueSettings {
@@ -239,27 +239,27 @@ impl QueueSettings {
 
     /// The lease of a session or a Receive call that chooses none.
     #[must_use]
-    pub fn default_lease(&self) -> Duration {
+    pub fn default_lease(&self) -> Millis {
         self.lease_duration.unwrap_or(LEASE_DEFAULT)
     }
 
     /// The lease of a stream without a session that chooses none. The open stream shows that its consumer is
     /// alive, so this only bounds a forgotten ack, or a death that a proxy hides.
     #[must_use]
-    pub fn plain_stream_lease(&self) -> Duration {
-        let timeout = Some(self.processing_timeout).filter(|&timeout| timeout > Duration(0));
+    pub fn plain_stream_lease(&self) -> Millis {
+        let timeout = Some(self.processing_timeout).filter(|&timeout| timeout > Millis(0));
         self.lease_duration.or(timeout).unwrap_or(PLAIN_STREAM_LEASE_DEFAULT)
     }
 
     /// When an attempt that began at `granted_at` runs into `processing_timeout`. `None` without a timeout.
     #[must_use]
     pub fn processing_deadline(&self, granted_at: Timestamp) -> Option<Timestamp> {
-        (self.processing_timeout > Duration(0)).then(|| granted_at.after(self.processing_timeout))
+        (self.processing_timeout > Millis(0)).then(|| granted_at.after(self.processing_timeout))
     }
 
     /// When a lease that was granted at `granted_at` ends if it runs for `duration` from `now`.
     #[must_use]
-    pub fn lease_deadline(&self, granted_at: Timestamp, now: Timestamp, duration: Duration) -> Timestamp {
+    pub fn lease_deadline(&self, granted_at: Timestamp, now: Timestamp, duration: Millis) -> Timestamp {
         let deadline = now.after(duration);
         self.processing_deadline(granted_at).map_or(deadline, |limit| deadline.min(limit))
     }
@@ -278,8 +278,8 @@ impl QueueSettings {
     /// When a message expires: after the shorter of the queue's time to live and its own `message_ttl`.
     /// `None` if neither is set.
     #[must_use]
-    pub fn expires_at(&self, published_at: Timestamp, message_ttl: Option<Duration>) -> Option<Timestamp> {
-        let queue_ttl = Some(self.time_to_live).filter(|&time| time > Duration::default());
+    pub fn expires_at(&self, published_at: Timestamp, message_ttl: Option<Millis>) -> Option<Timestamp> {
+        let queue_ttl = Some(self.time_to_live).filter(|&time| time > Millis::default());
         let shortest = message_ttl.into_iter().chain(queue_ttl).min();
         shortest.map(|time| published_at.after(time))
     }
@@ -305,7 +305,7 @@ impl QueueSettings {
         if at_most_once && self.retry_backoff.is_some() {
             return Err(SettingsError::AtMostOnce(SettingsField::RetryBackoff));
         }
-        if at_most_once && self.processing_timeout > Duration(0) {
+        if at_most_once && self.processing_timeout > Millis(0) {
             return Err(SettingsError::AtMostOnce(SettingsField::ProcessingTimeout));
         }
         if at_most_once && self.circuit_breaker.is_some() {
@@ -324,7 +324,7 @@ impl QueueSettings {
             return Err(SettingsError::Discards(SettingsField::DeadLetterExpired));
         }
         let Self { delay, time_to_live, .. } = *self;
-        if time_to_live > Duration(0) && delay >= time_to_live {
+        if time_to_live > Millis(0) && delay >= time_to_live {
             return Err(SettingsError::DelayOutlastsTtl { delay, time_to_live });
         }
         let Limits { messages, bytes, overflow } = self.limits();

@@ -20,10 +20,10 @@ pub struct ClockOffset(pub i64);
 
 /// A length of time in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Duration(pub u64);
+pub struct Millis(pub u64);
 
 /// Formats as, for example, `1h 30m`.
-impl fmt::Display for Duration {
+impl fmt::Display for Millis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         humantime::format_duration(std::time::Duration::from_millis(self.0)).fmt(f)
     }
@@ -32,14 +32,14 @@ impl fmt::Display for Duration {
 impl Timestamp {
     /// Saturating addition.
     #[must_use]
-    pub fn after(self, duration: Duration) -> Self {
+    pub fn after(self, duration: Millis) -> Self {
         Self(self.0.saturating_add(duration.0))
     }
 
     /// The time elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
-    pub fn since(self, earlier: Self) -> Duration {
-        Duration(self.0.saturating_sub(earlier.0))
+    pub fn since(self, earlier: Self) -> Millis {
+        Millis(self.0.saturating_sub(earlier.0))
     }
 }
 
@@ -51,21 +51,21 @@ impl ClockOffset {
     }
 }
 
-impl Duration {
+impl Millis {
     #[must_use]
     pub const fn seconds(seconds: u64) -> Self {
         Self(seconds * 1000)
     }
 }
 
-impl From<std::time::Duration> for Duration {
+impl From<std::time::Duration> for Millis {
     fn from(duration: std::time::Duration) -> Self {
         Self(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
     }
 }
 
-impl From<Duration> for std::time::Duration {
-    fn from(duration: Duration) -> Self {
+impl From<Millis> for std::time::Duration {
+    fn from(duration: Millis) -> Self {
         Self::from_millis(duration.0)
     }
 }

@@ -3,12 +3,13 @@
 //! The broker words the explanation of a queue or message. This file reads the message for it, reports disk
 //! damage, and hides the queues of a route that the caller may not see.
 
+use std::collections::HashMap;
+
 use bbq_broker::{ExplainTarget, Explanation, NamedBinding, RouteExplanation};
 use bbq_types::{PackedAttributes, QueueName, Sequence};
 use tonic::Status;
 
 use crate::service::caller::{Caller, Permission};
-use crate::service::status::InvalidField;
 use crate::service::{Services, proto, validate};
 
 impl Services {
@@ -67,26 +68,17 @@ impl Services {
     pub(super) async fn explain_route(
         &self,
         caller: &Caller,
-        request: proto::ExplainDeliveryRequest,
+        topic: &str,
+        routing_key: &str,
+        attributes: HashMap<String, String>,
     ) -> Result<proto::ExplainDeliveryResponse, Status> {
-        if !request.queue.is_empty() || request.sequence > 0 {
-            return Err(InvalidField::new(
-                "topic",
-                "set either queue and sequence, or topic, routing_key and attributes",
-            )
-            .into());
-        }
-        let topic: bbq_types::TopicName = request
-            .topic
-            .parse()
-            .map_err(|error: bbq_types::NameError| InvalidField::new("topic", error.to_string()))?;
+        let topic = validate::topic_name("topic", topic)?;
         caller.authorize_topic(&[Permission::Manage], &topic)?;
-        let key = validate::routing_key("routing_key", &request.routing_key)?;
-        let attributes =
-            PackedAttributes::from(&validate::parse_attribute_filter("attributes", request.attributes)?);
+        let key = validate::routing_key("routing_key", routing_key)?;
+        let attributes = PackedAttributes::from(&validate::parse_attribute_filter("attributes", attributes)?);
         let RouteExplanation { queues, queue_count, bindings } =
             self.broker.explain_route(topic.clone(), key, attributes).await?;
-        let subject = format!("A message with the routing key {:?}", request.routing_key);
+        let subject = format!("A message with the routing key {routing_key:?}");
         let name = |(queue, origin, _): &(QueueName, _, _)| {
             if caller.can_see_queue(queue, *origin) {
                 queue.to_string()
@@ -121,14 +113,11 @@ impl Services {
                 format!("{subject} is rejected, because it is routed to {}, which is full.", name(full)),
                 "Consume or purge that queue, or raise its limit.".to_owned(),
             ),
+            // Every matching queue has room.
             Some(_) => {
                 let names = queues.iter().map(name).collect::<Vec<_>>().join(", ");
                 let more = if queue_count > queues.len() { ", and others" } else { "" };
-                (
-                    proto::BlockedReason::Unspecified,
-                    format!("{subject} goes to {names}{more}."),
-                    String::new(),
-                )
+                (proto::BlockedReason::None, format!("{subject} goes to {names}{more}."), String::new())
             }
         };
         Ok(response(Explanation::new(reason, explanation, advice)))

@@ -26,6 +26,7 @@ use tokens::grant_to_proto;
 use tonic::{Request, Response, Status};
 
 use super::caller::{Caller, Permission, VIEW_PERMISSIONS};
+use super::proto::explain_delivery_request::Target;
 use super::response::{KeepAlive, ResponseStream};
 use super::services::LIST_PAGE_BYTES;
 use super::status::InvalidField;
@@ -248,17 +249,30 @@ impl AdminService for Services {
         request: Request<proto::ExplainDeliveryRequest>,
     ) -> Result<Response<proto::ExplainDeliveryResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
-        let request = request.into_inner();
-        if !(request.topic.is_empty() && request.routing_key.is_empty() && request.attributes.is_empty()) {
-            return services.with_read_permit(&caller, services.explain_route(&caller, request)).await;
+        let proto::ExplainDeliveryRequest { target, sequence, routing_key, attributes } =
+            request.into_inner();
+        match target {
+            Some(Target::Queue(queue)) => {
+                if !routing_key.is_empty() || !attributes.is_empty() {
+                    let field = if routing_key.is_empty() { "attributes" } else { "routing_key" };
+                    return Err(InvalidField::new(field, "can be set only with a topic").into());
+                }
+                let queue = validate::queue_name("queue", &queue)?;
+                services.authorize(&caller, &[Permission::Manage], &queue)?;
+                if sequence > 0 {
+                    caller.audit.set_request(&[audit::sequences(&[sequence])]);
+                }
+                services.with_read_permit(&caller, services.explain(queue, sequence)).await
+            }
+            Some(Target::Topic(topic)) => {
+                if sequence > 0 {
+                    return Err(InvalidField::new("sequence", "can be set only with a queue").into());
+                }
+                let explained = services.explain_route(&caller, &topic, &routing_key, attributes);
+                services.with_read_permit(&caller, explained).await
+            }
+            None => Err(InvalidField::new("queue", "either queue or topic must be set").into()),
         }
-        let proto::ExplainDeliveryRequest { queue, sequence, .. } = request;
-        let queue = validate::queue_name("queue", &queue)?;
-        services.authorize(&caller, &[Permission::Manage], &queue)?;
-        if sequence > 0 {
-            caller.audit.set_request(&[audit::sequences(&[sequence])]);
-        }
-        services.with_read_permit(&caller, services.explain(queue, sequence)).await
     }
 
     async fn delete_messages(
@@ -476,7 +490,7 @@ impl AdminService for Services {
     ) -> Result<Response<Self::WatchStatsStream>, Status> {
         let (services, caller) = self.for_caller(&request)?;
         let reports = services.stream_stats(caller, request.into_inner()).await?;
-        Ok(Response::new(Box::pin(KeepAlive::new(reports, self.limits.stream_heartbeat_ms))))
+        Ok(Response::new(Box::pin(KeepAlive::new(reports, self.limits.stream_keep_alive_ms))))
     }
 
     type BackupStream = ResponseStream<proto::BackupResponse>;

@@ -93,7 +93,7 @@ impl Services {
         let history = self.broker.history(ids).await?;
         let clock = self.broker.clock();
         let to_proto = |HistoryPoint { start, published, acked, failed, depth }| proto::StatsInterval {
-            start: Some(wire::timestamp(clock.wall(start))),
+            started_at: Some(wire::timestamp(clock.wall(start))),
             published,
             acked,
             failed,

@@ -6,8 +6,8 @@ use std::num::NonZeroU32;
 
 use bbq_broker::{CircuitView, ClockView, QueueView};
 use bbq_types::{
-    CircuitBreaker, DEDUPLICATION_MAX, DELAY_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, Duration,
-    LEASE_MAX, LEASE_MIN, OUTCOME_RETENTION_MAX, Ordering, Overflow, QueueName, QueueSettings, RateLimit,
+    CircuitBreaker, DEDUPLICATION_MAX, DELAY_MAX, DESCRIPTION_MAX, DeliveryMode, Durability, LEASE_MAX,
+    LEASE_MIN, Millis, OUTCOME_RETENTION_MAX, Ordering, Overflow, QueueName, QueueSettings, RateLimit,
     RetryBackoff, SettingsField, each_setting,
 };
 
@@ -92,13 +92,13 @@ pub(super) fn parse_fields(
     {
         return reject(SettingsField::LeaseDuration, format!("must be 1s to 12h, got {lease}"));
     }
-    if !(Duration::seconds(1)..=OUTCOME_RETENTION_MAX).contains(retention) {
+    if !(Millis::seconds(1)..=OUTCOME_RETENTION_MAX).contains(retention) {
         return reject(SettingsField::OutcomeRetention, format!("must be 1s to 365days, got {retention}"));
     }
     if *window > DEDUPLICATION_MAX {
         return reject(SettingsField::DeduplicationWindow, format!("must be at most 24h, got {window}"));
     }
-    if *timeout > Duration(0) && !(LEASE_MIN..=DELAY_MAX).contains(timeout) {
+    if *timeout > Millis(0) && !(LEASE_MIN..=DELAY_MAX).contains(timeout) {
         let problem = format!("must be 1s to 30days, or unset for no limit, got {timeout}");
         return reject(SettingsField::ProcessingTimeout, problem);
     }
@@ -173,7 +173,7 @@ impl ProtoField for u32 {
     }
 }
 
-impl ProtoField for Duration {
+impl ProtoField for Millis {
     type Value = Option<prost_types::Duration>;
 
     fn read(field: &'static str, value: &Self::Value, default: Self) -> Result<Self, InvalidField> {
@@ -185,7 +185,7 @@ impl ProtoField for Duration {
     }
 }
 
-impl ProtoField for Option<Duration> {
+impl ProtoField for Option<Millis> {
     type Value = Option<prost_types::Duration>;
 
     fn read(field: &'static str, value: &Self::Value, _: Self) -> Result<Self, InvalidField> {
@@ -205,7 +205,7 @@ impl ProtoField for Option<RetryBackoff> {
     }
 
     fn to_proto(&self) -> Self::Value {
-        let none = proto::RetryBackoff { initial: Some(wire::duration(Duration(0))), ..Default::default() };
+        let none = proto::RetryBackoff { initial: Some(wire::duration(Millis(0))), ..Default::default() };
         Some(self.map_or(none, |backoff| proto::RetryBackoff {
             initial: Some(wire::duration(backoff.initial)),
             multiplier: f64::from(backoff.multiplier_thousandths) / 1000.0,
@@ -250,7 +250,7 @@ impl ProtoField for Option<RateLimit> {
             );
             return Err(InvalidField::new(format!("{field}.messages"), problem));
         }
-        let second = Duration::seconds(1);
+        let second = Millis::seconds(1);
         let period = validate::duration_in(&format!("{field}.period"), period, second, second..=DELAY_MAX)?;
         let limit = RateLimit {
             messages,
@@ -296,9 +296,9 @@ impl ProtoField for Option<CircuitBreaker> {
                 "max_probe_interval",
                 max_probe_interval,
                 default.max_probe_interval,
-                Duration(1)..=Duration::seconds(60 * 60),
+                Millis(1)..=Millis::seconds(60 * 60),
             )?,
-            max_open: time("max_open", max_open, default.max_open, Duration::seconds(1)..=DELAY_MAX)?,
+            max_open: time("max_open", max_open, default.max_open, Millis::seconds(1)..=DELAY_MAX)?,
         }))
     }
 
@@ -315,12 +315,12 @@ impl ProtoField for Option<CircuitBreaker> {
 fn parse_backoff(wire: proto::RetryBackoff) -> Result<Option<RetryBackoff>, InvalidField> {
     let field = |name: &str| format!("settings.retry_backoff.{name}");
     let default = RetryBackoff::DEFAULT;
-    let initial = wire.initial.map(|initial| validate::retry_delay(&field("initial"), initial, Duration(0)));
+    let initial = wire.initial.map(|initial| validate::retry_delay(&field("initial"), initial, Millis(0)));
     let initial = initial.transpose()?;
-    if initial == Some(Duration(0)) {
+    if initial == Some(Millis(0)) {
         return Ok(None);
     }
-    let max = wire.max.map(|max| validate::retry_delay(&field("max"), max, initial.unwrap_or(Duration(1))));
+    let max = wire.max.map(|max| validate::retry_delay(&field("max"), max, initial.unwrap_or(Millis(1))));
     let max = max.transpose()?.unwrap_or(default.max.max(initial.unwrap_or_default()));
     let initial = initial.unwrap_or(default.initial.min(max));
     let default_multiplier = f64::from(default.multiplier_thousandths) / 1000.0;
@@ -342,6 +342,7 @@ pub(super) fn queue_to_proto(view: &QueueView, clock: &ClockView) -> proto::Queu
         settings: Some(to_proto(&record.settings)),
         created_at: Some(wire::timestamp(clock.wall(record.created_at))),
         labels: record.labels.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
+        is_dead_letter_queue: view.is_dead_letter_queue,
         stats: Some(wire::queue_stats(*depth, *consumers, CircuitView::of(record), view.waiting_keys, clock)),
     }
 }
@@ -377,14 +378,14 @@ mod tests {
     #[test]
     fn the_multiplier_is_stored_in_thousandths() {
         let expected =
-            RetryBackoff { initial: Duration(2000), multiplier_thousandths: 1500, max: Duration(60_000) };
+            RetryBackoff { initial: Millis(2000), multiplier_thousandths: 1500, max: Millis(60_000) };
         assert_eq!(parse_backoff(wire(2, 1.5, Some(60))), Ok(Some(expected)));
     }
 
     #[test]
     fn unset_parts_of_a_backoff_take_their_defaults_and_zero_means_none() {
         assert_eq!(parse_backoff(proto::RetryBackoff::default()), Ok(Some(RetryBackoff::DEFAULT)));
-        let day = Duration::seconds(86_400);
+        let day = Millis::seconds(86_400);
         let daily = RetryBackoff { initial: day, max: day, ..RetryBackoff::DEFAULT };
         assert_eq!(parse_backoff(wire(86_400, 0.0, None)), Ok(Some(daily)));
         assert_eq!(parse_backoff(wire(0, 0.0, None)), Ok(None));

@@ -1,4 +1,5 @@
 //! `RedriveMessages`: moves dead letters back to their source queues, or any messages to a target queue.
+//! A pending dead letter, which has not left its source queue, moves to the end of that queue.
 //!
 //! With `selector.failed` and no target, the call also promotes the failed messages that are still in the
 //! queue: it ends their backoff. One scan covers the queue and then its dead letters, so no message is
@@ -11,15 +12,14 @@ use std::time::Duration;
 
 use bbq_api::reason::maybe_applied;
 use bbq_broker::{
-    BrokerError, IfReplaced, MessageMove, MessageState, MoveResult, PageRequest, PeekedMessage,
-    dead_letter_attribute, dead_letter_source,
+    BrokerError, IfReplaced, MessageMove, MessageState, MoveResult, PeekedMessage, dead_letter_attribute,
 };
-use bbq_types::{QueueName, REASON_DISK_DAMAGE, Sequence};
+use bbq_types::{QueueName, REASON_DISK_DAMAGE};
 use tonic::{Code, Status};
 
 use super::failures::Place;
 use super::messages::{CHANGES_MAX, count_skipped};
-use super::selection::{STEP_BYTES_MAX, STEP_MESSAGES_MAX, Scan, Step};
+use super::selection::{Scan, Step, source_of};
 use crate::service::caller::{Caller, Permission};
 use crate::service::proto::{self, SkipReason};
 use crate::service::status::InvalidField;
@@ -54,33 +54,28 @@ impl Services {
         request: proto::RedriveMessagesRequest,
     ) -> Result<proto::RedriveMessagesResponse, Status> {
         let limit = Some(request.max_messages).filter(|&max| max > 0);
-        let described = [
-            request.selector.as_ref().map(audit::selector).unwrap_or_default(),
+        let (queue, selector) = self.authorize_selector(caller, &request.queue, request.selector)?;
+        caller.audit.extend_request(&[
             audit::labelled("target", &request.target_queue),
             limit.map(|max| format!("at most {max}")).unwrap_or_default(),
-        ];
-        let (queue, mut selector) = self.authorize_selector(caller, &request.queue, request.selector)?;
-        caller.audit.set_request(&described);
+        ]);
         let target = match request.target_queue.as_str() {
             "" => None,
             name => Some(validate::queue_name("target_queue", name)?),
         };
+        // Without a target, each source queue is authorized when its first dead letter is found.
         if let Some(target) = &target {
             check_target(target, &queue)?;
             self.authorize(caller, &[Permission::Publish, Permission::Manage], target)?;
             self.broker.show(target.clone()).await?;
         }
-        // If `queue` holds no dead letters, the caller means its messages in its dead-letter queue. Only the
-        // first call checks this, because moving messages can change the answer. For later calls, the page
-        // token says which queue to scan.
-        let is_ambiguous = target.is_none() && selector.source.is_none() && !selector.failed;
-        if is_ambiguous && request.page_token.is_empty() && !self.holds_dead_letters(&queue).await? {
-            selector.source = Some(queue.clone());
-        }
+        let expects_dead_letters = target.is_none() && selector.source.is_none() && !selector.failed;
+        let may_be_wrong_queue =
+            expects_dead_letters && !self.broker.show(queue.clone()).await?.is_dead_letter_queue;
         let redrive = Redrive {
             is_retry: selector.failed && target.is_none(),
             is_listed: !selector.sequences.is_empty(),
-            scan: self.scan(caller, queue, selector, &request.page_token).await?,
+            scan: self.scan(caller, queue.clone(), selector, &request.page_token).await?,
             services: self,
             caller,
             target,
@@ -89,21 +84,20 @@ impl Services {
             destinations: BTreeSet::new(),
             response: proto::RedriveMessagesResponse::default(),
         };
+        // The scan also covers the dead-letter queue, which therefore cannot be the target either.
         if let (Some(target), Some(scanned)) = (&redrive.target, redrive.scan.dead_letter_queue()) {
             check_target(target, scanned)?;
         }
         // A step can fail after an earlier one has moved messages.
-        redrive.run().await.map_err(|status| maybe_applied(&status))
-    }
-
-    /// Whether the queue is a dead-letter queue, or was one and still has dead letters on its first page.
-    async fn holds_dead_letters(&self, queue: &QueueName) -> Result<bool, Status> {
-        if self.broker.show(queue.clone()).await?.is_dead_letter_queue {
-            return Ok(true);
+        let mut response = redrive.run().await.map_err(|status| maybe_applied(&status))?;
+        // The caller has probably named the queue in which the messages died.
+        if may_be_wrong_queue && response.moved == 0 {
+            response.advice = format!(
+                "{queue} is not a dead-letter queue; to move its dead letters back, set selector.source_queue \
+                 to {queue}"
+            );
         }
-        let page_request = PageRequest { from: Sequence(0), count: STEP_MESSAGES_MAX };
-        let page = self.broker.peek(queue.clone(), page_request, None, STEP_BYTES_MAX).await?;
-        Ok(page.items.iter().any(|peeked| dead_letter_source(&peeked.message.content).is_some()))
+        Ok(response)
     }
 
     /// Moves messages out of `from`, retrying while the store applies backpressure.
@@ -135,11 +129,12 @@ impl Redrive<'_> {
             && let Some(step) = self.scan.step(&self.services).await?
         {
             self.response.queue = step.queue.to_string();
-            if self.is_retry && step.place == Place::Queue {
-                self.response.promoted +=
-                    self.services.promote_step(step, &mut self.response.skipped).await?;
-                self.audit_progress();
-            } else if let Some(full) = self.move_step(step).await? {
+            let full = if self.is_retry && step.place == Place::Queue {
+                self.retry_step(step).await?
+            } else {
+                self.move_step(step).await?
+            };
+            if let Some(full) = full {
                 if self.response.moved + self.response.promoted == 0 {
                     return Err(full.into());
                 }
@@ -152,6 +147,23 @@ impl Redrive<'_> {
         Ok(self.response)
     }
 
+    /// Retries failures that are still in their queue: moves the dead ones like [`Self::move_step`], and promotes
+    /// the others.
+    async fn retry_step(&mut self, step: Step) -> Result<Option<BrokerError>, Status> {
+        let Step { place, queue, matches } = step;
+        let (dead, mut waiting): (Vec<_>, Vec<_>) =
+            matches.into_iter().partition(|peeked| peeked.state == MessageState::Dead);
+        let full = self.move_step(Step { place, queue: queue.clone(), matches: dead }).await?;
+        // If the move has stopped early, the rest of the step belongs to the next call.
+        waiting.retain(|peeked| self.scan.has_passed(place, peeked.message.sequence));
+        // A failure whose backoff is over needs no retry, so it does not count as skipped.
+        waiting.retain(|peeked| !matches!(peeked.state, MessageState::Ready | MessageState::Blocked));
+        let delayed = Step { place, queue, matches: waiting };
+        self.response.promoted += self.services.promote_step(delayed, &mut self.response.skipped).await?;
+        self.audit_progress();
+        Ok(full)
+    }
+
     /// Moves the matches of one step. Returns the error of a target that became full.
     async fn move_step(&mut self, step: Step) -> Result<Option<BrokerError>, Status> {
         let mut moves = Vec::new();
@@ -159,10 +171,11 @@ impl Redrive<'_> {
         for peeked in step.matches {
             let sequence = peeked.message.sequence;
             if self.response.moved + moves.len() as u64 == self.moves_max {
+                // The call has reached `max_messages`.
                 self.scan.rewind(step.place, sequence);
                 break;
             }
-            match self.plan_move(peeked).await? {
+            match self.plan_move(peeked, &step.queue).await? {
                 Ok(planned) => moves.push(planned),
                 Err(reason) => skips.push((sequence, reason)),
             }
@@ -175,19 +188,19 @@ impl Redrive<'_> {
         self.response.moved += messages;
         self.audit_progress();
         count_skipped(&mut self.response.skipped, SkipReason::IdConflict, superseded);
-        let handled = usize::try_from(messages + superseded).unwrap_or(moves.len());
-        if let Some(next) = moves.get(handled).filter(|_| full.is_some()) {
+        if let Some(full) = &full {
             // The next call selects the rest of this step again.
-            self.scan.rewind(step.place, next.message.sequence);
-            skips.retain(|&(sequence, _)| sequence < next.message.sequence);
-        } else {
-            // Consumers took these between the read and the move.
-            count_skipped(&mut self.response.skipped, SkipReason::Leased, (moves.len() - handled) as u64);
+            self.scan.rewind(step.place, full.stopped_at);
+            moves.retain(|planned| planned.message.sequence < full.stopped_at);
+            skips.retain(|&(sequence, _)| sequence < full.stopped_at);
         }
+        // Consumers took these between the read and the move.
+        let taken = (moves.len() as u64).saturating_sub(messages + superseded);
+        count_skipped(&mut self.response.skipped, SkipReason::Leased, taken);
         for (_, reason) in skips {
             count_skipped(&mut self.response.skipped, reason, 1);
         }
-        Ok(full)
+        Ok(full.map(|full| full.error))
     }
 
     fn audit_progress(&self) {
@@ -198,13 +211,17 @@ impl Redrive<'_> {
         self.caller.audit.set_result(&format!("moved {moved} from {queue}{destinations}{promoted}"));
     }
 
-    /// Chooses a message's destination, or says why it stays.
-    async fn plan_move(&mut self, peeked: PeekedMessage) -> Result<Result<MessageMove, SkipReason>, Status> {
+    /// Chooses the destination of a message in `queue`, or says why it stays.
+    async fn plan_move(
+        &mut self,
+        peeked: PeekedMessage,
+        queue: &QueueName,
+    ) -> Result<Result<MessageMove, SkipReason>, Status> {
+        let source = source_of(&peeked, queue);
         let PeekedMessage { message, sub_queue, state, .. } = peeked;
         if state == MessageState::Leased {
             return Ok(Err(SkipReason::Leased));
         }
-        let source = dead_letter_source(&message.content);
         // A worker must not get an empty message in place of one that disk damage has destroyed.
         let reason = dead_letter_attribute(&message.content, "reason");
         if message.content.is_lost() || reason.as_deref() == Some(REASON_DISK_DAMAGE) {

@@ -6,7 +6,7 @@
 use bbq_broker::{
     BrokerError, CronSchedule, MissedPolicy, PageRequest, ScheduleSpec, Timetable, TimetableError,
 };
-use bbq_types::{DELAY_MAX, Duration, NameError, QueueName, ScheduleName};
+use bbq_types::{DELAY_MAX, Millis, NameError, QueueName, ScheduleName};
 use prost::Message as _;
 use tonic::Status;
 
@@ -20,7 +20,7 @@ const TEXT_BYTES_MAX: usize = 256;
 /// Keeps a schedule's row in the store below 32 KiB.
 const MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// Long enough for an election or a restart.
-const MISSED_AFTER_DEFAULT: Duration = Duration::seconds(10);
+const MISSED_AFTER_DEFAULT: Millis = Millis::seconds(10);
 /// The number of schedules fetched per broker request while listing.
 const LIST_BATCH_SIZE: usize = 256;
 /// The most schedules that the revocation of a token names.
@@ -201,7 +201,7 @@ impl Services {
             Ok(proto::MissedPolicy::Skip) => MissedPolicy::Skip,
             Err(unknown) => return Err(InvalidField::new("spec.missed", unknown.to_string()).into()),
         };
-        let range = Duration::seconds(1)..=DELAY_MAX;
+        let range = Millis::seconds(1)..=DELAY_MAX;
         let missed_after =
             validate::duration_in("spec.missed_after", missed_after, MISSED_AFTER_DEFAULT, range)?;
         let message = self.parse_template(caller, &message.unwrap_or_default())?;

@@ -25,8 +25,8 @@ use crate::service::{Services, audit, proto, validate};
 const SCAN_MESSAGES_MAX: usize = 50_000;
 const SCAN_BYTES_MAX: usize = 64 << 20;
 /// The most messages that one request to the broker changes, and their greatest size.
-pub(super) const STEP_MESSAGES_MAX: usize = 256;
-pub(super) const STEP_BYTES_MAX: usize = 1 << 20;
+const STEP_MESSAGES_MAX: usize = 256;
+const STEP_BYTES_MAX: usize = 1 << 20;
 const SEARCH_BYTES_MAX: usize = 256;
 
 /// A validated `MessageSelector`. The default matches every message.
@@ -77,21 +77,25 @@ impl Selector {
         })
     }
 
-    /// Checks every field but `sequences`, which decide what is read.
-    fn matches(&self, peeked: &PeekedMessage, place: Place, clock: &ClockView) -> bool {
+    /// Checks every field but `sequences`, which decide what is read. `queue` holds the message.
+    fn matches(&self, peeked: &PeekedMessage, queue: &QueueName, place: Place, clock: &ClockView) -> bool {
         let content = &peeked.message.content;
         let message = content.message();
         let has_failed = place == Place::DeadLetterQueue || failures::has_failed(peeked);
-        let is_dead = self.failed && place == Place::DeadLetterQueue;
-        let state = if is_dead { MessageState::Dead } else { peeked.state };
+        let state = if self.counts_as_dead(place) { MessageState::Dead } else { peeked.state };
         self.state.is_none_or(|selected| selected == state)
             // A message without an error would match the group of a blank one.
             && (self.group_id.is_empty() || has_failed || dead_letter_source(content).is_some())
             && (!self.failed || has_failed && peeked.state != MessageState::Leased)
-            && (self.source.is_none() || self.source == dead_letter_source(content))
+            && (self.source.is_none() || self.source == source_of(peeked, queue))
             && (self.kind.is_empty() || self.kind == content.id_and_kind().1)
             && self.attributes.iter().all(|(key, value)| attribute(&message, key).as_ref() == Some(value))
             && self.matches_text(peeked, place, clock)
+    }
+
+    /// Whether every message at `place` counts as dead, whatever its state in the queue that holds it.
+    fn counts_as_dead(&self, place: Place) -> bool {
+        place == Place::DeadLetterQueue && (self.failed || self.state == Some(MessageState::Dead))
     }
 
     /// Checks `group_id` and `search`, for which the whole message must be decoded.
@@ -103,11 +107,21 @@ impl Selector {
         if !self.group_id.is_empty() && self.group_id != failures::group_id(&failures::summarize(&error)) {
             return false;
         }
+        if self.search.is_empty() {
+            return true;
+        }
         let message = proto::Message::decode(peeked.message.content.message()).unwrap_or_default();
         let contains =
             |text: &[u8]| memchr::memmem::find(&text.to_ascii_lowercase(), self.search.as_bytes()).is_some();
         [error.as_bytes(), &message.body, message.fairness_key.as_bytes()].into_iter().any(contains)
     }
+}
+
+/// The queue that a dead letter in `queue` came from: `queue` itself, if it has not moved yet. `None` for other
+/// messages.
+pub(super) fn source_of(peeked: &PeekedMessage, queue: &QueueName) -> Option<QueueName> {
+    let is_pending = peeked.state == MessageState::Dead;
+    dead_letter_source(&peeked.message.content).or_else(|| is_pending.then(|| queue.clone()))
 }
 
 /// The content of a page token.
@@ -187,16 +201,20 @@ impl Services {
         page_token: &str,
     ) -> Result<Scan, Status> {
         let resumed = Cursor::parse(page_token)?;
-        let record = self.broker.show(queue.clone()).await?.record;
-        // A queue never holds its own dead letters.
+        let QueueView { record, depth, .. } = self.broker.show(queue.clone()).await?;
+        let is_source = selector.source.as_ref() == Some(&queue);
+        let is_listed = !selector.sequences.is_empty();
+        // Pending dead letters come first. Once the call has made room in a full dead-letter queue, they would
+        // move there, beyond the end of the scan.
         let first =
-            if selector.source.as_ref() == Some(&queue) { Place::DeadLetterQueue } else { Place::Queue };
+            if is_source && (is_listed || depth.dead == 0) { Place::DeadLetterQueue } else { Place::Queue };
         let (place, from) = resumed.and_then(|cursor| cursor.position).unwrap_or((first, Sequence(0)));
         let mut dead_letters = None;
-        if place == Place::DeadLetterQueue || selector.failed && selector.sequences.is_empty() {
+        let needs_dead_letters = is_source || place == Place::DeadLetterQueue;
+        if needs_dead_letters || selector.failed && !is_listed {
             dead_letters = match self.find_dead_letter_queue(caller, &record).await {
                 // The caller still gets the failures in the queue itself.
-                Err(denied) if denied.code() == Code::PermissionDenied && place == Place::Queue => None,
+                Err(denied) if denied.code() == Code::PermissionDenied && !needs_dead_letters => None,
                 found => found?.map(|view| view.record),
             };
         }
@@ -267,10 +285,10 @@ impl Scan {
             }
         };
         let Page { mut items, next } =
-            self.read(services, queue.clone(), PageRequest { from, count }, bytes).await?;
+            self.read(services, queue.clone(), place, PageRequest { from, count }, bytes).await?;
         self.cursor.position = match next {
             Some(next) if next < end => Some((place, next)),
-            // The queue's failures are done, and its dead letters follow.
+            // The queue itself is done, and its dead-letter queue follows.
             _ if place == Place::Queue && self.dead_letter_queue.is_some() => {
                 Some((Place::DeadLetterQueue, Sequence(0)))
             }
@@ -284,7 +302,9 @@ impl Scan {
             items.retain(|peeked| dead_letter_source(&peeked.message.content).as_ref() == Some(&self.queue));
         }
         let clock = services.broker.clock();
-        items.retain(|peeked| peeked.message.sequence < end && self.selector.matches(peeked, place, clock));
+        items.retain(|peeked| {
+            peeked.message.sequence < end && self.selector.matches(peeked, &queue, place, clock)
+        });
         for peeked in &items {
             self.unmatched.remove(&peeked.message.sequence);
         }
@@ -296,6 +316,7 @@ impl Scan {
         &self,
         services: &Services,
         queue: QueueName,
+        place: Place,
         request: PageRequest<Sequence>,
         bytes: usize,
     ) -> Result<Page<PeekedMessage, Sequence>, BrokerError> {
@@ -305,10 +326,12 @@ impl Scan {
             let after_batch = listed.next().copied();
             let page = services.broker.find(queue, batch, bytes).await?;
             Ok(Page { items: page.items, next: page.next.into_iter().chain(after_batch).min() })
-        } else if self.selector.failed && queue == self.queue {
+        } else if place == Place::Queue && self.selector.source.as_ref() == Some(&queue) {
+            services.broker.peek(queue, request, Some(MessageState::Dead), bytes).await
+        } else if place == Place::Queue && self.selector.failed {
             services.broker.peek_failed(queue, request, bytes).await
         } else {
-            let state = self.selector.state.filter(|_| !self.selector.failed);
+            let state = self.selector.state.filter(|_| !self.selector.counts_as_dead(place));
             services.broker.peek(queue, request, state, bytes).await
         }
     }
@@ -316,6 +339,11 @@ impl Scan {
     /// Continues at a match of the last step that the caller had no room for.
     pub(super) fn rewind(&mut self, place: Place, sequence: Sequence) {
         self.cursor.position = Some((place, sequence));
+    }
+
+    /// Whether the scan will not return to a match of the last step; see [`Self::rewind`].
+    pub(super) fn has_passed(&self, place: Place, sequence: Sequence) -> bool {
+        self.cursor.position.is_none_or(|(next_place, next)| next_place != place || sequence < next)
     }
 
     /// The listed sequences that this call has passed without a match.

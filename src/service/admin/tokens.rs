@@ -2,7 +2,7 @@
 
 use bbq_auth::identity::{Grant, QueuePattern};
 use bbq_auth::tokens::Token;
-use bbq_types::{CertificatePattern, Duration, Permission, QueueName};
+use bbq_types::{CertificatePattern, Millis, Permission, QueueName};
 use tonic::Status;
 
 use crate::service::caller::Caller;
@@ -12,7 +12,7 @@ use crate::service::validate::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX};
 use crate::service::{Services, proto, validate};
 
 /// The default of `RotateTokenRequest.overlap`: one hour.
-const OVERLAP_DEFAULT: Duration = Duration(3_600_000);
+const OVERLAP_DEFAULT: Millis = Millis(3_600_000);
 
 impl Services {
     pub(super) async fn add_token(

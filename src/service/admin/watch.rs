@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bbq_broker::{Activity, BrokerError, ClockView, QueueMetrics, Stats, StatsRow, Watch};
-use bbq_types::{Duration, QueueId, QueueName, Timestamp};
+use bbq_types::{Millis, QueueId, QueueName, Timestamp};
 use futures_util::Stream;
 use futures_util::stream::try_unfold;
 use tokio::time::Instant;
@@ -18,10 +18,10 @@ use crate::service::status::InvalidField;
 use crate::service::{Services, proto, validate, wire};
 
 /// The shortest report interval that a request may ask for.
-const INTERVAL_MIN: Duration = Duration(100);
+const INTERVAL_MIN: Millis = Millis(100);
 /// The longest report interval that a request may ask for.
-const INTERVAL_MAX: Duration = Duration::seconds(60 * 60);
-const INTERVAL_DEFAULT: Duration = Duration::seconds(1);
+const INTERVAL_MAX: Millis = Millis::seconds(60 * 60);
+const INTERVAL_DEFAULT: Millis = Millis::seconds(1);
 /// The maximum number of queues per report. A report of that many queues is about 100 KiB.
 const QUEUES_MAX: usize = 1000;
 
@@ -36,7 +36,7 @@ struct Watcher {
     services: Services,
     caller: Caller,
     scope: Scope,
-    interval: Duration,
+    interval: Millis,
     watch: Watch,
     /// Provides the cached publish time of a queue's oldest message when that message is on disk.
     queue_metrics: QueueMetrics,
@@ -123,7 +123,8 @@ impl Watcher {
         }
         let activities = rows.iter().map(|row| (row.id, row.activity)).collect();
         self.previous = Some(PreviousReport { at: stats.at, activities });
-        Ok(proto::WatchStatsResponse { at: Some(wire::timestamp(clock.wall(stats.at))), queues, truncated })
+        let sampled_at = Some(wire::timestamp(clock.wall(stats.at)));
+        Ok(proto::WatchStatsResponse { sampled_at, queues, truncated })
     }
 
     /// Returns the rows for a report, and whether the list was truncated.
@@ -150,10 +151,10 @@ impl Watcher {
 
 /// The time of the next report. It is aligned to a multiple of `interval`, so that watchers with the same
 /// interval share one snapshot.
-fn next_report_time(at: Timestamp, interval: Duration) -> Timestamp {
+fn next_report_time(at: Timestamp, interval: Millis) -> Timestamp {
     let aligned = Timestamp((at.0 / interval.0 + 1) * interval.0);
     // Skip a tick that is less than half an interval away.
-    if aligned.since(at) < Duration(interval.0 / 2) { aligned.after(interval) } else { aligned }
+    if aligned.since(at) < Millis(interval.0 / 2) { aligned.after(interval) } else { aligned }
 }
 
 fn queue_report(
@@ -186,7 +187,7 @@ fn queue_report(
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a rate is an estimate")]
-fn per_second(count: u64, elapsed: Duration) -> f64 {
+fn per_second(count: u64, elapsed: Millis) -> f64 {
     count as f64 * 1000.0 / elapsed.0.max(1) as f64
 }
 
@@ -218,7 +219,7 @@ mod tests {
 
     #[test]
     fn reports_are_aligned_to_the_interval() {
-        let next = |at| next_report_time(Timestamp(at), Duration(1000)).0;
+        let next = |at| next_report_time(Timestamp(at), Millis(1000)).0;
         assert_eq!([2000, 2100, 2500, 2501, 2999].map(next), [3000, 3000, 3000, 4000, 4000]);
     }
 

@@ -101,8 +101,8 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<proto::TransferLeaderRequest>,
     ) -> Result<Response<proto::TransferLeaderResponse>, Status> {
-        let (cluster, request) = self.authorize(request, |request| request.node.to_string())?;
-        cluster.transfer_leader(request.node).await?;
+        let (cluster, request) = self.authorize(request, |request| request.node_id.to_string())?;
+        cluster.transfer_leader(request.node_id).await?;
         Ok(Response::new(proto::TransferLeaderResponse {}))
     }
 
@@ -110,8 +110,8 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<proto::RemoveNodeRequest>,
     ) -> Result<Response<proto::RemoveNodeResponse>, Status> {
-        let (cluster, request) = self.authorize(request, |request| request.node.to_string())?;
-        cluster.remove(request.node).await?;
+        let (cluster, request) = self.authorize(request, |request| request.node_id.to_string())?;
+        cluster.remove(request.node_id).await?;
         Ok(Response::new(proto::RemoveNodeResponse {}))
     }
 

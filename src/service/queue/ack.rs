@@ -6,14 +6,16 @@ use std::sync::Arc;
 
 use bbq_broker::{FailedReceipt, Settlement};
 use bbq_types::{
-    Duration, LEASE_MAX, LEASE_MIN, PROGRESS_BYTES_MAX, RETRY_DELAY_MAX, Receipt, ReceiptFailure as Failure,
+    LEASE_MAX, LEASE_MIN, Millis, PROGRESS_BYTES_MAX, RETRY_DELAY_MAX, Receipt, ReceiptFailure as Failure,
     Retry,
 };
 use tonic::Status;
 
 use super::jobs;
 use crate::service::caller::{Caller, Permission};
-use crate::service::proto::{AckRequest, ExtendRequest, ExtendResponse, NackRequest, ReceiptFailure};
+use crate::service::proto::{
+    AckRequest, ExtendRequest, ExtendResponse, NackAction, NackRequest, ReceiptFailure,
+};
 use crate::service::status::InvalidField;
 use crate::service::{Services, proto, validate};
 
@@ -126,24 +128,21 @@ pub(super) fn receipt_failures(failed: &[FailedReceipt], receipts: &[String]) ->
 /// The length in bytes to which `NackRequest.reason` is cut.
 const NACK_REASON_BYTES_MAX: usize = 1 << 10;
 /// The delay of a snooze that names none.
-const SNOOZE_DEFAULT: Duration = Duration::seconds(1);
+const SNOOZE_DEFAULT: Millis = Millis::seconds(1);
 
 /// A refused nack would leave its message to expire, so details that are out of range are corrected. Only a
 /// request that contradicts itself is refused.
 pub(super) fn nack_settlement(request: &proto::NackRequest) -> Result<Settlement, InvalidField> {
-    let delay = request.delay.map(|delay| validate::clamped(delay, Duration(0), RETRY_DELAY_MAX));
-    let retry = match (request.dead_letter, request.unstarted, request.snooze) {
-        (false, false, false) => delay.map_or(Retry::Backoff, Retry::After),
-        (true, false, false) => Retry::Never,
-        (false, true, false) => Retry::Unstarted,
-        (false, false, true) => Retry::Snooze(delay.unwrap_or(SNOOZE_DEFAULT)),
-        (.., snooze) => {
-            let problem = "set at most one of dead_letter, unstarted and snooze";
-            return Err(InvalidField::new(if snooze { "snooze" } else { "unstarted" }, problem));
-        }
+    let delay = request.delay.map(|delay| validate::clamped(delay, Millis(0), RETRY_DELAY_MAX));
+    // `action()` returns `Unspecified` for an unknown number, as from a newer client.
+    let retry = match request.action() {
+        NackAction::Unspecified | NackAction::Retry => delay.map_or(Retry::Backoff, Retry::After),
+        NackAction::DeadLetter => Retry::Never,
+        NackAction::Snooze => Retry::Snooze(delay.unwrap_or(SNOOZE_DEFAULT)),
+        NackAction::Unstarted => Retry::Unstarted,
     };
-    if matches!(retry, Retry::Never | Retry::Unstarted) && delay.is_some_and(|delay| delay > Duration(0)) {
-        let problem = "dead_letter and unstarted take effect at once; set either one of them or a delay";
+    if matches!(retry, Retry::Never | Retry::Unstarted) && delay.is_some_and(|delay| delay > Millis(0)) {
+        let problem = "the actions DEAD_LETTER and UNSTARTED take effect at once; leave the delay unset";
         return Err(InvalidField::new("delay", problem));
     }
     let reason = &request.reason[..request.reason.floor_char_boundary(NACK_REASON_BYTES_MAX)];
@@ -156,21 +155,37 @@ mod tests {
 
     #[test]
     fn a_nack_is_corrected_rather_than_refused() {
-        let nack = |seconds, snooze, reason: &str| {
+        let nack = |seconds, action: NackAction, reason: &str| {
             let delay = Some(prost_types::Duration { seconds, nanos: 0 });
             let request =
-                proto::NackRequest { delay, snooze, reason: reason.to_owned(), ..Default::default() };
+                NackRequest { delay, action: action.into(), reason: reason.to_owned(), ..Default::default() };
             nack_settlement(&request).ok()
         };
         let expected = |retry, reason: &str| Some(Settlement::Nack { retry, reason: reason.into() });
-        assert_eq!(nack(86_400, false, ""), expected(Retry::After(Duration::seconds(86_400)), ""));
-        assert_eq!(nack(i64::MAX, true, ""), expected(Retry::Snooze(RETRY_DELAY_MAX), ""));
-        assert_eq!(nack(-5, false, &"€".repeat(400)), expected(Retry::After(Duration(0)), &"€".repeat(341)));
-        let contradiction = proto::NackRequest { snooze: true, dead_letter: true, ..Default::default() };
-        assert!(nack_settlement(&contradiction).is_err());
+        let day = Millis::seconds(86_400);
+        assert_eq!(nack(86_400, NackAction::Retry, ""), expected(Retry::After(day), ""));
+        assert_eq!(nack(i64::MAX, NackAction::Snooze, ""), expected(Retry::Snooze(RETRY_DELAY_MAX), ""));
+        assert_eq!(nack(-5, NackAction::Snooze, ""), expected(Retry::Snooze(Millis(0)), ""));
+        assert_eq!(
+            nack(-5, NackAction::Retry, &"€".repeat(400)),
+            expected(Retry::After(Millis(0)), &"€".repeat(341))
+        );
+    }
+
+    #[test]
+    fn an_unset_or_unknown_action_is_a_retry() {
+        for action in [0, 99, -1] {
+            let settlement = nack_settlement(&NackRequest { action, ..Default::default() }).ok();
+            assert_eq!(settlement, Some(Settlement::Nack { retry: Retry::Backoff, reason: "".into() }));
+        }
+    }
+
+    #[test]
+    fn an_immediate_action_with_a_delay_is_refused() {
         let delay = Some(prost_types::Duration { seconds: 5, nanos: 0 });
-        let dead_later = proto::NackRequest { delay, dead_letter: true, ..Default::default() };
-        assert_eq!(nack_settlement(&dead_later).unwrap_err().field, "delay");
-        assert_eq!(nack(-5, true, ""), expected(Retry::Snooze(Duration(0)), ""));
+        for action in [NackAction::DeadLetter, NackAction::Unstarted] {
+            let request = NackRequest { delay, action: action.into(), ..Default::default() };
+            assert_eq!(nack_settlement(&request).unwrap_err().field, "delay");
+        }
     }
 }

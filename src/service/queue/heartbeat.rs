@@ -1,7 +1,7 @@
 //! `Heartbeat`: a worker's acks, nacks, renewal and status in one call to the broker.
 
 use bbq_broker::{Heartbeat, ResponseNumber, Settlement};
-use bbq_types::{Duration, LEASE_MAX, LEASE_MIN};
+use bbq_types::{LEASE_MAX, LEASE_MIN, Millis};
 use tonic::Status;
 
 use super::ack::{nack_settlement, receipt_failures, receipt_text};
@@ -18,7 +18,7 @@ const RECEIPTS_MAX: usize = 20_000;
 /// The most nacks in a heartbeat. Each is a command in the log.
 const NACKS_MAX: usize = 1000;
 /// The longest time between two renewals, so that a worker notices a dead connection even with long leases.
-const RENEW_AFTER_MAX: Duration = Duration::seconds(20);
+const RENEW_AFTER_MAX: Millis = Millis::seconds(20);
 
 impl Services {
     pub(super) async fn apply_heartbeat(
@@ -30,7 +30,7 @@ impl Services {
         self.authorize(caller, &[Permission::Consume], &queue)?;
         let (heartbeat, receipts) = parse_heartbeat(caller, request)?;
         let result = self.broker.heartbeat(queue, heartbeat).await?;
-        let renew_after = result.lease_duration.map(|lease| Duration(lease.0 / 3).min(RENEW_AFTER_MAX));
+        let renew_after = result.lease_duration.map(|lease| Millis(lease.0 / 3).min(RENEW_AFTER_MAX));
         Ok(HeartbeatResponse {
             failures: receipt_failures(&result.failures, &receipts),
             lease_duration: result.lease_duration.map(wire::duration),

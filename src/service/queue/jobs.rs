@@ -11,7 +11,7 @@ use bbq_broker::{
     dead_letter_attribute,
 };
 use bbq_types::{
-    AckResult, Content, Duration, OutcomeKind, PROGRESS_BYTES_MAX, QueueName, RESULT_BYTES_MAX, Receipt,
+    AckResult, Content, Millis, OutcomeKind, PROGRESS_BYTES_MAX, QueueName, RESULT_BYTES_MAX, Receipt,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -25,7 +25,7 @@ use crate::service::validate::{self, ID_BYTES_MAX, PAGE_BYTES_MAX, PAGE_SIZE_DEF
 use crate::service::{Services, audit, digest, proto, wire};
 
 /// How long a call that could not wait should pause.
-const RETRY_AFTER: Duration = Duration::seconds(1);
+const RETRY_AFTER: Millis = Millis::seconds(1);
 /// How often `GetMessage` looks for a message that keeps moving, before it answers without it.
 const READ_TRIES_MAX: usize = 3;
 
@@ -120,8 +120,9 @@ impl Services {
         let is_visible = |queue: &QueueName| {
             queue.without_dead_letter_suffix() == Some(job.queue.as_str()) || caller.can_see(queue)
         };
+        // A finished message that is still stored is a dead letter.
         let dead_letter =
-            status.location.take().filter(|(queue, _)| *queue != job.queue && is_visible(queue));
+            status.location.take().filter(|(queue, _)| status.is_finished() && is_visible(queue));
         let (dead_letter_queue, dead_letter_sequence) =
             dead_letter.map(|(queue, sequence)| (queue.to_string(), sequence.0)).unwrap_or_default();
         proto::GetMessageResponse {
@@ -138,11 +139,11 @@ impl Services {
         &self,
         caller: &Caller,
         job: &JobRef,
-        wait: Duration,
+        wait: Millis,
         version: u64,
-    ) -> Result<(JobStatus, Option<Duration>), Status> {
+    ) -> Result<(JobStatus, Option<Millis>), Status> {
         let deadline = Instant::now() + wait.into();
-        let permits = (wait > Duration(0)).then(|| self.waiting_calls.admit(caller));
+        let permits = (wait > Millis(0)).then(|| self.waiting_calls.admit(caller));
         let wait_for = if version == 0 { WaitFor::Outcome } else { WaitFor::AnyChange };
         let mut wait_for = matches!(permits, Some(Some(_))).then_some(wait_for);
         loop {
@@ -284,7 +285,7 @@ fn status_to_proto(status: JobStatus, clock: &ClockView) -> proto::MessageStatus
         JobState::Finished { kind, at } => {
             let (state, drop_reason) = final_state(kind);
             status.finished_at = at.map(time);
-            status.drop_reason = drop_reason.to_owned();
+            status.drop_reason = drop_reason.into();
             state
         }
     };
@@ -292,18 +293,19 @@ fn status_to_proto(status: JobStatus, clock: &ClockView) -> proto::MessageStatus
     proto::MessageStatus { version: xxh3_64(&status.encode_to_vec()).max(1), ..status }
 }
 
-/// The state, and the `drop_reason`.
-fn final_state(kind: OutcomeKind) -> (proto::JobState, &'static str) {
+fn final_state(kind: OutcomeKind) -> (proto::JobState, proto::DropReason) {
     match kind {
-        OutcomeKind::Acked => (proto::JobState::Succeeded, ""),
-        OutcomeKind::DeadLettered | OutcomeKind::Discarded => (proto::JobState::Dead, ""),
-        OutcomeKind::Cancelled => (proto::JobState::Cancelled, ""),
-        OutcomeKind::Replaced => (proto::JobState::Replaced, ""),
-        OutcomeKind::Expired => (proto::JobState::Expired, ""),
-        OutcomeKind::Overflow => (proto::JobState::Dropped, "overflow"),
-        OutcomeKind::Deleted => (proto::JobState::Dropped, "deleted"),
-        OutcomeKind::Purged => (proto::JobState::Dropped, "purged"),
-        OutcomeKind::Moved => (proto::JobState::Dropped, "moved"),
+        OutcomeKind::Acked => (proto::JobState::Succeeded, proto::DropReason::Unspecified),
+        OutcomeKind::DeadLettered | OutcomeKind::Discarded => {
+            (proto::JobState::Dead, proto::DropReason::Unspecified)
+        }
+        OutcomeKind::Cancelled => (proto::JobState::Cancelled, proto::DropReason::Unspecified),
+        OutcomeKind::Replaced => (proto::JobState::Replaced, proto::DropReason::Unspecified),
+        OutcomeKind::Expired => (proto::JobState::Expired, proto::DropReason::Unspecified),
+        OutcomeKind::Overflow => (proto::JobState::Dropped, proto::DropReason::Overflow),
+        OutcomeKind::Deleted => (proto::JobState::Dropped, proto::DropReason::Deleted),
+        OutcomeKind::Purged => (proto::JobState::Dropped, proto::DropReason::Purged),
+        OutcomeKind::Moved => (proto::JobState::Dropped, proto::DropReason::Moved),
     }
 }
 

@@ -13,7 +13,7 @@ use bbq_broker::{
     ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, RESPONSE_BYTES_MAX,
     Subscription, SubscriptionEvent,
 };
-use bbq_types::{Consumer, DisconnectCause, Duration, SessionId, split_u128};
+use bbq_types::{Consumer, DisconnectCause, Millis, SessionId, split_u128};
 use futures_util::Stream;
 use tokio::time::{Sleep, sleep_until};
 use tonic::{Request, Response, Status};
@@ -134,7 +134,7 @@ impl Services {
             first_response,
             disconnect: caller.peer.disconnect.clone(),
             identity: Arc::clone(&caller.identity),
-            keep_alive_ms: self.limits.stream_heartbeat_ms,
+            keep_alive_ms: self.limits.stream_keep_alive_ms,
         })
     }
 
@@ -151,7 +151,7 @@ impl Services {
         let credit = Credit { messages, bytes: RESPONSE_BYTES_MAX - overhead };
         let options = consumer_options(caller, credit, request.lease_duration, request.consumer_name)?;
         let timeout = async move {
-            if wait > Duration(0) {
+            if wait > Millis(0) {
                 tokio::time::sleep(wait.into()).await;
             }
         };

@@ -74,7 +74,7 @@ async fn unauthenticated_calls_do_not_fail_health_checks() {
         let check = frames::call_with("/grpc.health.v1.Health/Check", &[]);
         let mut health = HealthClient::new(raw::channel(server).await);
         let mut held = Vec::new();
-        // More than the limit on such calls, on as many connections as strangers may keep.
+        // More than the limit on such calls, on as many connections as may stay unauthenticated.
         for _ in 0..36 {
             let raw = wire_h3::Raw::connect(server).await;
             for _ in 0..8 {

@@ -4,7 +4,7 @@ use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, QueueSettings};
 use bbq_harness::bulk::message;
 use bbq_harness::raw::{Raw, channel_at, endpoint};
-use bbq_harness::{Server, Setup, within};
+use bbq_harness::{Setup, within};
 
 use super::tenant;
 
@@ -22,7 +22,7 @@ async fn consumers_that_never_read_do_not_block_other_callers_on_a_follower() {
     /// The window of a connection is that of 64 streams.
     const STREAMS: usize = 80;
     // The leader has memory for all the messages, so it resets no call. The follower has small windows.
-    let leader = Server::start_with(&["--set", "memory=2GiB"]).await;
+    let leader = Setup::new().args(&["--set", "memory=2GiB"]).admitting().start().await;
     let follower = Setup::new().args(&["--set", "memory=256MiB"]).joining(&leader).start().await;
     let (raw_client, secret) = tenant(&leader, "unread").await;
     for _ in 0..STREAMS {

@@ -9,7 +9,7 @@ use bbq_harness::{Setup, within};
 use futures_util::future::join_all;
 use serde_json::json;
 
-use super::attack;
+use super::attack_on;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forged_jwts_cost_a_node_one_connection_to_the_leader() {
@@ -20,7 +20,7 @@ async fn forged_jwts_cost_a_node_one_connection_to_the_leader() {
         "--set=jwt.audience=bbq",
         &format!("--set=jwt.keys={}", keys.path().display()),
     ];
-    attack("forged JWTs", &args, async |leader| {
+    attack_on(Setup::new().args(&args).admitting(), "forged JWTs", async |leader| {
         let follower = Setup::new().args(&args).joining(leader).start().await;
         let channel = channel(&follower).await;
         let forger = JwtIssuer::new("1");

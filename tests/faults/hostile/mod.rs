@@ -21,7 +21,7 @@ mod operations;
 mod probe;
 mod publishers;
 mod shares;
-mod strangers;
+mod unauthenticated;
 
 use std::sync::LazyLock;
 

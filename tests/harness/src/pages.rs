@@ -26,8 +26,9 @@ pub struct Block {
 /// A server with its data in `bbq-data`, and a shell that runs in the parent directory, as the documentation
 /// assumes.
 pub struct DocShell {
-    pub directory: TempDir,
+    // Dropped first: a running server would create files while `directory` is being removed.
     pub server: Server,
+    pub directory: TempDir,
 }
 
 /// Reads a file by its path in the repository.
@@ -81,7 +82,7 @@ impl DocShell {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let setup = Setup::at(&directory.path().join("bbq-data"));
         let server = setup.args(&["--set", "web.listen=127.0.0.1:0"]).start().await;
-        Self { directory, server }
+        Self { server, directory }
     }
 
     fn shell(&self, script: &str, tools: &[&str]) -> Process {

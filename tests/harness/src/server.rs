@@ -45,8 +45,10 @@ pub struct Setup {
     environment: Vec<(String, String)>,
     wrapper: Vec<String>,
     binary: Option<PathBuf>,
-    /// The `cluster.secret_file`. All servers have the same secret, so that any of them can admit another.
-    secret: Arc<NamedTempFile>,
+    /// The `cluster.secret_file`. Its content is the same for all servers.
+    secret: Option<Arc<NamedTempFile>>,
+    /// Whether [`Self::start`] first creates the data, in a run without the secret.
+    needs_first_run: bool,
 }
 
 #[derive(Clone)]
@@ -82,8 +84,6 @@ impl Setup {
     pub fn below(parent: &Path) -> Self {
         let directory =
             tempfile::Builder::new().prefix("bbq-test-").tempdir_in(parent).expect("a temporary directory");
-        let secret = NamedTempFile::with_prefix("bbq-test-").expect("a temporary file");
-        std::fs::write(&secret, CLUSTER_SECRET.as_bytes()).expect("a small file");
         Self {
             directory: Directory::Temporary(Arc::new(directory)),
             listen: non_ephemeral_address().to_string(),
@@ -94,7 +94,8 @@ impl Setup {
             environment: vec![("BBQ_WEB__LISTEN".to_owned(), "off".to_owned())],
             wrapper: Vec::new(),
             binary: None,
-            secret: Arc::new(secret),
+            secret: None,
+            needs_first_run: false,
         }
     }
 
@@ -132,16 +133,33 @@ impl Setup {
         self.advertise.clone().unwrap_or_else(|| self.listen.clone())
     }
 
-    /// Sets `cluster.peers`. A list of two gets a third node, which never starts.
+    /// Sets `cluster.secret_file`.
+    #[must_use]
+    pub(crate) fn with_secret(self) -> Self {
+        let secret = NamedTempFile::with_prefix("bbq-test-").expect("a temporary file");
+        std::fs::write(&secret, CLUSTER_SECRET.as_bytes()).expect("a small file");
+        Self { secret: Some(Arc::new(secret)), ..self }
+    }
+
+    /// A new single server that others can join. It would refuse the secret on an empty directory, so
+    /// [`Self::start`] runs it once without.
+    #[must_use]
+    pub fn admitting(self) -> Self {
+        Self { needs_first_run: true, ..self.with_secret() }
+    }
+
+    /// Sets `cluster.peers` and the secret. A list of two gets a third node, which never starts.
     #[must_use]
     pub fn peers(self, addresses: &[String]) -> Self {
         let absent = if addresses.len() == 2 { ",127.0.0.1:1" } else { "" };
-        self.env("BBQ_CLUSTER__PEERS", &format!("[{}{absent}]", addresses.join(",")))
+        self.with_secret().env("BBQ_CLUSTER__PEERS", &format!("[{}{absent}]", addresses.join(",")))
     }
 
-    /// Joins `leader`, which runs alone, as a learner. The server's own address must be set already.
+    /// Joins `leader`, which runs alone and is [`Self::admitting`], as a learner. The server's own address must be
+    /// set already.
     #[must_use]
     pub fn joining(self, leader: &Server) -> Self {
+        assert!(leader.setup.secret.is_some(), "start the leader with `Setup::admitting`");
         let addresses = [leader.advertised(), self.advertised()];
         self.peers(&addresses)
     }
@@ -203,7 +221,7 @@ impl Setup {
             .arg("--data-dir")
             .arg(self.data())
             .args(&self.args)
-            .env("BBQ_CLUSTER__SECRET_FILE", self.secret.path())
+            .envs(self.secret.iter().map(|secret| ("BBQ_CLUSTER__SECRET_FILE", secret.path())))
             .envs(self.environment.iter().map(|(name, value)| (name, value)));
         // Avoid picking up a `bbq.toml` from the developer's working directory.
         command.current_dir(self.data().parent().expect("a data directory is in a directory"));
@@ -223,7 +241,13 @@ impl Setup {
     }
 
     /// Starts the server and waits until it is ready.
-    pub async fn start(self) -> Server {
+    pub async fn start(mut self) -> Server {
+        if std::mem::take(&mut self.needs_first_run) {
+            let mut first = Self { secret: None, ..self.clone() }.spawn();
+            until_ready(&first).await;
+            first.signal(Signal::TERM);
+            assert!(first.wait().await.success(), "the first run failed");
+        }
         let process = self.spawn();
         self.wait_until_ready(process).await
     }

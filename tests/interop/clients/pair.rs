@@ -14,7 +14,7 @@ pub struct Pair {
 
 impl Pair {
     pub async fn start() -> Self {
-        let leader = Server::start().await;
+        let leader = Setup::new().admitting().start().await;
         let follower = Setup::new().joining(&leader).start().await;
         let profile = Profile { discovery: true, ..profile_at(follower.address, &leader.profile()) };
         let pair = Self { leader, follower };

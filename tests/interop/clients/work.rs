@@ -17,7 +17,7 @@ use bbq_harness::{Server, TIMEOUT, eventually, within};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-use super::proxy::{IDLE_TIMEOUT, Kind, Proxy, STREAM_HEARTBEATS};
+use super::proxy::{IDLE_TIMEOUT, Kind, Proxy, STREAM_KEEP_ALIVE};
 use super::{Language, profile_at};
 
 /// Every job with a multiple of this number fails its first attempt.
@@ -136,7 +136,7 @@ async fn bodies(client: &Client, queue: &str) -> Vec<String> {
 
 /// Runs the scenario over the client's first transport, or through a proxy.
 pub async fn run(language: &Language, jobs: usize, proxy: Option<Kind>) {
-    let mut server = Server::start_with(&["--set", STREAM_HEARTBEATS]).await;
+    let mut server = Server::start_with(&["--set", STREAM_KEEP_ALIVE]).await;
     let client = server.client().await;
     set_up(&client, jobs).await;
     let proxy = match proxy {

@@ -67,6 +67,17 @@ impl Image {
         self.inodes.insert(inode, Inode::durable(bytes));
     }
 
+    /// The index up to which the durable mark claims the journal; `None` without a valid slot. This follows
+    /// `docs/internals/format.md`, so that it does not share a bug with the store.
+    pub fn marked_index(&self) -> Option<u64> {
+        let inode = self.names.get(&PathBuf::from(JOURNAL).join("mark"))?;
+        self.inodes[inode].bytes().chunks(4096).find_map(|slot| {
+            let (fields, rest) = slot.split_at_checked(64)?;
+            let is_valid = rest.starts_with(&crc32fast::hash(fields).to_be_bytes());
+            is_valid.then(|| u64::from_be_bytes(fields[16..24].try_into().unwrap()))
+        })
+    }
+
     /// Whether the disk has no file.
     pub fn is_empty(&self) -> bool {
         self.names.is_empty()

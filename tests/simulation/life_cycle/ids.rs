@@ -5,7 +5,7 @@
 //! - An owner is known until its retention ends, and beyond that while its dead letter exists. Only the dead letter
 //!   of an owner is redriven.
 //! - Two messages of one id never hold leases at once, which [`Model::deliver`] checks.
-//! - A REPLACE is always stored, and removes only older messages. From then on the `books` account for it, so it is
+//! - A REPLACE is always stored, and removes only older messages. From then on the `ledger` accounts for it, so it is
 //!   delivered unless it is replaced in turn, cancelled, expired, dropped, deleted or purged.
 //!
 //! Times are in milliseconds since the start of the run.
@@ -14,7 +14,7 @@ use bbq_broker::{
     BrokerError, Cancellation, Changed, Handle, JobRef, JobState, JobStatus, LogKey, PageRequest, WaitFor,
 };
 use bbq_types::{
-    AckResult, Duration, Envelope, IdClaim, IdHash, Ordering, OutcomeKind, QueueName, QueueSettings, Receipt,
+    AckResult, Envelope, IdClaim, IdHash, Millis, Ordering, OutcomeKind, QueueName, QueueSettings, Receipt,
     Sequence, Timestamp,
 };
 use tokio::sync::oneshot::error::TryRecvError;
@@ -105,7 +105,7 @@ impl Model {
     }
 
     /// Whether a `period` that began at `since` has not ended, under the current settings or any earlier ones.
-    fn is_within(&self, period: fn(&QueueSettings) -> Duration, since: u64, now: u64) -> bool {
+    fn is_within(&self, period: fn(&QueueSettings) -> Millis, since: u64, now: u64) -> bool {
         now < since + period(&self.settings).0
             && self.past_settings.iter().all(|(until, settings)| *until < since + period(settings).0)
     }

@@ -3,15 +3,15 @@
 //! A seed draws all settings of two queues (`plan`), and `workers` that crash, freeze, reconnect, leave,
 //! snooze, fail and hang. A `run` drives them against the real broker, engine and store, which it also
 //! restarts. After every call and timer, the `model` checks the rules of leases and attempts, and that no
-//! ready message waits beside an idle consumer; the `books` account for every message. `order` has the
+//! ready message waits beside an idle consumer; the `ledger` accounts for every message. `order` has the
 //! rules for the order of deliveries, `flow_control` those of rate limits and circuit breakers, `schedules`
 //! those of cron schedules, and `ids` those of message ids and outcomes.
 //!
 //! A failing seed prints its settings and its last events; with `ROUNDS=1`, all events.
 
-mod books;
 mod flow_control;
 mod ids;
+mod ledger;
 mod model;
 mod order;
 mod plan;

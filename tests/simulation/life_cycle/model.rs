@@ -13,9 +13,9 @@ use bbq_types::{
     Receipt, ReceiptFailure, Retry, RetryBackoff,
 };
 
-use super::books::Amount;
 use super::flow_control::{Attempt, Circuit, RateHistory};
 use super::ids::{Ending, Named, Watch};
+use super::ledger::Amount;
 use super::plan::Job;
 use super::{Log, START_MS};
 

@@ -8,7 +8,7 @@ use bbq_engine::TRACKED_BYTES;
 use bbq_harness::workload::queues::name;
 use bbq_store::StoreOptions;
 use bbq_types::{
-    CircuitBreaker, Content, DeliveryMode, Durability, Duration, Envelope, FairnessKey, IdClaim, MessageId,
+    CircuitBreaker, Content, DeliveryMode, Durability, Envelope, FairnessKey, IdClaim, MessageId, Millis,
     Ordering, Overflow, PublisherId, QueueName, QueueSettings, RateLimit, RetryBackoff, SettingsField,
 };
 use rand::RngExt as _;
@@ -204,7 +204,7 @@ impl Plan {
         let max_in_flight_per_key = NonZeroU32::new(pick(rng, &[0, 0, 2]));
         plan.queues[0].settings =
             QueueSettings { max_attempts: 3, max_in_flight_per_key, ..Default::default() };
-        let delay = Duration(pick(rng, &[0, 100]));
+        let delay = Millis(pick(rng, &[0, 100]));
         let flood = Envelope { fairness_key: Some(FairnessKey::from(4_u128)), delay, ..Envelope::default() };
         Self { flood: Some(flood), publish_gap: 500, storm: 10_000, ..plan }
     }
@@ -254,7 +254,7 @@ impl Plan {
     pub fn with_busy_key() -> Self {
         let mut plan = Self::with_killers(0, 10_000);
         plan.queues[0].settings.max_in_flight_per_key = NonZeroU32::new(1);
-        plan.queues[0].settings.lease_duration = Some(Duration(1000));
+        plan.queues[0].settings.lease_duration = Some(Millis(1000));
         plan.workers.truncate(2);
         let flood = Envelope { fairness_key: Some(FairnessKey::from(4_u128)), ..Envelope::default() };
         Self { flood: Some(flood), publish_gap: 4000, fault_gap: Some(1500), ..plan }
@@ -272,7 +272,7 @@ impl Plan {
     /// Most jobs are rejected, and their dead letters outlive their outcomes. Faults and redrives are frequent.
     pub fn with_old_dead_letters() -> Self {
         let mut plan = Self::with_killers(0, 30_000);
-        plan.queues[0].settings.outcome_retention = Duration(1000);
+        plan.queues[0].settings.outcome_retention = Millis(1000);
         plan.store.checkpoint_interval_ms = 1000;
         Self { mix: vec![(Kind::Hopeless, 70)], publish_gap: 1500, fault_gap: Some(1500), ids: 8, ..plan }
     }
@@ -280,7 +280,7 @@ impl Plan {
     /// A schedule skips unfinished runs, and the backoff is five times its period.
     pub fn with_skipping_schedule() -> Self {
         let mut plan = Self::with_killers(0, 30_000);
-        let backoff = Duration(5000);
+        let backoff = Millis(5000);
         plan.queues[0].settings.retry_backoff =
             Some(RetryBackoff { initial: backoff, multiplier_thousandths: 1000, max: backoff });
         let schedule = SchedulePlan {
@@ -313,8 +313,8 @@ pub fn first_id(claim: IdClaim) -> MessageId {
 }
 
 /// A time for which ids are kept. Most end during a run.
-pub fn draw_retention(rng: &mut SmallRng) -> Duration {
-    Duration(pick(rng, &[1000, 4000, 15_000, QueueSettings::default().outcome_retention.0]))
+pub fn draw_retention(rng: &mut SmallRng) -> Millis {
+    Millis(pick(rng, &[1000, 4000, 15_000, QueueSettings::default().outcome_retention.0]))
 }
 
 /// One of three keys, or none.
@@ -381,26 +381,26 @@ pub fn draw_setting(rng: &mut SmallRng, queue: &str, field: SettingsField, setti
             settings.durability = pick(rng, &[Durability::Synced, Durability::Buffered]);
         }
         SettingsField::LeaseDuration => {
-            settings.lease_duration = pick(rng, &[Some(1000), Some(2000), Some(5000), None]).map(Duration);
+            settings.lease_duration = pick(rng, &[Some(1000), Some(2000), Some(5000), None]).map(Millis);
         }
         SettingsField::MaxAttempts if retries => {
             settings.max_attempts = pick(rng, &[0, 1, 2, 3, 3, settings.max_attempts]);
         }
         SettingsField::RetryBackoff if retries => {
-            let initial = Duration(rng.random_range(1..1500));
-            let max = Duration(initial.0 * pick(rng, &[1, 2, 8]));
+            let initial = Millis(rng.random_range(1..1500));
+            let max = Millis(initial.0 * pick(rng, &[1, 2, 8]));
             let drawn = RetryBackoff { initial, multiplier_thousandths: pick(rng, &[1000, 1500, 3000]), max };
             settings.retry_backoff = pick(rng, &[None, Some(drawn), settings.retry_backoff]);
         }
         SettingsField::ProcessingTimeout if retries => {
-            settings.processing_timeout = Duration(sometimes(rng, 3, 1000, 8000));
+            settings.processing_timeout = Millis(sometimes(rng, 3, 1000, 8000));
         }
         SettingsField::MaxAttempts | SettingsField::RetryBackoff | SettingsField::ProcessingTimeout => {}
         SettingsField::DeadLetterQueue => {
             settings.dead_letter_queue = rng.random_ratio(1, 3).then(|| name(&format!("{queue}-failed")));
         }
         SettingsField::TimeToLive => {
-            settings.time_to_live = Duration(sometimes(rng, 4, DELAY_MAX_MS + 1, 20_000));
+            settings.time_to_live = Millis(sometimes(rng, 4, DELAY_MAX_MS + 1, 20_000));
         }
         SettingsField::MaxMessages => settings.max_messages = sometimes(rng, 3, 1, 12),
         SettingsField::MaxBytes => settings.max_bytes = sometimes(rng, 4, 400, 2000),
@@ -410,19 +410,19 @@ pub fn draw_setting(rng: &mut SmallRng, queue: &str, field: SettingsField, setti
             }
         }
         SettingsField::DeduplicationWindow => {
-            settings.deduplication_window = Duration(sometimes(rng, 3, 1000, 60_000));
+            settings.deduplication_window = Millis(sometimes(rng, 3, 1000, 60_000));
         }
         SettingsField::SingleActiveConsumer => settings.single_active_consumer = rng.random_ratio(1, 4),
         SettingsField::Paused => settings.paused = rng.random_ratio(1, 8),
         SettingsField::Description => settings.description = pick(rng, &["", "simulated"]).to_owned(),
-        SettingsField::Delay => settings.delay = Duration(sometimes(rng, 4, 1, DELAY_MAX_MS)),
+        SettingsField::Delay => settings.delay = Millis(sometimes(rng, 4, 1, DELAY_MAX_MS)),
         SettingsField::DiscardDeadLetters => {
             settings.discard_dead_letters = settings.dead_letter_queue.is_none() && rng.random_ratio(1, 4);
         }
         SettingsField::RateLimit => {
             settings.rate_limit = rng.random_ratio(1, 3).then(|| RateLimit {
                 messages: pick(rng, &[2, 3, 7, 30]),
-                period: Duration(pick(rng, &[1000, 3000])),
+                period: Millis(pick(rng, &[1000, 3000])),
                 burst: pick(rng, &[1, 1, 2, 5]),
             });
         }
@@ -432,8 +432,8 @@ pub fn draw_setting(rng: &mut SmallRng, queue: &str, field: SettingsField, setti
         SettingsField::CircuitBreaker if retries && settings.ordering != Ordering::Fifo => {
             settings.circuit_breaker = rng.random_bool(0.5).then(|| CircuitBreaker {
                 failures: rng.random_range(1..=4),
-                max_probe_interval: Duration(pick(rng, &[20, 1000])),
-                max_open: Duration(pick(rng, &[2000, 8000, 20_000])),
+                max_probe_interval: Millis(pick(rng, &[20, 1000])),
+                max_open: Millis(pick(rng, &[2000, 8000, 20_000])),
             });
         }
         SettingsField::MaxInFlightPerKey | SettingsField::CircuitBreaker => {}

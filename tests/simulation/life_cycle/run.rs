@@ -18,7 +18,7 @@ use bbq_broker::{
 use bbq_engine::Footprint;
 use bbq_harness::state_hashes::StateHashes;
 use bbq_types::{
-    AckResult, Attributes, Consumer, Content, Duration, Envelope, IdClaim, IdHash, MessageId, Ordering,
+    AckResult, Attributes, Consumer, Content, Envelope, IdClaim, IdHash, MessageId, Millis, Ordering,
     OrderingKey, PackedAttributes, Priority, PublisherId, QueueSettings, Receipt, RoutingKey, SessionId,
     SettingsField, TopicName,
 };
@@ -28,7 +28,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use tempfile::NamedTempFile;
 use tokio::time::Instant;
 
-use super::books::{Amount, Books};
+use super::ledger::{Amount, Ledger};
 use super::model::{Answer, Entry, Holder, Memory, Share};
 use super::order::Order;
 use super::plan::{
@@ -67,11 +67,11 @@ struct Run<'a> {
     log: &'a mut Log,
     rng: SmallRng,
     started: Instant,
-    books: Vec<Books>,
+    ledgers: Vec<Ledger>,
     /// For each queue, the check of the order of its deliveries.
     orders: Vec<Order>,
-    /// The books of [`Plan::sink`], while that queue exists.
-    sink: Option<Books>,
+    /// The ledger of [`Plan::sink`], while that queue exists.
+    sink: Option<Ledger>,
     schedules: Vec<Schedule>,
     workers: Vec<Worker>,
     /// For each queue, the time until which all its jobs fail.
@@ -133,7 +133,7 @@ pub fn run(plan: &Plan, seed: u64, log: &mut Log) {
             log,
             rng: SmallRng::seed_from_u64(seed),
             started: Instant::now(),
-            books: plan.queues.iter().map(|queue| Books::new(queue, &plan.broker)).collect(),
+            ledgers: plan.queues.iter().map(|queue| Ledger::new(queue, &plan.broker)).collect(),
             workers: plan
                 .workers
                 .iter()
@@ -181,7 +181,7 @@ fn kind_in_calm(kind: Kind, settings: &QueueSettings) -> Kind {
     match kind {
         Kind::Poison if dies_soon || settings.ordering == Ordering::Unordered => kind,
         Kind::Killer if dies_soon => kind,
-        Kind::Hanger if dies_soon && settings.processing_timeout > Duration(0) => kind,
+        Kind::Hanger if dies_soon && settings.processing_timeout > Millis(0) => kind,
         _ => Kind::Healthy,
     }
 }
@@ -266,7 +266,7 @@ impl Run<'_> {
     async fn create_sink(&mut self, handle: &Handle) {
         let Some(plan) = &self.plan.sink else { return };
         handle.create(plan.name.clone(), plan.settings.clone()).await.unwrap();
-        self.sink = Some(Books::new(plan, &self.plan.broker));
+        self.sink = Some(Ledger::new(plan, &self.plan.broker));
     }
 
     /// Lets the downtime pass. Some workers return only after the server has stopped waiting for them.
@@ -285,7 +285,7 @@ impl Run<'_> {
                 worker.frozen_until = Some(worker.connect_at);
             }
         }
-        self.books.iter_mut().for_each(|books| books.restart(grace, self.log));
+        self.ledgers.iter_mut().for_each(|ledger| ledger.restart(grace, self.log));
         self.schedules.iter_mut().for_each(|schedule| schedule.restart(self.log));
     }
 
@@ -304,8 +304,8 @@ impl Run<'_> {
             let now = self.read_clock();
             self.observe(handle, scheduler).await;
             if self.is_finished() {
-                for books in self.books.iter().filter(|_| self.plan.ids > 0) {
-                    books.queue.list_outcomes(handle, 100, self.log).await;
+                for ledger in self.ledgers.iter().filter(|_| self.plan.ids > 0) {
+                    ledger.queue.list_outcomes(handle, 100, self.log).await;
                 }
                 return Stop::Finished;
             }
@@ -334,7 +334,7 @@ impl Run<'_> {
                 }
                 self.inject_fault(handle).await;
             } else {
-                let deadlines = self.books.iter().filter_map(|books| books.queue.next_deadline(now));
+                let deadlines = self.ledgers.iter().filter_map(|ledger| ledger.queue.next_deadline(now));
                 let deadlines = deadlines.chain(self.schedules.iter().filter_map(|it| it.next_deadline(now)));
                 let own = [self.publish_at, self.fault_at, self.ask_at, self.replace_at, now + BAD_JOB_MS];
                 let next = deadlines.chain(own).chain(first.map(|(_, (at, _))| at)).min().unwrap();
@@ -389,7 +389,7 @@ impl Run<'_> {
                     deliveries.extend(new.into_iter().map(|it| (index, holder, it)));
                 }
                 SubscriptionEvent::Cancelled(receipt) => {
-                    let model = &self.books[self.plan.workers[index].queue].queue;
+                    let model = &self.ledgers[self.plan.workers[index].queue].queue;
                     assert!(model.is_cancelled(receipt), "worker {index} was told to stop {receipt:?}");
                     self.log.count("cancellations told");
                     self.to_be_told.take_if(|worker| *worker == index);
@@ -412,17 +412,17 @@ impl Run<'_> {
             let queue = self.plan.queues.iter().position(|queue| queue.name == schedule.plan.queue);
             let own = deliveries.iter().filter(|(index, ..)| Some(self.plan.workers[*index].queue) == queue);
             let delivered: Vec<_> = own.map(|(.., delivery)| &delivery.message).collect();
-            let books = queue.map_or(self.sink.as_mut(), |queue| Some(&mut self.books[queue]));
-            schedule.audit(handle, books, &delivered, self.log).await;
+            let ledger = queue.map_or(self.sink.as_mut(), |queue| Some(&mut self.ledgers[queue]));
+            schedule.audit(handle, ledger, &delivered, self.log).await;
         }
         let before = self.footprint();
-        for (queue, books) in self.books.iter_mut().enumerate() {
-            books.record_memory(before, &self.plan.broker, now);
-            books.queue.advance(self.log);
+        for (queue, ledger) in self.ledgers.iter_mut().enumerate() {
+            ledger.record_memory(before, &self.plan.broker, now);
+            ledger.queue.advance(self.log);
             let own = deliveries.iter().filter(|(index, ..)| self.plan.workers[*index].queue == queue);
             let sequences: BTreeSet<_> = own.clone().map(|(.., it)| it.message.sequence.0).collect();
-            let leased = books.audit(handle, &sequences, self.log).await;
-            let model = &mut books.queue;
+            let leased = ledger.audit(handle, &sequences, self.log).await;
+            let model = &mut ledger.queue;
             let mut delivered = Vec::new();
             for (index, holder, delivery) in own {
                 let entry = model.deliver(holder, delivery, self.log);
@@ -435,7 +435,7 @@ impl Run<'_> {
                 }
                 delivered.push((delivery.message.sequence.0, entry));
             }
-            assert_eq!(books.circuit, model.circuit_state(now), "the circuit of {}", model.name);
+            assert_eq!(ledger.circuit, model.circuit_state(now), "the circuit of {}", model.name);
             model.check_watches(self.log);
             self.orders[queue].check(model, &delivered, self.log);
             let expected = model.entries.iter().filter(|(_, entry)| entry.lease.is_some());
@@ -444,26 +444,27 @@ impl Run<'_> {
         }
         // Timers can have changed the footprint at any time since the last audit, also that of another queue.
         let after = self.footprint();
-        for books in &mut self.books {
-            books.record_memory(after, &self.plan.broker, now);
-            books.check_expiry(now);
+        for ledger in &mut self.ledgers {
+            ledger.record_memory(after, &self.plan.broker, now);
+            ledger.check_expiry(now);
         }
-        for (queue, books) in self.books.iter().enumerate() {
+        for (queue, ledger) in self.ledgers.iter().enumerate() {
             let workers = self.workers.iter().filter(|worker| worker.options.queue == queue);
             let consumers: Vec<_> = workers.filter_map(|it| Some(it.connection.as_ref()?.holder)).collect();
             let share = |bytes: fn(Footprint) -> u64| Share {
                 limit: self.plan.broker.tracked_bytes_max,
                 of_all_queues: bytes(self.footprint()),
-                of_queue: bytes(books.footprint),
+                of_queue: bytes(ledger.footprint),
             };
             let memory = Memory { leases: share(|it| it.leased), look_ahead: share(|it| it.look_ahead) };
-            books.queue.check_consumers(&consumers, memory, self.log);
+            ledger.queue.check_consumers(&consumers, memory, self.log);
         }
     }
 
     /// The limited kinds of memory that the queues with workers had at their last audits.
     fn footprint(&self) -> Footprint {
-        let sum = |bytes: fn(Footprint) -> u64| self.books.iter().map(|books| bytes(books.footprint)).sum();
+        let sum =
+            |bytes: fn(Footprint) -> u64| self.ledgers.iter().map(|ledger| bytes(ledger.footprint)).sum();
         Footprint {
             leased: sum(|it| it.leased),
             look_ahead: sum(|it| it.look_ahead),
@@ -477,7 +478,7 @@ impl Run<'_> {
     /// The jobs that must still end, each with how it behaves in the calm. Poison that would take long to die
     /// is left in an unordered queue, where it must not hold up the others.
     fn unfinished(&self) -> impl Iterator<Item = (Kind, &Entry)> {
-        self.books.iter().flat_map(|Books { queue, .. }| {
+        self.ledgers.iter().flat_map(|Ledger { queue, .. }| {
             let jobs = queue.entries.values().filter(|entry| !entry.is_dead);
             let jobs = jobs.map(|entry| (kind_in_calm(entry.job.kind, &queue.settings), entry));
             jobs.filter(|(kind, _)| *kind != Kind::Poison || (1..=3).contains(&queue.settings.max_attempts))
@@ -491,9 +492,9 @@ impl Run<'_> {
             .unfinished()
             .map(|(kind, _)| if kind == Kind::Healthy { HEALTHY_JOB_MS } else { BAD_JOB_MS });
         let throttles = self
-            .books
+            .ledgers
             .iter()
-            .map(|Books { queue, .. }| queue.entries.len() as u64 * throttle_ms(&queue.settings));
+            .map(|Ledger { queue, .. }| queue.entries.len() as u64 * throttle_ms(&queue.settings));
         let allowance = BAD_JOB_MS + times.chain(throttles).sum::<u64>();
         self.calm = Some(Calm { all_ready: now, allowance });
         (self.publish_at, self.fault_at) = (u64::MAX, u64::MAX);
@@ -503,7 +504,7 @@ impl Run<'_> {
         for schedule in self.schedules.iter_mut().filter(|schedule| !schedule.is_paused()) {
             schedule.toggle(handle, self.log).await;
         }
-        for queue in 0..self.books.len() {
+        for queue in 0..self.ledgers.len() {
             self.set_paused(handle, queue, false).await;
         }
     }
@@ -526,7 +527,7 @@ impl Run<'_> {
         let is_calm = self.calm.is_some();
         let has_long_jobs = !is_calm && self.plan.fault_gap.is_some();
         for worker in &mut self.workers {
-            let settings = &self.books[worker.options.queue].queue.settings;
+            let settings = &self.ledgers[worker.options.queue].queue.settings;
             let rng = &mut self.rng;
             let has_outage = now < self.outages[worker.options.queue];
             worker.start_tasks(|kind| {
@@ -543,10 +544,10 @@ impl Run<'_> {
         match action {
             Action::Connect => self.connect(handle, index).await,
             Action::Extend => {
-                let duration = worker.lease_duration(&self.books[worker.options.queue].queue.settings);
+                let duration = worker.lease_duration(&self.ledgers[worker.options.queue].queue.settings);
                 worker.extend_at = now + duration / 3;
                 let receipts = worker.receipts();
-                let extension = Settlement::Extend(worker.options.lease.map(Duration));
+                let extension = Settlement::Extend(worker.options.lease.map(Millis));
                 self.settle(handle, index, &receipts, extension).await;
             }
             Action::Finish(task, outcome) => {
@@ -567,7 +568,8 @@ impl Run<'_> {
         let settlement = match outcome {
             Outcome::Ack => {
                 let may_publish = self.calm.is_none() && self.plan.fault_gap.is_some();
-                let id = self.books[queue].queue.entries.get(&receipt.sequence.0).and_then(|entry| entry.id);
+                let id =
+                    self.ledgers[queue].queue.entries.get(&receipt.sequence.0).and_then(|entry| entry.id);
                 let ack = Ack { queue, receipt, result: self.draw_result() };
                 let is_done = match id {
                     Some(id) if may_publish && self.rng.random_ratio(1, 4) => {
@@ -585,7 +587,7 @@ impl Run<'_> {
             Outcome::Nack(retry) => Settlement::Nack { retry, reason: "".into() },
             Outcome::Crash => {
                 let stream = self.workers[index].connection.as_ref().map(|connection| &connection.holder);
-                self.books[queue].queue.record_kill(receipt, stream);
+                self.ledgers[queue].queue.record_kill(receipt, stream);
                 return self.crash(index, Disconnect::Closed);
             }
         };
@@ -593,14 +595,14 @@ impl Run<'_> {
     }
 
     async fn settle(&mut self, handle: &Handle, index: usize, receipts: &[Receipt], settlement: Settlement) {
-        let books = &mut self.books[self.plan.workers[index].queue];
+        let ledger = &mut self.ledgers[self.plan.workers[index].queue];
         let call = handle.settle(
-            books.queue.name.clone(),
+            ledger.queue.name.clone(),
             receipts.iter().copied().map(Ok).collect(),
             settlement.clone(),
         );
         let failures = call.await.unwrap();
-        let model = &mut books.queue;
+        let model = &mut ledger.queue;
         for (receipt, answer) in answers(receipts, &failures) {
             let name = &model.name;
             let sequence = receipt.sequence;
@@ -619,13 +621,13 @@ impl Run<'_> {
     fn consumer(&mut self, index: usize) -> (Holder, ConsumerOptions) {
         let id = self.new_id();
         let worker = &self.workers[index];
-        let holder = worker.holder(id, &self.books[worker.options.queue].queue.settings, self.log.now);
+        let holder = worker.holder(id, &self.ledgers[worker.options.queue].queue.settings, self.log.now);
         let session = holder.session.map(|session| SessionId([0, session]));
         let options = ConsumerOptions {
             status: None,
             credit: Credit { messages: worker.options.credit, bytes: 1 << 20 },
             prefetch_max: 0,
-            lease_duration: worker.options.lease.map(Duration),
+            lease_duration: worker.options.lease.map(Millis),
             consumer: Arc::new(Consumer { session, ..Consumer::default() }),
             concurrency: worker.declared_concurrency(),
             receipts: Vec::new(),
@@ -637,7 +639,7 @@ impl Run<'_> {
     async fn connect(&mut self, handle: &Handle, index: usize) {
         let (holder, options) = self.consumer(index);
         let worker = &mut self.workers[index];
-        let model = &mut self.books[worker.options.queue].queue;
+        let model = &mut self.ledgers[worker.options.queue].queue;
         let name = model.name.clone();
         self.log.note("connections", format_args!("{name}, worker {index}: {holder:?}"));
         let source = if holder.is_stream {
@@ -673,7 +675,7 @@ impl Run<'_> {
             Disconnect::Server => ("streams drained", self.plan.broker.session_grace_ms),
         };
         self.log.note(what, format_args!("worker {index}, stream {}", holder.id));
-        self.books[worker.options.queue].queue.disconnect(&holder, how, wait, self.log);
+        self.ledgers[worker.options.queue].queue.disconnect(&holder, how, wait, self.log);
     }
 
     /// Replaces a worker's process by a new one, with a new session.
@@ -688,7 +690,7 @@ impl Run<'_> {
     async fn leave(&mut self, handle: &Handle, index: usize) {
         self.log.note("left", format_args!("worker {index}"));
         let (holder, options) = self.consumer(index);
-        let model = &mut self.books[self.plan.workers[index].queue].queue;
+        let model = &mut self.ledgers[self.plan.workers[index].queue].queue;
         let leaving = Heartbeat {
             session: options.consumer.session.unwrap(),
             number: 1,
@@ -716,12 +718,12 @@ impl Run<'_> {
     async fn inject_fault(&mut self, handle: &Handle) {
         // Queues have pages only now and then, so the operator looks out for that.
         match self
-            .books
+            .ledgers
             .iter()
-            .position(|books| books.queue.has_pages)
+            .position(|ledger| ledger.queue.has_pages)
             .map(|it| (it, self.rng.random_range(0..6)))
         {
-            Some((queue, 0)) => return self.books[queue].purge(handle, self.log).await,
+            Some((queue, 0)) => return self.ledgers[queue].purge(handle, self.log).await,
             Some((queue, 1 | 2)) => return self.change_one_message(handle, queue).await,
             _ => {}
         }
@@ -729,7 +731,7 @@ impl Run<'_> {
         let index = self.rng.random_range(0..self.workers.len());
         let worker = &mut self.workers[index];
         let queue = worker.options.queue;
-        let settings = &self.books[queue].queue.settings;
+        let settings = &self.ledgers[queue].queue.settings;
         let lease_duration = worker.lease_duration(settings);
         // A worker that thaws just after its leases have expired finds their keys' places taken.
         let holds_places = settings.max_in_flight_per_key.is_some() && !worker.tasks.is_empty();
@@ -757,7 +759,7 @@ impl Run<'_> {
             // The worker gives up a connection that the server still takes to be alive.
             12 if is_running_session => self.connect(handle, index).await,
             13 | 14 if is_running_session => self.leave(handle, index).await,
-            15 if self.rng.random() => self.books[queue].purge(handle, self.log).await,
+            15 if self.rng.random() => self.ledgers[queue].purge(handle, self.log).await,
             16 => self.set_paused(handle, queue, true).await,
             20 | 21 => self.change_one_message(handle, queue).await,
             22 | 23 => self.update_flow_control(handle, queue).await,
@@ -770,23 +772,23 @@ impl Run<'_> {
                 self.schedules[schedule].toggle(handle, self.log).await;
             }
             27..30 if self.plan.sink.is_some() => self.change_sink(handle).await,
-            _ if self.books[queue].queue.settings.paused => self.set_paused(handle, queue, false).await,
-            _ => self.books[queue].redrive(handle, self.log).await,
+            _ if self.ledgers[queue].queue.settings.paused => self.set_paused(handle, queue, false).await,
+            _ => self.ledgers[queue].redrive(handle, self.log).await,
         }
     }
 
     /// Deletes or promotes a waiting message.
     async fn change_one_message(&mut self, handle: &Handle, queue: usize) {
-        let books = &mut self.books[queue];
-        match books.selectable() {
+        let ledger = &mut self.ledgers[queue];
+        match ledger.selectable() {
             none if none.is_empty() => {}
-            some if self.rng.random() => books.delete(handle, pick(&mut self.rng, &some), self.log).await,
-            some => books.promote(handle, pick(&mut self.rng, &some), self.log).await,
+            some if self.rng.random() => ledger.delete(handle, pick(&mut self.rng, &some), self.log).await,
+            some => ledger.promote(handle, pick(&mut self.rng, &some), self.log).await,
         }
     }
 
     async fn set_paused(&mut self, handle: &Handle, queue: usize, paused: bool) {
-        let model = &mut self.books[queue].queue;
+        let model = &mut self.ledgers[queue].queue;
         model.update(QueueSettings { paused, ..model.settings.clone() }, self.log.now);
         self.log.note("updates", format_args!("{}, paused: {paused}", model.name));
         let patch = Patch::new(vec![SettingsField::Paused], model.settings.clone());
@@ -797,7 +799,7 @@ impl Run<'_> {
     async fn update_flow_control(&mut self, handle: &Handle, queue: usize) {
         let fields =
             [SettingsField::RateLimit, SettingsField::MaxInFlightPerKey, SettingsField::CircuitBreaker];
-        let model = &mut self.books[queue].queue;
+        let model = &mut self.ledgers[queue].queue;
         let field = pick(&mut self.rng, &fields);
         let mut settings = model.settings.clone();
         draw_setting(&mut self.rng, model.name.as_str(), field, &mut settings);
@@ -812,11 +814,11 @@ impl Run<'_> {
 
     /// Draws the `outcome_retention` anew, and the `deduplication_window` if the queue has one.
     async fn update_retention(&mut self, handle: &Handle, queue: usize) {
-        let model = &mut self.books[queue].queue;
+        let model = &mut self.ledgers[queue].queue;
         let mut settings = model.settings.clone();
         settings.outcome_retention = draw_retention(&mut self.rng);
-        if settings.deduplication_window > Duration(0) {
-            settings.deduplication_window = Duration(pick(&mut self.rng, &[1000, 60_000]));
+        if settings.deduplication_window > Millis(0) {
+            settings.deduplication_window = Millis(pick(&mut self.rng, &[1000, 60_000]));
         }
         let periods = (settings.outcome_retention, settings.deduplication_window);
         self.log.note("retention updates", format_args!("{}: {periods:?}", model.name));
@@ -827,21 +829,21 @@ impl Run<'_> {
 
     /// Purges or deletes [`Plan::sink`], or creates it again.
     async fn change_sink(&mut self, handle: &Handle) {
-        let Some(books) = &mut self.sink else {
+        let Some(ledger) = &mut self.sink else {
             self.log.note("sinks created", format_args!(""));
             return self.create_sink(handle).await;
         };
         if self.rng.random() {
-            return books.purge(handle, self.log).await;
+            return ledger.purge(handle, self.log).await;
         }
         self.log.note("sinks deleted", format_args!(""));
-        assert_eq!(handle.delete(books.queue.name.clone()).await, Ok(books.queue.entries.len() as u64));
+        assert_eq!(handle.delete(ledger.queue.name.clone()).await, Ok(ledger.queue.entries.len() as u64));
         self.sink = None;
     }
 
     /// An id, preferably that of a waiting or running message of `queue`.
     fn draw_id(&mut self, queue: usize) -> IdHash {
-        let entries = self.books[queue].queue.entries.values();
+        let entries = self.ledgers[queue].queue.entries.values();
         let wants_running: bool = self.rng.random();
         let ids: Vec<_> =
             entries.filter(|it| !wants_running || it.lease.is_some()).filter_map(|it| it.id).collect();
@@ -869,7 +871,7 @@ impl Run<'_> {
         let queue = self.plan.workers[index].queue;
         let id = self.draw_id(queue);
         let progress = self.new_id();
-        let model = &mut self.books[queue].queue;
+        let model = &mut self.ledgers[queue].queue;
         match self.rng.random_range(0..12) {
             0 => model.list_outcomes(handle, pick(&mut self.rng, &[2, 7, 100]), self.log).await,
             1 | 2 => {
@@ -902,10 +904,10 @@ impl Run<'_> {
         }
         let id =
             id.or_else(|| (self.plan.ids > 0 && self.rng.random()).then(|| self.draw_id(queue.unwrap_or(0))));
-        let settings = queue.map(|queue| &self.books[queue].queue.settings);
+        let settings = queue.map(|queue| &self.ledgers[queue].queue.settings);
         let rng = &mut self.rng;
         let has_ordering = |ordering| settings.is_none_or(|settings| settings.ordering == ordering);
-        let has_window = settings.is_none_or(|settings| settings.deduplication_window > Duration(0));
+        let has_window = settings.is_none_or(|settings| settings.deduplication_window > Millis(0));
         let is_unordered = has_ordering(Ordering::Unordered);
         let mut envelope = Envelope::default();
         if has_ordering(Ordering::ByKey) && rng.random_ratio(5, 6) {
@@ -921,10 +923,10 @@ impl Run<'_> {
             envelope.priority = Priority::new(rng.random_range(1..3)).unwrap();
         }
         if is_unordered && rng.random_ratio(1, 6) {
-            envelope.delay = Duration(rng.random_range(1..=DELAY_MAX_MS));
+            envelope.delay = Millis(rng.random_range(1..=DELAY_MAX_MS));
         }
         if rng.random_ratio(1, 8) {
-            envelope.time_to_live = Some(Duration(rng.random_range(DELAY_MAX_MS + 1..10_000)));
+            envelope.time_to_live = Some(Millis(rng.random_range(DELAY_MAX_MS + 1..10_000)));
         }
         if has_window && rng.random_ratio(1, 4) {
             envelope.deduplication = Some(u128::from(rng.random_range(0..4_u64)).into());
@@ -939,7 +941,7 @@ impl Run<'_> {
     /// Publishes a few jobs to a queue or to the topic. With `ack`, it is a transaction.
     /// Returns whether the call took effect.
     async fn publish(&mut self, handle: &Handle, ack: Option<&Ack>) -> bool {
-        let queue = Some(self.rng.random_range(0..=self.books.len())).filter(|&it| it < self.books.len());
+        let queue = Some(self.rng.random_range(0..=self.ledgers.len())).filter(|&it| it < self.ledgers.len());
         // Only a backlog shows the order of deliveries.
         let is_bulk = self.plan.fault_gap.is_some() && self.rng.random_ratio(1, 30);
         let count = if is_bulk { 14 } else { self.rng.random_range(1..=3) };
@@ -1001,13 +1003,17 @@ impl Run<'_> {
         let result = result.map(|mut parts| parts.pop().expect("there is a result for the part"));
         match (&result, ack) {
             (Ok(_), Some(ack @ &Ack { queue, receipt, .. })) => {
-                let model = &mut self.books[queue].queue;
+                let model = &mut self.ledgers[queue].queue;
                 self.log.note("transactions", format_args!("{} {}", model.name, receipt.sequence));
                 assert_eq!(model.check_receipt(receipt), Ok(()), "a transaction took a stale receipt");
                 model.settle(receipt, &ack.settlement(), Ok(()), self.log);
             }
             (Err(BrokerError::Stale { why, .. }), Some(&Ack { queue, receipt, .. })) => {
-                assert_eq!(self.books[queue].queue.check_receipt(receipt), Err(*why), "a transaction failed");
+                assert_eq!(
+                    self.ledgers[queue].queue.check_receipt(receipt),
+                    Err(*why),
+                    "a transaction failed"
+                );
                 return false;
             }
             _ => {}
@@ -1015,15 +1021,15 @@ impl Run<'_> {
         match (result, queue) {
             (Ok(PartResult::Queue(published)), Some(queue)) => {
                 for ((job, content), (sequence, _)) in jobs.iter().zip(published.sequences(jobs.len())) {
-                    self.books[queue].publish(*job, content, sequence.0, self.log.now, self.log);
+                    self.ledgers[queue].publish(*job, content, sequence.0, self.log.now, self.log);
                 }
             }
             (Ok(PartResult::Topic(results)), None) => {
                 self.log.count("topic publishes");
                 for ((job, content), result) in jobs.iter().zip(results) {
-                    for books in &mut self.books {
-                        let routed = result.routed.iter().find(|routed| routed.queue == books.queue.name);
-                        books.publish(
+                    for ledger in &mut self.ledgers {
+                        let routed = result.routed.iter().find(|routed| routed.queue == ledger.queue.name);
+                        ledger.publish(
                             *job,
                             content,
                             routed.expect("every queue is bound").sequence.0,
@@ -1035,9 +1041,9 @@ impl Run<'_> {
             }
             (Err(BrokerError::Full(name, _)), _) => {
                 self.log.note("refused", format_args!("{name}"));
-                let books = self.books.iter().find(|books| books.queue.name == name).unwrap();
+                let ledger = self.ledgers.iter().find(|ledger| ledger.queue.name == name).unwrap();
                 let amount = Amount::of(jobs.iter().map(|(_, content)| content.size().into()));
-                assert!(books.refuses(amount), "{name} refused {amount:?} without reason");
+                assert!(ledger.refuses(amount), "{name} refused {amount:?} without reason");
                 return false;
             }
             (Err(BrokerError::TooManyDelayed { queue, share }), _) => {
@@ -1051,7 +1057,7 @@ impl Run<'_> {
             }
             (Err(BrokerError::TooManyDeleted { queue, share, .. }), _) => {
                 self.log.note("refused for memory", format_args!("{queue}: {share}"));
-                let is_short = self.books[0].queue.is_short_of_memory && self.footprint().tombstones > 0;
+                let is_short = self.ledgers[0].queue.is_short_of_memory && self.footprint().tombstones > 0;
                 assert!(is_short, "{queue} refused a replacement with {:?}", self.footprint());
                 return false;
             }

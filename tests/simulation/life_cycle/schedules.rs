@@ -8,9 +8,9 @@
 //! in plans without faults, where no timer ends a run.
 
 use bbq_broker::{Handle, MissedPolicy, RunMode, ScheduleSpec};
-use bbq_types::{Content, Duration, ScheduleName, Sequence, StoredMessage};
+use bbq_types::{Content, Millis, ScheduleName, Sequence, StoredMessage};
 
-use super::books::{Amount, Books};
+use super::ledger::{Amount, Ledger};
 use super::plan::{Job, SchedulePlan, decode};
 use super::{Log, START_MS};
 
@@ -54,7 +54,7 @@ impl Schedule {
             queue: self.plan.queue.clone(),
             message: self.job.content(&self.plan.envelope, 0),
             missed: self.plan.missed,
-            missed_after: Duration(self.plan.missed_after),
+            missed_after: Millis(self.plan.missed_after),
             paused: self.is_paused(),
         }
     }
@@ -113,13 +113,13 @@ impl Schedule {
             .unwrap();
     }
 
-    /// Enters the messages that the schedule has published in the `books` of its queue, which are `None` if
-    /// the queue is gone, and compares the schedule with the server's. The books must not have been audited
+    /// Enters the messages that the schedule has published in the `ledger` of its queue, which is `None` if
+    /// the queue is gone, and compares the schedule with the server's. The ledger must not have been audited
     /// yet at this time. `delivered` are the messages whose deliveries are not entered yet.
     pub async fn audit(
         &mut self,
         handle: &Handle,
-        mut books: Option<&mut Books>,
+        mut ledger: Option<&mut Ledger>,
         delivered: &[&StoredMessage],
         log: &mut Log,
     ) {
@@ -128,14 +128,14 @@ impl Schedule {
         if self.checked_at.is_some_and(|at| at == now || self.next.is_none_or(|next| now < next)) {
             // A message that fires early is noticed by its sequence.
             self.blocked_at =
-                self.blocked_at.map(|at| if self.may_refuse(books.as_deref()) { now } else { at });
+                self.blocked_at.map(|at| if self.may_refuse(ledger.as_deref()) { now } else { at });
             return;
         }
         self.checked_at = Some(now);
-        if let Some(books) = &mut books {
-            self.skip_if_unfinished(books, log);
+        if let Some(ledger) = &mut ledger {
+            self.skip_if_unfinished(ledger, log);
             let end = handle.show(self.plan.queue.clone()).await.unwrap().record.next_sequence.0;
-            for sequence in (books.queue.next_sequence..end).map(Sequence) {
+            for sequence in (ledger.queue.next_sequence..end).map(Sequence) {
                 let stored =
                     handle.find(self.plan.queue.clone(), vec![sequence], 1 << 20).await.unwrap().items;
                 let mut seen = stored.iter().map(|peeked| &peeked.message).chain(delivered.iter().copied());
@@ -146,7 +146,7 @@ impl Schedule {
                 if let Some(message) = message {
                     assert_eq!(decode(&message.content), decode(&content), "the message of schedule {name}");
                 }
-                books.publish(self.job, &content, sequence.0, at, log);
+                ledger.publish(self.job, &content, sequence.0, at, log);
             }
         }
         let shown = handle.schedule(name.clone()).await.unwrap();
@@ -164,8 +164,8 @@ impl Schedule {
             self.blocked_at = None;
             return;
         };
-        if self.may_refuse(books.as_deref()) {
-            log.count(if books.is_some() { "times at a full queue" } else { "times without a queue" });
+        if self.may_refuse(ledger.as_deref()) {
+            log.count(if ledger.is_some() { "times at a full queue" } else { "times without a queue" });
             self.blocked_at = Some(now);
         }
         let has_reason = self.blocked_at.is_some_and(|at| now < at + RETRY_MS);
@@ -177,12 +177,12 @@ impl Schedule {
     }
 
     /// Skips a time that is due while the last run is unfinished, which ends the backoff of that run.
-    fn skip_if_unfinished(&mut self, books: &mut Books, log: &mut Log) {
+    fn skip_if_unfinished(&mut self, ledger: &mut Ledger, log: &mut Log) {
         let now = log.now;
         let id = self.plan.envelope.id.filter(|_| self.next.is_some_and(|next| next <= now));
-        let Some(run) = id.and_then(|id| books.queue.unfinished(id.hash)) else { return };
+        let Some(run) = id.and_then(|id| ledger.queue.unfinished(id.hash)) else { return };
         self.skip_until(now + 1, log);
-        let entry = books.queue.entry(run);
+        let entry = ledger.queue.entry(run);
         // The job of a schedule never snoozes.
         if entry.is_waiting() && entry.was_leased() && now < entry.ready.1 {
             log.note("backoffs ended by a schedule", format_args!("{} {run}", self.name));
@@ -190,8 +190,8 @@ impl Schedule {
         }
     }
 
-    fn may_refuse(&self, books: Option<&Books>) -> bool {
-        books.is_none_or(|books| books.refuses(Amount::of([self.content(0).size().into()])))
+    fn may_refuse(&self, ledger: Option<&Ledger>) -> bool {
+        ledger.is_none_or(|ledger| ledger.refuses(Amount::of([self.content(0).size().into()])))
     }
 
     /// Enters that the schedule has fired at `at`, and returns the message that it must have published.

@@ -7,7 +7,7 @@
 use std::task::{Context, Poll};
 
 use bbq_broker::{BrokerError, Delivery, LeaseGuard, Subscription, SubscriptionEvent};
-use bbq_types::{Duration, QueueSettings, Receipt, ReceiptFailure, Retry};
+use bbq_types::{Millis, QueueSettings, Receipt, ReceiptFailure, Retry};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use rand::RngExt as _;
@@ -266,7 +266,7 @@ impl Worker {
 
 /// When and how a job that starts `now` ends. `longest` bounds the run of a healthy one.
 pub fn run_job(kind: Kind, now: u64, longest: u64, rng: &mut SmallRng) -> (u64, Outcome) {
-    let delay = Duration(rng.random_range(0..2000));
+    let delay = Millis(rng.random_range(0..2000));
     let outcome = match kind {
         Kind::Healthy => return (now + rng.random_range(1..=longest), Outcome::Ack),
         Kind::Flaky => {

@@ -225,7 +225,7 @@ async fn a_damaged_file_prevents_startup() {
         }
         fs::write(&file, before).unwrap();
     }
-    // These are derived from `ca.key`, so the next start mends them.
+    // These are derived from `ca.key`, so the next start repairs them.
     for name in ["server.key", "server.pem", "ca.pem"] {
         flip(&data.join(name), |_| 100);
         let (findings, _) = records(&check(&data).await);

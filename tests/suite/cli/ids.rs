@@ -39,6 +39,15 @@ async fn a_reminder_is_kept_moved_and_cancelled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_a_dropped_message_has_a_drop_reason() {
+    let server = server_with_queue().await;
+    run(&server, "publish q first --id r").await.ok();
+    assert_eq!(json(&server, "message show q r").await["drop_reason"], Value::Null);
+    run(&server, "message delete q 1").await.ok();
+    assert_eq!(json(&server, "message show q r").await["drop_reason"], "deleted");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_output_of_a_command_becomes_the_result() {
     let server = server_with_queue().await;
     run(&server, "publish q 3 --id small").await.ok();

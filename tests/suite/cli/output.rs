@@ -35,7 +35,7 @@ async fn a_list_shows_extra_columns_only_when_needed() {
     let receipt = |n: usize| taken[n]["receipt"].as_str().unwrap();
     server.run(&["nack", "keyed", receipt(taken.len() - 1), "--dead-letter"]).await.ok();
     let table = server.run(&["queue", "list"]).await.ok();
-    assert!(table.lines().next().unwrap().contains("DEAD"), "{table}");
+    assert!(table.lines().next().unwrap().contains("TO DLQ"), "{table}");
     assert!(table.lines().all(|line| line.chars().count() <= 80), "{table}");
 }
 

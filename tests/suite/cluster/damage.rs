@@ -214,6 +214,24 @@ async fn a_node_with_a_torn_write_elects_a_leader_while_another_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_killed_while_installing_a_snapshot_elects_a_leader_while_another_is_down() {
+    let (mut cluster, mut ledger) = cluster_with_data().await;
+    cluster.kill(2).await;
+    cluster.kill(0).await;
+    // The node's own files stand in for the snapshot. The old journal is gone, and the new one not yet in place.
+    let data = cluster.data(0);
+    for name in ["journal", "state", "bodies"] {
+        files::copy(&data.join(name), &data.join(name).with_extension("install"));
+    }
+    std::fs::write(data.join("install"), "").unwrap();
+    files::remove(&data.join("journal"));
+    cluster.restart(0).await;
+    cluster.leader().await;
+    ledger.publish(&cluster.client(), 1, 1).await;
+    ledger.assert_holds(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_nodes_with_torn_journals_and_marks_repair_a_damaged_third() {
     let (mut cluster, mut ledger) = cluster_with_data().await;
     ledger.publish(&cluster.client(), 1, 1).await;

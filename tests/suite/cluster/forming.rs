@@ -51,11 +51,13 @@ impl Plan {
             .env("BBQ_AUTH__ADMIN_TOKEN_FILE", &self.path("token"))
     }
 
+    fn without_peers(&self, index: usize) -> Setup {
+        self.standalone(index).env("BBQ_CLUSTER__SECRET_FILE", &self.path("secret"))
+    }
+
     fn peer(&self, index: usize) -> Setup {
         let peers: Vec<_> = self.addresses.iter().map(SocketAddr::to_string).collect();
-        self.standalone(index)
-            .env("BBQ_CLUSTER__PEERS", &format!("[{}]", peers.join(",")))
-            .env("BBQ_CLUSTER__SECRET_FILE", &self.path("secret"))
+        self.without_peers(index).env("BBQ_CLUSTER__PEERS", &format!("[{}]", peers.join(",")))
     }
 
     fn launch_all(&self) -> Vec<Server> {
@@ -211,15 +213,16 @@ async fn one_server_grows_to_three_and_they_all_move() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_server_with_the_secret_admits_two_peers_and_no_stranger() {
+async fn a_running_server_with_the_secret_admits_two_peers_and_none_with_a_wrong_secret() {
     let plan = Plan::new();
-    let mut single = plan.standalone(0).env("BBQ_CLUSTER__SECRET_FILE", &plan.path("secret")).start().await;
+    plan.standalone(0).start().await.stop().await;
+    let mut single = plan.without_peers(0).start().await;
     plan.publish_one().await;
     plan.write("wrong", "a secret that is long enough, but not the right one");
-    let stranger = plan.peer(1).env("BBQ_CLUSTER__SECRET_FILE", &plan.path("wrong")).launch();
+    let wrong_secret = plan.peer(1).env("BBQ_CLUSTER__SECRET_FILE", &plan.path("wrong")).launch();
     single.process.stderr.contains("it has another secret").await;
     assert!(!single.data().join("identity-0").exists());
-    drop(stranger);
+    drop(wrong_secret);
 
     let _others = [1, 2].map(|index| plan.peer(index).launch());
     plan.until_formed(3).await;
@@ -237,6 +240,28 @@ async fn a_running_server_with_the_secret_admits_two_peers_and_no_stranger() {
         plan.until_formed(3).await.nodes.iter().all(|node| !node.peers_unset).then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_emptied_first_node_refuses_to_start_until_it_has_peers() {
+    let plan = Plan::new();
+    plan.standalone(0).start().await.stop().await;
+    let mut first = plan.without_peers(0).start().await;
+    let _others = [1, 2].map(|index| plan.peer(index).launch());
+    plan.until_formed(3).await;
+    plan.publish_one().await;
+
+    empty(&mut first).await;
+    // A supervisor tries again.
+    for _ in 0..2 {
+        let error = plan.without_peers(0).run().await.error_line();
+        assert!(error.contains("set cluster.peers"), "{error}");
+        assert!(!first.data().exists());
+    }
+
+    let _rejoined = plan.peer(0).launch();
+    plan.until_formed(4).await;
+    assert_eq!(plan.receive_one().await.body(), "confirmed");
 }
 
 /// Follows "Managing nodes" in `docs/operations/cluster.md`.
@@ -260,7 +285,7 @@ async fn three_nodes_grow_to_five_and_shrink_to_three_and_to_one() {
     plan.remove_last().await;
     plan.remove_last().await;
     nodes[0].stop().await;
-    let _single = plan.standalone(0).start().await;
+    let _single = plan.without_peers(0).start().await;
     assert_eq!(plan.receive_one().await.body(), "confirmed");
 }
 
@@ -352,7 +377,7 @@ async fn the_secret_admits_only_a_listed_peer_in_an_empty_place_and_can_be_rotat
     let plan = Plan::new();
     let mut nodes = plan.launch_all();
     plan.until_formed(3).await;
-    let stranger = |name: &str, address: SocketAddr, advertised: SocketAddr| {
+    let non_member = |name: &str, address: SocketAddr, advertised: SocketAddr| {
         let peers = format!("[{},{},{advertised}]", plan.addresses[0], plan.addresses[1]);
         Setup::at(Path::new(&plan.path(name)))
             .listen(address)
@@ -369,9 +394,9 @@ async fn the_secret_admits_only_a_listed_peer_in_an_empty_place_and_can_be_rotat
     })
     .await;
     let address = non_ephemeral_address();
-    let unlisted = stranger("unlisted", address, address);
+    let unlisted = non_member("unlisted", address, address);
     unlisted.process.stderr.contains("is not in the leader's cluster.peers").await;
-    let impostor = stranger("impostor", non_ephemeral_address(), plan.addresses[2]);
+    let impostor = non_member("impostor", non_ephemeral_address(), plan.addresses[2]);
     impostor.process.stderr.contains("another server answers at").await;
     drop((unlisted, impostor));
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bbq_client::proto::QueueSettings;
 use bbq_client::{Client, Delivery};
+use bbq_harness::Setup;
 use bbq_harness::cluster::Cluster;
 use bbq_harness::waiting::eventually;
-use bbq_harness::{Server, Setup};
 use tokio_util::sync::CancellationToken;
 
 /// No journal is retained, so that even a short absence needs a snapshot.
@@ -83,7 +83,7 @@ async fn a_node_without_a_quorum_names_the_unreachable_nodes() {
 /// A learner never campaigns, so without the membership check it would wait forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_that_was_removed_while_down_exits() {
-    let first = Server::start().await;
+    let first = Setup::new().admitting().start().await;
     let setup = Setup::new().joining(&first);
     let mut learner = setup.start().await;
     learner.kill().await;

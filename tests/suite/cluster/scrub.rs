@@ -105,7 +105,7 @@ async fn drain_and_count_lost(cluster: &Cluster, ledger: &Ledger) -> usize {
             delivery.ack().await.unwrap();
         }
         let stats = client.get_queue("ledger").await.unwrap().stats.unwrap();
-        (stats.ready + stats.dead == 0).then(|| assert_eq!(stats.bytes, 0))
+        (stats.ready + stats.dead_letter_pending == 0).then(|| assert_eq!(stats.bytes, 0))
     })
     .await;
     if missing.is_empty() {

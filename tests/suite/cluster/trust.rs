@@ -9,7 +9,7 @@ use bbq::cluster::Membership;
 use bbq_client::proto::QueueSettings;
 use bbq_harness::cluster::Cluster;
 use bbq_harness::ports::non_ephemeral_address;
-use bbq_harness::{Cli, Server, Setup, eventually, within};
+use bbq_harness::{Cli, Setup, eventually, within};
 use bbq_raft::Node;
 use bbq_store::MirroredFile;
 use bbq_transport::nodes::{Dialer, FramedConnection, NodeKey, QUERY_BYTES_MAX, Resolver, Target};
@@ -118,31 +118,31 @@ async fn a_removed_node_loses_its_links_at_once_and_can_do_nothing_with_its_old_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_can_send_only_a_small_query_and_cannot_pose_as_a_member() {
-    let server = Server::start().await;
+async fn a_non_member_can_send_only_a_small_query_and_cannot_pose_as_a_member() {
+    let server = Setup::new().admitting().start().await;
     let _follower = Setup::new().joining(&server).start().await;
     let membership = identity(&server.data());
     let member = &membership.as_node();
-    let stranger = Dialer::new(NodeKey::generate(), Resolver::default());
+    let non_member = Dialer::new(NodeKey::generate(), Resolver::default());
     // A valid query for the members, padded with an unknown field.
     let query = async |padding: usize| {
         let mut query = vec![0x08];
         prost::encoding::encode_varint(membership.cluster, &mut query);
         prost::encoding::bytes::encode(15, &vec![0_u8; padding], &mut query);
-        stranger.query(target(member), query.into(), Duration::from_secs(60)).await
+        non_member.query(target(member), query.into(), Duration::from_secs(60)).await
     };
     let reply = query(0).await.unwrap();
     assert!(reply.len() < member.address.len(), "the reply lists no members: {reply:?}");
     query(QUERY_BYTES_MAX).await.unwrap_err();
 
     let expected = Node { public_key: NodeKey::generate().public_key(), ..member.clone() };
-    let error = stranger.connect_framed(target(&expected)).await.map(drop).unwrap_err();
+    let error = non_member.connect_framed(target(&expected)).await.map(drop).unwrap_err();
     assert!(error.to_string().contains("has another key"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_crashed_before_it_stored_its_identity_joins_again() {
-    let first = Server::start().await;
+    let first = Setup::new().admitting().start().await;
     let joining = Setup::new().joining(&first);
     joining.clone().start().await.kill().await;
 
@@ -196,7 +196,7 @@ async fn a_name_that_does_not_resolve_is_a_warning_and_its_last_known_address_se
     let first_name = format!("localhost:{}", first_address.port());
     // The resolver rejects an empty label without asking a server.
     let second_name = format!("no..such:{}", second_address.port());
-    let mut first = Setup::new().listen(first_address).advertise(&first_name).start().await;
+    let mut first = Setup::new().listen(first_address).advertise(&first_name).admitting().start().await;
     // The leader admits only a node that it can reach, so the node gets its name afterwards.
     let mut second = Setup::new().joining(&first).start().await;
     eventually("the first node's address is stored", async || {

@@ -16,8 +16,12 @@ struct Audited {
 
 impl Audited {
     async fn start() -> Self {
+        Self::start_from(Setup::new()).await
+    }
+
+    async fn start_from(setup: Setup) -> Self {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let server = Server::start_with(&[&format!("--set=audit.file={}", file.path().display())]).await;
+        let server = setup.args(&[&format!("--set=audit.file={}", file.path().display())]).start().await;
         Self { server, file }
     }
 
@@ -118,7 +122,11 @@ async fn each_line_says_what_was_read_or_changed_and_shows_no_content() {
     };
     raw.admin.peek_messages(peek).await.unwrap();
     raw.admin
-        .explain_delivery(proto::ExplainDeliveryRequest { queue: jobs(), sequence: 2, ..Default::default() })
+        .explain_delivery(proto::ExplainDeliveryRequest {
+            target: Some(proto::explain_delivery_request::Target::Queue(jobs())),
+            sequence: 2,
+            ..Default::default()
+        })
         .await
         .unwrap();
     let delete = proto::DeleteMessagesRequest {
@@ -170,7 +178,7 @@ async fn each_line_says_what_was_read_or_changed_and_shows_no_content() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_through_a_follower_is_recorded_when_it_starts_and_when_it_is_cancelled() {
-    let audited = Audited::start().await;
+    let audited = Audited::start_from(Setup::new().admitting()).await;
     let leader = &audited.server;
     let follower = Setup::new().joining(leader).start().await;
     let client = leader.client().await;
@@ -194,7 +202,8 @@ async fn a_backup_through_a_follower_is_recorded_when_it_starts_and_when_it_is_c
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_write_a_bounded_number_of_lines_whatever_the_outcome_and_the_rest_is_counted() {
+async fn unauthenticated_calls_write_a_bounded_number_of_lines_whatever_the_outcome_and_the_rest_is_counted()
+{
     const CALLS: u64 = 300;
     let started = tokio::time::Instant::now();
     let mut audited = Audited::start().await;

@@ -411,7 +411,7 @@ async fn only_grants_that_would_cover_a_default_dead_letter_queue_have_it_create
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_grants_for_a_dead_letter_queue_hold_through_a_follower() {
-    let leader = Server::start().await;
+    let leader = bbq_harness::Setup::new().admitting().start().await;
     let follower = bbq_harness::Setup::new().joining(&leader).start().await;
     let admin = leader.client().await;
     create_jobs_with_a_dead_letter(&admin).await;

@@ -256,7 +256,7 @@ async fn restored_schedules_treat_the_times_since_the_backup_as_missed() {
 /// Step 3 of "Moving a namespace" in `docs/operations/scaling.md`.
 #[tokio::test(flavor = "multi_thread")]
 async fn schedules_move_to_a_new_cluster_with_their_namespace() {
-    let server = Server::start().await;
+    let server = Setup::new().admitting().start().await;
     // The first peer turns the server into a cluster.
     let _follower = Setup::new().joining(&server).start().await;
     assert_restored_schedules_miss_times(&server, &["--force-new-cluster", "--keep-tokens"]).await;

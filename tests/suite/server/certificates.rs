@@ -26,7 +26,7 @@ fn strict(ca: &CertificateAuthority) -> Setup {
 async fn start_strict(ca: &CertificateAuthority) -> Server {
     ca.issue("server", "127.0.0.1", HOUR);
     ca.issue("admin", "admin.example.com", HOUR);
-    let server = strict(ca).args(&[&ca.set("audit.file", "audit.log")]).start().await;
+    let server = strict(ca).args(&[&ca.set("audit.file", "audit.log")]).admitting().start().await;
     let profile = Profile { ca: Some(Pem::File(ca.path("ca.pem"))), ..server.profile() };
     ca.with_certificate("admin", profile).save(server.profile_path()).unwrap();
     allow_mail(&server).await;
@@ -204,7 +204,7 @@ async fn a_cluster_uses_custom_certificates_and_authenticates_clients_on_every_n
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_cannot_forge_a_certificate_with_a_header() {
-    let leader = Server::start_with(&["--set=auth.proxies=[127.0.0.1]"]).await;
+    let leader = Setup::new().args(&["--set=auth.proxies=[127.0.0.1]"]).admitting().start().await;
     allow_mail(&leader).await;
     // The follower trusts no proxy, but calls the leader from a trusted proxy's address.
     let follower = Setup::new().joining(&leader).start().await;

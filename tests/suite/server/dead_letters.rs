@@ -39,7 +39,10 @@ async fn a_message_out_of_attempts_is_dead_lettered_and_can_be_redriven() {
     server.run(&["publish", "jobs", "--attr", "kind=a", "one", "two"]).await.ok();
     assert_eq!(nack_all(&client, "jobs", &Nack::new()).await, 2);
     assert_eq!(nack_all(&client, "jobs", &Nack::new()).await, 2);
-    assert_eq!((queue_stats(&client, "jobs").await.ready, queue_stats(&client, "jobs").await.dead), (0, 0));
+    assert_eq!(
+        (queue_stats(&client, "jobs").await.ready, queue_stats(&client, "jobs").await.dead_letter_pending),
+        (0, 0)
+    );
     let dead_letters = server.run(&["peek", "dead", "--json"]).await.json();
     assert_eq!(dead_letters.len(), 2);
     let failure = &dead_letters[1]["last_failure"];
@@ -94,7 +97,11 @@ async fn pending_dead_letters_survive_a_kill() {
     server.run(&["publish", "jobs", "a", "b"]).await.ok();
     let client = server.client().await;
     assert_eq!(nack_all(&client, "jobs", &Nack::new()).await, 2);
-    assert_eq!(queue_stats(&client, "jobs").await.dead, 2, "they wait for the dead-letter queue to exist");
+    assert_eq!(
+        queue_stats(&client, "jobs").await.dead_letter_pending,
+        2,
+        "they wait for the dead-letter queue to exist"
+    );
     let states = server.run(&["peek", "jobs", "--state", "dead", "--json"]).await.json();
     assert_eq!(states.len(), 2);
     server.kill().await;
@@ -102,7 +109,82 @@ async fn pending_dead_letters_survive_a_kill() {
     server.run(&["queue", "create", "dead"]).await.ok();
     assert_eq!(server.run(&["subscribe", "dead", "--count", "2"]).await.ok(), "a\nb\n");
     let client = server.client().await;
-    assert_eq!(queue_stats(&client, "jobs").await.dead, 0);
+    assert_eq!(queue_stats(&client, "jobs").await.dead_letter_pending, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pending_dead_letter_is_redriven_with_fresh_attempts_although_its_queue_is_full() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    server.run(&["queue", "create", "jobs", "--max-messages=1", "--dead-letter-queue=missing"]).await.ok();
+    server.run(&["publish", "jobs", "m"]).await.ok();
+    for flags in [&["1", "--failed"][..], &["--failed"], &[]] {
+        assert_eq!(nack_all(&client, "jobs", &Nack::dead_letter("")).await, 1);
+        let output = server.run(&[&["redrive", "jobs"], flags].concat()).await.ok();
+        assert_eq!(output, "1 message of jobs redriven\n");
+        let page = client.peek("jobs", proto::MessageState::Unspecified, Default::default()).await.unwrap();
+        let states: Vec<_> = page.items.iter().map(|peeked| (peeked.state(), peeked.attempts)).collect();
+        assert_eq!(states, [(proto::MessageState::Ready, 0)], "{flags:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_selects_the_dead_letters_in_a_full_dead_letter_queue_and_those_that_wait_for_it() {
+    let server = server().await;
+    let client = server.client().await;
+    server.run(&["queue", "update", "dead", "--max-messages=1"]).await.ok();
+    for (action, ready) in
+        [(&["message", "delete"][..], 1), (&["redrive"], 3), (&["redrive", "--state=dead"], 3)]
+    {
+        dead_letter(&client, "jobs", 1).await;
+        client.publish("jobs", "pending").await.unwrap();
+        assert_eq!(nack_all(&client, "jobs", &Nack::dead_letter("")).await, 1);
+        client.publish("jobs", "healthy").await.unwrap();
+        assert_eq!(server.run(&["peek", "jobs", "--source=jobs", "--json"]).await.json().len(), 2);
+
+        server.run(&[action, &["jobs", "--source=jobs"]].concat()).await.ok();
+        let stats = queue_stats(&client, "jobs").await;
+        assert_eq!((stats.ready, stats.dead_letter_pending), (ready, 0), "{action:?}");
+        assert_eq!(queue_stats(&client, "dead").await.ready, 0, "{action:?}");
+        client.purge_queue("jobs").await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_in_pages_takes_each_pending_dead_letter_and_each_backoff_once() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    server.run(&["queue", "create", "jobs", "--retry-initial=1h", "--dead-letter-queue=missing"]).await.ok();
+    for nack in [Nack::dead_letter(""), Nack::new(), Nack::dead_letter(""), Nack::new()] {
+        client.publish("jobs", "m").await.unwrap();
+        assert_eq!(nack_all(&client, "jobs", &nack).await, 1);
+    }
+    let mut request = proto::RedriveMessagesRequest {
+        queue: "jobs".to_owned(),
+        selector: Some(proto::MessageSelector { failed: true, ..Default::default() }),
+        max_messages: 1,
+        ..Default::default()
+    };
+    for _ in 0..2 {
+        let page = client.redrive_messages(request.clone()).await.unwrap();
+        assert_eq!((page.moved, page.promoted, page.skipped.len()), (1, 1, 0));
+        request.page_token = page.next_page_token;
+    }
+    assert_eq!(request.page_token, "");
+    assert_eq!(queue_stats(&client, "jobs").await.ready, 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_of_a_job_locates_its_pending_dead_letter() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "jobs", "--dead-letter-queue=missing"]).await.ok();
+    server.run(&["publish", "jobs", "m", "--id=a"]).await.ok();
+    assert_eq!(nack_all(&server.client().await, "jobs", &Nack::dead_letter("")).await, 1);
+    let mut raw = Raw::connect(&server).await;
+    let request =
+        proto::GetMessageRequest { queue: "jobs".to_owned(), id: "a".to_owned(), ..Default::default() };
+    let response = raw.queues.get_message(request).await.unwrap().into_inner();
+    assert_eq!((response.dead_letter_queue.as_str(), response.dead_letter_sequence), ("jobs", 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -150,7 +232,10 @@ async fn waiting_dead_letters_move_to_the_default_queue_once_no_other_is_named()
     assert_eq!(nack_all(&client, "jobs", &Nack::dead_letter("")).await, 1);
     server.process.stderr.contains("bbq queue create later").await;
     server.run(&["queue", "update", "jobs", "--dead-letter-queue", ""]).await.ok();
-    eventually("the move", async || (queue_stats(&client, "jobs").await.dead == 0).then_some(())).await;
+    eventually("the move", async || {
+        (queue_stats(&client, "jobs").await.dead_letter_pending == 0).then_some(())
+    })
+    .await;
     assert_eq!(queue_stats(&client, "jobs.dead").await.ready, 1);
 }
 
@@ -164,7 +249,7 @@ async fn reject_and_wait(client: &Client, queue: &str) {
     eventually("the messages have moved", async || {
         nack_all(client, queue, &Nack::dead_letter("no good")).await;
         let stats = queue_stats(client, queue).await;
-        (stats.ready + stats.dead == 0).then_some(())
+        (stats.ready + stats.dead_letter_pending == 0).then_some(())
     })
     .await;
 }
@@ -233,10 +318,13 @@ async fn a_queue_made_by_hand_under_the_default_name_gets_no_dead_letters_and_th
     let explanation = server.run(&["explain", "jobs"]).await.ok();
     assert!(explanation.contains(remedy), "{explanation}");
     assert!(explanation.contains("`bbq queue update jobs --dead-letter-queue NAME`"), "{explanation}");
-    let redrive = server.run(&["redrive", "jobs"]).await;
+    let redrive = server.run(&["redrive", "jobs", "--kind", "other"]).await;
     assert!(redrive.stderr.contains("still holds 1 dead letter; `bbq explain jobs`"), "{redrive:?}");
     assert_eq!(
-        (queue_stats(&client, "jobs").await.dead, queue_stats(&client, "jobs.dead").await.ready),
+        (
+            queue_stats(&client, "jobs").await.dead_letter_pending,
+            queue_stats(&client, "jobs.dead").await.ready
+        ),
         (1, 0)
     );
     server.run(&remedy.split(' ').skip(1).collect::<Vec<_>>()).await.ok();
@@ -297,7 +385,7 @@ async fn a_redrive_moves_dead_letters_that_died_again_in_their_order() {
     assert_eq!(server.run(&["redrive", "jobs.dead", "1"]).await.stdout, "1 message moved out of jobs.dead\n");
     assert_eq!(server.run(&["redrive", "jobs"]).await.ok(), "2 messages moved out of jobs.dead\n");
     assert_eq!(server.run(&["subscribe", "jobs", "--count", "3"]).await.ok(), "a\nb\nm\n");
-    assert_eq!(queue_stats(&client, "jobs.dead").await.dead, 0);
+    assert_eq!(queue_stats(&client, "jobs.dead").await.dead_letter_pending, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -338,6 +426,61 @@ async fn the_deduplication_id_of_a_redriven_message_outlasts_its_deletion_and_a_
     assert_eq!(client.purge_queue("jobs").await.unwrap(), 0);
     assert_eq!(server.run(&publish).await.code, Some(0));
     assert_eq!(queue_stats(&client, "jobs").await.ready, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_call_scans_the_named_queue_and_says_how_to_reach_its_dead_letters() {
+    let server = server().await;
+    let client = server.client().await;
+    dead_letter(&client, "jobs", 1).await;
+    let mut request = proto::RedriveMessagesRequest { queue: "jobs".to_owned(), ..Default::default() };
+    let page = client.redrive_messages(request.clone()).await.unwrap();
+    assert_eq!((page.moved, page.queue.as_str()), (0, "jobs"));
+    assert!(page.advice.contains("set selector.source_queue to jobs"), "{page:?}");
+
+    request.selector = Some(proto::MessageSelector { source_queue: "jobs".to_owned(), ..Default::default() });
+    let page = client.redrive_messages(request).await.unwrap();
+    assert_eq!((page.moved, page.queue.as_str(), page.advice.as_str()), (1, "dead", ""));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_of_a_former_dead_letter_queue_asks_for_the_source() {
+    let server = server().await;
+    dead_letter(&server.client().await, "jobs", 1).await;
+    server.run(&["queue", "update", "jobs", "--dead-letter-queue", ""]).await.ok();
+    let output = server.run(&["redrive", "dead"]).await;
+    assert!(
+        output.code == Some(1) && output.stderr.contains("`bbq redrive dead --source jobs`"),
+        "{output:?}"
+    );
+    assert_eq!(
+        server.run(&["redrive", "dead", "--source", "jobs"]).await.ok(),
+        "1 message moved out of dead\n"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_of_failures_succeeds_although_one_is_ready_already() {
+    let server = server().await;
+    let client = server.client().await;
+    dead_letter(&client, "jobs", 1).await;
+    client.publish("jobs", "ready again").await.unwrap();
+    assert_eq!(nack_all(&client, "jobs", &Nack::new()).await, 1);
+    server.until_counts("jobs", 1, 0).await;
+    assert_eq!(server.run(&["redrive", "jobs", "--failed"]).await.ok(), "1 message moved out of dead\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failures_that_are_left_in_the_default_queue_are_selected_as_dead() {
+    let server = server().await;
+    let client = server.client().await;
+    server.run(&["queue", "create", "changed"]).await.ok();
+    dead_letter(&client, "changed", 1).await;
+    server.run(&["queue", "update", "changed", "--dead-letter-queue", "dead"]).await.ok();
+    for (state, moved) in [("ready", 0), ("dead", 1)] {
+        server.run(&["redrive", "changed", "--failed", "--state", state]).await.ok();
+        assert_eq!(queue_stats(&client, "changed").await.ready, moved, "{state}");
+    }
 }
 
 /// A redrive respects the target's limits and reports how many messages it moved.
@@ -402,6 +545,7 @@ async fn a_redrive_explains_why_messages_were_skipped() {
     client.publish("jobs", "from one that goes").await.unwrap();
     nack_all(&client, "jobs", &Nack::dead_letter("")).await;
     server.run(&["queue", "delete", "jobs"]).await.ok();
+    server.run(&["queue", "create", "other", "--dead-letter-queue", "dead"]).await.ok();
     server.run(&["publish", "dead", "own", "own too"]).await.ok();
     let output = server.run(&["redrive", "dead"]).await;
     let expected = "\
@@ -477,7 +621,7 @@ async fn a_redrive_ends_although_its_messages_die_again() {
     let client = server.client().await;
     dead_letter(&client, "jobs", 3).await;
     let mut request =
-        proto::RedriveMessagesRequest { queue: "jobs".to_owned(), max_messages: 1, ..Default::default() };
+        proto::RedriveMessagesRequest { queue: "dead".to_owned(), max_messages: 1, ..Default::default() };
     for left in [2, 1, 0] {
         let page = client.redrive_messages(request.clone()).await.unwrap();
         assert_eq!((page.moved, page.next_page_token.is_empty()), (1, left == 0));

@@ -88,7 +88,7 @@ struct Cluster {
 
 impl Cluster {
     async fn start(args: &[&str]) -> Self {
-        let leader = Node::start(Setup::new(), args).await;
+        let leader = Node::start(Setup::new().admitting(), args).await;
         let follower = Node::start(Setup::new().joining(&leader.server), args).await;
         let client = leader.server.client_over(Transport::Http2).await;
         Self { leader, follower, client }
@@ -314,7 +314,7 @@ async fn a_killed_http3_worker_is_noticed_without_a_timeout() {
     let timeouts = [
         "--set=quic.idle_timeout_ms=3600000",
         "--set=quic.keep_alive_ms=3600000",
-        "--set=limits.stream_heartbeat_ms=600000",
+        "--set=limits.stream_keep_alive_ms=600000",
     ];
     let cluster = Cluster::start(&timeouts).await;
     for (queue, node) in [("leader", &cluster.leader), ("follower", &cluster.follower)] {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use bbq_client::proto::{self, BlockedReason as Reason};
+use bbq_client::proto::{self, BlockedReason as Reason, explain_delivery_request::Target};
 use bbq_harness::raw::Raw;
 use bbq_harness::{Server, eventually, within};
 use tonic::Streaming;
@@ -98,8 +98,8 @@ impl<'a> Scene<'a> {
 
     /// Waits until the explanation of a message, or of the queue for 0, has `reason` and all of `words`.
     async fn expect(&self, sequence: u64, reason: Reason, words: &[&str]) {
-        let request =
-            proto::ExplainDeliveryRequest { queue: self.queue.clone(), sequence, ..Default::default() };
+        let target = Some(Target::Queue(self.queue.clone()));
+        let request = proto::ExplainDeliveryRequest { target, sequence, ..Default::default() };
         let last_text = std::sync::Mutex::new(String::new());
         eventually(&format!("{reason:?} with {words:?} for {} {sequence}", self.queue), async || {
             let response =
@@ -174,7 +174,8 @@ async fn explain_names_what_the_workers_are_doing() {
     loop {
         let receipts = scene.next_receipt().await;
         scene.fail(receipts, "no driver").await;
-        let request = proto::ExplainDeliveryRequest { queue: scene.queue.clone(), ..Default::default() };
+        let target = Some(Target::Queue(scene.queue.clone()));
+        let request = proto::ExplainDeliveryRequest { target, ..Default::default() };
         let response = scene.raw.admin.explain_delivery(request).await.unwrap().into_inner();
         if response.blocked_reason() == Reason::WorkerThrottled {
             println!("{response:?}");
@@ -232,7 +233,8 @@ async fn explain_names_the_failure_that_holds_a_job_back() {
     scene.publish("a").await;
     let receipts = scene.start_job("worker-1").await;
     let delay = Duration::from_secs(3600).try_into().ok();
-    scene.nack(receipts, proto::NackRequest { snooze: true, delay, ..Default::default() }).await;
+    let action = proto::NackAction::Snooze.into();
+    scene.nack(receipts, proto::NackRequest { action, delay, ..Default::default() }).await;
     scene.expect(0, Reason::Scheduled, &["Message 1 is snoozed"]).await;
 
     let mut scene = Scene::new(&server, "retrying", "--retry-initial 1h").await;
@@ -265,8 +267,9 @@ async fn explain_names_the_failure_that_holds_a_job_back() {
     scene.run("queue create stalled.dead").await;
     scene.publish("a").await;
     let receipts = scene.start_job("worker-1").await;
-    scene.nack(receipts, proto::NackRequest { dead_letter: true, ..Default::default() }).await;
-    scene.expect(0, Reason::Dead, &["cannot move", "--dead-letter-queue stalled.dead"]).await;
+    let action = proto::NackAction::DeadLetter.into();
+    scene.nack(receipts, proto::NackRequest { action, ..Default::default() }).await;
+    scene.expect(0, Reason::DeadLetterPending, &["cannot move", "--dead-letter-queue stalled.dead"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

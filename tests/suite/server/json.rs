@@ -91,7 +91,8 @@ async fn server_with_queue(args: &[&str]) -> Server {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn small_and_large_jobs_are_published_received_and_acked_on_any_node() {
-    let leader = server_with_queue(&[]).await;
+    let leader = Setup::new().admitting().start().await;
+    leader.client().await.ensure_queue("q").await.unwrap();
     let follower = Setup::new().joining(&leader).start().await;
     for connection in
         [Connection::both(&leader, leader.address).await, Connection::both(&leader, follower.address).await]

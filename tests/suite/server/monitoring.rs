@@ -45,7 +45,7 @@ fn assert_matches_specs(scrape: &str) {
 /// Looks for the metrics on the leader, because a follower does not export those of queues.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_metric_in_alerts_and_panels_is_exported_as_documented() {
-    let server = Server::start_with(&["--set", "store.checkpoint_interval_ms=100"]).await;
+    let server = Setup::new().args(&["--set", "store.checkpoint_interval_ms=100"]).admitting().start().await;
     let follower = Setup::new().joining(&server).start().await;
     let client = server.client().await;
     let settings = QueueSettings {

@@ -65,7 +65,7 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
         "--set=jwt.issuer=issuer",
         "--set=jwt.audience=bbq",
         "--set=auth.proxies=[proxy.example.com]",
-        "--set=limits.stream_heartbeat_ms=20",
+        "--set=limits.stream_keep_alive_ms=20",
     ])
     .await;
     let connect_as = async |name: &str| {
@@ -85,7 +85,7 @@ async fn each_call_needs_the_permission_that_the_security_page_names() {
         ]
     };
     let mut unknown_callers =
-        Vec::from(kinds("wrong", JwtIssuer::new("1").sign(&json!({})), "spiffe://a/stranger").await);
+        Vec::from(kinds("wrong", JwtIssuer::new("1").sign(&json!({})), "spiffe://a/unknown").await);
     unknown_callers.push(Principal(plain.clone(), "x-nothing", String::new()));
     let mut known = Vec::new();
     for grant in GRANTS {

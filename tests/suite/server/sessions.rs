@@ -48,7 +48,7 @@ impl Worker {
 
     async fn take(&mut self, count: usize) -> Vec<Delivery> {
         let mut taken = Vec::new();
-        // Heartbeats would defeat a per-response timeout, so bound the whole loop.
+        // Keep-alives would defeat a per-response timeout, so bound the whole loop.
         within("messages", async {
             while taken.len() < count {
                 taken.extend(self.next().await.deliveries);
@@ -141,7 +141,7 @@ async fn the_active_consumer_stays_active_when_another_reconnects_first() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_keeps_its_messages_when_the_forwarding_node_stops() {
     for kill in [true, false] {
-        let leader = server_with(&["a", "b"], 1).await;
+        let leader = fill(Setup::new().admitting().start().await, &["a", "b"], 1).await;
         let mut other = Setup::new().joining(&leader).start().await;
         let token = leader.profile().token.unwrap();
         let mut worker = Worker::over(Raw::with_token(&other, &token).await, in_session(&[])).await;
@@ -289,7 +289,8 @@ async fn an_unstarted_nack_does_not_count_as_an_attempt() {
         assert_eq!(attempts(&held), [(1, 1)]);
         let queue = QUEUE.to_owned();
         let receipts = vec![held[0].receipt.clone()];
-        let request = proto::NackRequest { queue, receipts, unstarted: true, ..Default::default() };
+        let action = proto::NackAction::Unstarted.into();
+        let request = proto::NackRequest { queue, receipts, action, ..Default::default() };
         assert_eq!(worker.raw.queues.nack(request).await.unwrap().into_inner().failures, []);
     }
 }
@@ -308,8 +309,8 @@ async fn a_worker_is_notified_when_its_lease_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_stream_gets_heartbeats() {
-    let server = Server::start_with(&["--set", "limits.stream_heartbeat_ms=100"]).await;
+async fn an_idle_stream_gets_keep_alives() {
+    let server = Server::start_with(&["--set", "limits.stream_keep_alive_ms=100"]).await;
     server.client().await.create_queue(QUEUE, proto::QueueSettings::default()).await.unwrap();
     let mut worker = Worker::start(&server, subscription()).await;
     for _ in 0..3 {

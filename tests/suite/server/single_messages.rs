@@ -70,6 +70,24 @@ async fn a_delayed_message_is_promoted_and_a_dead_letter_is_redriven() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_message_whose_key_has_become_free_is_ready_also_if_it_is_selected_by_number() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "jobs", "--ordering=by-key", "--retry-initial=1h"]).await.ok();
+    server.run(&["publish", "jobs", "--key", "ann", "a1", "a2", "a3"]).await.ok();
+    server.run(&["publish", "jobs", "--key", "bob", "b1"]).await.ok();
+    let client = server.client().await;
+    // To reach b1, delivery skips a2 and a3.
+    for _ in 0..2 {
+        let held = client.receive("jobs", 1, Duration::from_secs(30), None).await.unwrap();
+        client.nack("jobs", &[held[0].receipt().to_owned()], &Nack::new()).await.unwrap();
+    }
+    for (sequence, state) in [("1", "retrying"), ("3", "blocked"), ("2", "ready")] {
+        server.run(&["message", "delete", "jobs", sequence, "--state", state]).await.ok();
+    }
+    assert_eq!(sequences(&server, "jobs").await, [4]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn explain_names_the_blocked_reason() {
     let server = Server::start().await;
     server.run(&["queue", "create", "jobs", "--ordering", "by-key"]).await.ok();

@@ -219,7 +219,7 @@ async fn queue_watch_prints_reports_and_exits_on_sigint() {
     let reports = server.run(&[&watch[..], &["--json"]].concat()).await.json();
     assert_eq!(reports.len(), 2);
     for report in &reports {
-        assert!(report["at"].is_string() && report["truncated"] == false, "{report}");
+        assert!(report["sampled_at"].is_string() && report["truncated"] == false, "{report}");
         let queue = &report["queues"][0];
         assert_eq!((&queue["queue"], &queue["ready"]), (&"q".into(), &1.into()), "{report}");
         assert!(queue["published_per_second"].is_number(), "{report}");

@@ -142,7 +142,7 @@ async fn a_token_that_the_checkpoint_lacks_is_damage() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standalone_server_cannot_join_a_cluster_even_without_its_profile() {
-    let (first, mut second) = tokio::join!(Server::start(), Server::start());
+    let (first, mut second) = tokio::join!(Setup::new().admitting().start(), Server::start());
     assert!(second.stop().await.success());
     std::fs::remove_file(second.profile_path()).unwrap();
     let error = second.restart_setup().joining(&first).run().await.error_line();

@@ -162,9 +162,11 @@ async fn a_settlement_is_rejected_only_if_it_is_ambiguous_or_has_the_wrong_numbe
     let queue = || "q".to_owned();
     let receipts = || vec!["1.1.1.1".to_owned()];
     let nack = || proto::NackRequest { queue: queue(), receipts: receipts(), ..Default::default() };
+    let dead_letter = i32::from(proto::NackAction::DeadLetter);
     for request in [
         proto::NackRequest { delay: year, ..nack() },
-        proto::NackRequest { delay: Some(Duration::default()), dead_letter: true, ..nack() },
+        proto::NackRequest { delay: Some(Duration::default()), action: dead_letter, ..nack() },
+        proto::NackRequest { action: 99, ..nack() },
         proto::NackRequest { reason: "y".repeat(1025), ..nack() },
     ] {
         raw.queues.nack(request).await.unwrap();
@@ -176,7 +178,7 @@ async fn a_settlement_is_rejected_only_if_it_is_ambiguous_or_has_the_wrong_numbe
         progress: Default::default(),
     };
     raw.queues.extend(request).await.unwrap();
-    let request = proto::NackRequest { dead_letter: true, snooze: true, ..nack() };
+    let request = proto::NackRequest { delay: year, action: dead_letter, ..nack() };
     assert_eq!(expect_status(raw.queues.nack(request).await).0, Code::InvalidArgument);
     let request = proto::AckRequest { queue: queue(), receipts: Vec::new(), ..Default::default() };
     assert_invalid_field(raw.queues.ack(request).await, "receipts");
@@ -324,4 +326,22 @@ async fn an_unknown_path_is_unimplemented() {
     request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
     let outcome = grpc.unary(request, path, codec).await;
     assert_eq!(expect_status(outcome).0, Code::Unimplemented);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explain_needs_a_target_and_rejects_the_fields_of_the_other_one() {
+    use proto::ExplainDeliveryRequest as Request;
+    use proto::explain_delivery_request::Target::{Queue, Topic};
+
+    let (_server, mut raw) = server_with_queue().await;
+    let queue = Request { target: Some(Queue("q".to_owned())), ..Default::default() };
+    let topic = Request { target: Some(Topic("t".to_owned())), ..Default::default() };
+    for (field, request) in [
+        ("queue", Request::default()),
+        ("routing_key", Request { routing_key: "a".to_owned(), ..queue.clone() }),
+        ("attributes", Request { attributes: [("k".to_owned(), "v".to_owned())].into(), ..queue }),
+        ("sequence", Request { sequence: 1, ..topic }),
+    ] {
+        assert_invalid_field(raw.admin.explain_delivery(request).await, field);
+    }
 }

@@ -243,7 +243,7 @@ async fn connect_timeout_ms_sets_the_deadline() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_forwards_web_calls_to_the_leader() {
     let web = ["--set", "web.listen=127.0.0.1:0"];
-    let leader = Server::start().await;
+    let leader = Setup::new().admitting().start().await;
     let client = leader.client().await;
     client.create_queue("jobs", QueueSettings::default()).await.unwrap();
     let follower = Setup::new().args(&web).joining(&leader).start().await;
@@ -331,8 +331,11 @@ async fn a_login_code_works_once_and_its_session_cannot_create_credentials() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_login_on_a_follower_works_only_there_and_ends_with_its_token() {
-    let leader = Page::start(&[]).await;
-    let setup = Setup::new().args(&["--set", "web.listen=127.0.0.1:0"]).joining(&leader.server);
+    let web = ["--set", "web.listen=127.0.0.1:0"];
+    let server = Setup::new().args(&web).admitting().start().await;
+    let admin_token = server.profile().token.unwrap();
+    let leader = Page::of(server, admin_token).await;
+    let setup = Setup::new().args(&web).joining(&leader.server);
     let follower = Page::of(setup.start().await, String::new()).await;
     let created =
         leader.server.run(&["token", "create", "seer", "--grant", "consume", "--json"]).await.json();

@@ -42,8 +42,8 @@ worker.run do |delivery|
   delay = { seconds: argument.to_i / 1000, nanos: argument.to_i % 1000 * 1_000_000 }
   case verb
   when "fail" then raise argument
-  when "permanent" then raise Worker::Nack.new("permanent", dead_letter: true)
+  when "permanent" then raise Worker::Nack.new("permanent", action: :NACK_ACTION_DEAD_LETTER)
   when "retry-after" then raise Worker::Nack.new("later", delay: delay)
-  when "snooze" then raise Worker::Nack.new("snoozed", snooze: true, delay: delay)
+  when "snooze" then raise Worker::Nack.new("snoozed", action: :NACK_ACTION_SNOOZE, delay: delay)
   end
 end

@@ -12,7 +12,7 @@ from .client import DEADLINE, AsyncClient
 from .delivery import AsyncDelivery, Delivery
 from .errors import *  # noqa: F403
 from .errors import __all__ as _errors
-from .jobs import Cancellation, JobState, MessageDetails, MessageStatus
+from .jobs import Cancellation, DropReason, JobState, MessageDetails, MessageStatus
 from .message import Message, Nack, Published, Routes
 from .profile import Profile
 from .publisher import AsyncPublisher
@@ -30,6 +30,7 @@ __all__ = [
     "CircuitBreaker",
     "Client",
     "Delivery",
+    "DropReason",
     "Handler",
     "Job",
     "JobContext",

@@ -57,16 +57,19 @@ class Snooze(Exception):
         super().__init__(self.delay)
 
 
-def nack_for(error: BaseException) -> Nack:
-    """The nack that `error` asks for, directly, as a cause (`raise ... from`) or in an exception group."""
+def nack_for(error: BaseException, prefix: str = "") -> Nack:
+    """The nack that `error` asks for, directly, as a cause (`raise ... from`) or in an exception group.
+
+    Its reason begins with `prefix`.
+    """
     try:
         request = _find_request(error, DEPTH_MAX)
         if isinstance(request, Snooze):
             return Nack(request.delay, snooze=True)
         delay = request.delay if isinstance(request, RetryAfter) else None
-        return Nack(delay, dead_letter=isinstance(request, Permanent), reason=report(error))
+        return Nack(delay, dead_letter=isinstance(request, Permanent), reason=report(error, prefix))
     except BaseException:
-        return Nack(reason=headline(error))
+        return Nack(reason=prefix + headline(error))
 
 
 def _find_request(error: BaseException | None, depth: int) -> BaseException | None:

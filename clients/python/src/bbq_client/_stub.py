@@ -284,13 +284,21 @@ def _ack_request(queue: str, acks: Sequence[Ack]) -> proto.AckRequest:
     return proto.AckRequest(queue=queue, receipts=[ack.receipt for ack in acks], results=results)
 
 
+def _nack_action(nack: Nack) -> proto.NackAction:
+    if nack.dead_letter:
+        return proto.NACK_ACTION_DEAD_LETTER
+    if nack.snooze:
+        return proto.NACK_ACTION_SNOOZE
+    if nack.unstarted:
+        return proto.NACK_ACTION_UNSTARTED
+    return proto.NACK_ACTION_RETRY
+
+
 def nack_request(queue: str, receipts: Sequence[str], nack: Nack) -> proto.NackRequest:
     return proto.NackRequest(
         queue=queue,
         receipts=receipts,
         delay=duration(nack.delay),
-        dead_letter=nack.dead_letter,
+        action=_nack_action(nack),
         reason=nack.reason,
-        unstarted=nack.unstarted,
-        snooze=nack.snooze,
     )

@@ -49,7 +49,7 @@ class Client:
     def __init__(
         self, profile: Profile | str | os.PathLike[str] | None = None, *, wait: float = DEADLINE
     ) -> None:
-        self._client = AsyncClient(profile if isinstance(profile, Profile) else Profile.find(profile))
+        self._client = AsyncClient._unconnected(profile)
         try:
             self._run(self._client._connect(wait))
         except BaseException:
@@ -70,7 +70,7 @@ class Client:
     def _unconnected(cls, profile: Profile | str | os.PathLike[str] | None) -> Client:
         """A client whose first call connects, within that call's deadline."""
         client = cls.__new__(cls)
-        client._client = AsyncClient(profile if isinstance(profile, Profile) else Profile.find(profile))
+        client._client = AsyncClient._unconnected(profile)
         return client
 
     @property

@@ -87,6 +87,10 @@ class AsyncClient:
         """
         return Connecting(profile, wait)
 
+    @classmethod
+    def _unconnected(cls, profile: Profile | str | os.PathLike[str] | None) -> AsyncClient:
+        return cls(profile if isinstance(profile, Profile) else Profile.find(profile))
+
     async def _connect(self, wait: float) -> None:
         state = self._state
         try:
@@ -534,7 +538,7 @@ class AsyncClient:
         request = proto.WatchStatsRequest(queue=queue, prefix=prefix, interval=duration(interval))
         async for response in self.stream(request):
             # A response without a timestamp is a heartbeat.
-            if response.HasField("at"):
+            if response.HasField("sampled_at"):
                 yield response
 
 
@@ -563,8 +567,7 @@ class Connecting:
         return self._connect().__await__()
 
     async def _connect(self) -> AsyncClient:
-        given = self._profile
-        client = self._client = AsyncClient(given if isinstance(given, Profile) else Profile.find(given))
+        client = self._client = AsyncClient._unconnected(self._profile)
         await client._connect(self._wait)
         return client
 

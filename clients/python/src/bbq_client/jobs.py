@@ -37,6 +37,8 @@ JobState = Literal[
     "replaced",
 ]
 """The state of a message with an id. "succeeded" and the values after it are final."""
+DropReason = Literal["purged", "deleted", "moved", "overflow"]
+"""Why a message is "dropped"."""
 CancelResult = Literal["cancelled", "requested", "too_late"]
 
 
@@ -57,7 +59,7 @@ class MessageStatus:
         result: That of a message that has succeeded. Empty if there was none.
         result_dropped: Whether a result was not kept: it exceeded 16 KiB, or the server had no room.
         cancel_requested: Whether the message is running, and its worker has been asked to stop.
-        drop_reason: For "dropped": "purged", "deleted", "moved" or "overflow".
+        drop_reason: Why the message is "dropped". None in every other state.
     """
 
     id: str
@@ -75,7 +77,7 @@ class MessageStatus:
     result: bytes
     result_dropped: bool
     cancel_requested: bool
-    drop_reason: str
+    drop_reason: DropReason | None
 
     @overload
     def result_json(self, kind: type[Value]) -> Value: ...
@@ -138,7 +140,7 @@ def status_of(wire: proto.MessageStatus) -> MessageStatus:
         result=wire.result,
         result_dropped=wire.result_dropped,
         cancel_requested=wire.cancel_requested,
-        drop_reason=wire.drop_reason,
+        drop_reason=cast(DropReason, _name(proto.DropReason, wire.drop_reason)) if wire.drop_reason else None,
     )
 
 

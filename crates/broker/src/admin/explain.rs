@@ -7,8 +7,8 @@
 use bbq_api::proto::BlockedReason as Reason;
 use bbq_engine::{COMPARISONS_MAX, FailureKind, Queue, Removals, RouteBudget, RouteError};
 use bbq_types::{
-    DeliveryState, DeliveryStatus, Duration, Failure, FairnessKey, LEASE_DEFAULT, Lane, LaneKind, Lease,
-    LeaseOwner, LeaseOwnerId, LimitExceeded, OrderingKey, PackedAttributes, Priority, QueueName, QueueOrigin,
+    DeliveryState, DeliveryStatus, Failure, FairnessKey, LEASE_DEFAULT, Lane, LaneKind, Lease, LeaseOwner,
+    LeaseOwnerId, LimitExceeded, Millis, OrderingKey, PackedAttributes, Priority, QueueName, QueueOrigin,
     RoutingKey, Sequence, Timestamp, TopicName,
 };
 
@@ -164,7 +164,7 @@ impl Explainer<'_> {
             (depth.leased, "leased"),
             (depth.scheduled, "scheduled"),
             (depth.retrying, "retrying"),
-            (depth.blocked, "blocked by their ordering key"),
+            (depth.blocked, "blocked by their ordering key or id"),
         ];
         let counts = counts.iter().filter(|(count, _)| *count > 0);
         let counts: Vec<_> = counts.map(|(count, state)| format!("{count} {state}")).collect();
@@ -214,7 +214,7 @@ impl Explainer<'_> {
                      harmless. If the logs show that it kills them, remove it: {delete}."
                 );
             }
-        } else if matches!(explained.reason, Reason::Unspecified | Reason::Busy | Reason::Leased) {
+        } else if matches!(explained.reason, Reason::None | Reason::Busy | Reason::Leased) {
             // The message has had its turn, so the load is not the problem.
             explained.advice = self.failure_advice();
             explained.add_advice(&format!("If the message itself is bad, remove it: {delete}."));
@@ -242,7 +242,7 @@ impl Explainer<'_> {
                     None => ("is about to leave the queue".to_owned(), String::new()),
                 };
                 let text = format!("Message {sequence} is dead ({}) and {outlook}.", first_line(reason));
-                Explanation::new(Reason::Dead, text, advice)
+                Explanation::new(Reason::DeadLetterPending, text, advice)
             }
             DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted => self.waiting(target),
         }
@@ -406,9 +406,9 @@ impl Explainer<'_> {
         let subject = subject(target);
         let untracked = target.filter(|target| self.queue.delivery_state(target.sequence).is_none());
         match untracked.map_or(0, |it| count_messages_ahead(self.queue, it.priority, it.sequence)) {
-            0 => Explanation::new(Reason::Unspecified, format!("{subject} is delivered next."), ""),
+            0 => Explanation::new(Reason::None, format!("{subject} is delivered next."), ""),
             ahead => Explanation::new(
-                Reason::Unspecified,
+                Reason::None,
                 format!("{subject} is waiting behind up to {ahead} other messages."),
                 "Add consumers to drain the queue faster.",
             ),
@@ -541,7 +541,7 @@ impl Explainer<'_> {
         let name = self.name();
         let limit = self.queue.settings().rate_limit?;
         let ready = self.queue.depth().ready;
-        let drain_time = Duration(ready.saturating_mul(limit.period.0) / u64::from(limit.messages.max(1)));
+        let drain_time = Millis(ready.saturating_mul(limit.period.0) / u64::from(limit.messages.max(1)));
         let text = format!(
             "Queue {name} has a rate limit of {limit}, so delivering its {} takes about {}.",
             pluralize(ready, "ready message"),
@@ -705,11 +705,11 @@ impl Explainer<'_> {
         self.state.recent_past(self.queue.record().id, self.now)
     }
 
-    fn age(&self, at: Timestamp) -> Duration {
+    fn age(&self, at: Timestamp) -> Millis {
         truncate_to_seconds(self.now.since(at))
     }
 
-    fn remaining(&self, until: Timestamp) -> Duration {
+    fn remaining(&self, until: Timestamp) -> Millis {
         truncate_to_seconds(until.since(self.now))
     }
 }

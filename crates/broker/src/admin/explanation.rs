@@ -4,7 +4,7 @@
 
 use bbq_api::proto::BlockedReason;
 use bbq_engine::FailureKind;
-use bbq_types::{Consumer, Duration, Timestamp};
+use bbq_types::{Consumer, Millis, Timestamp};
 
 use crate::recent::{QueueEvent, RecentEvent, RecentPast};
 use crate::removals::RemovalReason;
@@ -88,8 +88,8 @@ pub(super) fn first_line(text: &str) -> &str {
 }
 
 /// Rounds down to whole seconds, unless the duration is below one second.
-pub(super) fn truncate_to_seconds(duration: Duration) -> Duration {
-    if duration.0 < 1000 { duration } else { Duration(duration.0 / 1000 * 1000) }
+pub(super) fn truncate_to_seconds(duration: Millis) -> Millis {
+    if duration.0 < 1000 { duration } else { Millis(duration.0 / 1000 * 1000) }
 }
 
 pub(super) fn pluralize(count: u64, noun: &str) -> String {

@@ -15,7 +15,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::jobs;
-use bbq_engine::{Created, Depth, Outcome, Queue, TOMBSTONE_BYTES, Updated, queue_bytes};
+use bbq_engine::{Depth, Outcome, Queue, TOMBSTONE_BYTES, Updated, queue_bytes};
 use bbq_store::Pressure;
 use bbq_types::{
     Attributes, Command, FoundIds, IdClaim, Labels, MessageRef, MoveEntry, MoveKind, MoveTarget, QueueId,
@@ -30,7 +30,7 @@ use super::overflow::Incoming;
 use super::state::State;
 use super::types::{
     MessageMove, MoveResult, NewQueue, Page, PageRequest, Patch, QueueView, RunMode, SelectedMessage,
-    UpdatedQueue,
+    TargetFull, UpdatedQueue,
 };
 use crate::accounts::{Pool, quota_namespace_for};
 use crate::activity::Activity;
@@ -45,21 +45,23 @@ pub(crate) fn create(
     mode: RunMode,
 ) -> Result<QueueView, BrokerError> {
     let quota_namespace = quota_namespace_for(state.engine(), &name, grant_prefix);
-    match state.engine().check_create(&name, &settings) {
-        Some(Created::New(_) | Created::Existed(_)) => {
-            // The queue exists with these settings. It may have more labels than the call names.
-            let queue = state.queue_by_name(&name)?;
-            return match labels.iter().find(|(key, value)| queue.record().labels.get(key) != Some(value)) {
-                Some((key, _)) => Err(BrokerError::LabelConflict(name, key.clone())),
-                None => Ok(state.queue_view(queue)),
-            };
+    if let Some(queue) = state.engine().queue_by_name(&name) {
+        // The queue exists. It must have these settings, but may have more labels than the call names.
+        if *queue.settings() != settings {
+            return Err(settings_conflict(name, queue.settings(), &settings));
         }
-        Some(Created::Conflict) => return Err(settings_conflict(state, name, &settings)),
-        // The chain of dead-letter queues would lead back to this queue.
-        Some(Created::Cycle(cycle)) => return Err(BrokerError::Cycle(cycle)),
-        // The name is free. Only a queue that is really new is subject to the limits.
-        None => check_queue_id(state).and_then(|()| state.check_disk_space())?,
+        return match labels.iter().find(|(key, value)| queue.record().labels.get(key) != Some(value)) {
+            Some((key, _)) => Err(BrokerError::LabelConflict(name, key.clone())),
+            None => Ok(state.queue_view(queue)),
+        };
     }
+    if let Some(cycle) = state.engine().find_cycle(&name, &settings) {
+        // The chain of dead-letter queues would lead back to this queue.
+        return Err(BrokerError::Cycle(cycle));
+    }
+    // Only a queue that is really new is subject to the limits.
+    check_queue_id(state)?;
+    state.check_disk_space()?;
     let record = QueueRecord {
         labels,
         quota_namespace,
@@ -117,11 +119,7 @@ pub(crate) fn check_queue_id(state: &State) -> Result<(), BrokerError> {
 }
 
 /// Builds the error that lists the settings in which an existing queue differs from `requested`.
-fn settings_conflict(state: &State, name: QueueName, requested: &QueueSettings) -> BrokerError {
-    let settings = match state.queue_by_name(&name) {
-        Ok(queue) => queue.settings(),
-        Err(error) => return error,
-    };
+fn settings_conflict(name: QueueName, settings: &QueueSettings, requested: &QueueSettings) -> BrokerError {
     let differs = |field: &SettingsField| settings.clone().with(requested, &[*field]) != *settings;
     BrokerError::SettingsConflict(name, SettingsField::ALL.iter().copied().filter(differs).collect())
 }
@@ -202,8 +200,15 @@ pub(crate) fn move_messages(
             continue;
         }
         let content = content_for_move(&message, IdClaim::Keep, Attributes::new());
-        if let Err(limit) = incoming.entry(id).or_default().try_add(queue, content.size()) {
-            full = Some(BrokerError::RedriveTargetFull(target, limit));
+        // A pending dead letter already counts towards the limits of its own queue.
+        if id != source
+            && let Err(limit) = incoming.entry(id).or_default().try_add(queue, content.size())
+        {
+            // The message would exceed the target's `max_messages` or `max_bytes`.
+            full = Some(TargetFull {
+                stopped_at: sequence,
+                error: BrokerError::RedriveTargetFull(target, limit),
+            });
             break;
         }
         let to = Some(MoveTarget { queue: id, content });
@@ -309,7 +314,6 @@ pub(crate) fn promote_messages(
     name: &QueueName,
     sequences: Vec<Sequence>,
 ) -> Result<u64, BrokerError> {
-    check_selective_removal(state, name)?;
     let queue = state.queue_id(name)?;
     match state.apply(batch, Command::Promote { queue, sequences }) {
         Outcome::Requeued { messages } => Ok(messages),

@@ -1,6 +1,6 @@
 //! Read-only inspection of a queue's messages and leases.
 //!
-//! A peek has two phases. The broker task collects the matches that are in memory into a [`PeekJob`]; a
+//! A peek has two phases. The broker task collects the matches that are in memory into a [`PendingPeek`]; a
 //! blocking thread then reads the rest from disk and sends the response. Both phases are bounded, so a page
 //! may be short, or even empty, without being the last one.
 //!
@@ -14,8 +14,8 @@ use std::ops::Range;
 use bbq_engine::{OldestWaiting, Queue};
 use bbq_store::{Lookup, ReadError, Reader, Store};
 use bbq_types::{
-    DeliveryState, DeliveryStatus, Duration, QueueId, QueueName, Sequence, StoredMessage, SubQueue,
-    SubQueueId, Timestamp,
+    DeliveryState, DeliveryStatus, Millis, QueueId, QueueName, Sequence, StoredMessage, SubQueue, SubQueueId,
+    Timestamp,
 };
 
 use crate::batch::{Outgoing, prepare_response};
@@ -33,7 +33,7 @@ const SEQUENCE_END: Sequence = Sequence(u64::MAX);
 
 /// A peek whose on-disk messages have not been read yet.
 #[derive(Clone)]
-pub(crate) struct PeekJob {
+pub(crate) struct PendingPeek {
     /// The matches so far. There may be more than one page needs.
     hits: Vec<PeekHit>,
     /// The ranges of untracked messages to read from disk, each as (sub-queue, start, exclusive end).
@@ -52,7 +52,7 @@ pub(crate) struct PeekJob {
     /// The number of matches that are loaded whatever their size.
     count_min: usize,
     /// The queue's `delay`.
-    delay: Duration,
+    delay: Millis,
     /// The first untracked message that `delay` holds back.
     delay_barrier: Sequence,
 }
@@ -68,6 +68,11 @@ struct PeekHit {
 }
 
 impl MessageState {
+    fn of_tracked(queue: &Queue, sequence: Sequence, delivery_state: &DeliveryState) -> Self {
+        let is_blocked = delivery_state.is_ready() && queue.waits_for_key(sequence);
+        if is_blocked { Self::Blocked } else { Self::of(delivery_state) }
+    }
+
     fn of_untracked(sequence: Sequence, delay_barrier: Sequence) -> Self {
         if sequence < delay_barrier { Self::Ready } else { Self::Scheduled }
     }
@@ -78,12 +83,12 @@ pub(crate) fn plan_for_queue(
     state: &State,
     name: &QueueName,
     reply: Reply<Page<PeekedMessage, Sequence>>,
-    plan: impl FnOnce(&Store, &Queue) -> PeekJob,
+    plan: impl FnOnce(&Store, &Queue) -> PendingPeek,
 ) -> Outgoing {
     match state.queue_by_name(name) {
         Ok(queue) => {
-            let job = plan(state.store(), queue);
-            Outgoing::Read(Box::new(move |reader| job.start(reader, reply)))
+            let peek = plan(state.store(), queue);
+            Outgoing::Read(Box::new(move |reader| peek.start(reader, reply)))
         }
         Err(error) => prepare_response(reply, Err(error)),
     }
@@ -96,11 +101,10 @@ pub(crate) fn plan_page(
     page_request: &PageRequest<Sequence>,
     state: Option<MessageState>,
     bytes_max: usize,
-) -> PeekJob {
+) -> PendingPeek {
     let id = queue.record().id;
     let Page { items: hits, next } = page_of_tracked(queue, page_request, |sequence, delivery_state| {
-        let is_blocked = delivery_state.is_ready() && queue.waits_for_key(sequence);
-        let actual = if is_blocked { MessageState::Blocked } else { MessageState::of(delivery_state) };
+        let actual = MessageState::of_tracked(queue, sequence, delivery_state);
         let is_match = state.is_none_or(|state| state == actual);
         is_match.then(|| {
             let message = lookup_in_memory(store, SubQueueId::new(id, delivery_state.sub_queue), sequence);
@@ -114,19 +118,20 @@ pub(crate) fn plan_page(
         })
     });
     let scanned_until = next.unwrap_or(SEQUENCE_END);
-    let mut job = PeekJob { hits, scanned_until, ..PeekJob::new(queue, page_request.count, bytes_max) };
-    add_blocked(store, queue, page_request.from, state, &mut job);
-    add_paged(store, queue, Wanted::Range { from: page_request.from, state, count: job.count }, &mut job);
+    let mut peek =
+        PendingPeek { hits, scanned_until, ..PendingPeek::new(queue, page_request.count, bytes_max) };
+    add_blocked(store, queue, page_request.from, state, &mut peek);
+    add_paged(store, queue, Wanted::Range { from: page_request.from, state, count: peek.count }, &mut peek);
     let untracked = match state {
         None => page_request.from..SEQUENCE_END,
-        Some(MessageState::Ready) => page_request.from..job.delay_barrier,
-        Some(MessageState::Scheduled) => page_request.from.max(job.delay_barrier)..SEQUENCE_END,
+        Some(MessageState::Ready) => page_request.from..peek.delay_barrier,
+        Some(MessageState::Scheduled) => page_request.from.max(peek.delay_barrier)..SEQUENCE_END,
         Some(MessageState::Retrying | MessageState::Leased | MessageState::Blocked | MessageState::Dead) => {
-            return job;
+            return peek;
         }
     };
-    add_untracked(store, queue, untracked, &mut job);
-    job
+    add_untracked(store, queue, untracked, &mut peek);
+    peek
 }
 
 /// Plans one page of the messages that have failed or died, and are not leased.
@@ -135,18 +140,20 @@ pub(crate) fn plan_failed(
     queue: &Queue,
     page_request: &PageRequest<Sequence>,
     bytes_max: usize,
-) -> PeekJob {
+) -> PendingPeek {
     let Page { items: hits, next } = page_of_tracked(queue, page_request, |sequence, state| {
         (state.is_dead() || state.last_failure().is_some() && state.lease().is_none()).then(|| {
             let message =
                 lookup_in_memory(store, SubQueueId::new(queue.record().id, state.sub_queue), sequence);
-            PeekHit { message, ..PeekHit::tracked(sequence, state.clone()) }
+            let hit = PeekHit::tracked(sequence, state.clone());
+            PeekHit { message, state: MessageState::of_tracked(queue, sequence, state), ..hit }
         })
     });
     let scanned_until = next.unwrap_or(SEQUENCE_END);
-    let mut job = PeekJob { hits, scanned_until, ..PeekJob::new(queue, page_request.count, bytes_max) };
-    add_paged(store, queue, Wanted::Failed { from: page_request.from, count: job.count }, &mut job);
-    job
+    let mut peek =
+        PendingPeek { hits, scanned_until, ..PendingPeek::new(queue, page_request.count, bytes_max) };
+    add_paged(store, queue, Wanted::Failed { from: page_request.from, count: peek.count }, &mut peek);
+    peek
 }
 
 fn lookup_in_memory(store: &Store, sub_queue: SubQueueId, sequence: Sequence) -> Option<StoredMessage> {
@@ -157,12 +164,18 @@ fn lookup_in_memory(store: &Store, sub_queue: SubQueueId, sequence: Sequence) ->
 }
 
 /// Adds up to a page of blocked messages: those that a BY_KEY queue skipped because their key was busy.
-fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<MessageState>, job: &mut PeekJob) {
+fn add_blocked(
+    store: &Store,
+    queue: &Queue,
+    from: Sequence,
+    state: Option<MessageState>,
+    peek: &mut PendingPeek,
+) {
     let sub_queue = SubQueue::default();
     let mut added = 0;
     for (scanned, (sequence, _, is_head)) in queue.blocked_from(from).enumerate() {
-        if scanned == SCAN_MAX || added > job.count {
-            job.scanned_until = job.scanned_until.min(sequence);
+        if scanned == SCAN_MAX || added > peek.count {
+            peek.scanned_until = peek.scanned_until.min(sequence);
             return;
         }
         let actual = if is_head { MessageState::Ready } else { MessageState::Blocked };
@@ -170,34 +183,34 @@ fn add_blocked(store: &Store, queue: &Queue, from: Sequence, state: Option<Messa
             continue;
         }
         added += 1;
-        let message = lookup_in_memory(store, SubQueueId::new(job.queue, sub_queue), sequence);
-        job.hits.push(PeekHit { sequence, sub_queue, state: actual, delivery_state: None, message });
+        let message = lookup_in_memory(store, SubQueueId::new(peek.queue, sub_queue), sequence);
+        peek.hits.push(PeekHit { sequence, sub_queue, state: actual, delivery_state: None, message });
     }
 }
 
 /// Adds the wanted messages whose pages are in memory, and the search of the other pages.
-fn add_paged(store: &Store, queue: &Queue, wanted: Wanted, job: &mut PeekJob) {
+fn add_paged(store: &Store, queue: &Queue, wanted: Wanted, peek: &mut PendingPeek) {
     if !queue.has_paged() {
         return;
     }
-    let (search, found) = Search::plan(store, queue, wanted, job.scanned_until);
-    job.search = Some(search);
+    let (search, found) = Search::plan(store, queue, wanted, peek.scanned_until);
+    peek.search = Some(search);
     for (sequence, state) in found {
-        let message = lookup_in_memory(store, SubQueueId::new(job.queue, state.sub_queue), sequence);
-        job.hits.push(PeekHit { message, ..PeekHit::tracked(sequence, state) });
+        let message = lookup_in_memory(store, SubQueueId::new(peek.queue, state.sub_queue), sequence);
+        peek.hits.push(PeekHit { message, ..PeekHit::tracked(sequence, state) });
     }
 }
 
 /// Plans a read of a few messages, one of which has waited longest; see [`waiting_since`].
-pub(crate) fn plan_oldest(store: &Store, queue: &Queue, among: Waiting) -> PeekJob {
+pub(crate) fn plan_oldest(store: &Store, queue: &Queue, among: Waiting) -> PendingPeek {
     // The oldest is the one with the lowest sequence, unless that one was published with a delay. At most
     // three of the candidates were, or have been snoozed.
     const CANDIDATES: usize = 4;
-    let mut job = PeekJob { count_min: CANDIDATES, ..PeekJob::new(queue, CANDIDATES, 1) };
-    add_untracked(store, queue, Sequence(0)..job.delay_barrier, &mut job);
-    add_blocked(store, queue, Sequence(0), None, &mut job);
+    let mut peek = PendingPeek { count_min: CANDIDATES, ..PendingPeek::new(queue, CANDIDATES, 1) };
+    add_untracked(store, queue, Sequence(0)..peek.delay_barrier, &mut peek);
+    add_blocked(store, queue, Sequence(0), None, &mut peek);
     let tracked = queue.oldest_waiting().filter(|oldest| among == Waiting::All || oldest.is_ready);
-    job.hits.extend(tracked.map(|OldestWaiting { sequence, sub_queue, is_ready, since }| PeekHit {
+    peek.hits.extend(tracked.map(|OldestWaiting { sequence, sub_queue, is_ready, since }| PeekHit {
         sequence,
         sub_queue,
         state: if is_ready { MessageState::Ready } else { MessageState::Retrying },
@@ -207,7 +220,7 @@ pub(crate) fn plan_oldest(store: &Store, queue: &Queue, among: Waiting) -> PeekJ
         }),
         message: lookup_in_memory(store, SubQueueId::new(queue.record().id, sub_queue), sequence),
     }));
-    job
+    peek
 }
 
 /// The time from which the age of a result of [`plan_oldest`] counts.
@@ -219,63 +232,73 @@ pub(crate) fn waiting_since(peeked: &PeekedMessage, now: Timestamp) -> Timestamp
 }
 
 /// The delay that applies to a message in `sub_queue`, if its queue has `queue_delay`.
-pub(crate) fn delay_of(message: &StoredMessage, sub_queue: SubQueue, queue_delay: Duration) -> Duration {
+pub(crate) fn delay_of(message: &StoredMessage, sub_queue: SubQueue, queue_delay: Millis) -> Millis {
     let envelope = sub_queue.is_delayed().then(|| message.content.envelope()).flatten();
     envelope.map_or(queue_delay, |envelope| envelope.delay.max(queue_delay))
 }
 
 /// The time from which the age of a message counts that has been ready: the end of its `delay` or, if it was
 /// ready before that, its publish time.
-pub(crate) fn first_ready_at(message: &StoredMessage, delay: Duration, now: Timestamp) -> Timestamp {
+pub(crate) fn first_ready_at(message: &StoredMessage, delay: Millis, now: Timestamp) -> Timestamp {
     Some(message.published_at.after(delay)).filter(|&at| at <= now).unwrap_or(message.published_at)
 }
 
 /// Adds up to a page of the in-memory untracked messages in `range` per sub-queue, and the ranges to read
 /// from disk.
-fn add_untracked(store: &Store, queue: &Queue, range: Range<Sequence>, job: &mut PeekJob) {
+fn add_untracked(store: &Store, queue: &Queue, range: Range<Sequence>, peek: &mut PendingPeek) {
     for (priority, record) in queue.record().sub_queues.non_empty() {
         let sub_queue = SubQueue::of(priority);
-        let id = SubQueueId::new(job.queue, sub_queue);
+        let id = SubQueueId::new(peek.queue, sub_queue);
         let from = record.cursor.max(range.start);
         let until = store.cold_end(id).min(range.end);
         if from < until {
-            job.cold_ranges.push((id, from, until));
+            peek.cold_ranges.push((id, from, until));
             let mut deleted = queue.deleted_from(priority, from).take_while(|&sequence| sequence < until);
-            job.deleted.extend(deleted.by_ref().take(SCAN_MAX));
-            job.scanned_until = deleted.next().map_or(job.scanned_until, |next| job.scanned_until.min(next));
+            peek.deleted.extend(deleted.by_ref().take(SCAN_MAX));
+            peek.scanned_until =
+                deleted.next().map_or(peek.scanned_until, |next| peek.scanned_until.min(next));
         }
         let mut hot = store.hot_from(id, from).take_while(|message| message.sequence < range.end);
         let matches =
             hot.by_ref().take(SCAN_MAX).filter(|message| !queue.is_deleted(priority, message.sequence));
-        let matches: Vec<_> = matches.take(job.count.saturating_add(1)).collect();
-        if matches.len() <= job.count
+        let matches: Vec<_> = matches.take(peek.count.saturating_add(1)).collect();
+        if matches.len() <= peek.count
             && let Some(next) = hot.next()
         {
-            job.scanned_until = job.scanned_until.min(next.sequence);
+            peek.scanned_until = peek.scanned_until.min(next.sequence);
         }
-        let barrier = job.delay_barrier;
-        job.hits.extend(matches.into_iter().map(|message| PeekHit::untracked(sub_queue, message, barrier)));
+        let barrier = peek.delay_barrier;
+        peek.hits.extend(matches.into_iter().map(|message| PeekHit::untracked(sub_queue, message, barrier)));
     }
 }
 
 /// Plans a read of the given messages. Those that no longer exist are left out.
-pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], bytes_max: usize) -> PeekJob {
+pub(crate) fn plan_find(
+    store: &Store,
+    queue: &Queue,
+    sequences: &[Sequence],
+    bytes_max: usize,
+) -> PendingPeek {
     let id = queue.record().id;
-    let mut job = PeekJob::new(queue, sequences.len(), bytes_max);
+    let mut peek = PendingPeek::new(queue, sequences.len(), bytes_max);
     for &sequence in sequences {
         if let Some(delivery_state) = queue.delivery_state(sequence) {
-            job.hits.push(PeekHit::tracked(sequence, delivery_state.clone()));
+            // The message is tracked, and not paged out.
+            let state = MessageState::of_tracked(queue, sequence, delivery_state);
+            peek.hits.push(PeekHit { state, ..PeekHit::tracked(sequence, delivery_state.clone()) });
         } else if queue.is_blocked(sequence) {
+            // Delivery skipped the message because its key was busy. The key may be free by now.
             let sub_queue = SubQueue::default();
-            let state = MessageState::Blocked;
-            job.hits.push(PeekHit { sequence, sub_queue, state, delivery_state: None, message: None });
+            let state =
+                if queue.waits_for_key(sequence) { MessageState::Blocked } else { MessageState::Ready };
+            peek.hits.push(PeekHit { sequence, sub_queue, state, delivery_state: None, message: None });
         } else {
             // The message is in at most one sub-queue, but only the store knows which.
             let sub_queues =
                 queue.record().sub_queues.non_empty().map(|(priority, _)| SubQueue::of(priority));
             let sub_queues = sub_queues.filter(|&sub_queue| queue.is_untracked(sub_queue, sequence));
-            let state = MessageState::of_untracked(sequence, job.delay_barrier);
-            job.hits.extend(sub_queues.map(|sub_queue| PeekHit {
+            let state = MessageState::of_untracked(sequence, peek.delay_barrier);
+            peek.hits.extend(sub_queues.map(|sub_queue| PeekHit {
                 sequence,
                 sub_queue,
                 state,
@@ -284,12 +307,12 @@ pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], by
             }));
         }
     }
-    job.hits.retain_mut(|hit| match store.lookup(SubQueueId::new(id, hit.sub_queue), hit.sequence) {
+    peek.hits.retain_mut(|hit| match store.lookup(SubQueueId::new(id, hit.sub_queue), hit.sequence) {
         Lookup::Hot(message) => {
             hit.message = Some(message);
             true
         }
-        // The job reads it from disk later, off the broker task.
+        // The peek reads it from disk later, off the broker task.
         Lookup::Cold => true,
         Lookup::Gone => false,
     });
@@ -297,9 +320,9 @@ pub(crate) fn plan_find(store: &Store, queue: &Queue, sequences: &[Sequence], by
     let mut absent = sequences.to_vec();
     absent.retain(|&sequence| queue.delivery_state(sequence).is_none());
     absent.sort_unstable();
-    job.count = job.hits.len() + absent.len();
-    add_paged(store, queue, Wanted::Listed(absent), &mut job);
-    job
+    peek.count = peek.hits.len() + absent.len();
+    add_paged(store, queue, Wanted::Listed(absent), &mut peek);
+    peek
 }
 
 impl PeekHit {
@@ -340,7 +363,7 @@ fn page_of_tracked<T>(
     Page { items, next: None }
 }
 
-impl PeekJob {
+impl PendingPeek {
     fn new(queue: &Queue, count: usize, bytes_max: usize) -> Self {
         Self {
             hits: Vec::new(),
@@ -360,9 +383,9 @@ impl PeekJob {
     /// Reads the remaining messages in the background, and sends the response. Does not block.
     fn start(self, reader: Reader, reply: Reply<Page<PeekedMessage, Sequence>>) {
         let attempt = move || -> Box<ReadFn<_>> {
-            let mut job = self.clone();
+            let mut peek = self.clone();
             Box::new(move |reader| {
-                job.read_matches(reader).and_then(|next| load_page(reader, &mut job, next))
+                peek.read_matches(reader).and_then(|next| load_page(reader, &mut peek, next))
             })
         };
         let read = read_with_repair(reader, attempt, async { tokio::time::sleep(REPAIR_WAIT_MAX).await });
@@ -424,29 +447,29 @@ impl PeekJob {
     }
 }
 
-/// Loads matches until the job's byte limit is reached, but at least `count_min` of them. Skips
+/// Loads matches until the peek's byte limit is reached, but at least `count_min` of them. Skips
 /// messages that were removed in the meantime.
 fn load_page(
     reader: &Reader,
-    job: &mut PeekJob,
+    peek: &mut PendingPeek,
     next: Option<Sequence>,
 ) -> Result<Page<PeekedMessage, Sequence>, ReadError> {
-    job.preload(reader)?;
+    peek.preload(reader)?;
     let mut items = Vec::new();
     let mut bytes = 0;
-    for PeekHit { sequence, sub_queue, state, delivery_state, message } in &mut job.hits {
+    for PeekHit { sequence, sub_queue, state, delivery_state, message } in &mut peek.hits {
         let message = match message.take() {
             Some(message) => Some(message),
-            None => reader.get_many(SubQueueId::new(job.queue, *sub_queue), &[*sequence])?.pop().flatten(),
+            None => reader.get_many(SubQueueId::new(peek.queue, *sub_queue), &[*sequence])?.pop().flatten(),
         };
         let Some(message) = message else { continue };
         bytes += message.content.0.len();
-        if bytes > job.bytes_max && items.len() >= job.count_min {
+        if bytes > peek.bytes_max && items.len() >= peek.count_min {
             return Ok(Page { items, next: Some(*sequence) });
         }
         items.push(PeekedMessage {
             sub_queue: *sub_queue,
-            delay: delay_of(&message, *sub_queue, job.delay),
+            delay: delay_of(&message, *sub_queue, peek.delay),
             message,
             state: *state,
             delivery_state: delivery_state.take(),

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, Command, Content, DelayCause, Duration, EngineRecord, FoundIds, IdKey, QueueName, RowChange,
+    Attributes, Command, Content, DelayCause, EngineRecord, FoundIds, IdKey, Millis, QueueName, RowChange,
     RowKey, RowKind, ScheduleName, Timestamp, WallTime,
 };
 use bytes::Bytes;
@@ -378,7 +378,7 @@ fn advance(timetable: &Timetable, due: WallTime, cutoff: WallTime) -> (Option<Wa
 
 /// Adds the server's attributes to a schedule's message. In protobuf, appending to a message merges.
 fn message_for(name: &ScheduleName, template: &Content, due: WallTime) -> Content {
-    let at = prost_types::Timestamp::from(std::time::UNIX_EPOCH + std::time::Duration::from(Duration(due.0)));
+    let at = prost_types::Timestamp::from(std::time::UNIX_EPOCH + std::time::Duration::from(Millis(due.0)));
     let attributes = Attributes::from([
         ("bbq-schedule".to_owned(), name.to_string()),
         ("bbq-scheduled-at".to_owned(), at.to_string()),

@@ -2,7 +2,7 @@
 //!
 //! A row is the protobuf encoding of [`Row`]. Times are in milliseconds since the Unix epoch.
 
-use bbq_types::{Content, Duration, QueueName, WallTime};
+use bbq_types::{Content, Millis, QueueName, WallTime};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -23,7 +23,7 @@ pub struct ScheduleSpec {
     pub message: Content,
     pub missed: MissedPolicy,
     /// How late a time may fire before it is missed.
-    pub missed_after: Duration,
+    pub missed_after: Millis,
     pub paused: bool,
 }
 
@@ -119,7 +119,7 @@ impl CronSchedule {
             queue: row.queue.parse().ok()?,
             message: Content(row.message),
             missed: if row.skips_missed { MissedPolicy::Skip } else { MissedPolicy::FireOnce },
-            missed_after: Duration(row.missed_after_ms),
+            missed_after: Millis(row.missed_after_ms),
             paused: row.paused,
         };
         Some(Self {

@@ -10,7 +10,7 @@ use std::ops::Range;
 use bbq_engine::Queue;
 use bbq_store::{Lookup, Store};
 use bbq_types::{
-    DeliveryState, DeliveryStatus, Duration, Lane, LaneKind, Priority, Sequence, StoredMessage, SubQueue,
+    DeliveryState, DeliveryStatus, Lane, LaneKind, Millis, Priority, Sequence, StoredMessage, SubQueue,
     SubQueueId, Timestamp,
 };
 
@@ -31,10 +31,10 @@ const UNTRACKED_READ_MAX: usize = 4096;
 const CHECKS_PER_DISPATCH: usize = 16;
 const CHECKS_PER_MESSAGE: usize = 2;
 /// A delayed message is read this long before it is due, so that a slow read does not make it late.
-const DUE_SOON: Duration = Duration(750);
+const DUE_SOON: Millis = Millis(750);
 /// The pause between two searches for such messages, and after one that has found all of them in memory.
-const DUE_SCAN_PAUSE: Duration = Duration(25);
-const EMPTY_SCAN_PAUSE: Duration = Duration(200);
+const DUE_SCAN_PAUSE: Millis = Millis(25);
+const EMPTY_SCAN_PAUSE: Millis = Millis(200);
 /// The most messages that such a search looks at.
 const DUE_SCAN_MAX: usize = 8192;
 

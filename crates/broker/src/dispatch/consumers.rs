@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bbq_engine::{Effects, EndedLease, Engine, LeaseEnd, Queue};
 use bbq_types::{
-    Consumer, Duration, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId, ReceiptFailure, Sequence,
+    Consumer, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, Millis, QueueId, ReceiptFailure, Sequence,
     SessionId, Timestamp,
 };
 use tokio::sync::mpsc;
@@ -31,12 +31,12 @@ use crate::error::BrokerError;
 use crate::types::Reply;
 
 /// How long a message may wait for a slot before it is recalled, and the time between two checks.
-pub(super) const RECALL_AFTER: Duration = Duration(50);
+pub(super) const RECALL_AFTER: Millis = Millis(50);
 
 pub(super) struct ConnectedConsumer {
     pub(super) queue: QueueId,
 
-    pub(super) lease_duration: Option<Duration>,
+    pub(super) lease_duration: Option<Millis>,
     pub(super) identity: Arc<Consumer>,
     pub(super) connected_at: Timestamp,
     pub(super) unsent: Arc<UnsentCounters>,
@@ -387,7 +387,7 @@ impl Consumers {
         &mut self,
         batch: &mut Batch,
         queue: QueueId,
-        grace: Duration,
+        grace: Millis,
     ) -> Option<Timestamp> {
         let timed_out = &mut self.by_queue.get_mut(&queue)?.timed_out_receives;
         timed_out.retain(|(id, _)| self.by_id.contains_key(id));

@@ -12,9 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::task::{Context, Poll, ready};
 
-use bbq_types::{
-    Credit, Duration, LeaseOwnerId, LeaseRef, Receipt, ReceiptFailure, StoredMessage, Timestamp,
-};
+use bbq_types::{Credit, LeaseOwnerId, LeaseRef, Millis, Receipt, ReceiptFailure, StoredMessage, Timestamp};
 use futures_util::Stream;
 use tokio::sync::mpsc;
 
@@ -49,7 +47,7 @@ pub struct Delivery {
     /// Whether the message is removed however its lease ends.
     pub is_final: bool,
     /// The length of the lease, before `processing_timeout` is applied.
-    pub lease_duration: Duration,
+    pub lease_duration: Millis,
     pub message: StoredMessage,
 }
 

@@ -8,8 +8,8 @@
 use std::sync::Arc;
 
 use bbq_types::{
-    Command, Consumer, Duration, LEASE_MIN, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, QueueId,
-    QueueName, Receipt, ReceiptFailure, SessionId, Timestamp,
+    Command, Consumer, LEASE_MIN, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, Millis, QueueId, QueueName,
+    Receipt, ReceiptFailure, SessionId, Timestamp,
 };
 
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use crate::jobs::reports::{cancelled_among, record_progress};
 use crate::leases::{lease_ref, settle};
 use crate::state::State;
 use crate::types::{FailedReceipt, Settlement, WorkerState, WorkerStatus};
-use crate::waits::Job;
+use crate::waits::Work;
 
 /// The most streams that one step checks for messages to recall.
 const RECALL_CHECKS_MAX: usize = 256;
@@ -47,7 +47,7 @@ pub struct HeartbeatResult {
     /// The indexes count through the receipts of all settlements.
     pub failures: Vec<FailedReceipt>,
     /// The length of the renewed leases, if there was a renewal.
-    pub lease_duration: Option<Duration>,
+    pub lease_duration: Option<Millis>,
     /// The receipts of the renewal whose messages are cancelled.
     pub cancelled: Vec<Receipt>,
 }
@@ -74,7 +74,7 @@ pub(crate) fn apply(
             if stream.is_none() {
                 // The worker may have died since it sent this. A live worker sees the shorter lease, and
                 // renews earlier.
-                duration = duration.min(Duration(state.settings().session_reconnect_ms).max(LEASE_MIN));
+                duration = duration.min(Millis(state.settings().session_reconnect_ms).max(LEASE_MIN));
             }
             if let Some(stream) = stream {
                 state.consumers_mut().on_renewal(stream, batch.now.after(duration));
@@ -95,7 +95,7 @@ pub(crate) fn apply(
 
     if let Some(stream) = stream {
         update_credit(batch.now, state.consumers_mut(), id, stream, heartbeat);
-        state.waits_mut().make_runnable(Job::Dispatch, id);
+        state.waits_mut().make_runnable(Work::Dispatch, id);
     }
     if heartbeat.status.state == WorkerState::Leaving {
         // This is the last heartbeat of a worker that is shutting down.
@@ -128,7 +128,7 @@ fn renew(
     name: &QueueName,
     receipts: &[Result<Receipt, ReceiptFailure>],
     mut in_transit: Vec<LeaseRef>,
-    duration: Duration,
+    duration: Millis,
 ) -> Result<Vec<FailedReceipt>, BrokerError> {
     let queue = state.queue_by_name(name)?;
     let deadline = batch.now.after(duration);
@@ -170,7 +170,7 @@ fn end_session(state: &mut State, batch: &mut Batch, queue: QueueId, session: Se
         // No lease is transferred, so only the session of these terms matters.
         let terms = LeaseTerms {
             lease_owner: LeaseOwner::Stream(LeaseOwnerId(0)),
-            duration: Duration(0),
+            duration: Millis(0),
             is_final: false,
             consumer: Arc::new(Consumer { session: Some(session), ..Consumer::default() }),
         };
@@ -195,7 +195,7 @@ fn has_overdue_messages(state: &State, id: QueueId, stream: LeaseOwnerId, now: T
     let Some(surplus) = state.consumers().ring(id).and_then(|ring| ring.surplus(stream)) else {
         return false;
     };
-    let wait_max = Duration(RECALL_AFTER.0 + surplus.ack_delay.0);
+    let wait_max = Millis(RECALL_AFTER.0 + surplus.ack_delay.0);
     let leases = state.engine().stream_leases(id, stream);
     leases.filter(|(_, lease)| now.since(lease.granted_at) >= wait_max).nth(surplus.slots as usize).is_some()
 }

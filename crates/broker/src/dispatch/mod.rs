@@ -31,7 +31,7 @@ use bbq_engine::{Depth, GrantedLease, Outcome};
 use bbq_raft::replica::Replica;
 use bbq_store::Pressure;
 use bbq_types::{
-    Attempt, Command, Duration, LeaseOwner, LeaseTerms, MessageRef, QueueId, REASON_DISK_DAMAGE, Receipt,
+    Attempt, Command, LeaseOwner, LeaseTerms, MessageRef, Millis, QueueId, REASON_DISK_DAMAGE, Receipt,
     Timestamp,
 };
 
@@ -50,12 +50,12 @@ use crate::maintenance::expiry::expire;
 use crate::paging::{BodyCache, Pager};
 use crate::removals::WarningLimiter;
 use crate::state::State;
-use crate::waits::{Job, Wake};
+use crate::waits::{Wake, Work};
 
 /// The most queues that one step dispatches. Those that have nothing to deliver use no other budget.
 const QUEUES_PER_STEP_MAX: usize = 4096;
 /// How long a Receive call whose wait has ended still waits for messages that are being read.
-const RECEIVE_GRACE: Duration = Duration::seconds(3);
+const RECEIVE_GRACE: Millis = Millis::seconds(3);
 
 /// Leases ready messages to consumers.
 #[derive(Default)]
@@ -67,7 +67,7 @@ pub(crate) struct Dispatcher {
 impl Dispatcher {
     /// Whether [`Self::run`] has work.
     pub(crate) fn has_work(&self, state: &State) -> bool {
-        state.waits().runnable_count(Job::Dispatch) > 0 || self.read_ahead.has_work(state)
+        state.waits().runnable_count(Work::Dispatch) > 0 || self.read_ahead.has_work(state)
     }
 
     /// Takes the bodies that the pager reads.
@@ -90,11 +90,11 @@ impl Dispatcher {
         pager: &mut Pager,
     ) -> Result<(), Stopped> {
         self.read_ahead.finish_reads(state)?;
-        for _ in 0..state.waits().runnable_count(Job::Dispatch).min(QUEUES_PER_STEP_MAX) {
+        for _ in 0..state.waits().runnable_count(Work::Dispatch).min(QUEUES_PER_STEP_MAX) {
             if !batch.has_budget() {
                 break;
             }
-            let Some(id) = state.waits_mut().next_runnable(Job::Dispatch) else { break };
+            let Some(id) = state.waits_mut().next_runnable(Work::Dispatch) else { break };
             self.dispatch(state, batch, pager, id);
         }
         Ok(())
@@ -113,7 +113,7 @@ impl Dispatcher {
             let (mut plan, blocked) = self.plan(state, batch, pager, id);
             if plan.has_waiting_suspect {
                 // The suspect that occupies a worker may belong to another queue.
-                state.waits_mut().block(Job::Dispatch, id, Wake::SuspectReleased);
+                state.waits_mut().block(Work::Dispatch, id, Wake::SuspectReleased);
             }
             needs.append(&mut plan.needs);
             plan.paged_lanes.iter().for_each(|&lane| pager.supply(id, lane));
@@ -134,27 +134,27 @@ impl Dispatcher {
         self.read_ahead.refill(state, batch, id, needs);
         // A queue that has only run out of budget stays runnable.
         if blocked != Blocked::Budget {
-            state.waits_mut().finish(Job::Dispatch, id);
+            state.waits_mut().finish(Work::Dispatch, id);
         }
         if let Some(wake) = blocked.wake() {
-            state.waits_mut().block(Job::Dispatch, id, wake);
+            state.waits_mut().block(Work::Dispatch, id, wake);
         }
         self.warn_if_out_of_memory(state, batch.now, id, blocked);
 
         // A Receive call that does not wait must still get the messages that are merely on their way.
         let is_delivery_near = matches!(blocked, Blocked::Disk | Blocked::Pager | Blocked::Budget);
-        let grace = if is_delivery_near { RECEIVE_GRACE } else { Duration(0) };
+        let grace = if is_delivery_near { RECEIVE_GRACE } else { Millis(0) };
         let consumers_before = state.consumer_count(id);
         let grace_end = state.consumers_mut().complete_timed_out_receives(batch, id, grace);
         if (1..consumers_before).contains(&state.consumer_count(id)) {
             // A call that has left may have been the single active consumer, or the last healthy worker.
-            state.waits_mut().make_runnable(Job::Dispatch, id);
+            state.waits_mut().make_runnable(Work::Dispatch, id);
         }
         let throttle_end =
             if let Blocked::Throttled(throttle) = blocked { Some(throttle.until) } else { None };
         let pause_end = state.consumers().ring(id).and_then(ring::ConsumerRing::next_deadline);
         let wake_at = [grace_end, throttle_end, pause_end].into_iter().flatten().min();
-        state.waits_mut().set_timer(Job::Dispatch, id, wake_at);
+        state.waits_mut().set_timer(Work::Dispatch, id, wake_at);
         blocked
     }
 

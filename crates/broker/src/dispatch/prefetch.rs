@@ -8,10 +8,10 @@
 //!
 //! Invariant: the prefetch grows only while it limits the stream, and by at most one message per ack.
 
-use bbq_types::Duration;
+use bbq_types::Millis;
 
 /// How long a prefetched message should wait for a handler.
-const WAIT_TARGET: Duration = Duration(15);
+const WAIT_TARGET: Millis = Millis(15);
 /// The prefetch is counted in this many parts of a message, so that slow jobs add up to none.
 const SCALE: u64 = 1024;
 /// The most messages of growth that are forgone after a reset. That delays the prefetch of fast jobs by a few
@@ -25,7 +25,7 @@ pub(super) struct Prefetch {
     /// The growth that is still to be forgone, in the same unit.
     debt: u64,
     messages_max: u32,
-    shortest_lease: Duration,
+    shortest_lease: Millis,
     /// Whether the latest delivery used the last of the stream's credit.
     is_limiting: bool,
 }
@@ -33,7 +33,7 @@ pub(super) struct Prefetch {
 impl Prefetch {
     /// No prefetch yet. With a `messages_max` of 0 there never is any.
     pub(super) fn new(messages_max: u32) -> Self {
-        Self { parts: 0, debt: 0, messages_max, shortest_lease: Duration(u64::MAX), is_limiting: false }
+        Self { parts: 0, debt: 0, messages_max, shortest_lease: Millis(u64::MAX), is_limiting: false }
     }
 
     pub(super) fn is_allowed(&self) -> bool {
@@ -45,8 +45,8 @@ impl Prefetch {
     }
 
     /// The shortest time from a lease to its settlement so far: one round trip and one job.
-    pub(super) fn shortest_lease(&self) -> Option<Duration> {
-        Some(self.shortest_lease).filter(|&lease| lease < Duration(u64::MAX))
+    pub(super) fn shortest_lease(&self) -> Option<Millis> {
+        Some(self.shortest_lease).filter(|&lease| lease < Millis(u64::MAX))
     }
 
     /// Records a delivery after which the stream has `credit_left` messages of credit.
@@ -55,7 +55,7 @@ impl Prefetch {
     }
 
     /// Records that the consumer has settled a message `held_for` after it was leased.
-    pub(super) fn on_settled(&mut self, held_for: Duration) {
+    pub(super) fn on_settled(&mut self, held_for: Millis) {
         self.shortest_lease = self.shortest_lease.min(held_for);
         let target = self.shortest_lease.0.saturating_add(WAIT_TARGET.0);
         // The message's own credit is replaced by this much.
@@ -112,7 +112,7 @@ mod tests {
             }
             let (leased, acked) = held.pop_front().unwrap();
             now = acked;
-            prefetch.on_settled(Duration(acked / 1000 - leased / 1000));
+            prefetch.on_settled(Millis(acked / 1000 - leased / 1000));
             if job == jobs / 2 {
                 (half_time, wait_max) = (now, 0);
             }
@@ -145,11 +145,11 @@ mod tests {
         let acks_until_prefetch = |held_for| {
             let mut prefetch = Prefetch::new(50);
             prefetch.on_delivery(0);
-            (0..50).for_each(|_| prefetch.on_settled(Duration(held_for)));
+            (0..50).for_each(|_| prefetch.on_settled(Millis(held_for)));
             prefetch.on_returned();
             assert_eq!(prefetch.messages(), 0);
             (1..).find(|_| {
-                prefetch.on_settled(Duration(held_for));
+                prefetch.on_settled(Millis(held_for));
                 prefetch.messages() > 0
             })
         };
@@ -160,10 +160,10 @@ mod tests {
     fn the_prefetch_stays_within_its_limit_and_ends_with_the_backlog() {
         let mut prefetch = Prefetch::new(50);
         prefetch.on_delivery(0);
-        (0..100).for_each(|_| prefetch.on_settled(Duration(1)));
+        (0..100).for_each(|_| prefetch.on_settled(Millis(1)));
         assert_eq!(prefetch.messages(), 50);
         prefetch.on_delivery(1);
-        (0..50).for_each(|_| prefetch.on_settled(Duration(1)));
+        (0..50).for_each(|_| prefetch.on_settled(Millis(1)));
         assert_eq!(prefetch.messages(), 0);
     }
 }

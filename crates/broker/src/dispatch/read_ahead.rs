@@ -18,7 +18,7 @@ use crate::error::Stopped;
 use crate::paging::BodyCache;
 use crate::reads::{Pending, ReadStatus};
 use crate::state::State;
-use crate::waits::{Job, Wake};
+use crate::waits::{Wake, Work};
 
 /// The part of the limit that allows one more read in flight: the default size of the largest message.
 const BYTES_PER_READ: usize = 4 << 20;
@@ -109,7 +109,7 @@ impl ReadAhead {
     pub(super) fn has_work(&self, state: &State) -> bool {
         self.reads.iter().any(|read| read.pending.is_finished())
             || self.active_reads().next().is_none()
-                && state.waits().has_blocked(Job::Dispatch, Wake::ReadSlot)
+                && state.waits().has_blocked(Work::Dispatch, Wake::ReadSlot)
     }
 
     /// Buffers the results of finished reads, and wakes their queues and some that wait for a read of their own.
@@ -119,7 +119,7 @@ impl ReadAhead {
     pub(super) fn finish_reads(&mut self, state: &mut State) -> Result<(), Stopped> {
         let finished: Vec<_> = self.reads.extract_if(.., |read| read.pending.is_finished()).collect();
         for Read { queue: id, pending, .. } in finished {
-            state.waits_mut().make_runnable(Job::Dispatch, id);
+            state.waits_mut().make_runnable(Work::Dispatch, id);
             let Some(queue) = state.engine().queue(id) else { continue };
             for bodies in pending.take().unwrap_or_default() {
                 bodies.verify(state.store(), queue)?;
@@ -130,7 +130,7 @@ impl ReadAhead {
             }
         }
         for _ in 0..self.free_slots(state) {
-            state.waits_mut().wake_one(Job::Dispatch, Wake::ReadSlot);
+            state.waits_mut().wake_one(Work::Dispatch, Wake::ReadSlot);
         }
         Ok(())
     }
@@ -166,7 +166,7 @@ impl ReadAhead {
             // No consumer is waiting for the disk, so this is a prefetch. It yields to reads that are
             // awaited.
             let is_contended =
-                state.waits().has_blocked(Job::Dispatch, Wake::ReadSlot) || self.is_full(state);
+                state.waits().has_blocked(Work::Dispatch, Wake::ReadSlot) || self.is_full(state);
             if is_contended || self.free_slots(state) == 0 {
                 return;
             }
@@ -175,7 +175,7 @@ impl ReadAhead {
             needs
         } else {
             // Consumers are waiting, but all read slots or all buffer memory are taken.
-            return state.waits_mut().block(Job::Dispatch, id, Wake::ReadSlot);
+            return state.waits_mut().block(Work::Dispatch, id, Wake::ReadSlot);
         };
 
         let bytes_each = (bytes / needs.len().max(1)).max(1);

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use bbq_engine::{EndedLease, LeaseEnd, Queue, RestoredLease};
-use bbq_types::{Consumer, Credit, Duration, Epoch, LeaseOwnerId, Sequence, Timestamp, WorkerId};
+use bbq_types::{Consumer, Credit, Epoch, LeaseOwnerId, Millis, Sequence, Timestamp, WorkerId};
 
 use super::slot::{ConsumerSlot, NewConsumer, SlotPosition, Start, Surplus};
 use super::unsent::UnsentCounters;
@@ -91,7 +91,7 @@ impl ConsumerRing {
     pub fn follow_settings(&mut self, queue: &Queue) {
         self.has_single_active = queue.settings().single_active_consumer;
         let start =
-            if queue.settings().processing_timeout > Duration(0) || queue.settings().rate_limit.is_some() {
+            if queue.settings().processing_timeout > Millis(0) || queue.settings().rate_limit.is_some() {
                 Start::OnArrival
             } else {
                 Start::Anytime
@@ -597,7 +597,7 @@ mod tests {
         ring.join(LeaseOwnerId(id), &consumer, Arc::default());
         let prefetch = &mut ring.slots.get_mut(&LeaseOwnerId(id)).unwrap().prefetch;
         prefetch.on_delivery(0);
-        (0..messages).for_each(|_| prefetch.on_settled(Duration(1)));
+        (0..messages).for_each(|_| prefetch.on_settled(Millis(1)));
     }
 
     #[test]
@@ -619,7 +619,7 @@ mod tests {
         let receipt =
             Receipt { queue: QueueId(0), sequence: Sequence(1), attempt: Attempt(1), epoch: Epoch(1) };
         let lease_owner = LeaseOwnerId(1);
-        let held_for = Duration(1);
+        let held_for = Millis(1);
         for (end, was_in_crash) in [(LeaseEnd::Unstarted, false), (LeaseEnd::Settled, true)] {
             let mut ring = ConsumerRing::default();
             join_prefetching(&mut ring, 1, 9);

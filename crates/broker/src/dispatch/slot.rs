@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use bbq_types::{Consumer, Credit, Duration, SessionId, WorkerId};
+use bbq_types::{Consumer, Credit, Millis, SessionId, WorkerId};
 
 use super::prefetch::Prefetch;
 use super::unsent::UnsentCounters;
 use crate::types::{WorkerState, WorkerStatus};
 
 /// The longest round trip that is allowed for before a message is recalled.
-const ROUND_TRIP_MAX: Duration = Duration(250);
+const ROUND_TRIP_MAX: Millis = Millis(250);
 
 /// A consumer that joins a queue.
 #[derive(Clone, Debug)]
@@ -68,7 +68,7 @@ pub(super) enum Start {
 pub(super) struct Surplus {
     pub(super) slots: u32,
     /// How long a lease may outlast its job. An ack can wait for the heartbeat before its own.
-    pub(super) ack_delay: Duration,
+    pub(super) ack_delay: Millis,
 }
 
 /// The credit of one consumer. [`Self::credit`] bounds its leases, and its unsent deliveries.
@@ -166,7 +166,7 @@ impl ConsumerSlot {
         let slots = self.limit.messages;
         let leased = self.held.messages;
         let round_trip = self.prefetch.shortest_lease().unwrap_or_default().min(ROUND_TRIP_MAX);
-        let surplus = Surplus { slots, ack_delay: Duration(2 * round_trip.0) };
+        let surplus = Surplus { slots, ack_delay: Millis(2 * round_trip.0) };
         (self.status.is_some() && self.requested_messages > 0 && leased > slots).then_some(surplus)
     }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bbq_engine::{Outcome, Queue, Resumed};
 use bbq_types::{
-    Command, Duration, LEASE_MAX, LeaseOwner, LeaseOwnerId, LeaseTerms, QueueId, QueueName, Retry, StreamEnd,
+    Command, LEASE_MAX, LeaseOwner, LeaseOwnerId, LeaseTerms, Millis, QueueId, QueueName, Retry, StreamEnd,
     Timestamp,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -35,7 +35,7 @@ const WITHDRAW_CHECKS_MAX: usize = 8192;
 /// The number of leases after which one step looks for no further stalled worker.
 const EXAMINED_LEASES_MAX: usize = 10_000;
 /// How often the consumers that wait for memory are looked at. No event reports that memory is free.
-const ADMISSION_INTERVAL: Duration = Duration(5);
+const ADMISSION_INTERVAL: Millis = Millis(5);
 
 /// A consumer that is gone, and whose leases must be released or detached.
 #[derive(Clone, Copy)]
@@ -69,10 +69,10 @@ impl Departure {
         let crash = if self.ran_several { StreamEnd::Crash } else { StreamEnd::CrashAlone };
         let is_connected = state.consumers().queue_of(lease_owner).is_some();
         let (end, wait) = match self.disconnect {
-            Disconnect::Closed => (crash, Duration(state.settings().session_reconnect_ms)),
+            Disconnect::Closed => (crash, Millis(state.settings().session_reconnect_ms)),
             Disconnect::Silent if self.ran_several && is_connected => (StreamEnd::Stall, LEASE_MAX),
             Disconnect::Silent => (crash, LEASE_MAX),
-            Disconnect::Server => (StreamEnd::Server, Duration(state.settings().session_grace_ms)),
+            Disconnect::Server => (StreamEnd::Server, Millis(state.settings().session_grace_ms)),
         };
         // A stalled worker has started none of the messages that it has got since.
         let got_all_since =

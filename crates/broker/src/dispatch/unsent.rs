@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
-use bbq_types::{Credit, Duration, LeaseOwnerId, Timestamp, remaining_share};
+use bbq_types::{Credit, LeaseOwnerId, Millis, Timestamp, remaining_share};
 
 use crate::limits::CallerName;
 
@@ -32,11 +32,11 @@ const STALL_SECONDS_MAX: u64 = 10;
 /// reader's progress shows only once for each half of a window.
 const BYTES_PER_STALL_SECOND: u64 = 6 << 20;
 /// The time for a call that last waited for the broker, which may be waiting for the disk.
-const IDLE_STALL_TIME: Duration = Duration::seconds(30);
+const IDLE_STALL_TIME: Millis = Millis::seconds(30);
 /// How often the longest waiter gets its message regardless of fair shares.
-const TURN_INTERVAL: Duration = Duration::seconds(5);
-const EVICTION_INTERVAL: Duration = Duration(100);
-const WARNING_INTERVAL: Duration = Duration::seconds(10);
+const TURN_INTERVAL: Millis = Millis::seconds(5);
+const EVICTION_INTERVAL: Millis = Millis(100);
+const WARNING_INTERVAL: Millis = Millis::seconds(10);
 /// The minimum number of entries at which the callers and calls that have ended are swept out.
 const SWEEP_MIN: usize = 64;
 
@@ -194,7 +194,7 @@ impl UnsentCounters {
     }
 
     /// Adds a response of `size` bytes if there is room for it. A long wait waives the fair share.
-    pub(crate) fn try_reserve(&self, size: u32, waited: Duration) -> bool {
+    pub(crate) fn try_reserve(&self, size: u32, waited: Millis) -> bool {
         let _one_at_a_time = self.caller.shares.lock();
         self.has_turn.store(waited >= TURN_INTERVAL, Relaxed);
         let fits = self.fits_first(u64::from(size) + DELIVERY_BYTES);
@@ -259,7 +259,7 @@ impl Holder {
         self.seen = Some((progress, since));
         let seconds = (counters.caller.shares.limit / BYTES_PER_STALL_SECOND)
             .clamp(STALL_SECONDS_MIN, STALL_SECONDS_MAX);
-        let time = if counters.is_idle.load(Relaxed) { IDLE_STALL_TIME } else { Duration::seconds(seconds) };
+        let time = if counters.is_idle.load(Relaxed) { IDLE_STALL_TIME } else { Millis::seconds(seconds) };
         (since.after(time) <= now).then_some(counters)
     }
 }

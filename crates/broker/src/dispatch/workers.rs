@@ -13,23 +13,23 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bbq_engine::EndedLease;
-use bbq_types::{Duration, LeaseOwnerId, Sequence, Timestamp, WorkerId};
+use bbq_types::{LeaseOwnerId, Millis, Sequence, Timestamp, WorkerId};
 
 /// The failures in a row from which a worker is not healthy. With more, it could use three attempts of a message.
 const FAILURES_MIN: u32 = 2;
-const PAUSE_MIN: Duration = Duration(10);
+const PAUSE_MIN: Millis = Millis(10);
 /// Also the pause after an expired lease. Both HTTP/2 and HTTP/3 detect a dead peer within this time.
-pub(super) const PAUSE_MAX: Duration = Duration::seconds(11);
+pub(super) const PAUSE_MAX: Millis = Millis::seconds(11);
 /// Pacing lasts until the next message has had the time to fail like the last one, and this much longer.
-const PACING_MARGIN: Duration = Duration::seconds(5);
+const PACING_MARGIN: Millis = Millis::seconds(5);
 /// The most time that pacing allows for that failure. A worker that fails more slowly takes few messages anyway.
-const TIME_TO_FAIL_MAX: Duration = Duration::seconds(60);
+const TIME_TO_FAIL_MAX: Millis = Millis::seconds(60);
 /// How long after its pause a throttled worker leaves the failures of throttled workers to the healthy ones.
-const RETRY_WAIT: Duration = Duration::seconds(30);
+const RETRY_WAIT: Millis = Millis::seconds(30);
 /// How long a polling worker that holds nothing counts as present between two calls.
-const POLL_GAP: Duration = Duration::seconds(1);
+const POLL_GAP: Millis = Millis::seconds(1);
 /// How long a worker without a consumer is remembered at most.
-const ABSENCE_MAX: Duration = Duration::seconds(15 * 60);
+const ABSENCE_MAX: Millis = Millis::seconds(15 * 60);
 /// The most workers without a consumer that are kept when the table is swept.
 const ABSENT_MAX: usize = 1024;
 /// The most expired leases that are remembered in case a late ack arrives.
@@ -96,7 +96,7 @@ impl Worker {
 struct Throttle {
     cause: Cause,
     /// The length of the current pause.
-    pause: Duration,
+    pause: Millis,
     /// No pause lasts beyond this time.
     paced_until: Timestamp,
     /// The end of the current pause.
@@ -111,7 +111,7 @@ enum Cause {
 
 impl Throttle {
     /// A throttle that does not pace its worker yet.
-    fn new(cause: Cause, pause: Duration, now: Timestamp) -> Self {
+    fn new(cause: Cause, pause: Millis, now: Timestamp) -> Self {
         Self { cause, pause, paced_until: now, until: now }
     }
 
@@ -124,7 +124,7 @@ impl Throttle {
 
     /// Starts the pause after a delivery, which is twice as long as the last.
     fn after_delivery(self, now: Timestamp) -> Self {
-        let pause = Duration(2 * self.pause.0).min(PAUSE_MAX);
+        let pause = Millis(2 * self.pause.0).min(PAUSE_MAX);
         Self { pause, until: now.after(pause).min(self.paced_until), ..self }
     }
 }
@@ -375,7 +375,7 @@ pub(super) mod tests {
             receiver: None,
             end,
             size: 1,
-            held_for: Duration(1),
+            held_for: Millis(1),
             was_in_crash: false,
         }
     }

@@ -70,10 +70,12 @@ impl Script {
     pub(super) async fn redrive(&mut self, queue: &str, labels: &[&str]) -> Outcome {
         let (id, messages) = self.peek(queue).await?;
         let mut moved = Vec::new();
-        for PeekedMessage { message, sub_queue, .. } in messages {
+        for PeekedMessage { message, sub_queue, state, .. } in messages {
             let label = self.names.identify(id, &message);
             let is_selected = labels.is_empty() || labels.contains(&label.as_str());
-            let Some(to) = dead_letter_source(&message.content).filter(|_| is_selected) else { continue };
+            let own_queue = (state == MessageState::Dead).then(|| queue.parse::<QueueName>().unwrap());
+            let source = dead_letter_source(&message.content).or(own_queue);
+            let Some(to) = source.filter(|_| is_selected) else { continue };
             let target = self.handle().show(to.clone()).await?.record;
             let moves = vec![MessageMove { message, sub_queue, to, if_replaced: crate::IfReplaced::Skip }];
             if self.handle().move_messages(queue.parse().unwrap(), moves).await?.messages == 1 {

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use bbq_types::{Consumer, Duration, Lease, LeaseOwner, Receipt, SessionId};
+use bbq_types::{Consumer, Lease, LeaseOwner, Millis, Receipt, SessionId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::script::{Outcome, Reply, Script, Stream};
@@ -182,7 +182,7 @@ impl Script {
     }
 
     /// Restarts the broker, which breaks all streams. The result is the number of leases that end.
-    pub(super) async fn restart(&mut self, downtime: Duration, settings: &[&str]) -> Outcome {
+    pub(super) async fn restart(&mut self, downtime: Millis, settings: &[&str]) -> Outcome {
         let before = self.leased().await?;
         self.server.restart(downtime, settings).await;
         self.streams.clear();

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-use bbq_store::env::{Disk, DiskFile, Env, JobFuture, KvStore, Row, RowChange, Spool, Task, Threads};
+use bbq_store::env::{BlockingFuture, Disk, DiskFile, Env, KvStore, Row, RowChange, Spool, Task, Threads};
 use tokio::task::JoinSet;
 
 /// How often the tasks may run in turn, without any time passing, before they count as spinning.
@@ -86,8 +86,8 @@ impl Threads for Tasks {
         Ok(None)
     }
 
-    fn spawn_blocking(&self, job: Box<dyn FnOnce() + Send>) -> JobFuture {
-        job();
+    fn spawn_blocking(&self, call: Box<dyn FnOnce() + Send>) -> BlockingFuture {
+        call();
         Box::pin(std::future::ready(Ok(())))
     }
 }

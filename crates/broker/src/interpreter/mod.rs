@@ -68,7 +68,7 @@ mod script;
 mod server;
 mod syntax;
 
-use bbq_types::{Duration, Retry};
+use bbq_types::{Millis, Retry};
 
 use self::admin::{binding, gone};
 use self::publish::producer_request;
@@ -78,7 +78,7 @@ use self::syntax::{error_name, number, parse_duration, split_words};
 use crate::{Disconnect, Settlement};
 
 /// A call that takes this long on the paused clock will never return.
-const LINE_TIMEOUT: Duration = Duration::seconds(1_000_000);
+const LINE_TIMEOUT: Millis = Millis::seconds(1_000_000);
 
 /// Runs a script with each kind of [`Storage`], and panics if a line has an unexpected result.
 pub fn check(text: &str) {
@@ -209,7 +209,7 @@ async fn run_line(script: &mut Script, words: &[&str]) -> Outcome {
         ["restart", "after", downtime, settings @ ..] => {
             script.restart(parse_duration(downtime), settings).await
         }
-        ["restart", settings @ ..] => script.restart(Duration::default(), settings).await,
+        ["restart", settings @ ..] => script.restart(Millis::default(), settings).await,
 
         ["depth", queue] => script.depth(queue).await,
         ["bytes", queue] => {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bbq_store::StoreOptions;
-use bbq_types::Duration;
+use bbq_types::Millis;
 use tempfile::NamedTempFile;
 use tokio::time::Instant;
 
@@ -81,7 +81,7 @@ impl Server {
     }
 
     /// Kills the broker, and starts another after `downtime`, with the changes that `settings` name.
-    pub async fn restart(&mut self, downtime: Duration, settings: &[&str]) {
+    pub async fn restart(&mut self, downtime: Millis, settings: &[&str]) {
         self.tasks.kill().await;
         tokio::time::advance(downtime.into()).await;
         apply_broker_settings(&mut self.host.settings, settings);

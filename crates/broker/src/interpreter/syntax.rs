@@ -4,8 +4,8 @@ use std::num::NonZeroU32;
 
 use bbq_engine::TRACKED_BYTES;
 use bbq_types::{
-    Attributes, Content, DeliveryMode, Durability, Duration, Envelope, IdClaim, MessageId, Ordering,
-    Overflow, Priority, PublisherId, QueueSettings, ReceiptFailure, RetryBackoff,
+    Attributes, Content, DeliveryMode, Durability, Envelope, IdClaim, MessageId, Millis, Ordering, Overflow,
+    Priority, PublisherId, QueueSettings, ReceiptFailure, RetryBackoff,
 };
 use prost::Message as _;
 use xxhash_rust::xxh3::xxh3_128;
@@ -66,18 +66,18 @@ pub fn error_name(error: &BrokerError) -> String {
 }
 
 /// Parses `30s` or `500ms`.
-pub fn parse_duration(word: &str) -> Duration {
+pub fn parse_duration(word: &str) -> Millis {
     let digits = word.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let number: u64 = digits.parse().unwrap_or_else(|_| panic!("not a time: {word}"));
     match &word[digits.len()..] {
-        "ms" => Duration(number),
-        "s" => Duration::seconds(number),
+        "ms" => Millis(number),
+        "s" => Millis::seconds(number),
         _ => panic!("not a time: {word}"),
     }
 }
 
 /// The inverse of [`parse_duration`].
-pub fn format_duration(duration: Duration) -> String {
+pub fn format_duration(duration: Millis) -> String {
     if duration.0.is_multiple_of(1000) {
         format!("{}s", duration.0 / 1000)
     } else {

@@ -7,14 +7,14 @@
 
 use std::collections::VecDeque;
 
-use bbq_types::{Duration, Timestamp};
+use bbq_types::{Millis, Timestamp};
 
 use crate::inbox::Request;
 use crate::limits::{CallerName, Permit};
 use crate::state::State;
 use crate::types::Settlement;
 
-const WAIT_MAX: Duration = Duration::seconds(2);
+const WAIT_MAX: Millis = Millis::seconds(2);
 
 type Call = (Permit<CallerName>, Request);
 

@@ -14,8 +14,8 @@ pub(crate) mod watchers;
 use bbq_engine::{Cancelled, Outcome, Queue, TOMBSTONE_BYTES};
 use bbq_store::{LogKey, Reader};
 use bbq_types::{
-    AckResult, Command, Content, Duration, ExpiryKey, FoundIds, IdClaim, IdHash, IdKey, IdKind, IdRecord,
-    Location, MessageOutcome, OutcomeKind, PublisherId, QueueId, QueueName, Receipt, Sequence, TakenIds,
+    AckResult, Command, Content, ExpiryKey, FoundIds, IdClaim, IdHash, IdKey, IdKind, IdRecord, Location,
+    MessageOutcome, Millis, OutcomeKind, PublisherId, QueueId, QueueName, Receipt, Sequence, TakenIds,
     Timestamp,
 };
 
@@ -193,7 +193,9 @@ impl MoveKeys {
             record.outcome.is_none() && target.is_unfinished(record.holder)
                 || self.published_at.is_some_and(|at| at < record.published_at)
         };
-        self.source.is_none_or(refers_to_message) && !found.get(&self.target).is_some_and(is_taken)
+        // A pending dead letter has died in the queue that it returns to.
+        let source = if from == self.target.queue { Some(self.target) } else { self.source };
+        source.is_none_or(refers_to_message) && !found.get(&self.target).is_some_and(is_taken)
     }
 }
 
@@ -240,7 +242,7 @@ pub(crate) fn cancel(
     }
     let outcome =
         MessageOutcome::new(OutcomeKind::Cancelled, queue.delivery_state(record.holder.sequence), batch.now);
-    let grace = Duration(state.settings().cancel_grace_ms);
+    let grace = Millis(state.settings().cancel_grace_ms);
     let Outcome::Cancelled(Cancelled { was_waiting, leased }) =
         state.apply(batch, Command::Cancel { queue: id, id: job.hash, holder, grace })
     else {

@@ -38,7 +38,7 @@ use crate::reads::{Pending, QueueRead, ReadSlot, ReadStatus};
 use crate::recent::QueueEvent;
 use crate::removals::{RemovalReason, WarningLimiter};
 use crate::state::State;
-use crate::waits::{Job, Wake};
+use crate::waits::{Wake, Work};
 
 /// The maximum number of messages that one read fetches.
 const READ_MESSAGES_MAX: usize = 256;
@@ -65,7 +65,7 @@ struct Stall {
 impl Stall {
     /// Whether nothing has happened since that could let a dead message of queue `id` move.
     fn stands(&self, state: &State, id: QueueId) -> bool {
-        self.wakes.iter().all(|&wake| state.waits().is_blocked(Job::MoveDeadLetters, id, wake))
+        self.wakes.iter().all(|&wake| state.waits().is_blocked(Work::MoveDeadLetters, id, wake))
             && state.engine().queue(id).is_some_and(|queue| queue.depth().dead >= self.dead)
     }
 }
@@ -94,8 +94,8 @@ impl DeadLetters {
 
     /// Whether [`Self::run`] has work.
     pub(crate) fn has_work(&self, state: &State) -> bool {
-        self.read.has_work(state.waits(), Job::MoveDeadLetters)
-            || state.waits().runnable_count(Job::MoveDeadLetters) > 0
+        self.read.has_work(state.waits(), Work::MoveDeadLetters)
+            || state.waits().runnable_count(Work::MoveDeadLetters) > 0
     }
 
     /// Moves dead messages until the batch's budget is used up.
@@ -116,18 +116,18 @@ impl DeadLetters {
             Some((id, bodies)) if bodies.is_empty() => self.move_and_read(state, batch, pins, id)?,
             Some((id, bodies)) => {
                 self.move_from(state, batch, id, &bodies);
-                state.waits_mut().make_runnable(Job::MoveDeadLetters, id);
+                state.waits_mut().make_runnable(Work::MoveDeadLetters, id);
             }
             None => {}
         }
         if self.read.is_free() {
-            state.waits_mut().wake_one(Job::MoveDeadLetters, Wake::ReadSlot);
+            state.waits_mut().wake_one(Work::MoveDeadLetters, Wake::ReadSlot);
         }
-        for _ in 0..state.waits().runnable_count(Job::MoveDeadLetters) {
+        for _ in 0..state.waits().runnable_count(Work::MoveDeadLetters) {
             if !batch.has_budget() || batch.bytes() >= state.settings().entry_bytes {
                 break;
             }
-            let Some(id) = state.waits_mut().next_runnable(Job::MoveDeadLetters) else { break };
+            let Some(id) = state.waits_mut().next_runnable(Work::MoveDeadLetters) else { break };
             self.move_and_read(state, batch, pins, id)?;
         }
         Ok(())
@@ -212,7 +212,7 @@ impl DeadLetters {
             StallReason::NotCreated(..) | StallReason::Quota => [None, Some(Wake::Tick)],
         };
         let wakes: Vec<_> = causes.into_iter().flatten().chain([Wake::Catalog]).collect();
-        wakes.iter().for_each(|&wake| state.waits_mut().block(Job::MoveDeadLetters, id, wake));
+        wakes.iter().for_each(|&wake| state.waits_mut().block(Work::MoveDeadLetters, id, wake));
         self.stalls.insert(id, Stall { reason: stall_reason, wakes, dead });
     }
 
@@ -234,9 +234,9 @@ impl DeadLetters {
         if self.read.has_read_of(id) {
             // The end of that read makes the queue runnable.
         } else if !self.read.is_free() {
-            state.waits_mut().block(Job::MoveDeadLetters, id, Wake::ReadSlot);
+            state.waits_mut().block(Work::MoveDeadLetters, id, Wake::ReadSlot);
         } else if !matches!(state.store().pressure(), Pressure::None) {
-            state.waits_mut().block(Job::MoveDeadLetters, id, Wake::Checkpoint);
+            state.waits_mut().block(Work::MoveDeadLetters, id, Wake::Checkpoint);
         } else if let Some(lane) = lane {
             let mut fetch = Fetch::new(id, Selection::Next(lane, READ_MESSAGES_MAX));
             fetch.step(state, batch)?;

@@ -24,7 +24,7 @@ use crate::paging::{Fetch, Fetched, Selection};
 use crate::reads::{Pending, QueueRead, ReadSlot, ReadStatus};
 use crate::removals::RemovalReason;
 use crate::state::State;
-use crate::waits::{Job, Wake};
+use crate::waits::{Wake, Work};
 
 /// The maximum number of messages that one command drops.
 const TRIM_MAX: usize = 2048;
@@ -68,7 +68,8 @@ fn excess_messages(excess: Excess) -> usize {
 }
 
 /// Adds the tracked and blocked messages of one priority to `selection`, oldest first across their lanes.
-/// Before each, `choose_older` adds the untracked messages with a lower sequence.
+/// Before each, `choose_older` adds the untracked messages with a sequence below its rank. So a replacement
+/// is as old as the message whose place it has taken.
 fn choose_tracked(
     queue: &Queue,
     priority: Priority,
@@ -90,7 +91,7 @@ fn choose_tracked(
     while !selection.is_complete()
         && let Some(Reverse((next, index))) = heads.pop()
     {
-        choose_older(next.sequence, selection);
+        choose_older(next.rank, selection);
         if selection.is_complete() {
             return;
         }
@@ -148,7 +149,7 @@ impl Trimmer {
             let amount = amount.at_most(current_excess(queue));
             if !amount.is_zero() {
                 self.owed.insert(id, amount);
-                state.waits_mut().make_runnable(Job::Trim, id);
+                state.waits_mut().make_runnable(Work::Trim, id);
             }
         }
     }
@@ -165,8 +166,8 @@ impl Trimmer {
 
     /// Whether [`Self::run`] has work.
     pub(crate) fn has_work(&self, state: &State) -> bool {
-        self.read.has_work(state.waits(), Job::Trim)
-            || state.waits().runnable_count(Job::Trim) > 0
+        self.read.has_work(state.waits(), Work::Trim)
+            || state.waits().runnable_count(Work::Trim) > 0
             || state.has_inflow()
     }
 
@@ -181,10 +182,10 @@ impl Trimmer {
             self.drop_excess(state, batch, id);
         }
         if self.read.is_free() {
-            state.waits_mut().wake_one(Job::Trim, Wake::ReadSlot);
+            state.waits_mut().wake_one(Work::Trim, Wake::ReadSlot);
         }
         while batch.has_budget()
-            && let Some(id) = state.waits_mut().next_runnable(Job::Trim)
+            && let Some(id) = state.waits_mut().next_runnable(Work::Trim)
         {
             self.trim(state, batch, id)?;
         }
@@ -231,18 +232,18 @@ impl Trimmer {
         }
         if !excess.is_zero() && (dropped > 0 || read.is_some()) {
             self.owed.insert(id, excess);
-            state.waits_mut().make_runnable(Job::Trim, id);
+            state.waits_mut().make_runnable(Work::Trim, id);
         }
         read
     }
 
     fn trim(&mut self, state: &mut State, batch: &mut Batch, id: QueueId) -> Result<(), Stopped> {
         let Some(needed) = self.drop_excess(state, batch, id) else { return Ok(()) };
-        state.waits_mut().finish(Job::Trim, id);
+        state.waits_mut().finish(Work::Trim, id);
         match needed {
             // The end of that read makes the queue runnable.
             _ if self.read.has_read_of(id) => {}
-            _ if !self.read.is_free() => state.waits_mut().block(Job::Trim, id, Wake::ReadSlot),
+            _ if !self.read.is_free() => state.waits_mut().block(Work::Trim, id, Wake::ReadSlot),
             Needed::Sizes { sub_queue, from, count } => {
                 let until = state.store().cold_end(sub_queue);
                 let pending = batch.read(move |reader| reader.scan_sizes(sub_queue, (from, until), count));

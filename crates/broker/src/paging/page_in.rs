@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bbq_engine::Queue;
 use bbq_store::Pressure;
 use bbq_types::{
-    Command, Duration, Lane, PageEntry, PageId, PageKind, PageRecord, QueueId, StoredMessage, Timestamp,
+    Command, Lane, Millis, PageEntry, PageId, PageKind, PageRecord, QueueId, StoredMessage, Timestamp,
 };
 
 use super::budget::{ConsumedQueues, Limits, pageable_bytes};
@@ -25,9 +25,9 @@ use crate::reads::Pending;
 use crate::state::State;
 
 /// A page is read this long before its next message is due.
-const LEAD: Duration = Duration::seconds(1);
+const LEAD: Millis = Millis::seconds(1);
 /// A visit pages in the messages that are due within this time.
-pub(crate) const LOOKAHEAD: Duration = Duration::seconds(2);
+pub(crate) const LOOKAHEAD: Millis = Millis::seconds(2);
 /// The most pages in one read, unless they are small.
 const READ_PAGES_MAX: usize = 32;
 /// A read stops growing once it will page in this many messages.
@@ -35,9 +35,9 @@ const READ_MESSAGES_MAX: u64 = 2048;
 /// The most visits, or lanes with consumers, that one step looks at.
 const STEP_ITEMS_MAX: usize = 1024;
 /// The longest pause between two reads of a page. A message can be late by this much.
-const VISIT_PAUSE_MAX: Duration = Duration(250);
+const VISIT_PAUSE_MAX: Millis = Millis(250);
 /// A visit also reads the messages that may come within its reach while the read is in flight.
-const READ_TIME: Duration = Duration(100);
+const READ_TIME: Millis = Millis(100);
 /// Small pages of one kind are merged once there are this many.
 const MERGE_PAGES_MIN: usize = 8;
 /// The least that a small page counts towards [`READ_MESSAGES_MAX`].
@@ -188,8 +188,8 @@ impl Loader {
 
     /// The pause between two reads of a page. With due times in random order, hundreds of pages fall due side
     /// by side, and reading a page for each single message would be too slow.
-    fn visit_pause(&self) -> Duration {
-        Duration(self.visits.len() as u64 / 2).min(VISIT_PAUSE_MAX)
+    fn visit_pause(&self) -> Millis {
+        Millis(self.visits.len() as u64 / 2).min(VISIT_PAUSE_MAX)
     }
 
     pub(super) fn visit_due_pages(

@@ -10,17 +10,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bbq_engine::Queue;
 use bbq_types::{
-    DeliveryState, Duration, Lane, LaneKind, PAGE_ENTRIES_MAX, PageKind, QueueId, Sequence, Timestamp,
+    DeliveryState, Lane, LaneKind, Millis, PAGE_ENTRIES_MAX, PageKind, QueueId, Sequence, Timestamp,
 };
 
 use super::budget::{ConsumedQueues, Limits, pageable_bytes};
 use super::pins::Pins;
 use crate::batch::Batch;
 use crate::state::State;
-use crate::waits::Job;
+use crate::waits::Work;
 
 /// Messages that are due within this time, or whose lease lapsed this recently, are paged out last.
-const HORIZON: Duration = Duration::seconds(3);
+const HORIZON: Millis = Millis::seconds(3);
 /// The most messages in one sweep. Choosing that many takes about 3 ms.
 const SWEEP_MESSAGES_MAX: usize = 64 * PAGE_ENTRIES_MAX;
 /// The most messages that one step pages out. It is more than the calls of a step usually add.
@@ -85,7 +85,7 @@ impl Evictor {
     pub(super) fn reconsider(&mut self, state: &mut State) {
         self.floor = 0;
         for id in std::mem::take(&mut self.remainders).into_keys() {
-            state.waits_mut().make_runnable(Job::PageOut, id);
+            state.waits_mut().make_runnable(Work::PageOut, id);
         }
     }
 
@@ -102,7 +102,7 @@ impl Evictor {
 
     /// Whether there are messages to page out, now or after a checkpoint.
     pub(super) fn has_backlog(&self, state: &State) -> bool {
-        let has_candidates = !self.candidates.is_empty() || state.waits().runnable_count(Job::PageOut) > 0;
+        let has_candidates = !self.candidates.is_empty() || state.waits().runnable_count(Work::PageOut) > 0;
         self.sweep.is_some() || has_candidates && self.is_over_threshold(state)
     }
 
@@ -115,7 +115,7 @@ impl Evictor {
         pins: &Pins,
     ) -> BTreeSet<QueueId> {
         for _ in 0..STEP_QUEUES_MAX {
-            let Some(id) = state.waits_mut().next_runnable(Job::PageOut) else { break };
+            let Some(id) = state.waits_mut().next_runnable(Work::PageOut) else { break };
             self.update_candidate(id, bytes_in(state, id));
         }
         self.floor = self.floor.min(pageable_bytes(state));
@@ -135,7 +135,7 @@ impl Evictor {
                 paged.insert(queue);
                 work += count;
                 // The sweep knows what it has done, and nothing else has changed the queue in this step.
-                state.waits_mut().finish(Job::PageOut, queue);
+                state.waits_mut().finish(Work::PageOut, queue);
             }
             if !sweep.sequences.is_empty() {
                 self.sweep = Some(sweep);

@@ -9,7 +9,7 @@ use bbq_engine::{
     RouteError, StaleAck,
 };
 use bbq_types::{
-    Content, Duration, Excess, Fanout, FoundIds, IdKind, LeaseRef, PAGE_ENTRIES_MAX, PackedAttributes,
+    Content, Excess, Fanout, FoundIds, IdKind, LeaseRef, Millis, PAGE_ENTRIES_MAX, PackedAttributes,
     Priority, Publication, QueueId, QueueName, Receipt, ReceiptFailure, RoutingKey, SmallList, TopicName,
 };
 
@@ -153,15 +153,15 @@ pub(crate) fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(),
         if queue.is_ordered() && envelope.fairness_key.is_some() {
             return Err(BrokerError::FairnessKeyNotSupported(name()));
         }
-        if queue.settings().deduplication_window == Duration::default() && envelope.deduplication.is_some() {
+        if queue.settings().deduplication_window == Millis::default() && envelope.deduplication.is_some() {
             return Err(BrokerError::DeduplicationDisabled(name()));
         }
-        if !queue.supports_delays() && envelope.delay > Duration::default() {
+        if !queue.supports_delays() && envelope.delay > Millis::default() {
             return Err(BrokerError::DelayNotSupported(name()));
         }
         let delay = envelope.delay;
         let limit = queue.settings().time_to_live;
-        if limit > Duration::default() && delay >= limit {
+        if limit > Millis::default() && delay >= limit {
             return Err(BrokerError::DelayTooLong { queue: name(), delay, limit });
         }
         let delay = queue.settings().delay;

@@ -65,10 +65,13 @@ fn one_successor_waits_until_the_running_message_has_ended() {
          publish q c**x d
          receive q 9 -> d#1
          job q x     -> c ready
+         depth q     -> 0 ready 2 leased 1 blocked
          restart     -> ?
          advance 9s
          receive q 9 -> none
+         depth q     -> 0 ready 2 leased 1 blocked
          ack a#1
+         depth q     -> 1 ready 1 leased
          receive q 9 -> c#1
          outcomes q  -> a:acked b:replaced",
     );
@@ -85,6 +88,19 @@ fn a_replacement_keeps_the_exact_place_of_a_ready_message() {
          advance 1s
          publish q f g**x
          lease q 9 -> a#1 g#1 c#1 d#1 f#1",
+    );
+}
+
+#[test]
+fn drop_oldest_drops_a_replacement_at_the_place_that_it_has_kept() {
+    check(
+        "queue q max:4 drop-oldest
+         publish q a b*x c
+         publish q d**x
+         publish q e f
+         ready q   -> c d e f
+         publish q g
+         lease q 9 -> c#1 e#1 f#1 g#1",
     );
 }
 
@@ -344,6 +360,24 @@ fn a_redrive_brings_the_id_back_unless_a_newer_message_has_it() {
          job q x       -> a'' ready
          ready d       -> b' c'
          publish q g*x -> g=a''",
+    );
+}
+
+#[test]
+fn a_pending_dead_letter_is_redriven_with_its_id_unless_a_newer_message_has_had_it() {
+    check(
+        "queue q dead:missing
+         publish q a*x b*y c*z
+         receive q 3   -> a#1 b#1 c#1
+         nack dead a#1 b#1 c#1
+         publish q e*y f*z
+         receive q     -> e#1
+         ack e#1
+         redrive q     -> a'
+         restart       -> ?
+         job q x       -> a' ready
+         depth q       -> 2 ready 0 leased 2 dead
+         publish q g*x -> g=a'",
     );
 }
 

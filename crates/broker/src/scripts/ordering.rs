@@ -317,6 +317,21 @@ fn an_at_most_once_queue_blocks_nothing() {
 }
 
 #[test]
+fn a_pending_dead_letter_is_redriven_to_the_end_of_its_key() {
+    check(
+        "queue q by-key dead:missing
+         publish q a@k b@k
+         lease q by s -> a#1
+         nack dead a#1
+         redrive q    -> a'
+         lease q by s -> b#1
+         lease q by t -> none
+         ack b#1
+         lease q by t -> a'#1",
+    );
+}
+
+#[test]
 fn a_message_skipped_by_a_redrive_stays_first_of_its_key() {
     check(
         "queue d by-key

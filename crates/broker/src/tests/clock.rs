@@ -40,7 +40,7 @@ impl TestClock {
 
 impl Rig {
     async fn create_for_an_hour(&self) -> QueueName {
-        self.create(QueueSettings { time_to_live: Duration(HOUR_MS), ..QueueSettings::default() }).await
+        self.create(QueueSettings { time_to_live: Millis(HOUR_MS), ..QueueSettings::default() }).await
     }
 
     /// Receives and requeues the first message, checks that its times are close to `now_ms`, and returns its
@@ -52,7 +52,7 @@ impl Rig {
         let near = |at: WallTime| at.0.abs_diff(now_ms) < MINUTES_MS;
         let ends = to_wall(delivery.lease_expires_at.unwrap());
         assert!(near(to_wall(delivery.message.published_at)) && near(ends), "{delivery:?}");
-        assert_eq!(self.settle(queue, delivery.receipt, nack(Retry::After(Duration(0)))).await, None);
+        assert_eq!(self.settle(queue, delivery.receipt, nack(Retry::After(Millis(0)))).await, None);
         Some(summary(delivery).0)
     }
 }

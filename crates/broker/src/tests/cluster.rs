@@ -77,7 +77,7 @@ impl Cluster {
                     return (index as u64 + 1, handle.clone());
                 }
             }
-            tokio::time::sleep(StdDuration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         panic!("no leader was elected")
     }
@@ -278,7 +278,7 @@ async fn leadership_leaves_a_full_disk_and_a_full_majority_refuses_only_publishe
     for _ in 0..20 {
         publish(&handle).await.unwrap();
     }
-    tokio::time::sleep(StdDuration::from_millis(500)).await;
+    tokio::time::sleep(Duration::from_millis(500)).await;
     let status = cluster.status(second).await;
     assert!(status.node(first).unwrap().match_index < status.last_index, "{status:?}");
     let third = 6 - first - second;
@@ -289,7 +289,7 @@ async fn leadership_leaves_a_full_disk_and_a_full_majority_refuses_only_publishe
         if rejected.is_err() {
             break;
         }
-        tokio::time::sleep(StdDuration::from_millis(10)).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(rejected, Err(BrokerError::ClusterFull));
     let mut stream = handle.subscribe(queue.clone(), consumer_options(1)).await.unwrap();
@@ -309,7 +309,7 @@ impl Cluster {
             if self.leader().await.1.publish(queue.clone(), vec![content.clone()]).await.is_ok() {
                 return;
             }
-            tokio::time::sleep(StdDuration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         panic!("no leader accepts a publish");
     }
@@ -329,7 +329,7 @@ impl Cluster {
             if !status.nodes.is_empty() && condition(&status) {
                 return;
             }
-            tokio::time::sleep(StdDuration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         panic!("timed out: {:?}", self.status(self.leader().await.0).await);
     }
@@ -341,7 +341,7 @@ impl Cluster {
 
     async fn until_stalled(&self, id: u64) {
         let mut is_stalled = self.members[position(id)].as_ref().unwrap().node.is_disk_stalled.clone();
-        let stalled = tokio::time::timeout(StdDuration::from_secs(60), is_stalled.wait_for(|it| *it));
+        let stalled = tokio::time::timeout(Duration::from_secs(60), is_stalled.wait_for(|it| *it));
         stalled.await.expect("the stall is detected").unwrap();
     }
 }
@@ -453,12 +453,12 @@ async fn with_one_node_down_a_full_disk_on_another_refuses_publishes() {
     let rejected = async {
         loop {
             match publish().await {
-                Ok(_) => tokio::time::sleep(StdDuration::from_millis(10)).await,
+                Ok(_) => tokio::time::sleep(Duration::from_millis(10)).await,
                 Err(rejected) => break rejected,
             }
         }
     };
-    let rejected = tokio::time::timeout(StdDuration::from_secs(60), rejected).await;
+    let rejected = tokio::time::timeout(Duration::from_secs(60), rejected).await;
     assert_eq!(rejected, Ok(BrokerError::ClusterFull));
 }
 
@@ -510,7 +510,7 @@ async fn a_node_restored_from_an_old_copy_is_detected_by_an_up_to_date_node() {
     publish(&handle, 1).await;
     cluster.start(leader, Some(ClusterConfig::default()));
     let contradicted = &mut cluster.members[usize::try_from(leader).unwrap() - 1];
-    let ended = tokio::time::timeout(StdDuration::from_secs(60), contradicted.take().unwrap().task);
+    let ended = tokio::time::timeout(Duration::from_secs(60), contradicted.take().unwrap().task);
     let error = ended.await.expect("the node stops").unwrap().unwrap_err().to_string();
     assert!(error.contains("another node lost acknowledged entries"), "{error}");
     cluster.stop().await;
@@ -531,7 +531,7 @@ async fn a_driver_that_is_always_ready_does_not_starve_the_checkpoint_timer() {
         status
     };
     let mut statuses: Vec<_> = (0..30_000).map(request_status).collect();
-    tokio::time::advance(StdDuration::from_millis(StoreOptions::default().checkpoint_interval_ms + 1)).await;
+    tokio::time::advance(Duration::from_millis(StoreOptions::default().checkpoint_interval_ms + 1)).await;
     assert!(metrics.changed().await);
     assert!(statuses.pop().unwrap().try_recv().is_err(), "the timer has waited for all commands");
 }

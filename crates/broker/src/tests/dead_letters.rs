@@ -31,7 +31,7 @@ impl Rig {
         let mut letters = self.subscribe(&dead(), 1000).await;
         let mut got = Vec::new();
         while (got.len() as u64) < count {
-            let batch = tokio::time::timeout(StdDuration::from_secs(20), letters.next());
+            let batch = tokio::time::timeout(Duration::from_secs(20), letters.next());
             let batch =
                 batch.await.expect("a dead letter within 20 s").expect("the stream stays open").unwrap();
             got.extend(batch.into_iter().map(|delivery| delivery.message.content));
@@ -115,8 +115,7 @@ async fn dead_letters_from_before_a_restart_move_to_a_newly_set_queue() {
     );
     rig.handle.update(queue.clone(), patch).await.unwrap();
     let mut letters = rig.subscribe(&other, 1).await;
-    let got =
-        tokio::time::timeout(StdDuration::from_secs(20), letters.next()).await.unwrap().unwrap().unwrap();
+    let got = tokio::time::timeout(Duration::from_secs(20), letters.next()).await.unwrap().unwrap().unwrap();
     assert_eq!(dead_letter_source(&got[0].message.content), Some(queue));
     rig.stop().await;
 }
@@ -184,7 +183,7 @@ async fn dead_letters_of_one_queue_do_not_starve_another_queue() {
     let mut from_few = 0;
     let mut from_many = 0;
     while from_few < 2 {
-        let batch = tokio::time::timeout(StdDuration::from_secs(20), letters.next());
+        let batch = tokio::time::timeout(Duration::from_secs(20), letters.next());
         for delivery in
             batch.await.expect("a dead letter within 20 s").expect("the stream stays open").unwrap()
         {
@@ -204,7 +203,7 @@ async fn ongoing_dead_lettering_does_not_delay_a_shutdown() {
     let name = |number: usize| format!("q{number}").parse::<QueueName>().unwrap();
     for number in 0..500 {
         let settings = QueueSettings {
-            time_to_live: Duration::seconds(1),
+            time_to_live: Millis::seconds(1),
             dead_letter_queue: Some(name(number + 1)),
             dead_letter_expired: true,
             ..QueueSettings::default()
@@ -213,7 +212,7 @@ async fn ongoing_dead_lettering_does_not_delay_a_shutdown() {
     }
     rig.publish(&name(0), &["m"; 100]).await;
     rig.wait_for_depth(&name(0), (0, 0)).await;
-    let stopped = tokio::time::timeout(StdDuration::from_secs(60), rig.stop());
+    let stopped = tokio::time::timeout(Duration::from_secs(60), rig.stop());
     stopped.await.expect("the chain would take 500 s");
     let rig = Rig::open(dir.path());
     // A single list call is a consistent snapshot; separate calls could miss a moving message or count it
@@ -242,7 +241,7 @@ impl Rig {
     /// Whether `explain` gives `cause` as the reason why the dead letters of `queue` cannot move.
     async fn is_stalled_by(&self, queue: &QueueName, cause: &str) -> bool {
         let explained = self.handle.explain(queue.clone(), None).await.unwrap();
-        assert_eq!(explained.reason, BlockedReason::Dead, "{explained:?}");
+        assert_eq!(explained.reason, BlockedReason::DeadLetterPending, "{explained:?}");
         explained.text.contains(cause)
     }
 
@@ -363,7 +362,7 @@ async fn dead_letters_wait_once_they_have_taken_their_namespace_to_twice_its_quo
     let nack = Settlement::Nack { retry: Retry::Never, reason: "e".repeat(1000).into() };
     assert_eq!(rig.handle.settle(queue.clone(), receipts, nack).await, Ok(vec![]));
     let stalled = async { while !rig.is_stalled_by(&queue, &StallReason::Quota.cause()).await {} };
-    tokio::time::timeout(StdDuration::from_secs(60), stalled).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), stalled).await.unwrap();
     let [source, target] = [rig.depth(&queue).await, rig.depth(&default_dead()).await];
     assert!((20_000..21_000).contains(&(source.bytes + target.bytes)), "{source:?} {target:?}");
     assert_eq!(source.dead + target.ready, 1000);

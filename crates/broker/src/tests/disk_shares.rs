@@ -90,8 +90,7 @@ async fn every_kind_of_backlog_is_refused_for_its_namespace_alone_until_it_is_go
     }
     let large = fixture.part(1, 100_000, Envelope::default());
     let tiny = fixture.part(2000, 0, Envelope::default());
-    let delayed =
-        fixture.part(10, 10_000, Envelope { delay: Duration::seconds(3600), ..Envelope::default() });
+    let delayed = fixture.part(10, 10_000, Envelope { delay: Millis::seconds(3600), ..Envelope::default() });
     let copies = Part {
         target: Target::Topic(topic, "k".parse().unwrap()),
         attributes: vec![Default::default()],
@@ -149,7 +148,7 @@ async fn dead_letters_wait_while_their_namespace_is_far_above_its_share() {
             rig.handle.purge(probes.clone()).await.unwrap();
         }
     };
-    tokio::time::timeout(StdDuration::from_secs(60), is_noticed).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), is_noticed).await.unwrap();
     assert_eq!(rig.settle(queue, take().await, nack(Retry::Never)).await, None);
     assert_eq!(rig.handle.show(queue.clone()).await.unwrap().depth.dead, 1);
     fixture.submit(&part, &[take().await]).await.expect("it adds no more than it acks");

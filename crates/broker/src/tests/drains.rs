@@ -102,7 +102,7 @@ impl Scene {
         };
         let scene = self.with_quota(quota).await;
         let Rig { handle, .. } = &scene.rig;
-        let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..Default::default() };
+        let window = QueueSettings { deduplication_window: Millis::seconds(3600), ..Default::default() };
         let filler = scene.create("filler", window).await.unwrap();
         let publish = async |messages: Vec<Content>| handle.publish(filler.clone(), messages).await;
         match limit {
@@ -116,14 +116,14 @@ impl Scene {
                 let queue = scene.create("failing", by_key()).await.unwrap();
                 handle.publish(queue.clone(), (0..2000).map(keyed).collect()).await.unwrap();
                 while let held @ [_, ..] = &scene.rig.receive(&queue, SLOTS).await[..] {
-                    scene.settle(&queue, held, nack(Retry::After(Duration::seconds(3600)))).await;
+                    scene.settle(&queue, held, nack(Retry::After(Millis::seconds(3600)))).await;
                 }
                 assert!(scene.rig.depth(&queue).await.ready > 0, "failing keys have no limit");
             }
             Limit::Memory(Pool::Pages) => {
                 // The queues leave little more than the reserve, which takes fewer messages to fill.
                 scene.rig.fill_with_queues(3).await;
-                let delayed = message(Envelope { delay: Duration::seconds(3600), ..Envelope::default() });
+                let delayed = message(Envelope { delay: Millis::seconds(3600), ..Envelope::default() });
                 until_refused(limit, async |_| publish(vec![delayed.clone(); 512]).await).await;
             }
             Limit::Memory(Pool::Tombstones) => {
@@ -141,6 +141,12 @@ impl Scene {
                     handle.delete_messages(filler.clone(), (from..from + 100).map(select).collect()).await
                 })
                 .await;
+                let promoted = handle.promote_messages(filler.clone(), vec![first.plus(1)]).await;
+                assert_eq!(
+                    promoted,
+                    Ok(0),
+                    "a promotion leaves no tombstone, so this limit does not refuse it"
+                );
             }
             Limit::Memory(Pool::Stored) => {
                 until_refused(limit, async |round| {
@@ -174,7 +180,7 @@ impl Scene {
         for round in 0..count / SLOTS as usize {
             let mut held = Vec::new();
             while let missing @ 1.. = SLOTS - u32::try_from(held.len()).unwrap() {
-                let patience = tokio::time::sleep(StdDuration::from_secs(20));
+                let patience = tokio::time::sleep(Duration::from_secs(20));
                 let received =
                     self.rig.handle.receive(self.jobs.clone(), consumer_options(missing), patience);
                 let (deliveries, guard) = received.await.unwrap();
@@ -250,7 +256,7 @@ async fn the_keys_that_have_filled_the_look_ahead_are_retried_at_full_concurrenc
     let scene = Scene::new(by_key(), (0..2000).map(keyed).collect()).await;
     let mut failed = Vec::new();
     while let held @ [_, ..] = &scene.rig.receive(&scene.jobs, SLOTS).await[..] {
-        scene.settle(&scene.jobs, held, nack(Retry::After(Duration::seconds(3600)))).await;
+        scene.settle(&scene.jobs, held, nack(Retry::After(Millis::seconds(3600)))).await;
         failed.extend(held.iter().map(|delivery| delivery.receipt.sequence));
     }
     assert!((100..2000).contains(&failed.len()), "{}", failed.len());

@@ -20,8 +20,7 @@ fn wire(&(body, delay, own_ms): &Timed<'_>) -> Content {
         let nanos = ms % 1000 * 1_000_000;
         prost_types::Duration { seconds: seconds.try_into().unwrap(), nanos: nanos.try_into().unwrap() }
     });
-    let envelope =
-        Envelope { delay: Duration(delay), time_to_live: own_ms.map(Duration), ..Envelope::default() };
+    let envelope = Envelope { delay: Millis(delay), time_to_live: own_ms.map(Millis), ..Envelope::default() };
     Content::new(&envelope, &Wire { body: body.as_bytes().to_vec(), time_to_live }.encode_to_vec())
 }
 
@@ -41,10 +40,10 @@ impl Rig {
         let show = async || self.handle.show(queue.clone()).await.unwrap();
         let poll = async {
             while !is_reached(&show().await) {
-                tokio::time::sleep(StdDuration::from_millis(5)).await;
+                tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let done = tokio::time::timeout(StdDuration::from_secs(60), poll).await;
+        let done = tokio::time::timeout(Duration::from_secs(60), poll).await;
         assert!(done.is_ok(), "{queue} stays at {:?}", show().await.depth);
     }
 
@@ -80,7 +79,7 @@ impl Rig {
         let mut stream = self.subscribe(queue, 1000).await;
         let mut got = Vec::new();
         while got.len() < count {
-            let batch = tokio::time::timeout(StdDuration::from_secs(30), stream.next());
+            let batch = tokio::time::timeout(Duration::from_secs(30), stream.next());
             let batch = batch.await.expect("a delivery within 30 s").expect("the stream stays open").unwrap();
             got.extend(batch.iter().map(|delivery| body(&delivery.message.content)));
         }
@@ -107,7 +106,7 @@ fn keeping_expired(dead_letter_queue: &QueueName, settings: QueueSettings) -> Qu
 }
 
 fn with_ttl(ms: u64) -> QueueSettings {
-    QueueSettings { time_to_live: Duration(ms), ..QueueSettings::default() }
+    QueueSettings { time_to_live: Millis(ms), ..QueueSettings::default() }
 }
 
 /// After a restart they are read from the sub-queue for delayed messages.
@@ -168,8 +167,8 @@ async fn exactly_the_expired_messages_on_disk_are_removed_after_a_restart() {
     let message = |sequence: u64| {
         let envelope = Envelope {
             priority: Priority::new(u32::try_from(sequence % 3).unwrap()).unwrap(),
-            delay: Duration(if sequence.is_multiple_of(5) { HOUR_MS / 2 } else { 0 }),
-            time_to_live: Some(Duration(if stays(sequence) { 9 * HOUR_MS } else { HOUR_MS })),
+            delay: Millis(if sequence.is_multiple_of(5) { HOUR_MS / 2 } else { 0 }),
+            time_to_live: Some(Millis(if stays(sequence) { 9 * HOUR_MS } else { HOUR_MS })),
             ..Envelope::default()
         };
         Content::new(&envelope, b"m")
@@ -205,13 +204,13 @@ async fn a_message_expires_in_any_state_but_a_leased_one_only_after_its_lease() 
         while held.len() < 4 {
             held.extend(rig.receive(&queue, 4).await);
         }
-        let hour = Duration(HOUR_MS);
+        let hour = Millis(HOUR_MS);
         rig.settle(&queue, held[0].receipt, Settlement::Extend(Some(hour))).await;
         rig.settle(&queue, held[1].receipt, nack(Retry::After(hour))).await;
         rig.settle(&queue, held[2].receipt, nack(Retry::Snooze(hour))).await;
         rig.handle.publish(queue.clone(), [1, 1, 2].map(keyed).into()).await.unwrap();
         assert!(rig.receive(&queue, 1).await.is_empty());
-        rig.settle(&queue, held[3].receipt, nack(Retry::After(Duration(0)))).await;
+        rig.settle(&queue, held[3].receipt, nack(Retry::After(Millis(0)))).await;
         let depth = rig.handle.show(queue.clone()).await.unwrap().depth;
         assert_eq!(
             (depth.leased, depth.scheduled, depth.retrying, depth.blocked, depth.ready),
@@ -320,13 +319,13 @@ async fn a_consumer_gets_only_unexpired_messages() {
     let names: Vec<_> = (0..2000).map(|n| n.to_string()).collect();
     let timed: Vec<_> = (0..2000).map(|n| (names[n].as_str(), 0, (n % 2 == 1).then_some(1))).collect();
     rig.publish_timed(&queue, &timed).await;
-    tokio::time::sleep(StdDuration::from_millis(5)).await;
+    tokio::time::sleep(Duration::from_millis(5)).await;
     let fields = vec![bbq_types::SettingsField::Paused];
     let mut stream = rig.subscribe(&queue, 10_000).await;
     rig.handle.update(queue.clone(), Patch::new(fields, QueueSettings::default())).await.unwrap();
     let mut got = Vec::new();
     while got.len() < 1000 {
-        let batch = tokio::time::timeout(StdDuration::from_secs(30), stream.next());
+        let batch = tokio::time::timeout(Duration::from_secs(30), stream.next());
         let batch = batch.await.expect("a delivery within 30 s").expect("the stream stays open").unwrap();
         got.extend(batch.iter().map(|delivery| body(&delivery.message.content)));
     }
@@ -361,7 +360,7 @@ async fn a_delay_that_outlasts_the_ttl_is_rejected() {
     let publish =
         async |delay| rig.handle.publish(queue.clone(), vec![wire(&("a", delay, None))]).await.map(|_| ());
     let rejected =
-        BrokerError::DelayTooLong { queue: queue.clone(), delay: Duration(1000), limit: Duration(1000) };
+        BrokerError::DelayTooLong { queue: queue.clone(), delay: Millis(1000), limit: Millis(1000) };
     assert_eq!(publish(1000).await, Err(rejected));
     assert_eq!(publish(999).await, Ok(()));
     rig.stop().await;
@@ -392,8 +391,8 @@ async fn expired_messages_wait_on_disk_while_the_dead_letter_queue_is_missing() 
 async fn a_ttl_that_ends_before_the_queues_delay_is_rejected() {
     let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
-    let delay = Duration(HOUR_MS);
-    let time_to_live = Duration(HOUR_MS);
+    let delay = Millis(HOUR_MS);
+    let time_to_live = Millis(HOUR_MS);
     let queue = rig.create(QueueSettings { delay, ..QueueSettings::default() }).await;
     let publish =
         async |ms| rig.handle.publish(queue.clone(), vec![wire(&("a", 0, Some(ms)))]).await.map(drop);
@@ -408,7 +407,7 @@ async fn a_backlog_that_the_queues_delay_holds_back_stays_on_disk_and_in_order()
     let dir = DataDirectory::new();
     let settings = || tracking_at_most(400);
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
-    let delayed = QueueSettings { ordering: Ordering::Fifo, delay: Duration(HOUR_MS), ..Default::default() };
+    let delayed = QueueSettings { ordering: Ordering::Fifo, delay: Millis(HOUR_MS), ..Default::default() };
     let queue = rig.create(delayed).await;
     rig.publish(&queue, &vec!["m"; 3000]).await;
     rig.stop().await;
@@ -437,7 +436,7 @@ async fn drop_oldest_drops_messages_that_the_queues_delay_holds_back() {
     let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue =
-        rig.create(QueueSettings { delay: Duration(HOUR_MS), ..limited(2, 0, Overflow::DropOldest) }).await;
+        rig.create(QueueSettings { delay: Millis(HOUR_MS), ..limited(2, 0, Overflow::DropOldest) }).await;
     rig.publish(&queue, &["a", "b", "c"]).await;
     rig.publish(&queue, &["d"]).await;
     assert_eq!(rig.all_sequences(&queue).await, [3, 4]);

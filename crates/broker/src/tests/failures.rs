@@ -65,7 +65,7 @@ impl Farm {
         let (handle, broker) = start_with_clock(Box::new(wall), opened, BrokerSettings::default()).unwrap();
         let rig = Rig { handle, task: tokio::spawn(broker.run()) };
         let queue =
-            rig.create(QueueSettings { lease_duration: Some(Duration::seconds(3600)), ..settings }).await;
+            rig.create(QueueSettings { lease_duration: Some(Millis::seconds(3600)), ..settings }).await;
         let worker = |&slots: &u32| Worker { link, slots, stream: None, running: Vec::new(), calls: 0 };
         let workers = slots.iter().map(worker).collect();
         let mut farm = Self { rig, queue, workers, now: 0, step: 100, _guards: (dir, clock) };
@@ -159,7 +159,7 @@ impl Farm {
                     }
                 }
             }
-            tokio::time::advance(StdDuration::from_millis(self.step)).await;
+            tokio::time::advance(Duration::from_millis(self.step)).await;
             self.now += self.step;
         }
     }
@@ -419,7 +419,7 @@ async fn a_run_of_bad_messages_opens_the_circuit_once() {
 async fn bad_messages_alone_become_dead_letters_after_max_open() {
     for messages in [1, 30] {
         let circuit_breaker =
-            Some(CircuitBreaker { max_open: Duration::seconds(20), ..CircuitBreaker::new(5) });
+            Some(CircuitBreaker { max_open: Millis::seconds(20), ..CircuitBreaker::new(5) });
         let mut farm = Farm::new(QueueSettings { circuit_breaker, ..attempts(3) }, Link::Session, &[8]).await;
         farm.step = 1000;
         farm.publish(messages).await;
@@ -474,7 +474,7 @@ async fn a_consumer_that_hangs_uses_up_few_attempts() {
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { retry_backoff: None, ..QueueSettings::default() }).await;
     rig.publish(&queue, &["m"; 50]).await;
-    let lease_duration = Some(Duration::seconds(1));
+    let lease_duration = Some(Millis::seconds(1));
     let mut hung = rig
         .handle
         .subscribe(queue.clone(), ConsumerOptions { lease_duration, ..consumer_options(50) })
@@ -496,7 +496,7 @@ async fn a_consumer_that_acks_late_gets_the_next_message_immediately() {
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings { retry_backoff: None, ..QueueSettings::default() }).await;
     rig.publish(&queue, &["a", "b"]).await;
-    let lease_duration = Some(Duration::seconds(1));
+    let lease_duration = Some(Millis::seconds(1));
     let mut slow = rig
         .handle
         .subscribe(queue.clone(), ConsumerOptions { lease_duration, ..consumer_options(1) })

@@ -71,7 +71,7 @@ async fn error_texts_count_and_are_shortened_when_there_is_no_room_for_them() {
     rig.publish(&queue, &["m"; 20]).await;
     let held = rig.receive(&queue, 12).await;
     for delivery in held {
-        let retry = Retry::After(Duration::seconds(3600));
+        let retry = Retry::After(Millis::seconds(3600));
         let nack = Settlement::Nack { retry, reason: "e".repeat(1000).into() };
         assert_eq!(rig.settle(&queue, delivery.receipt, nack).await, None);
     }
@@ -175,14 +175,14 @@ async fn delayed_messages_are_refused_for_their_pages_and_never_for_queues() {
     let settings = BrokerSettings { paging_threshold_bytes: 0, ..with_room_for(20, 0) };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings);
     let queue = rig.create(QueueSettings::default()).await;
-    let held_back = QueueSettings { delay: Duration::seconds(3600), ..QueueSettings::default() };
+    let held_back = QueueSettings { delay: Millis::seconds(3600), ..QueueSettings::default() };
     let [other, late] = ["other/q", "late/q"].map(|name| name.parse::<QueueName>().unwrap());
     rig.handle.create(other.clone(), QueueSettings::default()).await.unwrap();
     rig.handle.create(late.clone(), held_back).await.unwrap();
     rig.fill_with_queues(10).await;
     rig.publish(&late, &["m"]).await;
 
-    let delayed = Content::new(&Envelope { delay: Duration::seconds(3600), ..Envelope::default() }, b"m");
+    let delayed = Content::new(&Envelope { delay: Millis::seconds(3600), ..Envelope::default() }, b"m");
     let mut outcomes = Vec::new();
     for _ in 0..50 {
         outcomes.push(rig.handle.publish(queue.clone(), vec![delayed.clone(); 512]).await);
@@ -204,7 +204,7 @@ async fn a_call_may_write_to_only_so_many_sub_queues_beyond_one_of_each_queue() 
     let queues = rig.queues(&QueueSettings::default()).await;
     let envelopes = [
         Envelope::default(),
-        Envelope { delay: Duration::seconds(3600), ..Envelope::default() },
+        Envelope { delay: Millis::seconds(3600), ..Envelope::default() },
         Envelope { priority: Priority::descending().next().unwrap(), ..Envelope::default() },
     ];
     let publish = async |envelopes: &[Envelope]| {

@@ -38,7 +38,7 @@ impl Rig {
             if self.try_publish(queue).await.is_err() == low {
                 return;
             }
-            tokio::time::sleep(StdDuration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         panic!("the broker never noticed the change in free space");
     }

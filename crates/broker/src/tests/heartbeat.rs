@@ -38,7 +38,7 @@ impl Test {
             &BrokerSettings::default(),
             Instant::now(),
         );
-        let queue = rig.create(QueueSettings { lease_duration: Some(Duration(LEASE_MS)), ..settings }).await;
+        let queue = rig.create(QueueSettings { lease_duration: Some(Millis(LEASE_MS)), ..settings }).await;
         rig.publish(&queue, &vec!["m"; messages]).await;
         Self { rig, queue, _directory: directory, _clock: clock }
     }
@@ -75,7 +75,7 @@ impl Test {
 
     /// Moves the clock, and returns once the broker has dealt with what is due.
     async fn advance(&self, ms: u64) {
-        tokio::time::advance(StdDuration::from_millis(ms)).await;
+        tokio::time::advance(Duration::from_millis(ms)).await;
         self.depth().await;
     }
 
@@ -129,7 +129,7 @@ async fn a_renewal_keeps_the_listed_leases_and_those_in_transit_but_no_forgotten
     for _ in 0..3 {
         test.advance(LEASE_MS / 3 + 1).await;
         let result = test.beat(&mut worker, &[(RENEW, &listed)]).await;
-        assert_eq!((result.failures, result.lease_duration), (vec![], Some(Duration(LEASE_MS))));
+        assert_eq!((result.failures, result.lease_duration), (vec![], Some(Millis(LEASE_MS))));
     }
     let page = PageRequest { from: Sequence(0), count: 10 };
     let leases = test.rig.handle.leases(test.queue.clone(), page).await.unwrap().items;
@@ -144,7 +144,7 @@ async fn a_renewal_shortens_no_lease_and_reports_each_failure_at_its_place() {
     let test = Test::new(QueueSettings::default(), 3).await;
     let mut worker = test.worker(1, 3, busy(0)).await;
     let held = worker.take(3).await;
-    test.rig.settle(&test.queue, held[1], Settlement::Extend(Some(Duration(10 * LEASE_MS)))).await;
+    test.rig.settle(&test.queue, held[1], Settlement::Extend(Some(Millis(10 * LEASE_MS)))).await;
     let result = test.beat(&mut worker, &[(Settlement::Ack, &held[2..]), (RENEW, &held[1..])]).await;
     assert_eq!(result.failures, [(2, ReceiptFailure::Gone)]);
     test.advance(LEASE_MS + 1).await;
@@ -154,7 +154,7 @@ async fn a_renewal_shortens_no_lease_and_reports_each_failure_at_its_place() {
 #[tokio::test(start_paused = true)]
 async fn a_renewal_without_a_stream_lasts_only_as_long_as_the_wait_for_a_reconnect() {
     let wait_ms = BrokerSettings::default().session_reconnect_ms;
-    let long_renewal = Settlement::Extend(Some(Duration(100 * wait_ms)));
+    let long_renewal = Settlement::Extend(Some(Millis(100 * wait_ms)));
     let test = Test::new(QueueSettings::default(), 1).await;
     let mut worker = test.worker(1, 1, busy(0)).await;
     let held = worker.take(1).await;
@@ -166,7 +166,7 @@ async fn a_renewal_without_a_stream_lasts_only_as_long_as_the_wait_for_a_reconne
     for _ in 0..6 {
         test.advance(wait_ms / 3).await;
         let result = test.beat(&mut worker, &[(long_renewal.clone(), &held)]).await;
-        assert_eq!((result.failures, result.lease_duration), (vec![], Some(Duration(wait_ms))));
+        assert_eq!((result.failures, result.lease_duration), (vec![], Some(Millis(wait_ms))));
     }
     // The last renewal may have been sent just before a crash.
     test.advance(wait_ms + 1).await;
@@ -270,7 +270,7 @@ async fn a_frozen_worker_is_one_crash_for_all_its_queues() {
     let mut test = Test::new(settings.clone(), 1).await;
     let mut images = test.worker(1, 2, busy(0)).await;
     images.take(1).await;
-    let longer = QueueSettings { lease_duration: Some(Duration(LEASE_MS + 100)), ..settings };
+    let longer = QueueSettings { lease_duration: Some(Millis(LEASE_MS + 100)), ..settings };
     let first_queue = std::mem::replace(&mut test.queue, "reports".parse().unwrap());
     test.rig.handle.create(test.queue.clone(), longer).await.unwrap();
     test.rig.publish(&test.queue, &["report"]).await;
@@ -287,11 +287,8 @@ async fn a_frozen_worker_is_one_crash_for_all_its_queues() {
 
 #[tokio::test(start_paused = true)]
 async fn a_message_that_reaches_a_frozen_worker_uses_no_attempt() {
-    let settings = QueueSettings {
-        max_attempts: 1,
-        lease_duration: Some(Duration(LEASE_MS)),
-        ..QueueSettings::default()
-    };
+    let settings =
+        QueueSettings { max_attempts: 1, lease_duration: Some(Millis(LEASE_MS)), ..QueueSettings::default() };
     let mut test = Test::new(settings.clone(), 1).await;
     let mut images = test.worker(1, 2, busy(0)).await;
     images.take(1).await;

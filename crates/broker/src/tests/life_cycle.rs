@@ -17,7 +17,7 @@ const LEASE_MINUTES: u64 = 40;
 
 async fn skip(minutes: u64) {
     tokio::time::pause();
-    tokio::time::advance(StdDuration::from_millis(minutes * MINUTE_MS)).await;
+    tokio::time::advance(Duration::from_millis(minutes * MINUTE_MS)).await;
     tokio::time::resume();
 }
 
@@ -33,7 +33,7 @@ fn open(path: &Path, reconnect_minutes: u64) -> Rig {
 }
 
 fn immediate_retries(ordering: Ordering) -> QueueSettings {
-    let lease_duration = Some(Duration(LEASE_MINUTES * MINUTE_MS));
+    let lease_duration = Some(Millis(LEASE_MINUTES * MINUTE_MS));
     QueueSettings { ordering, lease_duration, retry_backoff: None, ..QueueSettings::default() }
 }
 
@@ -44,7 +44,7 @@ fn worker(session: u64, concurrency: u32) -> ConsumerOptions {
 }
 
 async fn deliveries(stream: &mut Subscription) -> Vec<Delivery> {
-    let batch = tokio::time::timeout(StdDuration::from_secs(20), stream.next());
+    let batch = tokio::time::timeout(Duration::from_secs(20), stream.next());
     batch.await.expect("a delivery within 20 s").expect("the stream stays open").unwrap()
 }
 
@@ -97,7 +97,7 @@ impl Rig {
             assert!(crashes < 100, "the killer never dies");
             drop(stream);
             let ended = async { while self.leases_without_consumers(queue).await > 0 {} };
-            tokio::time::timeout(StdDuration::from_secs(20), ended).await.expect("the leases end");
+            tokio::time::timeout(Duration::from_secs(20), ended).await.expect("the leases end");
             stream = self.handle.subscribe(queue.clone(), worker(crashes, 8)).await.unwrap();
         }
         (crashes, acked)
@@ -291,7 +291,7 @@ async fn messages_that_fail_together_are_retried_at_different_times() {
 async fn a_consumer_is_told_when_the_processing_timeout_ends_its_lease_and_a_standby_takes_over() {
     let dir = DataDirectory::new();
     let rig = open(dir.path(), 0);
-    let processing_timeout = Duration(30 * MINUTE_MS);
+    let processing_timeout = Millis(30 * MINUTE_MS);
     let settings = QueueSettings {
         processing_timeout,
         single_active_consumer: true,

@@ -104,7 +104,7 @@ async fn a_message_larger_than_max_bytes_is_accepted_until_the_next_one_comes() 
 
 #[tokio::test]
 async fn a_queue_full_of_leased_or_delayed_messages_keeps_the_newest_one_from_its_topic() {
-    for delay in [Duration(0), Duration::seconds(3600)] {
+    for delay in [Millis(0), Millis::seconds(3600)] {
         let dir = DataDirectory::new();
         let rig = Rig::open(dir.path());
         let queue = rig.create(limited(1, 0, Overflow::DropOldest)).await;
@@ -136,12 +136,13 @@ async fn a_redrive_stops_at_the_limit_of_a_drop_oldest_queue() {
         to: queue.clone(),
         if_replaced: crate::IfReplaced::Skip,
     };
-    let moves = rig.peek_all(&dead).await.into_iter().map(to_move).collect();
+    let moves: Vec<_> = rig.peek_all(&dead).await.into_iter().map(to_move).collect();
+    // The first message leaves after it was selected, so the count does not tell where the redrive stopped.
+    rig.handle.move_messages(dead.clone(), moves[..1].to_vec()).await.unwrap();
     let MoveResult { messages, full, .. } = rig.handle.move_messages(dead.clone(), moves).await.unwrap();
-    assert!(
-        matches!((messages, &full), (5, Some(BrokerError::RedriveTargetFull(..)))),
-        "{messages} {full:?}"
-    );
+    let full = full.unwrap();
+    assert!(matches!(full.error, BrokerError::RedriveTargetFull(..)), "{full:?}");
+    assert_eq!((messages, full.stopped_at), (4, Sequence(6)));
     assert_eq!((rig.depth(&dead).await.ready, rig.dropped(&queue).await.overflow), (95, 0));
     rig.publish(&queue, &["m"]).await;
     assert_eq!((rig.depth(&queue).await.ready, rig.dropped(&queue).await.overflow), (10, 1));
@@ -220,7 +221,7 @@ async fn a_timed_out_receive_returns_before_all_blocked_messages_are_read() {
     assert_eq!(rig.receive(&queue, 1).await.len(), 1);
     let let_time_pass = async {
         while rig.depth(&queue).await.blocked < 16 {}
-        tokio::time::advance(StdDuration::from_secs(10)).await;
+        tokio::time::advance(Duration::from_secs(10)).await;
     };
     let (received, ()) = tokio::join!(rig.receive(&queue, 1), let_time_pass);
     assert_eq!(received.len(), 0);
@@ -275,8 +276,7 @@ async fn delivery_pauses_at_the_tracked_limit_and_resumes_after_an_ack() {
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a", "b", "c", "d", "e"]).await;
     let mut stream = rig.handle.subscribe(queue.clone(), consumer_options(10)).await.unwrap();
-    let held =
-        tokio::time::timeout(StdDuration::from_secs(20), stream.next()).await.unwrap().unwrap().unwrap();
+    let held = tokio::time::timeout(Duration::from_secs(20), stream.next()).await.unwrap().unwrap().unwrap();
     assert_eq!(held.iter().map(summary).collect::<Vec<_>>(), pairs(&["a", "b", "c"], 1));
     let depth = rig.depth(&queue).await;
     assert_eq!((depth.ready, depth.leased), (2, 3));

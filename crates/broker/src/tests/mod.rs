@@ -3,13 +3,13 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration as StdDuration;
+use std::time::Duration;
 
 use bbq_api::proto::BlockedReason;
 use bbq_store::env::FaultyDisk;
 use bbq_store::{self as store, StoreOptions};
 use bbq_types::{
-    AckResult, Content, Durability, Duration, Envelope, IdClaim, MessageId, Overflow, Priority, PublisherId,
+    AckResult, Content, Durability, Envelope, IdClaim, MessageId, Millis, Overflow, Priority, PublisherId,
     QueueName, QueueSettings, Receipt, ReceiptFailure, Retry, Sequence,
 };
 use bytes::Bytes;
@@ -83,7 +83,7 @@ async fn without_checkpoints(path: &Path, settings: BrokerSettings) -> Rig {
     // The checkpoint timer also ticks once at the start. It is armed before the first reply, and timers fire
     // in order, so after a later timer the broker handles that tick before any call.
     rig.handle.list(PageRequest { from: String::new(), count: 1 }, String::new()).await.unwrap();
-    tokio::time::sleep(StdDuration::from_millis(2)).await;
+    tokio::time::sleep(Duration::from_millis(2)).await;
     rig
 }
 
@@ -124,7 +124,7 @@ impl Rig {
     fn store_on(disk: &FaultyDisk, path: &Path, options: &StoreOptions) -> store::Opened {
         for _ in 0..2000 {
             match store::open_with_disk(Arc::new(disk.clone()), path, options) {
-                Err(store::OpenError::Locked { .. }) => std::thread::sleep(StdDuration::from_millis(10)),
+                Err(store::OpenError::Locked { .. }) => std::thread::sleep(Duration::from_millis(10)),
                 opened => return opened.unwrap(),
             }
         }
@@ -191,7 +191,7 @@ fn consumer_options(messages: u32) -> ConsumerOptions {
 async fn next(subscription: &mut Subscription, count: usize) -> Vec<(String, u32)> {
     let mut got = Vec::new();
     while got.len() < count {
-        let batch = tokio::time::timeout(StdDuration::from_secs(20), subscription.next());
+        let batch = tokio::time::timeout(Duration::from_secs(20), subscription.next());
         let batch = batch.await.expect("a delivery within 20 s").expect("the stream stays open").unwrap();
         got.extend(batch.iter().map(summary));
     }
@@ -360,7 +360,7 @@ async fn an_expired_lease_is_redelivered() {
     let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let settings = QueueSettings {
-        lease_duration: Some(Duration::seconds(1)),
+        lease_duration: Some(Millis::seconds(1)),
         retry_backoff: None,
         ..QueueSettings::default()
     };
@@ -498,7 +498,7 @@ async fn deduplication_ids_survive_a_restart_and_take_no_memory() {
         )
     };
     let rig = Rig::with(dir.path(), &StoreOptions::default(), settings());
-    let window = QueueSettings { deduplication_window: Duration::seconds(3600), ..QueueSettings::default() };
+    let window = QueueSettings { deduplication_window: Millis::seconds(3600), ..QueueSettings::default() };
     let queue = rig.create(window).await;
     assert_eq!(publish(&rig, &queue, &[1, 2, 1]).await, Ok(vec![(1, false), (2, false), (1, true)]));
     rig.stop().await;
@@ -527,7 +527,7 @@ fn schedule_spec(cron: &str, queue: &QueueName) -> ScheduleSpec {
         queue: queue.clone(),
         message: Content(Bytes::new()),
         missed: MissedPolicy::FireOnce,
-        missed_after: Duration::seconds(10),
+        missed_after: Millis::seconds(10),
         paused: false,
     }
 }

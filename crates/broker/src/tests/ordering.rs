@@ -13,7 +13,7 @@ impl Rig {
 
 /// The deliveries of the next response.
 async fn next_batch(subscription: &mut Subscription) -> Vec<Delivery> {
-    let batch = tokio::time::timeout(StdDuration::from_secs(20), subscription.next());
+    let batch = tokio::time::timeout(Duration::from_secs(20), subscription.next());
     batch.await.expect("a delivery within 20 s").expect("the stream stays open").unwrap().to_vec()
 }
 

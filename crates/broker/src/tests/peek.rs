@@ -32,7 +32,7 @@ async fn peek_pages_have_no_gaps_or_overlaps() {
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a", "b", "c", "d", "e", "f", "g"]).await;
     let taken = rig.receive(&queue, 4).await;
-    rig.settle(&queue, taken[1].receipt, nack(Retry::After(Duration(0)))).await;
+    rig.settle(&queue, taken[1].receipt, nack(Retry::After(Millis(0)))).await;
     rig.settle(&queue, taken[2].receipt, Settlement::Ack).await;
     for count in 1..8 {
         assert_eq!(peeked(&rig, &queue, None, count).await.0, [1, 2, 4, 5, 6, 7]);
@@ -72,7 +72,7 @@ async fn a_scan_of_many_messages_takes_several_pages() {
     rig.stop().await;
 }
 
-const HOUR: Duration = Duration::seconds(3600);
+const HOUR: Millis = Millis::seconds(3600);
 
 #[tokio::test]
 async fn messages_that_the_queues_delay_holds_back_are_shown_as_delayed() {
@@ -105,7 +105,7 @@ async fn the_age_includes_messages_that_came_back() {
     let mut held: Vec<Delivery> = Vec::new();
     for body in ["leased", "in backoff", "requeued", "new"] {
         while held.last().is_some_and(|last| rig.handle.clock().now() <= last.message.published_at) {
-            tokio::time::sleep(StdDuration::from_millis(1)).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
         rig.publish(&queue, &[body]).await;
         if body != "new" {
@@ -114,7 +114,7 @@ async fn the_age_includes_messages_that_came_back() {
     }
     rig.settle(&queue, held[0].receipt, Settlement::Extend(Some(HOUR))).await;
     rig.settle(&queue, held[1].receipt, nack(Retry::After(HOUR))).await;
-    rig.settle(&queue, held[2].receipt, nack(Retry::After(Duration(0)))).await;
+    rig.settle(&queue, held[2].receipt, nack(Retry::After(Millis(0)))).await;
     let published_at = |index: usize| Some(held[index].message.published_at);
     let stats = rig.handle.watch().await.unwrap().stats(None).await.unwrap();
     let oldest = stats.find_by_name(&queue).unwrap().oldest;

@@ -8,7 +8,7 @@ use super::*;
 /// Tokio does not advance a paused clock while a blocking task runs. Dropping the result ends that task.
 pub(super) fn hold_clock() -> std::sync::mpsc::Sender<()> {
     let (sender, receiver) = std::sync::mpsc::channel();
-    tokio::task::spawn_blocking(move || receiver.recv_timeout(StdDuration::from_secs(120)));
+    tokio::task::spawn_blocking(move || receiver.recv_timeout(Duration::from_secs(120)));
     sender
 }
 
@@ -47,7 +47,7 @@ async fn run_rounds(
     let mut stream = rig.handle.subscribe(queue.clone(), worker()).await.unwrap();
     for &count in rounds {
         let receipts = take(&rig, &queue, &mut stream, count).await;
-        tokio::time::advance(StdDuration::from_millis(job_ms)).await;
+        tokio::time::advance(Duration::from_millis(job_ms)).await;
         assert_eq!(rig.handle.settle(queue.clone(), receipts, Settlement::Ack).await, Ok(vec![]));
     }
     (rig, queue, stream)
@@ -59,8 +59,7 @@ async fn a_returned_message_is_no_redelivery_but_a_failed_one_is() {
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["m"]).await;
-    for (retry, redelivered) in [(Retry::Unstarted, 0), (Retry::After(Duration(0)), 0), (Retry::Unstarted, 1)]
-    {
+    for (retry, redelivered) in [(Retry::Unstarted, 0), (Retry::After(Millis(0)), 0), (Retry::Unstarted, 1)] {
         let receipt = rig.receive(&queue, 1).await[0].receipt;
         assert_eq!(rig.handle.show(queue.clone()).await.unwrap().activity.redelivered, redelivered);
         assert_eq!(rig.settle(&queue, receipt, nack(retry)).await, None);
@@ -70,8 +69,7 @@ async fn a_returned_message_is_no_redelivery_but_a_failed_one_is() {
 #[tokio::test(start_paused = true)]
 async fn only_fast_jobs_without_a_processing_timeout_are_prefetched() {
     let _clock = hold_clock();
-    let with_timeout =
-        QueueSettings { processing_timeout: Duration::seconds(60), ..QueueSettings::default() };
+    let with_timeout = QueueSettings { processing_timeout: Millis::seconds(60), ..QueueSettings::default() };
     for (settings, job_ms, rounds) in [
         (QueueSettings::default(), 5, &[2, 4, 8, 16, 22, 22][..]),
         (QueueSettings::default(), 2000, &[2; 6]),
@@ -89,7 +87,7 @@ async fn a_frozen_worker_costs_its_prefetched_messages_no_attempt_and_gets_no_mo
     let (rig, queue, mut stream) = run_rounds(dir.path(), settings, 5, &[2, 4]).await;
     take(&rig, &queue, &mut stream, 8).await;
     for ms in [29_999, 1] {
-        tokio::time::advance(StdDuration::from_millis(ms)).await;
+        tokio::time::advance(Duration::from_millis(ms)).await;
         rig.depth(&queue).await;
     }
     let depth = rig.depth(&queue).await;

@@ -11,7 +11,7 @@ async fn selecting_a_removed_message_does_not_remove_another_one() {
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a"]).await;
-    let delayed = Envelope { delay: Duration(1), ..Envelope::default() };
+    let delayed = Envelope { delay: Millis(1), ..Envelope::default() };
     rig.handle.publish(queue.clone(), vec![Content::new(&delayed, b"late")]).await.unwrap();
     rig.publish(&queue, &["b", "c"]).await;
     let found = rig.handle.find(queue.clone(), vec![Sequence(2)], 1 << 20).await.unwrap().items.remove(0);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const SOON: Duration = Duration(50);
+const SOON: Millis = Millis(50);
 
 impl Rig {
     /// A stream with short leases.
@@ -20,7 +20,7 @@ impl Rig {
             if seen == wanted {
                 return;
             }
-            tokio::time::sleep(StdDuration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         panic!("{seen:?} are ready and leased, not {wanted:?}");
     }

@@ -9,7 +9,7 @@
 //!   unless they are promoted. They become ready at most a thousandth of the delay late.
 //! - A changed delay applies to the messages that are still held back. Ready messages stay ready.
 
-use bbq_types::{DelayedRun, Duration, Priority, Sequence, Timestamp};
+use bbq_types::{DelayedRun, Millis, Priority, Sequence, Timestamp};
 
 use super::state::Queue;
 use crate::index::Timers;
@@ -59,7 +59,7 @@ impl Queue {
     /// Holds back newly published messages, if the queue has a delay.
     pub(super) fn hold_back(&mut self, run: DelayedRun) {
         let delay = self.settings().delay;
-        if delay == Duration(0) || run.messages == 0 {
+        if delay == Millis(0) || run.messages == 0 {
             return;
         }
         let slot = |at: Timestamp| at.0 / delay.0.div_ceil(RUNS_PER_DELAY);
@@ -145,7 +145,7 @@ impl Queue {
 
     pub(super) fn verify_delay(&self) {
         let runs = &self.record.delayed_runs;
-        assert!(runs.is_empty() || self.settings().delay > Duration(0), "held back without a delay");
+        assert!(runs.is_empty() || self.settings().delay > Millis(0), "held back without a delay");
         let in_order =
             |a: &&DelayedRun, b: &&DelayedRun| a.first < b.first && a.published_at <= b.published_at;
         assert!(runs.iter().is_sorted_by(in_order), "delayed runs are out of order");

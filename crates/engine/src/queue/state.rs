@@ -31,6 +31,8 @@ pub struct Queue {
     pub(super) delayed: BTreeSet<(Timestamp, Sequence)>,
     /// How many of them wait for a retry.
     pub(super) retrying_count: u64,
+    /// How many of them wait for a running message with their id.
+    successor_count: u64,
     /// The leased messages. This index is only maintained in ordered queues.
     pub(super) leased: BTreeSet<Sequence>,
     /// The resident messages that count towards the queue's age.
@@ -88,6 +90,7 @@ struct Indexed {
     /// The time in the index of delayed messages.
     due: Option<Timestamp>,
     is_retrying: bool,
+    is_successor: bool,
 }
 
 /// The number of messages in each state.
@@ -100,7 +103,7 @@ pub struct Depth {
     /// Waiting for the backoff after a failure.
     pub retrying: u64,
     pub leased: u64,
-    /// Waiting behind earlier messages with the same ordering key.
+    /// Waiting behind earlier messages with the same ordering key or id.
     pub blocked: u64,
     /// Waiting to be moved to the dead-letter queue.
     pub dead: u64,
@@ -150,6 +153,7 @@ impl Queue {
             tracked: BoxedMap::default(),
             delayed: BTreeSet::new(),
             retrying_count: 0,
+            successor_count: 0,
             leased: BTreeSet::new(),
             tracked_bytes: 0,
             tracked_footprint: Footprint::default(),
@@ -489,7 +493,8 @@ impl Queue {
             lane: self.lane_entry(sequence, state),
             age: age::key_of(sequence, state),
             due,
-            is_retrying: due.is_some() && state.is_retry(),
+            is_retrying: matches!(state.status, DeliveryStatus::Delayed { .. }) && state.is_retry(),
+            is_successor: state.status == DeliveryStatus::Successor,
         }
     }
 
@@ -500,6 +505,7 @@ impl Queue {
             self.tracked_bytes -= u64::from(old.size);
             self.tracked_footprint = self.tracked_footprint.minus(old.footprint);
             self.retrying_count -= u64::from(old.is_retrying);
+            self.successor_count -= u64::from(old.is_successor);
             old.age.iter().for_each(|key| _ = self.by_age.remove(key));
             old.due.iter().for_each(|&due| _ = self.delayed.remove(&(due, sequence)));
             if is_ordered && old.set == TrackedSet::Leased {
@@ -510,6 +516,7 @@ impl Queue {
             self.tracked_bytes += u64::from(new.size);
             self.tracked_footprint = self.tracked_footprint.plus(new.footprint);
             self.retrying_count += u64::from(new.is_retrying);
+            self.successor_count += u64::from(new.is_successor);
             self.by_age.extend(new.age);
             self.delayed.extend(new.due.map(|due| (due, sequence)));
             self.leased.extend((is_ordered && new.set == TrackedSet::Leased).then_some(sequence));
@@ -532,7 +539,7 @@ impl Queue {
                 .map(|n| n as u64);
         let mut leased = tracked - requeued - delayed - dead;
         let blocked_heads = self.keys.blocked_head_count();
-        let mut blocked = self.keys.blocked_count() - self.keys.blocked_head_count();
+        let mut blocked = self.keys.blocked_count() - blocked_heads + self.successor_count;
         if self.is_by_key() {
             // `leased` still includes the ready messages that wait for their key. Count them as blocked.
             blocked += leased - self.leased.len() as u64;
@@ -544,7 +551,9 @@ impl Queue {
                 + requeued
                 + blocked_heads
                 + paged.ready,
-            scheduled: delayed - self.retrying_count + self.held_back_count + paged.scheduled,
+            scheduled: delayed - self.retrying_count - self.successor_count
+                + self.held_back_count
+                + paged.scheduled,
             retrying: self.retrying_count + paged.retrying,
             leased,
             blocked,
@@ -573,6 +582,8 @@ impl Queue {
         assert_eq!(self.delayed, delayed.collect(), "the index of delayed messages is out of date");
         let retrying = indexed().filter(|(_, it)| it.is_retrying).count();
         assert_eq!(self.retrying_count, retrying as u64, "wrong number of retrying messages");
+        let successors = indexed().filter(|(_, it)| it.is_successor).count();
+        assert_eq!(self.successor_count, successors as u64, "wrong number of successors");
         let leased = indexed().filter(|(_, it)| self.is_ordered() && it.set == TrackedSet::Leased);
         let leased = leased.map(|(sequence, _)| sequence);
         assert_eq!(self.leased, leased.collect(), "the index of leased messages is out of date");

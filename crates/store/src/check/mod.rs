@@ -70,9 +70,9 @@ pub fn check_and_replay(
     }
     let mut report = Report::default();
     for subdirectory in ["journal", "state"] {
-        // A crash during a compaction can leave `state` under another name. Opening recovers it.
-        let exists =
-            path.join(subdirectory).is_dir() || subdirectory == "state" && directory::is_mid_swap(path);
+        // A crash during a compaction or an installation can leave it under another name. Opening recovers it.
+        let exists = directory::effective_path(path, subdirectory).is_dir()
+            || subdirectory == "state" && directory::is_mid_swap(path);
         if !exists {
             report.add_damage(&path.join(subdirectory), "the directory".to_owned(), "it is missing");
         }

@@ -19,7 +19,7 @@ use std::thread::JoinHandle;
 
 use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender, unbounded_channel};
 
-use self::request::{CheckpointJob, CheckpointRequest};
+use self::request::{CheckpointInput, CheckpointRequest};
 use self::worker::{CheckpointWorker, SegmentRecycler};
 use crate::backup::BackupRequest;
 use crate::event::StoreEvent;
@@ -52,8 +52,8 @@ impl Checkpointer {
         Ok(Self { requests: Some(requests), thread })
     }
 
-    pub(crate) fn begin(&self, job: CheckpointJob) {
-        self.request(CheckpointRequest::Checkpoint(Box::new(job)));
+    pub(crate) fn begin(&self, input: CheckpointInput) {
+        self.request(CheckpointRequest::Checkpoint(Box::new(input)));
     }
 
     pub(crate) fn roll_back(&self) {

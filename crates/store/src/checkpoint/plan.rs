@@ -52,7 +52,7 @@ pub(super) struct Plan {
     /// Pages whose records the transaction deletes.
     pub(super) dead_pages: Vec<PageKey>,
     pub(super) sweeps: Vec<Sweep>,
-    /// See `CheckpointJob::config_index`.
+    /// See `CheckpointInput::config_index`.
     pub(super) config_index: Option<u64>,
     pub(super) memory_use: Option<MemoryUse>,
 }

@@ -14,7 +14,7 @@ use crate::memtable::Memtable;
 use crate::repair::replacement::Replacement;
 
 /// The input of one checkpoint.
-pub(crate) struct CheckpointJob {
+pub(crate) struct CheckpointInput {
     pub(crate) applied: LogId,
     /// The number of journal truncations when the memtable was frozen. A later truncation cancels the
     /// checkpoint.
@@ -31,7 +31,7 @@ pub(crate) struct CheckpointJob {
 
 /// A request to the checkpoint thread.
 pub(crate) enum CheckpointRequest {
-    Checkpoint(Box<CheckpointJob>),
+    Checkpoint(Box<CheckpointInput>),
     /// Reload the last checkpoint.
     RollBack,
     /// Start a backup of the last checkpoint.

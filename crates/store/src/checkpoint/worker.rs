@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::blob_gc::BlobGc;
 use super::chunk_compactor::ChunkCompactor;
 use super::plan::{self, Plan};
-use super::request::{CheckpointError, CheckpointJob, CheckpointRequest};
+use super::request::{CheckpointError, CheckpointInput, CheckpointRequest};
 use crate::backup::file::BackupHeader;
 use crate::backup::{Backup, BackupRequest, PinGuard};
 use crate::encoding::rows::{self, PageKey};
@@ -143,8 +143,8 @@ impl CheckpointWorker {
                 None => self.next_action(&blob_gc, &mut requests).await,
             };
             match next {
-                Action::Request(CheckpointRequest::Checkpoint(job)) => {
-                    self.checkpoint(*job, &mut requests).await?;
+                Action::Request(CheckpointRequest::Checkpoint(input)) => {
+                    self.checkpoint(*input, &mut requests).await?;
                     // Reclaim space here too, or back-to-back checkpoints would leave no time for it.
                     self.reclaim_space(&mut blob_gc).await?;
                 }
@@ -342,12 +342,20 @@ impl CheckpointWorker {
 
     async fn checkpoint(
         &mut self,
-        job: CheckpointJob,
+        input: CheckpointInput,
         requests: &mut UnboundedReceiver<CheckpointRequest>,
     ) -> Result<(), CheckpointError> {
         let started = Instant::now();
-        let CheckpointJob { applied, truncations, engine, config_index, memory_use, memtable, dirty, backup } =
-            job;
+        let CheckpointInput {
+            applied,
+            truncations,
+            engine,
+            config_index,
+            memory_use,
+            memtable,
+            dirty,
+            backup,
+        } = input;
         let mut plan = Plan::new(&self.state, &dirty)?;
         (plan.config_index, plan.memory_use) = (config_index, memory_use);
         let dirty = dirty.queues;

@@ -255,6 +255,11 @@ impl DecodedChunk {
     pub(crate) fn data<'a>(&'a self, value: &'a [u8]) -> &'a [u8] {
         self.decompressed.as_deref().unwrap_or(value)
     }
+
+    pub(crate) fn slot(&self, sequence: Sequence) -> Option<&Slot> {
+        let index = self.slots.binary_search_by_key(&sequence, |slot| slot.sequence).ok()?;
+        Some(&self.slots[index])
+    }
 }
 
 /// Verifies and decodes a chunk. `first` is the sequence in its key.

@@ -54,8 +54,8 @@ mod tests {
     use std::sync::Arc;
 
     use bbq_types::{
-        Attempt, Consumer, DeliveryState, DeliveryStatus, Duration, EntrySet, Epoch, Failure, FairnessKey,
-        History, LaneKind, LapsedLease, Lease, LeaseOwner, LeaseOwnerId, OnExpiry, OrderingKey, PageSummary,
+        Attempt, Consumer, DeliveryState, DeliveryStatus, EntrySet, Epoch, Failure, FairnessKey, History,
+        LaneKind, LapsedLease, Lease, LeaseOwner, LeaseOwnerId, Millis, OnExpiry, OrderingKey, PageSummary,
         Position, Priority, Sequence, SessionId, SubQueue, Timestamp,
     };
 
@@ -158,7 +158,7 @@ mod tests {
             epoch: Epoch(u32::MAX),
             granted_at: late,
             deadline: late,
-            duration: Duration(u64::MAX),
+            duration: Millis(u64::MAX),
             consumer: Arc::clone(&consumer),
             on_expiry: OnExpiry::Crash,
             is_final: false,

@@ -69,8 +69,8 @@ mod tests {
     use std::sync::Arc;
 
     use bbq_types::{
-        Attempt, Consumer, DeliveryStatus, Duration, Epoch, Failure, FairnessKey, History, LapsedLease,
-        Lease, LeaseOwner, LeaseOwnerId, OnExpiry, OrderingKey, Priority, QueueId, SubQueue, Timestamp,
+        Attempt, Consumer, DeliveryStatus, Epoch, Failure, FairnessKey, History, LapsedLease, Lease,
+        LeaseOwner, LeaseOwnerId, Millis, OnExpiry, OrderingKey, Priority, QueueId, SubQueue, Timestamp,
     };
 
     use super::*;
@@ -105,7 +105,7 @@ mod tests {
             epoch: Epoch(5),
             granted_at: Timestamp(6),
             deadline: Timestamp(7),
-            duration: Duration(8),
+            duration: Millis(8),
             consumer: consumer.clone(),
             on_expiry: OnExpiry::Count,
             is_final: false,

@@ -286,7 +286,7 @@ mod tests {
                 failures: 11,
                 failing_since: Some(Timestamp(12)),
                 succeeded_at: Timestamp(13),
-                succeeded_in: bbq_types::Duration(18),
+                succeeded_in: bbq_types::Millis(18),
                 has_retry_succeeded: true,
                 closed_at: Timestamp(14),
                 open: Some(open),

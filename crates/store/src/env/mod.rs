@@ -26,8 +26,8 @@ pub use self::faulty::{FaultyDisk, Frozen, Operation};
 /// A background task of the store.
 pub type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Resolves when a blocking job is done, or with the reason why it failed.
-pub type JobFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+/// Resolves when a blocking call is done, or with the reason why it failed.
+pub type BlockingFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
 /// A custom environment, for [`open_with_env`](crate::open_with_env).
 #[derive(Clone, Debug)]
@@ -82,15 +82,15 @@ pub trait KvStore: Debug + Send + Sync {
     fn spool(&self) -> io::Result<Box<dyn Spool>>;
 }
 
-/// Runs the store's background tasks and blocking jobs.
+/// Runs the store's background tasks and blocking calls.
 pub trait Threads: Debug + Send + Sync {
     /// Starts a task. Returns a handle if it runs on its own thread, which the store joins on drop.
     ///
     /// # Errors
     /// Fails if the thread cannot be created.
     fn spawn(&self, name: &'static str, task: Task) -> io::Result<Option<JoinHandle<()>>>;
-    /// Starts a blocking job. The job runs even if the returned future is dropped.
-    fn spawn_blocking(&self, job: Box<dyn FnOnce() + Send>) -> JobFuture;
+    /// Starts a blocking call. It runs even if the returned future is dropped.
+    fn spawn_blocking(&self, call: Box<dyn FnOnce() + Send>) -> BlockingFuture;
     /// Polled before each externally visible step of a task. A simulation returns `Pending` to interleave
     /// tasks; real threads are always ready.
     fn poll_yield(&self, cx: &mut Context<'_>) -> Poll<()> {
@@ -111,8 +111,8 @@ impl Threads for OsEnv {
         thread.spawn(move || runtime.block_on(task)).map(Some)
     }
 
-    fn spawn_blocking(&self, job: Box<dyn FnOnce() + Send>) -> JobFuture {
-        let handle = tokio::task::spawn_blocking(job);
+    fn spawn_blocking(&self, call: Box<dyn FnOnce() + Send>) -> BlockingFuture {
+        let handle = tokio::task::spawn_blocking(call);
         Box::pin(async move { handle.await.map_err(|error| format!("the blocking read failed: {error}")) })
     }
 }

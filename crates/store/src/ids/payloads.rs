@@ -88,8 +88,7 @@ impl PayloadReader<'_> {
         };
         let decoded =
             chunk::decode(&value, key.first).map_err(|malformed| corrupt("chunks", key, malformed))?;
-        let slot = decoded.slots.iter().find(|slot| slot.sequence == sequence);
-        let Some(ContentLocation::Inline(range)) = slot.map(|slot| &slot.location) else {
+        let Some(ContentLocation::Inline(range)) = decoded.slot(sequence).map(|slot| &slot.location) else {
             return Ok(AckResult::Dropped);
         };
         let payload = decoded.data(&value)[range.clone()].strip_prefix(&[TAG]);

@@ -190,7 +190,7 @@ pub(crate) fn verify(state: &StateDb) -> Result<(), ReadError> {
 #[cfg(test)]
 mod tests {
     use bbq_types::{
-        AckResult, Duration, IdHash, IdHolder, Location, MessageOutcome, OutcomeKind, PayloadPosition,
+        AckResult, IdHash, IdHolder, Location, MessageOutcome, Millis, OutcomeKind, PayloadPosition,
         PublisherId, SubQueue,
     };
 
@@ -217,7 +217,7 @@ mod tests {
             kind: OutcomeKind::Acked,
             at: Timestamp(6),
             attempts: 7,
-            ran_for: Some(Duration(8)),
+            ran_for: Some(Millis(8)),
             error: None,
             error_position: Some(PayloadPosition(11)),
             result: AckResult::None,

@@ -52,15 +52,15 @@ impl Reader {
         catch_panic(|| read(&transaction)).inspect_err(|error| self.shared.damage.report(error))
     }
 
-    /// Runs `job` on a blocking thread. It runs even if the returned future is dropped.
+    /// Runs `call` on a blocking thread. It runs even if the returned future is dropped.
     pub fn spawn_blocking<T: Send + 'static>(
         self,
-        job: impl FnOnce(&Self) -> T + Send + 'static,
+        call: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, String>> + Send {
         let (result_sender, result_receiver) = oneshot::channel();
         let threads = Arc::clone(&self.shared.threads);
         // The caller may have dropped the future.
-        let handle = threads.spawn_blocking(Box::new(move || _ = result_sender.send(job(&self))));
+        let handle = threads.spawn_blocking(Box::new(move || _ = result_sender.send(call(&self))));
         async move {
             handle.await?;
             result_receiver.await.map_err(|_| "the blocking read ended without a result".to_owned())
@@ -303,8 +303,7 @@ impl ReadTransaction {
             };
             let decoded = decode(key, &value)?;
             for sequence in sequences {
-                let index = decoded.slots.binary_search_by_key(sequence, |slot| slot.sequence);
-                let slot = index.map_or(&[][..], |index| &decoded.slots[index..=index]);
+                let slot = decoded.slot(*sequence).map_or(&[][..], std::slice::from_ref);
                 let messages = self.copy_messages(key, decoded.data(&value), slot)?;
                 results.push(messages.and_then(|mut messages| messages.pop()));
             }

@@ -8,10 +8,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bbq_types::{
-    Attempt, Change, Command, Consumer, Content, DeliveryState, DeliveryStatus, Duration, EngineRecord,
-    Epoch, Lease, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, LogId, Priority,
-    Publication, QueueId, QueueRecord, QueueSettings, Retry, Sequence, StoredMessage, SubQueue,
-    SubQueueRecord, Timestamp,
+    Attempt, Change, Command, Consumer, Content, DeliveryState, DeliveryStatus, EngineRecord, Epoch, Lease,
+    LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, LogId, Millis, Priority, Publication,
+    QueueId, QueueRecord, QueueSettings, Retry, Sequence, StoredMessage, SubQueue, SubQueueRecord, Timestamp,
 };
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -289,7 +288,7 @@ impl Model {
         let terms_of = |n| LeaseTerms {
             is_final: false,
             lease_owner: LeaseOwner::Receive(LeaseOwnerId(index + n)),
-            duration: Duration::seconds(30),
+            duration: Millis::seconds(30),
             consumer: Arc::new(Consumer { name: format!("c{}", index % 3), ..Consumer::default() }),
         };
         Command::Lease {

@@ -314,6 +314,20 @@ fn torn_tail_beside_a_torn_slot_of_the_mark_is_not_damage() {
 }
 
 #[test]
+fn idle_journal_syncs_its_mark_without_being_closed() {
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().join("node");
+    let harness = run_term(&path, 1, 3);
+    let last = harness.last.index.to_be_bytes();
+    // The second slot is written only after an fsync of the first. Its third field is the durable index.
+    let is_synced = (0..6000).any(|_| {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+        fs::read(path.join("journal/mark")).unwrap()[4096 + 16..].starts_with(&last)
+    });
+    assert!(is_synced);
+}
+
+#[test]
 fn stale_mark_is_not_damage() {
     let node = Node::new(10);
     node.restore_older(&node.path(), &["journal/mark"]);
@@ -418,6 +432,23 @@ fn installed_snapshot_has_a_mark_and_a_vote_of_at_least_its_term() {
         MirroredFile::copies(&path.join("journal/vote")).iter().for_each(|it| fs::write(it, "").unwrap());
     };
     assert_eq!(vote_after(&empty_both), no_vote);
+}
+
+#[test]
+fn interrupted_installation_is_not_damage() {
+    let node = Node::new(3);
+    let names = ["journal", "state", "bodies"];
+    for installed in 0..names.len() {
+        // The crash comes between the removal of a live directory and the rename of its replacement.
+        let path = node.scratch();
+        for name in &names[installed..] {
+            fs::rename(path.join(name), path.join(name).with_extension("install")).unwrap();
+        }
+        fs::write(path.join("install"), "").unwrap();
+        assert!(crate::has_cluster_config(&path), "after {installed} renames");
+        assert_eq!(run_check(&path).damage.count, 0, "after {installed} renames");
+        assert_eq!(last_id(&path), node.last);
+    }
 }
 
 #[test]

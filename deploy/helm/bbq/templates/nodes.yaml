@@ -44,7 +44,7 @@ spec:
         {{- end }}
       containers:
         - name: bbq
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: &image "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           {{- if .Values.maintenance }}
           command: [sleep, infinity]
@@ -58,7 +58,7 @@ spec:
           command: [bbq, serve]
           {{- end }}
           workingDir: /data
-          env:
+          env: &env
             - name: NODE
               valueFrom:
                 fieldRef:
@@ -108,11 +108,11 @@ spec:
                 # Wait until the Service stops routing new connections to this pod.
                 command: [sleep, "5"]
           {{- end }}
-          securityContext:
+          securityContext: &securityContext
             {{- toYaml .Values.securityContext | nindent 12 }}
-          resources:
+          resources: &resources
             {{- toYaml .Values.resources | nindent 12 }}
-          volumeMounts:
+          volumeMounts: &volumeMounts
             - name: data
               mountPath: /data
             - name: config
@@ -129,6 +129,31 @@ spec:
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+      {{- if and (eq $nodes 1) (not .Values.maintenance) }}
+      # A server with the cluster's secret and no peers refuses an empty volume, so its first start is without the
+      # secret. Only a new pod runs this, and once there are three nodes, a new pod has peers instead.
+      initContainers:
+        - name: first-start
+          image: *image
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command:
+            - sh
+            - -c
+            - |
+              has_data() { set -- bbq-data/journal/*; test -e "$1"; }
+              if test "$NODE" != {{ $name }}-0 || has_data; then exit 0; fi
+              unset BBQ_CLUSTER__SECRET_FILE
+              bbq serve &
+              while ! has_data && kill -0 $!; do sleep 1; done
+              # The server completes its start before it acts on the signal.
+              kill $!
+              wait $!
+          workingDir: /data
+          env: *env
+          securityContext: *securityContext
+          resources: *resources
+          volumeMounts: *volumeMounts
+      {{- end }}
       volumes:
         - name: config
           configMap:

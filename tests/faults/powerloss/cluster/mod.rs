@@ -165,7 +165,7 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
 
     rig::until_acked(&load).await;
 
-    // A full run has each fault at least once.
+    // No fault repeats before all others have had their turn.
     let mut faults = ClusterFault::possible_on(&machines);
     if let Ok(only) = std::env::var("BBQ_CLUSTER_FAULTS") {
         faults.retain(|fault| only.split(',').any(|name| name == format!("{fault:?}")));

@@ -72,7 +72,7 @@ impl Probe {
     }
 
     /// Whether a publish that began after `time` has been confirmed.
-    pub fn has_confirmed_since(&self, time: Instant) -> bool {
+    fn has_confirmed_since(&self, time: Instant) -> bool {
         self.0.lock().unwrap().confirmed > Some(time)
     }
 

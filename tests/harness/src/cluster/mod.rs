@@ -71,7 +71,7 @@ impl Cluster {
         let peers: Vec<_> = setups.iter().map(Setup::advertised).collect();
         let mut setups = setups.into_iter();
         let setup = cluster.with_settings(setups.next().expect("a cluster has a node"));
-        let server = setup.clone().start().await;
+        let server = setup.clone().admitting().start().await;
         cluster.profile = server.profile();
         cluster.nodes.push(Node { server, setup, has_peers: false });
         cluster.trust_ca_of(0);
@@ -90,7 +90,7 @@ impl Cluster {
     }
 
     fn with_settings(&self, setup: Setup) -> Setup {
-        self.settings.iter().fold(setup, |setup, setting| setup.args(&["--set", setting]))
+        self.settings.iter().fold(setup.with_secret(), |setup, setting| setup.args(&["--set", setting]))
     }
 
     /// The indexes of all nodes, running or not.

@@ -1,7 +1,7 @@
 //! Admins create, purge, pause and delete queues, redrive dead letters, and take backups.
 
 use bbq_client::Message;
-use bbq_types::{Duration, QueueSettings};
+use bbq_types::{Millis, QueueSettings};
 
 use super::actor::Actor;
 use super::link::{CallResult, Link};
@@ -11,7 +11,7 @@ use crate::history::{Event, RestoredMessage};
 
 /// Creates the workload's queues. Idempotent.
 pub async fn create_queues(actor: &Actor<impl Link>) -> CallResult<()> {
-    let retention = Duration(actor.workload.pace.retention_ms);
+    let retention = Millis(actor.workload.pace.retention_ms);
     // Dead-letter queues first.
     for queue in actor.workload.queues().rev() {
         let settings = QueueSettings {

@@ -125,9 +125,9 @@ pub fn draw(rng: &mut SmallRng) -> BTreeSet<Queue> {
 pub fn settings(queue: Queue) -> QueueSettings {
     let model = model(queue);
     let backoff = |initial, max| RetryBackoff {
-        initial: bbq_types::Duration(initial),
+        initial: bbq_types::Millis(initial),
         multiplier_thousandths: 2000,
-        max: bbq_types::Duration(max),
+        max: bbq_types::Millis(max),
     };
     let (messages, overflow) = match (model.drop_oldest_at, model.reject_at) {
         (Some(max), _) => (u64::try_from(max).expect("the limit fits in u64"), Overflow::DropOldest),
@@ -151,7 +151,7 @@ pub fn settings(queue: Queue) -> QueueSettings {
         max_attempts: model.max_attempts.unwrap_or_default(),
         dead_letter_queue: dead_letter_queue(queue).map(name),
         dead_letter_expired: dead_letter_queue(queue).is_some(),
-        time_to_live: bbq_types::Duration(if queue == QUEUE_TTL { QUEUE_TTL_MS } else { 0 }),
+        time_to_live: bbq_types::Millis(if queue == QUEUE_TTL { QUEUE_TTL_MS } else { 0 }),
         retry_backoff: match model.backoff {
             Some(initial) => Some(backoff(initial, 1000)),
             None => (queue == RETRIED).then(|| backoff(20, 200)),

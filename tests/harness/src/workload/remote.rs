@@ -96,7 +96,7 @@ impl Remote {
     }
 
     fn settings_to_proto(&self, settings: QueueSettings) -> proto::QueueSettings {
-        let time = |time: bbq_types::Duration| Duration::from(time).try_into().ok().filter(|_| time.0 > 0);
+        let time = |time: bbq_types::Millis| Duration::from(time).try_into().ok().filter(|_| time.0 > 0);
         let no_backoff =
             proto::RetryBackoff { initial: Some(prost_types::Duration::default()), ..Default::default() };
         macro_rules! choice {
@@ -306,7 +306,7 @@ impl Link for Remote {
 
 /// Messages in any state.
 pub fn depth(stats: &proto::QueueStats) -> u64 {
-    stats.ready + stats.scheduled + stats.retrying + stats.leased + stats.blocked + stats.dead
+    stats.ready + stats.scheduled + stats.retrying + stats.leased + stats.blocked + stats.dead_letter_pending
 }
 
 fn connect(profile: &Profile) -> Client {

@@ -42,8 +42,9 @@ async fn work_through_outage(worker: &mut Worker) {
 
 /// Both results arrive, job 3 has its lease again, and the worker takes new jobs.
 async fn recover(run: &Run, worker: &mut Worker) {
-    let is_recovered =
-        |stats: &proto::QueueStats| stats.leased == 1 && stats.ready + stats.retrying + stats.dead == 0;
+    let is_recovered = |stats: &proto::QueueStats| {
+        stats.leased == 1 && stats.ready + stats.retrying + stats.dead_letter_pending == 0
+    };
     run.jobs.until_stats("job 3 to be the only one, and leased", is_recovered).await;
     run.jobs.publish(1).await;
     worker.starts(4, 1).await;

@@ -12,7 +12,7 @@ use tokio::process::Command;
 use super::Case;
 use super::worker::Worker;
 use crate::clients::profile_at;
-use crate::clients::proxy::{Proxy, STREAM_HEARTBEATS};
+use crate::clients::proxy::{Proxy, STREAM_KEEP_ALIVE};
 
 /// The worker's queue.
 pub const JOBS: &str = "jobs";
@@ -36,7 +36,7 @@ pub struct Queue {
 
 impl Run {
     pub async fn start(case: Case) -> Self {
-        let settings = [case.scenario.settings, &[STREAM_HEARTBEATS]].concat();
+        let settings = [case.scenario.settings, &[STREAM_KEEP_ALIVE]].concat();
         let cluster = Cluster::start_with(case.nodes, &settings).await;
         let proxy = match case.proxy {
             Some(kind) => Some(Proxy::start(kind, cluster.node(0), cluster.address(case.nodes - 1)).await),
@@ -163,7 +163,7 @@ impl Queue {
     pub async fn until_waiting(&self, count: u64) {
         let is_reached = |stats: &proto::QueueStats| {
             stats.ready + stats.scheduled + stats.retrying + stats.blocked == count
-                && stats.leased + stats.dead == 0
+                && stats.leased + stats.dead_letter_pending == 0
         };
         self.until_stats(&format!("{count} waiting messages"), is_reached).await;
     }

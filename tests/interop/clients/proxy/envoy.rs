@@ -10,7 +10,7 @@ use super::{Behaviour, ERROR_PAGE, Setup, envoy_binary};
 /// Envoy resets a stream that is idle this long. Its default is five minutes.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The server's setting that keeps a stream from being idle for [`IDLE_TIMEOUT`].
-pub const STREAM_HEARTBEATS: &str = "limits.stream_heartbeat_ms=300";
+pub const STREAM_KEEP_ALIVE: &str = "limits.stream_keep_alive_ms=300";
 
 /// Writes the configuration, and returns the command that runs it.
 pub fn command(setup: &Setup, behaviour: Behaviour) -> Command {

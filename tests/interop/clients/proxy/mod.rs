@@ -14,7 +14,7 @@ use bbq_harness::{Process, Server, eventually};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
-pub use self::envoy::{IDLE_TIMEOUT, STREAM_HEARTBEATS};
+pub use self::envoy::{IDLE_TIMEOUT, STREAM_KEEP_ALIVE};
 
 const ERROR_PAGE: &str = "<html><body>Back in a moment</body></html>";
 

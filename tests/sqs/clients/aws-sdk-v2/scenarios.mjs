@@ -76,8 +76,8 @@ async function errors() {
   const deletion = call("deleteMessage", { ReceiptHandle: "nonsense" });
   await assert.rejects(deletion, { code: "ReceiptHandleIsInvalid" });
   const credentials = new AWS.Credentials(process.env.AWS_ACCESS_KEY_ID, "wrong");
-  const stranger = new AWS.SQS({ ...options, credentials });
-  await refused(stranger.listQueues().promise(), "SignatureDoesNotMatch", 403);
+  const unknown = new AWS.SQS({ ...options, credentials });
+  await refused(unknown.listQueues().promise(), "SignatureDoesNotMatch", 403);
 }
 
 await { text, binary, batches, errors }[process.argv[2]]();

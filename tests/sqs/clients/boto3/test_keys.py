@@ -56,8 +56,8 @@ class Signatures(Case):
             ("InvalidClientTokenId", {"access_key_id": "AKIAEXAMPLE"}),
         ]:
             self.fails(code, connect(self.cluster.url, self.key | change).list_queues)
-        stranger = connect(self.cluster.url, self.key | {"access_key_id": "x"})
-        self.fails("InvalidClientTokenId", stranger.send_message, QueueUrl="q", MessageBody="a" * (1 << 20))
+        unknown = connect(self.cluster.url, self.key | {"access_key_id": "x"})
+        self.fails("InvalidClientTokenId", unknown.send_message, QueueUrl="q", MessageBody="a" * (1 << 20))
 
     def test_a_clock_may_be_15_minutes_off(self):
         for minutes, expected in [(-13, 200), (13, 200), (-17, 400), (17, 400)]:

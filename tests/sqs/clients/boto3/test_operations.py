@@ -86,8 +86,8 @@ class Operations(Case):
         for node in self.cluster.nodes[1:]:
             node.stop()
         eventually("the node to be unready", lambda: readiness() == 503)
-        stranger = connect(self.cluster.url, self.key | {"access_key_id": "BBQ" + "0" * 44})
-        for client in [self.sqs, stranger]:
+        unknown = connect(self.cluster.url, self.key | {"access_key_id": "BBQ" + "0" * 44})
+        for client in [self.sqs, unknown]:
             with self.assertRaises(ClientError) as caught:
                 client.list_queues()
             self.assertEqual(caught.exception.response["ResponseMetadata"]["HTTPStatusCode"], 503)

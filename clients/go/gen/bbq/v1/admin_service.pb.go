@@ -36,9 +36,10 @@ const (
 	MessageState_MESSAGE_STATE_SCHEDULED MessageState = 2
 	// Leased to a consumer.
 	MessageState_MESSAGE_STATE_LEASED MessageState = 3
-	// Waiting behind an earlier message with the same ordering key.
+	// Waiting behind an earlier message with the same ordering key, or a running one with the same ID.
 	MessageState_MESSAGE_STATE_BLOCKED MessageState = 4
-	// Waiting to be moved to the dead-letter queue.
+	// The message has died in the request's queue, whether or not it has been moved to the dead-letter
+	// queue yet.
 	MessageState_MESSAGE_STATE_DEAD MessageState = 5
 	// Waiting for the backoff after a failed attempt to end.
 	MessageState_MESSAGE_STATE_RETRYING MessageState = 6
@@ -97,110 +98,114 @@ func (MessageState) EnumDescriptor() ([]byte, []int) {
 type BlockedReason int32
 
 const (
-	// Nothing: the message will be delivered soon.
+	// Never sent.
 	BlockedReason_BLOCKED_REASON_UNSPECIFIED BlockedReason = 0
+	// Not blocked: the message will be delivered soon, or the topic would route it.
+	BlockedReason_BLOCKED_REASON_NONE BlockedReason = 1
 	// The queue is empty.
-	BlockedReason_BLOCKED_REASON_EMPTY BlockedReason = 1
+	BlockedReason_BLOCKED_REASON_EMPTY BlockedReason = 2
 	// The message is not in the queue: it was acked, deleted, expired or dead-lettered, or never existed.
-	BlockedReason_BLOCKED_REASON_GONE BlockedReason = 2
+	BlockedReason_BLOCKED_REASON_GONE BlockedReason = 3
 	// The queue is paused.
-	BlockedReason_BLOCKED_REASON_PAUSED BlockedReason = 3
+	BlockedReason_BLOCKED_REASON_PAUSED BlockedReason = 4
 	// The queue has no consumers.
-	BlockedReason_BLOCKED_REASON_NO_CONSUMER BlockedReason = 4
+	BlockedReason_BLOCKED_REASON_NO_CONSUMER BlockedReason = 5
 	// All eligible consumers have reached their in-flight limit, or their limit of one message that is
 	// suspected of crashing consumers.
-	BlockedReason_BLOCKED_REASON_BUSY BlockedReason = 5
+	BlockedReason_BLOCKED_REASON_BUSY BlockedReason = 6
 	// The message is leased to a consumer.
-	BlockedReason_BLOCKED_REASON_LEASED BlockedReason = 6
+	BlockedReason_BLOCKED_REASON_LEASED BlockedReason = 7
 	// The message is waiting for its own delay, the queue's `delay` or a snooze to end.
-	BlockedReason_BLOCKED_REASON_SCHEDULED BlockedReason = 7
+	BlockedReason_BLOCKED_REASON_SCHEDULED BlockedReason = 8
 	// The message is waiting for the backoff after a failed attempt to end.
-	BlockedReason_BLOCKED_REASON_RETRYING BlockedReason = 19
+	BlockedReason_BLOCKED_REASON_RETRYING BlockedReason = 9
 	// The queue is ordered, and another message of the queue or key must be settled first.
-	BlockedReason_BLOCKED_REASON_ORDER BlockedReason = 8
+	BlockedReason_BLOCKED_REASON_ORDER BlockedReason = 10
 	// The message is waiting to be moved to the dead-letter queue.
-	BlockedReason_BLOCKED_REASON_DEAD BlockedReason = 9
+	BlockedReason_BLOCKED_REASON_DEAD_LETTER_PENDING BlockedReason = 11
 	// The queue's namespace has used up its memory for leases, or the server's disk cannot keep up.
-	BlockedReason_BLOCKED_REASON_LIMIT BlockedReason = 10
+	BlockedReason_BLOCKED_REASON_LIMIT BlockedReason = 12
 	// The queue's `rate_limit` allows no delivery yet.
-	BlockedReason_BLOCKED_REASON_RATE_LIMIT BlockedReason = 11
+	BlockedReason_BLOCKED_REASON_RATE_LIMIT BlockedReason = 13
 	// The message's fairness key has reached `max_in_flight_per_key`.
-	BlockedReason_BLOCKED_REASON_KEY_LIMIT BlockedReason = 12
+	BlockedReason_BLOCKED_REASON_KEY_LIMIT BlockedReason = 14
 	// The queue's circuit is open or half-open.
-	BlockedReason_BLOCKED_REASON_CIRCUIT_OPEN BlockedReason = 13
+	BlockedReason_BLOCKED_REASON_CIRCUIT_OPEN BlockedReason = 15
 	// The queue is empty because its messages have just moved to the dead-letter queue.
-	BlockedReason_BLOCKED_REASON_DEAD_LETTERED BlockedReason = 14
+	BlockedReason_BLOCKED_REASON_DEAD_LETTERED BlockedReason = 16
 	// The queue is full and rejects publishes.
-	BlockedReason_BLOCKED_REASON_FULL BlockedReason = 15
+	BlockedReason_BLOCKED_REASON_FULL BlockedReason = 17
 	// Messages of a higher priority go first.
-	BlockedReason_BLOCKED_REASON_PRIORITY BlockedReason = 16
+	BlockedReason_BLOCKED_REASON_PRIORITY BlockedReason = 18
 	// No binding of the topic matches.
-	BlockedReason_BLOCKED_REASON_UNROUTABLE BlockedReason = 17
+	BlockedReason_BLOCKED_REASON_UNROUTABLE BlockedReason = 19
 	// Messages are delivered, but their handlers keep failing.
-	BlockedReason_BLOCKED_REASON_FAILING BlockedReason = 18
+	BlockedReason_BLOCKED_REASON_FAILING BlockedReason = 20
 	// A BY_KEY queue has used up its memory for blocked messages and failing keys, and looks no further.
-	BlockedReason_BLOCKED_REASON_LOOK_AHEAD BlockedReason = 20
+	BlockedReason_BLOCKED_REASON_LOOK_AHEAD BlockedReason = 21
 	// The only consumers with free credit are throttled, because they keep failing or have let a lease expire.
-	BlockedReason_BLOCKED_REASON_WORKER_THROTTLED BlockedReason = 21
+	BlockedReason_BLOCKED_REASON_WORKER_THROTTLED BlockedReason = 22
 	// Consumers have just disconnected while they held messages, and none is left.
-	BlockedReason_BLOCKED_REASON_CRASHING BlockedReason = 22
+	BlockedReason_BLOCKED_REASON_CRASHING BlockedReason = 23
 	// The queue is empty because its messages have just expired, or were dropped or discarded.
-	BlockedReason_BLOCKED_REASON_DROPPED BlockedReason = 23
+	BlockedReason_BLOCKED_REASON_DROPPED BlockedReason = 24
 )
 
 // Enum value maps for BlockedReason.
 var (
 	BlockedReason_name = map[int32]string{
 		0:  "BLOCKED_REASON_UNSPECIFIED",
-		1:  "BLOCKED_REASON_EMPTY",
-		2:  "BLOCKED_REASON_GONE",
-		3:  "BLOCKED_REASON_PAUSED",
-		4:  "BLOCKED_REASON_NO_CONSUMER",
-		5:  "BLOCKED_REASON_BUSY",
-		6:  "BLOCKED_REASON_LEASED",
-		7:  "BLOCKED_REASON_SCHEDULED",
-		19: "BLOCKED_REASON_RETRYING",
-		8:  "BLOCKED_REASON_ORDER",
-		9:  "BLOCKED_REASON_DEAD",
-		10: "BLOCKED_REASON_LIMIT",
-		11: "BLOCKED_REASON_RATE_LIMIT",
-		12: "BLOCKED_REASON_KEY_LIMIT",
-		13: "BLOCKED_REASON_CIRCUIT_OPEN",
-		14: "BLOCKED_REASON_DEAD_LETTERED",
-		15: "BLOCKED_REASON_FULL",
-		16: "BLOCKED_REASON_PRIORITY",
-		17: "BLOCKED_REASON_UNROUTABLE",
-		18: "BLOCKED_REASON_FAILING",
-		20: "BLOCKED_REASON_LOOK_AHEAD",
-		21: "BLOCKED_REASON_WORKER_THROTTLED",
-		22: "BLOCKED_REASON_CRASHING",
-		23: "BLOCKED_REASON_DROPPED",
+		1:  "BLOCKED_REASON_NONE",
+		2:  "BLOCKED_REASON_EMPTY",
+		3:  "BLOCKED_REASON_GONE",
+		4:  "BLOCKED_REASON_PAUSED",
+		5:  "BLOCKED_REASON_NO_CONSUMER",
+		6:  "BLOCKED_REASON_BUSY",
+		7:  "BLOCKED_REASON_LEASED",
+		8:  "BLOCKED_REASON_SCHEDULED",
+		9:  "BLOCKED_REASON_RETRYING",
+		10: "BLOCKED_REASON_ORDER",
+		11: "BLOCKED_REASON_DEAD_LETTER_PENDING",
+		12: "BLOCKED_REASON_LIMIT",
+		13: "BLOCKED_REASON_RATE_LIMIT",
+		14: "BLOCKED_REASON_KEY_LIMIT",
+		15: "BLOCKED_REASON_CIRCUIT_OPEN",
+		16: "BLOCKED_REASON_DEAD_LETTERED",
+		17: "BLOCKED_REASON_FULL",
+		18: "BLOCKED_REASON_PRIORITY",
+		19: "BLOCKED_REASON_UNROUTABLE",
+		20: "BLOCKED_REASON_FAILING",
+		21: "BLOCKED_REASON_LOOK_AHEAD",
+		22: "BLOCKED_REASON_WORKER_THROTTLED",
+		23: "BLOCKED_REASON_CRASHING",
+		24: "BLOCKED_REASON_DROPPED",
 	}
 	BlockedReason_value = map[string]int32{
-		"BLOCKED_REASON_UNSPECIFIED":      0,
-		"BLOCKED_REASON_EMPTY":            1,
-		"BLOCKED_REASON_GONE":             2,
-		"BLOCKED_REASON_PAUSED":           3,
-		"BLOCKED_REASON_NO_CONSUMER":      4,
-		"BLOCKED_REASON_BUSY":             5,
-		"BLOCKED_REASON_LEASED":           6,
-		"BLOCKED_REASON_SCHEDULED":        7,
-		"BLOCKED_REASON_RETRYING":         19,
-		"BLOCKED_REASON_ORDER":            8,
-		"BLOCKED_REASON_DEAD":             9,
-		"BLOCKED_REASON_LIMIT":            10,
-		"BLOCKED_REASON_RATE_LIMIT":       11,
-		"BLOCKED_REASON_KEY_LIMIT":        12,
-		"BLOCKED_REASON_CIRCUIT_OPEN":     13,
-		"BLOCKED_REASON_DEAD_LETTERED":    14,
-		"BLOCKED_REASON_FULL":             15,
-		"BLOCKED_REASON_PRIORITY":         16,
-		"BLOCKED_REASON_UNROUTABLE":       17,
-		"BLOCKED_REASON_FAILING":          18,
-		"BLOCKED_REASON_LOOK_AHEAD":       20,
-		"BLOCKED_REASON_WORKER_THROTTLED": 21,
-		"BLOCKED_REASON_CRASHING":         22,
-		"BLOCKED_REASON_DROPPED":          23,
+		"BLOCKED_REASON_UNSPECIFIED":         0,
+		"BLOCKED_REASON_NONE":                1,
+		"BLOCKED_REASON_EMPTY":               2,
+		"BLOCKED_REASON_GONE":                3,
+		"BLOCKED_REASON_PAUSED":              4,
+		"BLOCKED_REASON_NO_CONSUMER":         5,
+		"BLOCKED_REASON_BUSY":                6,
+		"BLOCKED_REASON_LEASED":              7,
+		"BLOCKED_REASON_SCHEDULED":           8,
+		"BLOCKED_REASON_RETRYING":            9,
+		"BLOCKED_REASON_ORDER":               10,
+		"BLOCKED_REASON_DEAD_LETTER_PENDING": 11,
+		"BLOCKED_REASON_LIMIT":               12,
+		"BLOCKED_REASON_RATE_LIMIT":          13,
+		"BLOCKED_REASON_KEY_LIMIT":           14,
+		"BLOCKED_REASON_CIRCUIT_OPEN":        15,
+		"BLOCKED_REASON_DEAD_LETTERED":       16,
+		"BLOCKED_REASON_FULL":                17,
+		"BLOCKED_REASON_PRIORITY":            18,
+		"BLOCKED_REASON_UNROUTABLE":          19,
+		"BLOCKED_REASON_FAILING":             20,
+		"BLOCKED_REASON_LOOK_AHEAD":          21,
+		"BLOCKED_REASON_WORKER_THROTTLED":    22,
+		"BLOCKED_REASON_CRASHING":            23,
+		"BLOCKED_REASON_DROPPED":             24,
 	}
 )
 
@@ -354,19 +359,25 @@ func (MissedPolicy) EnumDescriptor() ([]byte, []int) {
 }
 
 // A set of operations that a token allows.
+//
+// Every token may call GetServer, ListQueues, ListTopics and CreateWebLogin. Any permission on a queue allows
+// GetQueue, GetStatsHistory and WatchStats.
 type Permission int32
 
 const (
 	// Invalid.
 	Permission_PERMISSION_UNSPECIFIED Permission = 0
-	// Allows Publish.
+	// Allows Publish and the publishes of Transact. Also allows GetMessage and CancelMessage for messages that
+	// a token of the same name published.
 	Permission_PERMISSION_PUBLISH Permission = 1
-	// Allows Subscribe, Receive, Ack, Nack and Extend.
+	// Allows Subscribe, Receive, Ack, Nack, Extend, Heartbeat and the acks of Transact.
 	Permission_PERMISSION_CONSUME Permission = 2
-	// Includes PUBLISH and CONSUME, and allows managing and inspecting queues and topics.
+	// Includes PUBLISH and CONSUME. Allows GetMessage and CancelMessage for any message, and every call of
+	// AdminService that does not need ADMIN: those for queues, their messages and consumers, topics, bindings
+	// and schedules. A binding needs it on both ends, and RedriveMessages also needs PUBLISH on its targets.
 	Permission_PERMISSION_MANAGE Permission = 3
-	// Allows everything on every queue (`queue_pattern` must be empty or `*`): tokens, backups and cluster
-	// changes.
+	// Includes MANAGE on every queue and topic (`queue_pattern` must be empty or `*`). Allows CreateToken,
+	// ListTokens, RotateToken, RevokeToken, Backup and every call of ClusterService.
 	Permission_PERMISSION_ADMIN Permission = 4
 )
 
@@ -1253,8 +1264,8 @@ type MessageSelector struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Matches only these sequence numbers: at most `ServerLimits.batch_items`.
 	Sequences []uint64 `protobuf:"varint,1,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
-	// Matches only messages in this state. A dead letter is READY in its dead-letter queue, but DEAD among the
-	// `failed` messages of the queue that it came from.
+	// Matches only messages in this state. A dead letter is READY in its dead-letter queue. It matches DEAD if the
+	// request names the queue that it came from, and reaches it through `failed` or `source_queue`.
 	State MessageState `protobuf:"varint,2,opt,name=state,proto3,enum=bbq.v1.MessageState" json:"state,omitempty"`
 	// Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total.
 	Attributes map[string]string `protobuf:"bytes,3,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -1265,8 +1276,8 @@ type MessageSelector struct {
 	// Matches only messages whose last error, body or fairness key contains this text, ignoring the case of ASCII
 	// letters. At most 256 bytes.
 	Search string `protobuf:"bytes,6,opt,name=search,proto3" json:"search,omitempty"`
-	// Matches only dead letters from this queue. If that is the request's `queue`, its dead-letter queue is scanned
-	// instead, and `sequences` are the numbers there.
+	// Matches only dead letters from this queue. If that is the request's `queue`, the scan covers those that are
+	// still pending in it, and then its dead-letter queue. `sequences` are then numbers in the dead-letter queue.
 	SourceQueue string `protobuf:"bytes,7,opt,name=source_queue,json=sourceQueue,proto3" json:"source_queue,omitempty"`
 	// Matches only messages that have failed and are not leased. Without `sequences`, the scan continues with the
 	// queue's dead letters in its dead-letter queue, if the caller may manage that.
@@ -2698,15 +2709,18 @@ func (x *FailedMessage) GetKind() string {
 
 type ExplainDeliveryRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name. Set this or `topic`.
-	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The sequence number of the message. 0 explains the queue as a whole.
-	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// Explains where this topic would route a message with `routing_key` and `attributes`.
-	Topic string `protobuf:"bytes,3,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The routing key of that message.
+	// What to explain. Required.
+	//
+	// Types that are valid to be assigned to Target:
+	//
+	//	*ExplainDeliveryRequest_Queue
+	//	*ExplainDeliveryRequest_Topic
+	Target isExplainDeliveryRequest_Target `protobuf_oneof:"target"`
+	// The sequence number of the message. 0 explains the queue as a whole. For queues only.
+	Sequence uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// The routing key of the message. For topics only.
 	RoutingKey string `protobuf:"bytes,4,opt,name=routing_key,json=routingKey,proto3" json:"routing_key,omitempty"`
-	// The attributes of that message: at most 16 entries and 4 KiB in total.
+	// The attributes of the message: at most 16 entries and 4 KiB in total. For topics only.
 	Attributes    map[string]string `protobuf:"bytes,5,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2742,9 +2756,27 @@ func (*ExplainDeliveryRequest) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
 }
 
+func (x *ExplainDeliveryRequest) GetTarget() isExplainDeliveryRequest_Target {
+	if x != nil {
+		return x.Target
+	}
+	return nil
+}
+
 func (x *ExplainDeliveryRequest) GetQueue() string {
 	if x != nil {
-		return x.Queue
+		if x, ok := x.Target.(*ExplainDeliveryRequest_Queue); ok {
+			return x.Queue
+		}
+	}
+	return ""
+}
+
+func (x *ExplainDeliveryRequest) GetTopic() string {
+	if x != nil {
+		if x, ok := x.Target.(*ExplainDeliveryRequest_Topic); ok {
+			return x.Topic
+		}
 	}
 	return ""
 }
@@ -2754,13 +2786,6 @@ func (x *ExplainDeliveryRequest) GetSequence() uint64 {
 		return x.Sequence
 	}
 	return 0
-}
-
-func (x *ExplainDeliveryRequest) GetTopic() string {
-	if x != nil {
-		return x.Topic
-	}
-	return ""
 }
 
 func (x *ExplainDeliveryRequest) GetRoutingKey() string {
@@ -2776,6 +2801,24 @@ func (x *ExplainDeliveryRequest) GetAttributes() map[string]string {
 	}
 	return nil
 }
+
+type isExplainDeliveryRequest_Target interface {
+	isExplainDeliveryRequest_Target()
+}
+
+type ExplainDeliveryRequest_Queue struct {
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3,oneof"`
+}
+
+type ExplainDeliveryRequest_Topic struct {
+	// The topic name. Explains where it would route a message with `routing_key` and `attributes`.
+	Topic string `protobuf:"bytes,2,opt,name=topic,proto3,oneof"`
+}
+
+func (*ExplainDeliveryRequest_Queue) isExplainDeliveryRequest_Target() {}
+
+func (*ExplainDeliveryRequest_Topic) isExplainDeliveryRequest_Target() {}
 
 type ExplainDeliveryResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3104,11 +3147,12 @@ func (x *PromoteMessagesResponse) GetSkipped() []*SkippedMessages {
 
 type RedriveMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name. If it is no dead-letter queue and its first messages include no dead letter, it is also the
-	// default of `selector.source_queue`, unless `target_queue` or `selector.failed` is set.
+	// The queue to scan, usually a dead-letter queue. To move the dead letters of `jobs` back without naming its
+	// dead-letter queue, set both this and `selector.source_queue` to `jobs`.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// Default: all messages. With `failed` and no `target_queue`, the call retries the queue's failures: it ends
-	// their backoff, or moves them back from the dead-letter queue.
+	// their backoff, or moves them back if they are dead letters. Those whose backoff is already over are
+	// not counted.
 	Selector *MessageSelector `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
 	// `next_page_token` from the previous response; empty for the first call.
 	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
@@ -3198,7 +3242,10 @@ type RedriveMessagesResponse struct {
 	// The number of failed messages that were still in their queue, and whose backoff this call ended.
 	Promoted uint64 `protobuf:"varint,5,opt,name=promoted,proto3" json:"promoted,omitempty"`
 	// The queue that this call scanned last. Empty if that would be a dead-letter queue that does not exist yet.
-	Queue         string `protobuf:"bytes,6,opt,name=queue,proto3" json:"queue,omitempty"`
+	Queue string `protobuf:"bytes,6,opt,name=queue,proto3" json:"queue,omitempty"`
+	// Advice for a person, if the call looked for dead letters in a queue that is no dead-letter queue, and moved
+	// none. Otherwise empty. The wording may change.
+	Advice        string `protobuf:"bytes,7,opt,name=advice,proto3" json:"advice,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3271,6 +3318,13 @@ func (x *RedriveMessagesResponse) GetPromoted() uint64 {
 func (x *RedriveMessagesResponse) GetQueue() string {
 	if x != nil {
 		return x.Queue
+	}
+	return ""
+}
+
+func (x *RedriveMessagesResponse) GetAdvice() string {
+	if x != nil {
+		return x.Advice
 	}
 	return ""
 }
@@ -4881,7 +4935,7 @@ func (x *GetStatsHistoryResponse) GetIncomplete() bool {
 type StatsInterval struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// When the interval started.
-	Start *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	StartedAt *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
 	// The number of messages published.
 	Published uint64 `protobuf:"varint,2,opt,name=published,proto3" json:"published,omitempty"`
 	// The number of messages acked.
@@ -4924,9 +4978,9 @@ func (*StatsInterval) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
 }
 
-func (x *StatsInterval) GetStart() *timestamppb.Timestamp {
+func (x *StatsInterval) GetStartedAt() *timestamppb.Timestamp {
 	if x != nil {
-		return x.Start
+		return x.StartedAt
 	}
 	return nil
 }
@@ -5025,7 +5079,7 @@ func (x *WatchStatsRequest) GetPrefix() string {
 type WatchStatsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// When the statistics were sampled.
-	At *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=at,proto3" json:"at,omitempty"`
+	SampledAt *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=sampled_at,json=sampledAt,proto3" json:"sampled_at,omitempty"`
 	// One report per queue, ordered by name: at most 1,000.
 	Queues []*QueueReport `protobuf:"bytes,2,rep,name=queues,proto3" json:"queues,omitempty"`
 	// True if more than 1,000 queues matched.
@@ -5064,9 +5118,9 @@ func (*WatchStatsResponse) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
 }
 
-func (x *WatchStatsResponse) GetAt() *timestamppb.Timestamp {
+func (x *WatchStatsResponse) GetSampledAt() *timestamppb.Timestamp {
 	if x != nil {
-		return x.At
+		return x.SampledAt
 	}
 	return nil
 }
@@ -6238,11 +6292,11 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\vbody_prefix\x18\a \x01(\fR\n" +
 	"bodyPrefix\x12\x0e\n" +
 	"\x02id\x18\b \x01(\tR\x02id\x12\x12\n" +
-	"\x04kind\x18\t \x01(\tR\x04kind\"\x90\x02\n" +
-	"\x16ExplainDeliveryRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
-	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x14\n" +
-	"\x05topic\x18\x03 \x01(\tR\x05topic\x12\x1f\n" +
+	"\x04kind\x18\t \x01(\tR\x04kind\"\x9e\x02\n" +
+	"\x16ExplainDeliveryRequest\x12\x16\n" +
+	"\x05queue\x18\x01 \x01(\tH\x00R\x05queue\x12\x16\n" +
+	"\x05topic\x18\x02 \x01(\tH\x00R\x05topic\x12\x1a\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vrouting_key\x18\x04 \x01(\tR\n" +
 	"routingKey\x12N\n" +
 	"\n" +
@@ -6250,7 +6304,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"attributes\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x91\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\b\n" +
+	"\x06target\"\x91\x01\n" +
 	"\x17ExplainDeliveryResponse\x12<\n" +
 	"\x0eblocked_reason\x18\x01 \x01(\x0e2\x15.bbq.v1.BlockedReasonR\rblockedReason\x12 \n" +
 	"\vexplanation\x18\x02 \x01(\tR\vexplanation\x12\x16\n" +
@@ -6280,14 +6335,15 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12!\n" +
 	"\ftarget_queue\x18\x04 \x01(\tR\vtargetQueue\x12!\n" +
-	"\fmax_messages\x18\x05 \x01(\x04R\vmaxMessages\"\xd6\x01\n" +
+	"\fmax_messages\x18\x05 \x01(\x04R\vmaxMessages\"\xee\x01\n" +
 	"\x17RedriveMessagesResponse\x12\x14\n" +
 	"\x05moved\x18\x01 \x01(\x04R\x05moved\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x18\n" +
 	"\amissing\x18\x03 \x03(\x04R\amissing\x121\n" +
 	"\askipped\x18\x04 \x03(\v2\x17.bbq.v1.SkippedMessagesR\askipped\x12\x1a\n" +
 	"\bpromoted\x18\x05 \x01(\x04R\bpromoted\x12\x14\n" +
-	"\x05queue\x18\x06 \x01(\tR\x05queue\"S\n" +
+	"\x05queue\x18\x06 \x01(\tR\x05queue\x12\x16\n" +
+	"\x06advice\x18\a \x01(\tR\x06advice\"S\n" +
 	"\x0fSkippedMessages\x12*\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x12.bbq.v1.SkipReasonR\x06reason\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\"\x83\x01\n" +
@@ -6389,9 +6445,10 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x12\x1e\n" +
 	"\n" +
 	"incomplete\x18\x03 \x01(\bR\n" +
-	"incomplete\"\xa3\x01\n" +
-	"\rStatsInterval\x120\n" +
-	"\x05start\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05start\x12\x1c\n" +
+	"incomplete\"\xac\x01\n" +
+	"\rStatsInterval\x129\n" +
+	"\n" +
+	"started_at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\tstartedAt\x12\x1c\n" +
 	"\tpublished\x18\x02 \x01(\x04R\tpublished\x12\x14\n" +
 	"\x05acked\x18\x03 \x01(\x04R\x05acked\x12\x16\n" +
 	"\x06failed\x18\x04 \x01(\x04R\x06failed\x12\x14\n" +
@@ -6399,9 +6456,10 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x11WatchStatsRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x125\n" +
 	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x12\x16\n" +
-	"\x06prefix\x18\x03 \x01(\tR\x06prefix\"\x8b\x01\n" +
-	"\x12WatchStatsResponse\x12*\n" +
-	"\x02at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12+\n" +
+	"\x06prefix\x18\x03 \x01(\tR\x06prefix\"\x9a\x01\n" +
+	"\x12WatchStatsResponse\x129\n" +
+	"\n" +
+	"sampled_at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\tsampledAt\x12+\n" +
 	"\x06queues\x18\x02 \x03(\v2\x13.bbq.v1.QueueReportR\x06queues\x12\x1c\n" +
 	"\ttruncated\x18\x03 \x01(\bR\ttruncated\"\x91\x02\n" +
 	"\vQueueReport\x12\x14\n" +
@@ -6478,33 +6536,34 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x14MESSAGE_STATE_LEASED\x10\x03\x12\x19\n" +
 	"\x15MESSAGE_STATE_BLOCKED\x10\x04\x12\x16\n" +
 	"\x12MESSAGE_STATE_DEAD\x10\x05\x12\x1a\n" +
-	"\x16MESSAGE_STATE_RETRYING\x10\x06*\xc7\x05\n" +
+	"\x16MESSAGE_STATE_RETRYING\x10\x06*\xef\x05\n" +
 	"\rBlockedReason\x12\x1e\n" +
-	"\x1aBLOCKED_REASON_UNSPECIFIED\x10\x00\x12\x18\n" +
-	"\x14BLOCKED_REASON_EMPTY\x10\x01\x12\x17\n" +
-	"\x13BLOCKED_REASON_GONE\x10\x02\x12\x19\n" +
-	"\x15BLOCKED_REASON_PAUSED\x10\x03\x12\x1e\n" +
-	"\x1aBLOCKED_REASON_NO_CONSUMER\x10\x04\x12\x17\n" +
-	"\x13BLOCKED_REASON_BUSY\x10\x05\x12\x19\n" +
-	"\x15BLOCKED_REASON_LEASED\x10\x06\x12\x1c\n" +
-	"\x18BLOCKED_REASON_SCHEDULED\x10\a\x12\x1b\n" +
-	"\x17BLOCKED_REASON_RETRYING\x10\x13\x12\x18\n" +
-	"\x14BLOCKED_REASON_ORDER\x10\b\x12\x17\n" +
-	"\x13BLOCKED_REASON_DEAD\x10\t\x12\x18\n" +
-	"\x14BLOCKED_REASON_LIMIT\x10\n" +
-	"\x12\x1d\n" +
-	"\x19BLOCKED_REASON_RATE_LIMIT\x10\v\x12\x1c\n" +
-	"\x18BLOCKED_REASON_KEY_LIMIT\x10\f\x12\x1f\n" +
-	"\x1bBLOCKED_REASON_CIRCUIT_OPEN\x10\r\x12 \n" +
-	"\x1cBLOCKED_REASON_DEAD_LETTERED\x10\x0e\x12\x17\n" +
-	"\x13BLOCKED_REASON_FULL\x10\x0f\x12\x1b\n" +
-	"\x17BLOCKED_REASON_PRIORITY\x10\x10\x12\x1d\n" +
-	"\x19BLOCKED_REASON_UNROUTABLE\x10\x11\x12\x1a\n" +
-	"\x16BLOCKED_REASON_FAILING\x10\x12\x12\x1d\n" +
-	"\x19BLOCKED_REASON_LOOK_AHEAD\x10\x14\x12#\n" +
-	"\x1fBLOCKED_REASON_WORKER_THROTTLED\x10\x15\x12\x1b\n" +
-	"\x17BLOCKED_REASON_CRASHING\x10\x16\x12\x1a\n" +
-	"\x16BLOCKED_REASON_DROPPED\x10\x17*\xd3\x01\n" +
+	"\x1aBLOCKED_REASON_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13BLOCKED_REASON_NONE\x10\x01\x12\x18\n" +
+	"\x14BLOCKED_REASON_EMPTY\x10\x02\x12\x17\n" +
+	"\x13BLOCKED_REASON_GONE\x10\x03\x12\x19\n" +
+	"\x15BLOCKED_REASON_PAUSED\x10\x04\x12\x1e\n" +
+	"\x1aBLOCKED_REASON_NO_CONSUMER\x10\x05\x12\x17\n" +
+	"\x13BLOCKED_REASON_BUSY\x10\x06\x12\x19\n" +
+	"\x15BLOCKED_REASON_LEASED\x10\a\x12\x1c\n" +
+	"\x18BLOCKED_REASON_SCHEDULED\x10\b\x12\x1b\n" +
+	"\x17BLOCKED_REASON_RETRYING\x10\t\x12\x18\n" +
+	"\x14BLOCKED_REASON_ORDER\x10\n" +
+	"\x12&\n" +
+	"\"BLOCKED_REASON_DEAD_LETTER_PENDING\x10\v\x12\x18\n" +
+	"\x14BLOCKED_REASON_LIMIT\x10\f\x12\x1d\n" +
+	"\x19BLOCKED_REASON_RATE_LIMIT\x10\r\x12\x1c\n" +
+	"\x18BLOCKED_REASON_KEY_LIMIT\x10\x0e\x12\x1f\n" +
+	"\x1bBLOCKED_REASON_CIRCUIT_OPEN\x10\x0f\x12 \n" +
+	"\x1cBLOCKED_REASON_DEAD_LETTERED\x10\x10\x12\x17\n" +
+	"\x13BLOCKED_REASON_FULL\x10\x11\x12\x1b\n" +
+	"\x17BLOCKED_REASON_PRIORITY\x10\x12\x12\x1d\n" +
+	"\x19BLOCKED_REASON_UNROUTABLE\x10\x13\x12\x1a\n" +
+	"\x16BLOCKED_REASON_FAILING\x10\x14\x12\x1d\n" +
+	"\x19BLOCKED_REASON_LOOK_AHEAD\x10\x15\x12#\n" +
+	"\x1fBLOCKED_REASON_WORKER_THROTTLED\x10\x16\x12\x1b\n" +
+	"\x17BLOCKED_REASON_CRASHING\x10\x17\x12\x1a\n" +
+	"\x16BLOCKED_REASON_DROPPED\x10\x18*\xd3\x01\n" +
 	"\n" +
 	"SkipReason\x12\x1b\n" +
 	"\x17SKIP_REASON_UNSPECIFIED\x10\x00\x12\x16\n" +
@@ -6524,7 +6583,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x12PERMISSION_PUBLISH\x10\x01\x12\x16\n" +
 	"\x12PERMISSION_CONSUME\x10\x02\x12\x15\n" +
 	"\x11PERMISSION_MANAGE\x10\x03\x12\x14\n" +
-	"\x10PERMISSION_ADMIN\x10\x042\xb5\x15\n" +
+	"\x10PERMISSION_ADMIN\x10\x042\xab\x15\n" +
 	"\fAdminService\x12E\n" +
 	"\tGetServer\x12\x18.bbq.v1.GetServerRequest\x1a\x19.bbq.v1.GetServerResponse\"\x03\x90\x02\x01\x12K\n" +
 	"\vCreateQueue\x12\x1a.bbq.v1.CreateQueueRequest\x1a\x1b.bbq.v1.CreateQueueResponse\"\x03\x90\x02\x02\x12B\n" +
@@ -6541,9 +6600,9 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\fListOutcomes\x12\x1b.bbq.v1.ListOutcomesRequest\x1a\x1c.bbq.v1.ListOutcomesResponse\"\x03\x90\x02\x01\x12Q\n" +
 	"\rListConsumers\x12\x1c.bbq.v1.ListConsumersRequest\x1a\x1d.bbq.v1.ListConsumersResponse\"\x03\x90\x02\x01\x12N\n" +
 	"\fListFailures\x12\x1b.bbq.v1.ListFailuresRequest\x1a\x1c.bbq.v1.ListFailuresResponse\"\x03\x90\x02\x01\x12W\n" +
-	"\x0fExplainDelivery\x12\x1e.bbq.v1.ExplainDeliveryRequest\x1a\x1f.bbq.v1.ExplainDeliveryResponse\"\x03\x90\x02\x01\x12T\n" +
-	"\x0eDeleteMessages\x12\x1d.bbq.v1.DeleteMessagesRequest\x1a\x1e.bbq.v1.DeleteMessagesResponse\"\x03\x90\x02\x02\x12W\n" +
-	"\x0fPromoteMessages\x12\x1e.bbq.v1.PromoteMessagesRequest\x1a\x1f.bbq.v1.PromoteMessagesResponse\"\x03\x90\x02\x02\x12R\n" +
+	"\x0fExplainDelivery\x12\x1e.bbq.v1.ExplainDeliveryRequest\x1a\x1f.bbq.v1.ExplainDeliveryResponse\"\x03\x90\x02\x01\x12O\n" +
+	"\x0eDeleteMessages\x12\x1d.bbq.v1.DeleteMessagesRequest\x1a\x1e.bbq.v1.DeleteMessagesResponse\x12R\n" +
+	"\x0fPromoteMessages\x12\x1e.bbq.v1.PromoteMessagesRequest\x1a\x1f.bbq.v1.PromoteMessagesResponse\x12R\n" +
 	"\x0fRedriveMessages\x12\x1e.bbq.v1.RedriveMessagesRequest\x1a\x1f.bbq.v1.RedriveMessagesResponse\x12K\n" +
 	"\vCreateTopic\x12\x1a.bbq.v1.CreateTopicRequest\x1a\x1b.bbq.v1.CreateTopicResponse\"\x03\x90\x02\x02\x12H\n" +
 	"\n" +
@@ -6760,9 +6819,9 @@ var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	60,  // 63: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
 	75,  // 64: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
 	106, // 65: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
-	103, // 66: bbq.v1.StatsInterval.start:type_name -> google.protobuf.Timestamp
+	103, // 66: bbq.v1.StatsInterval.started_at:type_name -> google.protobuf.Timestamp
 	106, // 67: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
-	103, // 68: bbq.v1.WatchStatsResponse.at:type_name -> google.protobuf.Timestamp
+	103, // 68: bbq.v1.WatchStatsResponse.sampled_at:type_name -> google.protobuf.Timestamp
 	78,  // 69: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
 	107, // 70: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
 	4,   // 71: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
@@ -6862,6 +6921,10 @@ func file_bbq_v1_admin_service_proto_init() {
 	}
 	file_bbq_v1_message_proto_init()
 	file_bbq_v1_queue_proto_init()
+	file_bbq_v1_admin_service_proto_msgTypes[33].OneofWrappers = []any{
+		(*ExplainDeliveryRequest_Queue)(nil),
+		(*ExplainDeliveryRequest_Topic)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -9,6 +9,7 @@ package bbqv1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	durationpb "google.golang.org/protobuf/types/known/durationpb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -209,13 +210,13 @@ type ClusterNode struct {
 	CatchingUp bool `protobuf:"varint,9,opt,name=catching_up,json=catchingUp,proto3" json:"catching_up,omitempty"`
 	// The version of the node's binary, such as `1.2.3`. Empty if the leader has not heard from the node.
 	Version string `protobuf:"bytes,10,opt,name=version,proto3" json:"version,omitempty"`
-	// How many milliseconds the node's wall clock is ahead of the time that a majority agrees on. Negative if it is
-	// behind, and 0 if unknown.
-	ClockOffsetMs int64 `protobuf:"varint,11,opt,name=clock_offset_ms,json=clockOffsetMs,proto3" json:"clock_offset_ms,omitempty"`
+	// How far the node's wall clock is ahead of the time that a majority agrees on. Negative if it is behind,
+	// and unset if unknown.
+	ClockOffset *durationpb.Duration `protobuf:"bytes,11,opt,name=clock_offset,json=clockOffset,proto3" json:"clock_offset,omitempty"`
 	// True if the queues' state needs more memory than the node has.
 	MemoryLow bool `protobuf:"varint,12,opt,name=memory_low,json=memoryLow,proto3" json:"memory_low,omitempty"`
 	// True if the node is one of several, and runs without the setting `cluster.peers`. After losing its data
-	// directory, it would start as a separate, empty server.
+	// directory, it could not rejoin.
 	PeersUnset    bool `protobuf:"varint,13,opt,name=peers_unset,json=peersUnset,proto3" json:"peers_unset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -321,11 +322,11 @@ func (x *ClusterNode) GetVersion() string {
 	return ""
 }
 
-func (x *ClusterNode) GetClockOffsetMs() int64 {
+func (x *ClusterNode) GetClockOffset() *durationpb.Duration {
 	if x != nil {
-		return x.ClockOffsetMs
+		return x.ClockOffset
 	}
-	return 0
+	return nil
 }
 
 func (x *ClusterNode) GetMemoryLow() bool {
@@ -345,7 +346,7 @@ func (x *ClusterNode) GetPeersUnset() bool {
 type TransferLeaderRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ID of the new leader. 0 lets the current leader choose.
-	Node          uint64 `protobuf:"varint,1,opt,name=node,proto3" json:"node,omitempty"`
+	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -380,9 +381,9 @@ func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *TransferLeaderRequest) GetNode() uint64 {
+func (x *TransferLeaderRequest) GetNodeId() uint64 {
 	if x != nil {
-		return x.Node
+		return x.NodeId
 	}
 	return 0
 }
@@ -426,7 +427,7 @@ func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
 type RemoveNodeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ID of the node to remove.
-	Node          uint64 `protobuf:"varint,1,opt,name=node,proto3" json:"node,omitempty"`
+	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -461,9 +462,9 @@ func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
 	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *RemoveNodeRequest) GetNode() uint64 {
+func (x *RemoveNodeRequest) GetNodeId() uint64 {
 	if x != nil {
-		return x.Node
+		return x.NodeId
 	}
 	return 0
 }
@@ -598,13 +599,13 @@ var File_bbq_v1_cluster_service_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1cbbq/v1/cluster_service.proto\x12\x06bbq.v1\"\x13\n" +
+	"\x1cbbq/v1/cluster_service.proto\x12\x06bbq.v1\x1a\x1egoogle/protobuf/duration.proto\"\x13\n" +
 	"\x11GetClusterRequest\"\xbc\x01\n" +
 	"\x12GetClusterResponse\x12)\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x13.bbq.v1.ClusterNodeR\x05nodes\x12!\n" +
 	"\fcommit_index\x18\x02 \x01(\x04R\vcommitIndex\x12!\n" +
 	"\fdisk_stalled\x18\x03 \x01(\bR\vdiskStalled\x125\n" +
-	"\x17ca_rotation_in_progress\x18\x04 \x01(\bR\x14caRotationInProgress\"\xa5\x03\n" +
+	"\x17ca_rotation_in_progress\x18\x04 \x01(\bR\x14caRotationInProgress\"\xbb\x03\n" +
 	"\vClusterNode\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12$\n" +
@@ -618,17 +619,17 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\vcatching_up\x18\t \x01(\bR\n" +
 	"catchingUp\x12\x18\n" +
 	"\aversion\x18\n" +
-	" \x01(\tR\aversion\x12&\n" +
-	"\x0fclock_offset_ms\x18\v \x01(\x03R\rclockOffsetMs\x12\x1d\n" +
+	" \x01(\tR\aversion\x12<\n" +
+	"\fclock_offset\x18\v \x01(\v2\x19.google.protobuf.DurationR\vclockOffset\x12\x1d\n" +
 	"\n" +
 	"memory_low\x18\f \x01(\bR\tmemoryLow\x12\x1f\n" +
 	"\vpeers_unset\x18\r \x01(\bR\n" +
-	"peersUnset\"+\n" +
-	"\x15TransferLeaderRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\x04R\x04node\"\x18\n" +
-	"\x16TransferLeaderResponse\"'\n" +
-	"\x11RemoveNodeRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\x04R\x04node\"\x14\n" +
+	"peersUnset\"0\n" +
+	"\x15TransferLeaderRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x18\n" +
+	"\x16TransferLeaderResponse\",\n" +
+	"\x11RemoveNodeRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x14\n" +
 	"\x12RemoveNodeResponse\")\n" +
 	"\x0fRotateCaRequest\x12\x16\n" +
 	"\x06finish\x18\x01 \x01(\bR\x06finish\"\"\n" +
@@ -673,23 +674,25 @@ var file_bbq_v1_cluster_service_proto_goTypes = []any{
 	(*RemoveNodeResponse)(nil),     // 7: bbq.v1.RemoveNodeResponse
 	(*RotateCaRequest)(nil),        // 8: bbq.v1.RotateCaRequest
 	(*RotateCaResponse)(nil),       // 9: bbq.v1.RotateCaResponse
+	(*durationpb.Duration)(nil),    // 10: google.protobuf.Duration
 }
 var file_bbq_v1_cluster_service_proto_depIdxs = []int32{
-	3, // 0: bbq.v1.GetClusterResponse.nodes:type_name -> bbq.v1.ClusterNode
-	0, // 1: bbq.v1.ClusterNode.role:type_name -> bbq.v1.NodeRole
-	1, // 2: bbq.v1.ClusterService.GetCluster:input_type -> bbq.v1.GetClusterRequest
-	4, // 3: bbq.v1.ClusterService.TransferLeader:input_type -> bbq.v1.TransferLeaderRequest
-	6, // 4: bbq.v1.ClusterService.RemoveNode:input_type -> bbq.v1.RemoveNodeRequest
-	8, // 5: bbq.v1.ClusterService.RotateCa:input_type -> bbq.v1.RotateCaRequest
-	2, // 6: bbq.v1.ClusterService.GetCluster:output_type -> bbq.v1.GetClusterResponse
-	5, // 7: bbq.v1.ClusterService.TransferLeader:output_type -> bbq.v1.TransferLeaderResponse
-	7, // 8: bbq.v1.ClusterService.RemoveNode:output_type -> bbq.v1.RemoveNodeResponse
-	9, // 9: bbq.v1.ClusterService.RotateCa:output_type -> bbq.v1.RotateCaResponse
-	6, // [6:10] is the sub-list for method output_type
-	2, // [2:6] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	3,  // 0: bbq.v1.GetClusterResponse.nodes:type_name -> bbq.v1.ClusterNode
+	0,  // 1: bbq.v1.ClusterNode.role:type_name -> bbq.v1.NodeRole
+	10, // 2: bbq.v1.ClusterNode.clock_offset:type_name -> google.protobuf.Duration
+	1,  // 3: bbq.v1.ClusterService.GetCluster:input_type -> bbq.v1.GetClusterRequest
+	4,  // 4: bbq.v1.ClusterService.TransferLeader:input_type -> bbq.v1.TransferLeaderRequest
+	6,  // 5: bbq.v1.ClusterService.RemoveNode:input_type -> bbq.v1.RemoveNodeRequest
+	8,  // 6: bbq.v1.ClusterService.RotateCa:input_type -> bbq.v1.RotateCaRequest
+	2,  // 7: bbq.v1.ClusterService.GetCluster:output_type -> bbq.v1.GetClusterResponse
+	5,  // 8: bbq.v1.ClusterService.TransferLeader:output_type -> bbq.v1.TransferLeaderResponse
+	7,  // 9: bbq.v1.ClusterService.RemoveNode:output_type -> bbq.v1.RemoveNodeResponse
+	9,  // 10: bbq.v1.ClusterService.RotateCa:output_type -> bbq.v1.RotateCaResponse
+	7,  // [7:11] is the sub-list for method output_type
+	3,  // [3:7] is the sub-list for method input_type
+	3,  // [3:3] is the sub-list for extension type_name
+	3,  // [3:3] is the sub-list for extension extendee
+	0,  // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_cluster_service_proto_init() }

@@ -165,6 +165,67 @@ func (JobState) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_message_proto_rawDescGZIP(), []int{1}
 }
 
+// Why a message is DROPPED.
+type DropReason int32
+
+const (
+	// The message is not DROPPED.
+	DropReason_DROP_REASON_UNSPECIFIED DropReason = 0
+	// Its queue was purged.
+	DropReason_DROP_REASON_PURGED DropReason = 1
+	// It was deleted from its queue.
+	DropReason_DROP_REASON_DELETED DropReason = 2
+	// A redrive moved it to another queue.
+	DropReason_DROP_REASON_MOVED DropReason = 3
+	// Its queue was full, and dropped it for a newer message.
+	DropReason_DROP_REASON_OVERFLOW DropReason = 4
+)
+
+// Enum value maps for DropReason.
+var (
+	DropReason_name = map[int32]string{
+		0: "DROP_REASON_UNSPECIFIED",
+		1: "DROP_REASON_PURGED",
+		2: "DROP_REASON_DELETED",
+		3: "DROP_REASON_MOVED",
+		4: "DROP_REASON_OVERFLOW",
+	}
+	DropReason_value = map[string]int32{
+		"DROP_REASON_UNSPECIFIED": 0,
+		"DROP_REASON_PURGED":      1,
+		"DROP_REASON_DELETED":     2,
+		"DROP_REASON_MOVED":       3,
+		"DROP_REASON_OVERFLOW":    4,
+	}
+)
+
+func (x DropReason) Enum() *DropReason {
+	p := new(DropReason)
+	*p = x
+	return p
+}
+
+func (x DropReason) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (DropReason) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_message_proto_enumTypes[2].Descriptor()
+}
+
+func (DropReason) Type() protoreflect.EnumType {
+	return &file_bbq_v1_message_proto_enumTypes[2]
+}
+
+func (x DropReason) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use DropReason.Descriptor instead.
+func (DropReason) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{2}
+}
+
 // Why a receipt had no effect.
 type ReceiptFailureReason int32
 
@@ -219,11 +280,11 @@ func (x ReceiptFailureReason) String() string {
 }
 
 func (ReceiptFailureReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_bbq_v1_message_proto_enumTypes[2].Descriptor()
+	return file_bbq_v1_message_proto_enumTypes[3].Descriptor()
 }
 
 func (ReceiptFailureReason) Type() protoreflect.EnumType {
-	return &file_bbq_v1_message_proto_enumTypes[2]
+	return &file_bbq_v1_message_proto_enumTypes[3]
 }
 
 func (x ReceiptFailureReason) Number() protoreflect.EnumNumber {
@@ -232,7 +293,7 @@ func (x ReceiptFailureReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReceiptFailureReason.Descriptor instead.
 func (ReceiptFailureReason) EnumDescriptor() ([]byte, []int) {
-	return file_bbq_v1_message_proto_rawDescGZIP(), []int{2}
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{3}
 }
 
 // A message as a producer publishes it and a consumer receives it.
@@ -428,8 +489,8 @@ type MessageStatus struct {
 	ResultDropped bool `protobuf:"varint,12,opt,name=result_dropped,json=resultDropped,proto3" json:"result_dropped,omitempty"`
 	// True if the message is RUNNING, and its consumer has been asked to stop.
 	CancelRequested bool `protobuf:"varint,13,opt,name=cancel_requested,json=cancelRequested,proto3" json:"cancel_requested,omitempty"`
-	// For DROPPED: `purged`, `deleted`, `moved` or `overflow`.
-	DropReason string `protobuf:"bytes,14,opt,name=drop_reason,json=dropReason,proto3" json:"drop_reason,omitempty"`
+	// Why the message is DROPPED. Unset in every other state.
+	DropReason DropReason `protobuf:"varint,14,opt,name=drop_reason,json=dropReason,proto3,enum=bbq.v1.DropReason" json:"drop_reason,omitempty"`
 	// Changes whenever another field does. Never 0. See `GetMessageRequest.version`.
 	Version uint64 `protobuf:"fixed64,15,opt,name=version,proto3" json:"version,omitempty"`
 	// The `Message.kind`.
@@ -559,11 +620,11 @@ func (x *MessageStatus) GetCancelRequested() bool {
 	return false
 }
 
-func (x *MessageStatus) GetDropReason() string {
+func (x *MessageStatus) GetDropReason() DropReason {
 	if x != nil {
 		return x.DropReason
 	}
-	return ""
+	return DropReason_DROP_REASON_UNSPECIFIED
 }
 
 func (x *MessageStatus) GetVersion() uint64 {
@@ -792,7 +853,7 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\x04kind\x18\f \x01(\tR\x04kind\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe1\x04\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf5\x04\n" +
 	"\rMessageStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12&\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x10.bbq.v1.JobStateR\x05state\x12\x1a\n" +
@@ -810,8 +871,8 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	" \x01(\fR\bprogress\x12\x16\n" +
 	"\x06result\x18\v \x01(\fR\x06result\x12%\n" +
 	"\x0eresult_dropped\x18\f \x01(\bR\rresultDropped\x12)\n" +
-	"\x10cancel_requested\x18\r \x01(\bR\x0fcancelRequested\x12\x1f\n" +
-	"\vdrop_reason\x18\x0e \x01(\tR\n" +
+	"\x10cancel_requested\x18\r \x01(\bR\x0fcancelRequested\x123\n" +
+	"\vdrop_reason\x18\x0e \x01(\x0e2\x12.bbq.v1.DropReasonR\n" +
 	"dropReason\x12\x18\n" +
 	"\aversion\x18\x0f \x01(\x06R\aversion\x12\x12\n" +
 	"\x04kind\x18\x10 \x01(\tR\x04kind\"\xd0\x03\n" +
@@ -846,7 +907,14 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\x11JOB_STATE_EXPIRED\x10\b\x12\x15\n" +
 	"\x11JOB_STATE_DROPPED\x10\t\x12\x16\n" +
 	"\x12JOB_STATE_REPLACED\x10\n" +
-	"*\x9e\x02\n" +
+	"*\x8b\x01\n" +
+	"\n" +
+	"DropReason\x12\x1b\n" +
+	"\x17DROP_REASON_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12DROP_REASON_PURGED\x10\x01\x12\x17\n" +
+	"\x13DROP_REASON_DELETED\x10\x02\x12\x15\n" +
+	"\x11DROP_REASON_MOVED\x10\x03\x12\x18\n" +
+	"\x14DROP_REASON_OVERFLOW\x10\x04*\x9e\x02\n" +
 	"\x14ReceiptFailureReason\x12&\n" +
 	"\"RECEIPT_FAILURE_REASON_UNSPECIFIED\x10\x00\x12%\n" +
 	"!RECEIPT_FAILURE_REASON_SUPERSEDED\x10\x01\x12\"\n" +
@@ -869,42 +937,44 @@ func file_bbq_v1_message_proto_rawDescGZIP() []byte {
 	return file_bbq_v1_message_proto_rawDescData
 }
 
-var file_bbq_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_bbq_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
 var file_bbq_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_bbq_v1_message_proto_goTypes = []any{
 	(IfExists)(0),                 // 0: bbq.v1.IfExists
 	(JobState)(0),                 // 1: bbq.v1.JobState
-	(ReceiptFailureReason)(0),     // 2: bbq.v1.ReceiptFailureReason
-	(*Message)(nil),               // 3: bbq.v1.Message
-	(*MessageStatus)(nil),         // 4: bbq.v1.MessageStatus
-	(*Delivery)(nil),              // 5: bbq.v1.Delivery
-	(*ReceiptFailure)(nil),        // 6: bbq.v1.ReceiptFailure
-	nil,                           // 7: bbq.v1.Message.AttributesEntry
-	(*durationpb.Duration)(nil),   // 8: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 9: google.protobuf.Timestamp
+	(DropReason)(0),               // 2: bbq.v1.DropReason
+	(ReceiptFailureReason)(0),     // 3: bbq.v1.ReceiptFailureReason
+	(*Message)(nil),               // 4: bbq.v1.Message
+	(*MessageStatus)(nil),         // 5: bbq.v1.MessageStatus
+	(*Delivery)(nil),              // 6: bbq.v1.Delivery
+	(*ReceiptFailure)(nil),        // 7: bbq.v1.ReceiptFailure
+	nil,                           // 8: bbq.v1.Message.AttributesEntry
+	(*durationpb.Duration)(nil),   // 9: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 10: google.protobuf.Timestamp
 }
 var file_bbq_v1_message_proto_depIdxs = []int32{
-	7,  // 0: bbq.v1.Message.attributes:type_name -> bbq.v1.Message.AttributesEntry
-	8,  // 1: bbq.v1.Message.delay:type_name -> google.protobuf.Duration
-	8,  // 2: bbq.v1.Message.time_to_live:type_name -> google.protobuf.Duration
+	8,  // 0: bbq.v1.Message.attributes:type_name -> bbq.v1.Message.AttributesEntry
+	9,  // 1: bbq.v1.Message.delay:type_name -> google.protobuf.Duration
+	9,  // 2: bbq.v1.Message.time_to_live:type_name -> google.protobuf.Duration
 	0,  // 3: bbq.v1.Message.if_exists:type_name -> bbq.v1.IfExists
-	9,  // 4: bbq.v1.Message.deliver_at:type_name -> google.protobuf.Timestamp
+	10, // 4: bbq.v1.Message.deliver_at:type_name -> google.protobuf.Timestamp
 	1,  // 5: bbq.v1.MessageStatus.state:type_name -> bbq.v1.JobState
-	9,  // 6: bbq.v1.MessageStatus.published_at:type_name -> google.protobuf.Timestamp
-	9,  // 7: bbq.v1.MessageStatus.ready_at:type_name -> google.protobuf.Timestamp
-	9,  // 8: bbq.v1.MessageStatus.started_at:type_name -> google.protobuf.Timestamp
-	9,  // 9: bbq.v1.MessageStatus.finished_at:type_name -> google.protobuf.Timestamp
-	9,  // 10: bbq.v1.Delivery.published_at:type_name -> google.protobuf.Timestamp
-	9,  // 11: bbq.v1.Delivery.lease_expires_at:type_name -> google.protobuf.Timestamp
-	3,  // 12: bbq.v1.Delivery.message:type_name -> bbq.v1.Message
-	8,  // 13: bbq.v1.Delivery.lease_remaining:type_name -> google.protobuf.Duration
-	8,  // 14: bbq.v1.Delivery.lease_duration:type_name -> google.protobuf.Duration
-	2,  // 15: bbq.v1.ReceiptFailure.reason:type_name -> bbq.v1.ReceiptFailureReason
-	16, // [16:16] is the sub-list for method output_type
-	16, // [16:16] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	10, // 6: bbq.v1.MessageStatus.published_at:type_name -> google.protobuf.Timestamp
+	10, // 7: bbq.v1.MessageStatus.ready_at:type_name -> google.protobuf.Timestamp
+	10, // 8: bbq.v1.MessageStatus.started_at:type_name -> google.protobuf.Timestamp
+	10, // 9: bbq.v1.MessageStatus.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 10: bbq.v1.MessageStatus.drop_reason:type_name -> bbq.v1.DropReason
+	10, // 11: bbq.v1.Delivery.published_at:type_name -> google.protobuf.Timestamp
+	10, // 12: bbq.v1.Delivery.lease_expires_at:type_name -> google.protobuf.Timestamp
+	4,  // 13: bbq.v1.Delivery.message:type_name -> bbq.v1.Message
+	9,  // 14: bbq.v1.Delivery.lease_remaining:type_name -> google.protobuf.Duration
+	9,  // 15: bbq.v1.Delivery.lease_duration:type_name -> google.protobuf.Duration
+	3,  // 16: bbq.v1.ReceiptFailure.reason:type_name -> bbq.v1.ReceiptFailureReason
+	17, // [17:17] is the sub-list for method output_type
+	17, // [17:17] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_message_proto_init() }
@@ -917,7 +987,7 @@ func file_bbq_v1_message_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_message_proto_rawDesc), len(file_bbq_v1_message_proto_rawDesc)),
-			NumEnums:      3,
+			NumEnums:      4,
 			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   0,

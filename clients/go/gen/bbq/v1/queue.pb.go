@@ -778,9 +778,11 @@ type Queue struct {
 	// Free-form text by key, which has no effect on the queue. At most 128 labels and 32 KiB, where each label
 	// counts 8 bytes more than its key and value. A key has 1 to 512 bytes. The SQS endpoint keeps its queue
 	// attributes under keys that start with `sqs:`, and shows all other labels as tags.
-	Labels        map[string]string `protobuf:"bytes,5,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Labels map[string]string `protobuf:"bytes,5,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Whether the server created this queue for dead letters, or another queue names it as its `dead_letter_queue`.
+	IsDeadLetterQueue bool `protobuf:"varint,6,opt,name=is_dead_letter_queue,json=isDeadLetterQueue,proto3" json:"is_dead_letter_queue,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Queue) Reset() {
@@ -848,6 +850,13 @@ func (x *Queue) GetLabels() map[string]string {
 	return nil
 }
 
+func (x *Queue) GetIsDeadLetterQueue() bool {
+	if x != nil {
+		return x.IsDeadLetterQueue
+	}
+	return false
+}
+
 // A snapshot of the contents of a queue.
 type QueueStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -856,29 +865,31 @@ type QueueStats struct {
 	// The number of messages waiting for their own delay, the queue's `delay` or a snooze to end.
 	Scheduled uint64 `protobuf:"varint,2,opt,name=scheduled,proto3" json:"scheduled,omitempty"`
 	// The number of messages waiting for the backoff after a failed attempt to end.
-	Retrying uint64 `protobuf:"varint,12,opt,name=retrying,proto3" json:"retrying,omitempty"`
+	Retrying uint64 `protobuf:"varint,3,opt,name=retrying,proto3" json:"retrying,omitempty"`
 	// The number of messages leased to consumers.
-	Leased uint64 `protobuf:"varint,3,opt,name=leased,proto3" json:"leased,omitempty"`
+	Leased uint64 `protobuf:"varint,4,opt,name=leased,proto3" json:"leased,omitempty"`
 	// The total size of all messages in the queue, in bytes.
-	Bytes uint64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Bytes uint64 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The number of Subscribe streams and waiting Receive calls.
-	Consumers uint64 `protobuf:"varint,5,opt,name=consumers,proto3" json:"consumers,omitempty"`
+	Consumers uint64 `protobuf:"varint,6,opt,name=consumers,proto3" json:"consumers,omitempty"`
 	// When the oldest waiting message was published or, if it was scheduled, became due. A message waits if it
 	// is ready, blocked or retrying. Unset if there is no such message. Only GetQueue and WatchStats set this
 	// field.
-	OldestPublishedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=oldest_published_at,json=oldestPublishedAt,proto3" json:"oldest_published_at,omitempty"`
+	OldestPublishedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=oldest_published_at,json=oldestPublishedAt,proto3" json:"oldest_published_at,omitempty"`
 	// The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue is
-	// full, missing or cannot be created; ExplainDelivery gives the cause and the remedy.
-	Dead uint64 `protobuf:"varint,7,opt,name=dead,proto3" json:"dead,omitempty"`
-	// The number of messages waiting behind an earlier message with the same ordering key, in a BY_KEY queue.
-	Blocked uint64 `protobuf:"varint,8,opt,name=blocked,proto3" json:"blocked,omitempty"`
+	// full, missing or cannot be created; ExplainDelivery gives the cause and the remedy. Dead letters that
+	// have moved count in the statistics of the dead-letter queue instead.
+	DeadLetterPending uint64 `protobuf:"varint,8,opt,name=dead_letter_pending,json=deadLetterPending,proto3" json:"dead_letter_pending,omitempty"`
+	// The number of messages waiting behind an earlier message with the same ordering key, in a BY_KEY queue,
+	// or behind a running message with the same ID.
+	Blocked uint64 `protobuf:"varint,9,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	// The state of the circuit breaker.
-	CircuitState CircuitState `protobuf:"varint,9,opt,name=circuit_state,json=circuitState,proto3,enum=bbq.v1.CircuitState" json:"circuit_state,omitempty"`
+	CircuitState CircuitState `protobuf:"varint,10,opt,name=circuit_state,json=circuitState,proto3,enum=bbq.v1.CircuitState" json:"circuit_state,omitempty"`
 	// When the circuit opened. Unset unless it is OPEN, HALF_OPEN or TIMED_OUT.
-	CircuitOpenedAt *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=circuit_opened_at,json=circuitOpenedAt,proto3" json:"circuit_opened_at,omitempty"`
+	CircuitOpenedAt *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=circuit_opened_at,json=circuitOpenedAt,proto3" json:"circuit_opened_at,omitempty"`
 	// The number of fairness keys that have waiting messages and a turn of their own. Beyond 128, only keys at
 	// `max_in_flight_per_key` get one, so this is a lower bound on the keys that wait.
-	WaitingKeys   uint64 `protobuf:"varint,11,opt,name=waiting_keys,json=waitingKeys,proto3" json:"waiting_keys,omitempty"`
+	WaitingKeys   uint64 `protobuf:"varint,12,opt,name=waiting_keys,json=waitingKeys,proto3" json:"waiting_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -962,9 +973,9 @@ func (x *QueueStats) GetOldestPublishedAt() *timestamppb.Timestamp {
 	return nil
 }
 
-func (x *QueueStats) GetDead() uint64 {
+func (x *QueueStats) GetDeadLetterPending() uint64 {
 	if x != nil {
-		return x.Dead
+		return x.DeadLetterPending
 	}
 	return 0
 }
@@ -1045,32 +1056,33 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\x15max_in_flight_per_key\x18\x15 \x01(\rR\x11maxInFlightPerKey\x12?\n" +
 	"\x0fcircuit_breaker\x18\x16 \x01(\v2\x16.bbq.v1.CircuitBreakerR\x0ecircuitBreaker\x12F\n" +
 	"\x11outcome_retention\x18\x17 \x01(\v2\x19.google.protobuf.DurationR\x10outcomeRetentionB\x0f\n" +
-	"\r_max_attempts\"\xa1\x02\n" +
+	"\r_max_attempts\"\xd2\x02\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x121\n" +
 	"\bsettings\x18\x02 \x01(\v2\x15.bbq.v1.QueueSettingsR\bsettings\x129\n" +
 	"\n" +
 	"created_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x12(\n" +
 	"\x05stats\x18\x04 \x01(\v2\x12.bbq.v1.QueueStatsR\x05stats\x121\n" +
-	"\x06labels\x18\x05 \x03(\v2\x19.bbq.v1.Queue.LabelsEntryR\x06labels\x1a9\n" +
+	"\x06labels\x18\x05 \x03(\v2\x19.bbq.v1.Queue.LabelsEntryR\x06labels\x12/\n" +
+	"\x14is_dead_letter_queue\x18\x06 \x01(\bR\x11isDeadLetterQueue\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xc8\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe4\x03\n" +
 	"\n" +
 	"QueueStats\x12\x14\n" +
 	"\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x1c\n" +
 	"\tscheduled\x18\x02 \x01(\x04R\tscheduled\x12\x1a\n" +
-	"\bretrying\x18\f \x01(\x04R\bretrying\x12\x16\n" +
-	"\x06leased\x18\x03 \x01(\x04R\x06leased\x12\x14\n" +
-	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x12\x1c\n" +
-	"\tconsumers\x18\x05 \x01(\x04R\tconsumers\x12J\n" +
-	"\x13oldest_published_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x11oldestPublishedAt\x12\x12\n" +
-	"\x04dead\x18\a \x01(\x04R\x04dead\x12\x18\n" +
-	"\ablocked\x18\b \x01(\x04R\ablocked\x129\n" +
-	"\rcircuit_state\x18\t \x01(\x0e2\x14.bbq.v1.CircuitStateR\fcircuitState\x12F\n" +
-	"\x11circuit_opened_at\x18\n" +
-	" \x01(\v2\x1a.google.protobuf.TimestampR\x0fcircuitOpenedAt\x12!\n" +
-	"\fwaiting_keys\x18\v \x01(\x04R\vwaitingKeys*d\n" +
+	"\bretrying\x18\x03 \x01(\x04R\bretrying\x12\x16\n" +
+	"\x06leased\x18\x04 \x01(\x04R\x06leased\x12\x14\n" +
+	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\x12\x1c\n" +
+	"\tconsumers\x18\x06 \x01(\x04R\tconsumers\x12J\n" +
+	"\x13oldest_published_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x11oldestPublishedAt\x12.\n" +
+	"\x13dead_letter_pending\x18\b \x01(\x04R\x11deadLetterPending\x12\x18\n" +
+	"\ablocked\x18\t \x01(\x04R\ablocked\x129\n" +
+	"\rcircuit_state\x18\n" +
+	" \x01(\x0e2\x14.bbq.v1.CircuitStateR\fcircuitState\x12F\n" +
+	"\x11circuit_opened_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\x0fcircuitOpenedAt\x12!\n" +
+	"\fwaiting_keys\x18\f \x01(\x04R\vwaitingKeys*d\n" +
 	"\bOrdering\x12\x18\n" +
 	"\x14ORDERING_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12ORDERING_UNORDERED\x10\x01\x12\x11\n" +

@@ -80,6 +80,69 @@ func (WorkerState) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{0}
 }
 
+// What a nack does with its messages.
+type NackAction int32
+
+const (
+	// The same as RETRY.
+	NackAction_NACK_ACTION_UNSPECIFIED NackAction = 0
+	// The attempt has failed. The messages come back after `delay`, if they have attempts left.
+	NackAction_NACK_ACTION_RETRY NackAction = 1
+	// The messages are dead-lettered, even if they have attempts left.
+	NackAction_NACK_ACTION_DEAD_LETTER NackAction = 2
+	// The messages did not fail, but cannot be processed yet. They come back after `delay`, and the attempt is not
+	// counted.
+	NackAction_NACK_ACTION_SNOOZE NackAction = 3
+	// The consumer has not started to process the messages. They are ready immediately, and the attempt is not
+	// counted.
+	NackAction_NACK_ACTION_UNSTARTED NackAction = 4
+)
+
+// Enum value maps for NackAction.
+var (
+	NackAction_name = map[int32]string{
+		0: "NACK_ACTION_UNSPECIFIED",
+		1: "NACK_ACTION_RETRY",
+		2: "NACK_ACTION_DEAD_LETTER",
+		3: "NACK_ACTION_SNOOZE",
+		4: "NACK_ACTION_UNSTARTED",
+	}
+	NackAction_value = map[string]int32{
+		"NACK_ACTION_UNSPECIFIED": 0,
+		"NACK_ACTION_RETRY":       1,
+		"NACK_ACTION_DEAD_LETTER": 2,
+		"NACK_ACTION_SNOOZE":      3,
+		"NACK_ACTION_UNSTARTED":   4,
+	}
+)
+
+func (x NackAction) Enum() *NackAction {
+	p := new(NackAction)
+	*p = x
+	return p
+}
+
+func (x NackAction) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (NackAction) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_queue_service_proto_enumTypes[1].Descriptor()
+}
+
+func (NackAction) Type() protoreflect.EnumType {
+	return &file_bbq_v1_queue_service_proto_enumTypes[1]
+}
+
+func (x NackAction) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use NackAction.Descriptor instead.
+func (NackAction) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{1}
+}
+
 // What CancelMessage has done.
 type CancelResult int32
 
@@ -122,11 +185,11 @@ func (x CancelResult) String() string {
 }
 
 func (CancelResult) Descriptor() protoreflect.EnumDescriptor {
-	return file_bbq_v1_queue_service_proto_enumTypes[1].Descriptor()
+	return file_bbq_v1_queue_service_proto_enumTypes[2].Descriptor()
 }
 
 func (CancelResult) Type() protoreflect.EnumType {
-	return &file_bbq_v1_queue_service_proto_enumTypes[1]
+	return &file_bbq_v1_queue_service_proto_enumTypes[2]
 }
 
 func (x CancelResult) Number() protoreflect.EnumNumber {
@@ -135,7 +198,7 @@ func (x CancelResult) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CancelResult.Descriptor instead.
 func (CancelResult) EnumDescriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{1}
+	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{2}
 }
 
 type PublishRequest struct {
@@ -576,10 +639,10 @@ type SubscribeRequest struct {
 	// enough to cover the round trip and about 15 ms of work, and only when no other consumer has room within
 	// its `max_in_flight`. See also `SubscribeResponse.recall`. The sum is cut to `limits.in_flight_messages`. 0
 	// means none.
-	MaxPrefetch uint32 `protobuf:"varint,10,opt,name=max_prefetch,json=maxPrefetch,proto3" json:"max_prefetch,omitempty"`
+	MaxPrefetch uint32 `protobuf:"varint,9,opt,name=max_prefetch,json=maxPrefetch,proto3" json:"max_prefetch,omitempty"`
 	// Requires `session`. Set by a consumer that calls Heartbeat. Its stream begins with a response without
 	// deliveries. LEAVING is not allowed here.
-	Status        *WorkerStatus `protobuf:"bytes,11,opt,name=status,proto3" json:"status,omitempty"`
+	Status        *WorkerStatus `protobuf:"bytes,10,opt,name=status,proto3" json:"status,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -740,7 +803,7 @@ func (x *WorkerStatus) GetBusySlots() uint32 {
 	return 0
 }
 
-// An empty response is sent after `limits.stream_heartbeat_ms` without traffic, so that proxies keep the stream
+// An empty response is sent after `limits.stream_keep_alive_ms` without traffic, so that proxies keep the stream
 // open.
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -751,7 +814,7 @@ type SubscribeResponse struct {
 	// For `HeartbeatRequest.last_response`. Opaque, and increasing within a stream. 0 in a response without
 	// deliveries, and in a stream that was opened without `status`.
 	Number uint64 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
-	// If true, messages have waited about 50 ms for a slot. The consumer should nack as `unstarted` all that it
+	// If true, messages have waited about 50 ms for a slot. The consumer should nack as UNSTARTED all that it
 	// has not started. Sent only to a stream that was opened with `status`.
 	Recall bool `protobuf:"varint,4,opt,name=recall,proto3" json:"recall,omitempty"`
 	// The receipts of messages for which CancelMessage was called. The consumer keeps their leases, and should stop
@@ -1336,20 +1399,14 @@ type NackRequest struct {
 	// 1 to 10,000 receipts (`limits.batch_items`).
 	Receipts []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	// The delay before the next delivery, clamped to the range from 0 to 30 days. Unset means the queue's
-	// `retry_backoff`. Must not be positive with `dead_letter` or `unstarted`.
+	// `retry_backoff`, or 1 s with SNOOZE. Must not be positive with DEAD_LETTER or UNSTARTED.
 	Delay *durationpb.Duration `protobuf:"bytes,3,opt,name=delay,proto3" json:"delay,omitempty"`
-	// If true, the messages are dead-lettered instead of retried. At most one of `dead_letter`, `unstarted` and
-	// `snooze` may be set.
-	DeadLetter bool `protobuf:"varint,4,opt,name=dead_letter,json=deadLetter,proto3" json:"dead_letter,omitempty"`
+	// What happens to the messages. A number that the server does not know means RETRY, so that a newer client's
+	// nack is not refused.
+	Action NackAction `protobuf:"varint,4,opt,name=action,proto3,enum=bbq.v1.NackAction" json:"action,omitempty"`
 	// Why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. It is shown as the
-	// message's last failure, and stored with a dead letter. Ignored with `unstarted` and `snooze`.
-	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
-	// If true, the consumer has not started to process the messages: they are ready immediately and the attempt
-	// is not counted.
-	Unstarted bool `protobuf:"varint,6,opt,name=unstarted,proto3" json:"unstarted,omitempty"`
-	// If true, the messages did not fail but cannot be processed yet: they come back after `delay` (1 s if
-	// unset), and the attempt is not counted.
-	Snooze        bool `protobuf:"varint,7,opt,name=snooze,proto3" json:"snooze,omitempty"`
+	// message's last failure, and stored with a dead letter. Ignored with SNOOZE and UNSTARTED.
+	Reason        string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1405,11 +1462,11 @@ func (x *NackRequest) GetDelay() *durationpb.Duration {
 	return nil
 }
 
-func (x *NackRequest) GetDeadLetter() bool {
+func (x *NackRequest) GetAction() NackAction {
 	if x != nil {
-		return x.DeadLetter
+		return x.Action
 	}
-	return false
+	return NackAction_NACK_ACTION_UNSPECIFIED
 }
 
 func (x *NackRequest) GetReason() string {
@@ -1417,20 +1474,6 @@ func (x *NackRequest) GetReason() string {
 		return x.Reason
 	}
 	return ""
-}
-
-func (x *NackRequest) GetUnstarted() bool {
-	if x != nil {
-		return x.Unstarted
-	}
-	return false
-}
-
-func (x *NackRequest) GetSnooze() bool {
-	if x != nil {
-		return x.Snooze
-	}
-	return false
 }
 
 type NackResponse struct {
@@ -1617,11 +1660,11 @@ type TransactRequest struct {
 	Publishes []*PublishRequest `protobuf:"bytes,2,rep,name=publishes,proto3" json:"publishes,omitempty"`
 	// Makes the transaction idempotent, as in `PublishRequest`. A producer's publishes and transactions share
 	// one series of sequence numbers.
-	ProducerId string `protobuf:"bytes,4,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
+	ProducerId string `protobuf:"bytes,3,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
 	// As in `PublishRequest`.
-	RequestSequence uint64 `protobuf:"varint,5,opt,name=request_sequence,json=requestSequence,proto3" json:"request_sequence,omitempty"`
+	RequestSequence uint64 `protobuf:"varint,4,opt,name=request_sequence,json=requestSequence,proto3" json:"request_sequence,omitempty"`
 	// As in `PublishRequest`.
-	FirstUnconfirmedSequence uint64 `protobuf:"varint,6,opt,name=first_unconfirmed_sequence,json=firstUnconfirmedSequence,proto3" json:"first_unconfirmed_sequence,omitempty"`
+	FirstUnconfirmedSequence uint64 `protobuf:"varint,5,opt,name=first_unconfirmed_sequence,json=firstUnconfirmedSequence,proto3" json:"first_unconfirmed_sequence,omitempty"`
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -1828,7 +1871,8 @@ type GetMessageResponse struct {
 	// The message, with `include_message` and while it exists: in its queue, or as a dead letter. The attributes that
 	// the server has added are left out unless the caller may manage the queue.
 	Message *Message `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
-	// The queue that holds the dead letter of a DEAD message. Empty if there is none, or the caller may not see it.
+	// The queue that holds the dead letter of a DEAD message: its own queue, until it has moved. Empty if there is
+	// none, or the caller may not see it.
 	DeadLetterQueue string `protobuf:"bytes,4,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
 	// The dead letter's sequence number in `dead_letter_queue`, for RedriveMessages. 0 if that is empty.
 	DeadLetterSequence uint64 `protobuf:"varint,5,opt,name=dead_letter_sequence,json=deadLetterSequence,proto3" json:"dead_letter_sequence,omitempty"`
@@ -2053,9 +2097,9 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\vconcurrency\x18\x06 \x01(\rR\vconcurrency\x12\x18\n" +
 	"\asession\x18\a \x01(\tR\asession\x12\x1a\n" +
 	"\breceipts\x18\b \x03(\tR\breceipts\x12!\n" +
-	"\fmax_prefetch\x18\n" +
-	" \x01(\rR\vmaxPrefetch\x12,\n" +
-	"\x06status\x18\v \x01(\v2\x14.bbq.v1.WorkerStatusR\x06status\"X\n" +
+	"\fmax_prefetch\x18\t \x01(\rR\vmaxPrefetch\x12,\n" +
+	"\x06status\x18\n" +
+	" \x01(\v2\x14.bbq.v1.WorkerStatusR\x06status\"X\n" +
 	"\fWorkerStatus\x12)\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x13.bbq.v1.WorkerStateR\x05state\x12\x1d\n" +
 	"\n" +
@@ -2116,16 +2160,13 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"A\n" +
 	"\vAckResponse\x122\n" +
-	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\xdf\x01\n" +
+	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\xb4\x01\n" +
 	"\vNackRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
 	"\breceipts\x18\x02 \x03(\tR\breceipts\x12/\n" +
-	"\x05delay\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05delay\x12\x1f\n" +
-	"\vdead_letter\x18\x04 \x01(\bR\n" +
-	"deadLetter\x12\x16\n" +
-	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x1c\n" +
-	"\tunstarted\x18\x06 \x01(\bR\tunstarted\x12\x16\n" +
-	"\x06snooze\x18\a \x01(\bR\x06snooze\"B\n" +
+	"\x05delay\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05delay\x12*\n" +
+	"\x06action\x18\x04 \x01(\x0e2\x12.bbq.v1.NackActionR\x06action\x12\x16\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\"B\n" +
 	"\fNackResponse\x122\n" +
 	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\x81\x02\n" +
 	"\rExtendRequest\x12\x14\n" +
@@ -2142,10 +2183,10 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x0fTransactRequest\x12&\n" +
 	"\x04acks\x18\x01 \x03(\v2\x12.bbq.v1.AckRequestR\x04acks\x124\n" +
 	"\tpublishes\x18\x02 \x03(\v2\x16.bbq.v1.PublishRequestR\tpublishes\x12\x1f\n" +
-	"\vproducer_id\x18\x04 \x01(\tR\n" +
+	"\vproducer_id\x18\x03 \x01(\tR\n" +
 	"producerId\x12)\n" +
-	"\x10request_sequence\x18\x05 \x01(\x04R\x0frequestSequence\x12<\n" +
-	"\x1afirst_unconfirmed_sequence\x18\x06 \x01(\x04R\x18firstUnconfirmedSequence\"I\n" +
+	"\x10request_sequence\x18\x04 \x01(\x04R\x0frequestSequence\x12<\n" +
+	"\x1afirst_unconfirmed_sequence\x18\x05 \x01(\x04R\x18firstUnconfirmedSequence\"I\n" +
 	"\x10TransactResponse\x125\n" +
 	"\tpublishes\x18\x01 \x03(\v2\x17.bbq.v1.PublishResponseR\tpublishes\"\xab\x01\n" +
 	"\x11GetMessageRequest\x12\x14\n" +
@@ -2171,7 +2212,14 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x18WORKER_STATE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14WORKER_STATE_WORKING\x10\x01\x12\x19\n" +
 	"\x15WORKER_STATE_DRAINING\x10\x02\x12\x18\n" +
-	"\x14WORKER_STATE_LEAVING\x10\x03*\x83\x01\n" +
+	"\x14WORKER_STATE_LEAVING\x10\x03*\x90\x01\n" +
+	"\n" +
+	"NackAction\x12\x1b\n" +
+	"\x17NACK_ACTION_UNSPECIFIED\x10\x00\x12\x15\n" +
+	"\x11NACK_ACTION_RETRY\x10\x01\x12\x1b\n" +
+	"\x17NACK_ACTION_DEAD_LETTER\x10\x02\x12\x16\n" +
+	"\x12NACK_ACTION_SNOOZE\x10\x03\x12\x19\n" +
+	"\x15NACK_ACTION_UNSTARTED\x10\x04*\x83\x01\n" +
 	"\fCancelResult\x12\x1d\n" +
 	"\x19CANCEL_RESULT_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17CANCEL_RESULT_CANCELLED\x10\x01\x12\x1b\n" +
@@ -2203,111 +2251,113 @@ func file_bbq_v1_queue_service_proto_rawDescGZIP() []byte {
 	return file_bbq_v1_queue_service_proto_rawDescData
 }
 
-var file_bbq_v1_queue_service_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_bbq_v1_queue_service_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_bbq_v1_queue_service_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_bbq_v1_queue_service_proto_goTypes = []any{
 	(WorkerState)(0),              // 0: bbq.v1.WorkerState
-	(CancelResult)(0),             // 1: bbq.v1.CancelResult
-	(*PublishRequest)(nil),        // 2: bbq.v1.PublishRequest
-	(*PublishResponse)(nil),       // 3: bbq.v1.PublishResponse
-	(*PublishResult)(nil),         // 4: bbq.v1.PublishResult
-	(*PublishError)(nil),          // 5: bbq.v1.PublishError
-	(*RoutedMessage)(nil),         // 6: bbq.v1.RoutedMessage
-	(*SubscribeRequest)(nil),      // 7: bbq.v1.SubscribeRequest
-	(*WorkerStatus)(nil),          // 8: bbq.v1.WorkerStatus
-	(*SubscribeResponse)(nil),     // 9: bbq.v1.SubscribeResponse
-	(*HeartbeatRequest)(nil),      // 10: bbq.v1.HeartbeatRequest
-	(*Renewal)(nil),               // 11: bbq.v1.Renewal
-	(*HeartbeatResponse)(nil),     // 12: bbq.v1.HeartbeatResponse
-	(*ReceiveRequest)(nil),        // 13: bbq.v1.ReceiveRequest
-	(*ReceiveResponse)(nil),       // 14: bbq.v1.ReceiveResponse
-	(*AckRequest)(nil),            // 15: bbq.v1.AckRequest
-	(*AckResponse)(nil),           // 16: bbq.v1.AckResponse
-	(*NackRequest)(nil),           // 17: bbq.v1.NackRequest
-	(*NackResponse)(nil),          // 18: bbq.v1.NackResponse
-	(*ExtendRequest)(nil),         // 19: bbq.v1.ExtendRequest
-	(*ExtendResponse)(nil),        // 20: bbq.v1.ExtendResponse
-	(*TransactRequest)(nil),       // 21: bbq.v1.TransactRequest
-	(*TransactResponse)(nil),      // 22: bbq.v1.TransactResponse
-	(*GetMessageRequest)(nil),     // 23: bbq.v1.GetMessageRequest
-	(*GetMessageResponse)(nil),    // 24: bbq.v1.GetMessageResponse
-	(*CancelMessageRequest)(nil),  // 25: bbq.v1.CancelMessageRequest
-	(*CancelMessageResponse)(nil), // 26: bbq.v1.CancelMessageResponse
-	nil,                           // 27: bbq.v1.PublishError.MetadataEntry
-	nil,                           // 28: bbq.v1.HeartbeatRequest.ResultsEntry
-	nil,                           // 29: bbq.v1.HeartbeatRequest.ProgressEntry
-	nil,                           // 30: bbq.v1.AckRequest.ResultsEntry
-	nil,                           // 31: bbq.v1.ExtendRequest.ProgressEntry
-	(*Message)(nil),               // 32: bbq.v1.Message
-	(*durationpb.Duration)(nil),   // 33: google.protobuf.Duration
-	(*Delivery)(nil),              // 34: bbq.v1.Delivery
-	(*ReceiptFailure)(nil),        // 35: bbq.v1.ReceiptFailure
-	(*MessageStatus)(nil),         // 36: bbq.v1.MessageStatus
+	(NackAction)(0),               // 1: bbq.v1.NackAction
+	(CancelResult)(0),             // 2: bbq.v1.CancelResult
+	(*PublishRequest)(nil),        // 3: bbq.v1.PublishRequest
+	(*PublishResponse)(nil),       // 4: bbq.v1.PublishResponse
+	(*PublishResult)(nil),         // 5: bbq.v1.PublishResult
+	(*PublishError)(nil),          // 6: bbq.v1.PublishError
+	(*RoutedMessage)(nil),         // 7: bbq.v1.RoutedMessage
+	(*SubscribeRequest)(nil),      // 8: bbq.v1.SubscribeRequest
+	(*WorkerStatus)(nil),          // 9: bbq.v1.WorkerStatus
+	(*SubscribeResponse)(nil),     // 10: bbq.v1.SubscribeResponse
+	(*HeartbeatRequest)(nil),      // 11: bbq.v1.HeartbeatRequest
+	(*Renewal)(nil),               // 12: bbq.v1.Renewal
+	(*HeartbeatResponse)(nil),     // 13: bbq.v1.HeartbeatResponse
+	(*ReceiveRequest)(nil),        // 14: bbq.v1.ReceiveRequest
+	(*ReceiveResponse)(nil),       // 15: bbq.v1.ReceiveResponse
+	(*AckRequest)(nil),            // 16: bbq.v1.AckRequest
+	(*AckResponse)(nil),           // 17: bbq.v1.AckResponse
+	(*NackRequest)(nil),           // 18: bbq.v1.NackRequest
+	(*NackResponse)(nil),          // 19: bbq.v1.NackResponse
+	(*ExtendRequest)(nil),         // 20: bbq.v1.ExtendRequest
+	(*ExtendResponse)(nil),        // 21: bbq.v1.ExtendResponse
+	(*TransactRequest)(nil),       // 22: bbq.v1.TransactRequest
+	(*TransactResponse)(nil),      // 23: bbq.v1.TransactResponse
+	(*GetMessageRequest)(nil),     // 24: bbq.v1.GetMessageRequest
+	(*GetMessageResponse)(nil),    // 25: bbq.v1.GetMessageResponse
+	(*CancelMessageRequest)(nil),  // 26: bbq.v1.CancelMessageRequest
+	(*CancelMessageResponse)(nil), // 27: bbq.v1.CancelMessageResponse
+	nil,                           // 28: bbq.v1.PublishError.MetadataEntry
+	nil,                           // 29: bbq.v1.HeartbeatRequest.ResultsEntry
+	nil,                           // 30: bbq.v1.HeartbeatRequest.ProgressEntry
+	nil,                           // 31: bbq.v1.AckRequest.ResultsEntry
+	nil,                           // 32: bbq.v1.ExtendRequest.ProgressEntry
+	(*Message)(nil),               // 33: bbq.v1.Message
+	(*durationpb.Duration)(nil),   // 34: google.protobuf.Duration
+	(*Delivery)(nil),              // 35: bbq.v1.Delivery
+	(*ReceiptFailure)(nil),        // 36: bbq.v1.ReceiptFailure
+	(*MessageStatus)(nil),         // 37: bbq.v1.MessageStatus
 }
 var file_bbq_v1_queue_service_proto_depIdxs = []int32{
-	32, // 0: bbq.v1.PublishRequest.messages:type_name -> bbq.v1.Message
-	4,  // 1: bbq.v1.PublishResponse.results:type_name -> bbq.v1.PublishResult
-	6,  // 2: bbq.v1.PublishResult.routed:type_name -> bbq.v1.RoutedMessage
-	5,  // 3: bbq.v1.PublishResult.error:type_name -> bbq.v1.PublishError
-	27, // 4: bbq.v1.PublishError.metadata:type_name -> bbq.v1.PublishError.MetadataEntry
-	33, // 5: bbq.v1.SubscribeRequest.lease_duration:type_name -> google.protobuf.Duration
-	8,  // 6: bbq.v1.SubscribeRequest.status:type_name -> bbq.v1.WorkerStatus
+	33, // 0: bbq.v1.PublishRequest.messages:type_name -> bbq.v1.Message
+	5,  // 1: bbq.v1.PublishResponse.results:type_name -> bbq.v1.PublishResult
+	7,  // 2: bbq.v1.PublishResult.routed:type_name -> bbq.v1.RoutedMessage
+	6,  // 3: bbq.v1.PublishResult.error:type_name -> bbq.v1.PublishError
+	28, // 4: bbq.v1.PublishError.metadata:type_name -> bbq.v1.PublishError.MetadataEntry
+	34, // 5: bbq.v1.SubscribeRequest.lease_duration:type_name -> google.protobuf.Duration
+	9,  // 6: bbq.v1.SubscribeRequest.status:type_name -> bbq.v1.WorkerStatus
 	0,  // 7: bbq.v1.WorkerStatus.state:type_name -> bbq.v1.WorkerState
-	34, // 8: bbq.v1.SubscribeResponse.deliveries:type_name -> bbq.v1.Delivery
-	35, // 9: bbq.v1.SubscribeResponse.lost:type_name -> bbq.v1.ReceiptFailure
-	8,  // 10: bbq.v1.HeartbeatRequest.status:type_name -> bbq.v1.WorkerStatus
-	17, // 11: bbq.v1.HeartbeatRequest.nacks:type_name -> bbq.v1.NackRequest
-	11, // 12: bbq.v1.HeartbeatRequest.renewal:type_name -> bbq.v1.Renewal
-	28, // 13: bbq.v1.HeartbeatRequest.results:type_name -> bbq.v1.HeartbeatRequest.ResultsEntry
-	29, // 14: bbq.v1.HeartbeatRequest.progress:type_name -> bbq.v1.HeartbeatRequest.ProgressEntry
-	33, // 15: bbq.v1.Renewal.lease_duration:type_name -> google.protobuf.Duration
-	35, // 16: bbq.v1.HeartbeatResponse.failures:type_name -> bbq.v1.ReceiptFailure
-	33, // 17: bbq.v1.HeartbeatResponse.lease_duration:type_name -> google.protobuf.Duration
-	33, // 18: bbq.v1.HeartbeatResponse.renew_after:type_name -> google.protobuf.Duration
-	33, // 19: bbq.v1.ReceiveRequest.wait:type_name -> google.protobuf.Duration
-	33, // 20: bbq.v1.ReceiveRequest.lease_duration:type_name -> google.protobuf.Duration
-	34, // 21: bbq.v1.ReceiveResponse.deliveries:type_name -> bbq.v1.Delivery
-	30, // 22: bbq.v1.AckRequest.results:type_name -> bbq.v1.AckRequest.ResultsEntry
-	35, // 23: bbq.v1.AckResponse.failures:type_name -> bbq.v1.ReceiptFailure
-	33, // 24: bbq.v1.NackRequest.delay:type_name -> google.protobuf.Duration
-	35, // 25: bbq.v1.NackResponse.failures:type_name -> bbq.v1.ReceiptFailure
-	33, // 26: bbq.v1.ExtendRequest.lease_duration:type_name -> google.protobuf.Duration
-	31, // 27: bbq.v1.ExtendRequest.progress:type_name -> bbq.v1.ExtendRequest.ProgressEntry
-	35, // 28: bbq.v1.ExtendResponse.failures:type_name -> bbq.v1.ReceiptFailure
-	15, // 29: bbq.v1.TransactRequest.acks:type_name -> bbq.v1.AckRequest
-	2,  // 30: bbq.v1.TransactRequest.publishes:type_name -> bbq.v1.PublishRequest
-	3,  // 31: bbq.v1.TransactResponse.publishes:type_name -> bbq.v1.PublishResponse
-	33, // 32: bbq.v1.GetMessageRequest.wait:type_name -> google.protobuf.Duration
-	36, // 33: bbq.v1.GetMessageResponse.status:type_name -> bbq.v1.MessageStatus
-	33, // 34: bbq.v1.GetMessageResponse.retry_after:type_name -> google.protobuf.Duration
-	32, // 35: bbq.v1.GetMessageResponse.message:type_name -> bbq.v1.Message
-	1,  // 36: bbq.v1.CancelMessageResponse.result:type_name -> bbq.v1.CancelResult
-	36, // 37: bbq.v1.CancelMessageResponse.status:type_name -> bbq.v1.MessageStatus
-	2,  // 38: bbq.v1.QueueService.Publish:input_type -> bbq.v1.PublishRequest
-	7,  // 39: bbq.v1.QueueService.Subscribe:input_type -> bbq.v1.SubscribeRequest
-	13, // 40: bbq.v1.QueueService.Receive:input_type -> bbq.v1.ReceiveRequest
-	15, // 41: bbq.v1.QueueService.Ack:input_type -> bbq.v1.AckRequest
-	17, // 42: bbq.v1.QueueService.Nack:input_type -> bbq.v1.NackRequest
-	19, // 43: bbq.v1.QueueService.Extend:input_type -> bbq.v1.ExtendRequest
-	10, // 44: bbq.v1.QueueService.Heartbeat:input_type -> bbq.v1.HeartbeatRequest
-	21, // 45: bbq.v1.QueueService.Transact:input_type -> bbq.v1.TransactRequest
-	23, // 46: bbq.v1.QueueService.GetMessage:input_type -> bbq.v1.GetMessageRequest
-	25, // 47: bbq.v1.QueueService.CancelMessage:input_type -> bbq.v1.CancelMessageRequest
-	3,  // 48: bbq.v1.QueueService.Publish:output_type -> bbq.v1.PublishResponse
-	9,  // 49: bbq.v1.QueueService.Subscribe:output_type -> bbq.v1.SubscribeResponse
-	14, // 50: bbq.v1.QueueService.Receive:output_type -> bbq.v1.ReceiveResponse
-	16, // 51: bbq.v1.QueueService.Ack:output_type -> bbq.v1.AckResponse
-	18, // 52: bbq.v1.QueueService.Nack:output_type -> bbq.v1.NackResponse
-	20, // 53: bbq.v1.QueueService.Extend:output_type -> bbq.v1.ExtendResponse
-	12, // 54: bbq.v1.QueueService.Heartbeat:output_type -> bbq.v1.HeartbeatResponse
-	22, // 55: bbq.v1.QueueService.Transact:output_type -> bbq.v1.TransactResponse
-	24, // 56: bbq.v1.QueueService.GetMessage:output_type -> bbq.v1.GetMessageResponse
-	26, // 57: bbq.v1.QueueService.CancelMessage:output_type -> bbq.v1.CancelMessageResponse
-	48, // [48:58] is the sub-list for method output_type
-	38, // [38:48] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	35, // 8: bbq.v1.SubscribeResponse.deliveries:type_name -> bbq.v1.Delivery
+	36, // 9: bbq.v1.SubscribeResponse.lost:type_name -> bbq.v1.ReceiptFailure
+	9,  // 10: bbq.v1.HeartbeatRequest.status:type_name -> bbq.v1.WorkerStatus
+	18, // 11: bbq.v1.HeartbeatRequest.nacks:type_name -> bbq.v1.NackRequest
+	12, // 12: bbq.v1.HeartbeatRequest.renewal:type_name -> bbq.v1.Renewal
+	29, // 13: bbq.v1.HeartbeatRequest.results:type_name -> bbq.v1.HeartbeatRequest.ResultsEntry
+	30, // 14: bbq.v1.HeartbeatRequest.progress:type_name -> bbq.v1.HeartbeatRequest.ProgressEntry
+	34, // 15: bbq.v1.Renewal.lease_duration:type_name -> google.protobuf.Duration
+	36, // 16: bbq.v1.HeartbeatResponse.failures:type_name -> bbq.v1.ReceiptFailure
+	34, // 17: bbq.v1.HeartbeatResponse.lease_duration:type_name -> google.protobuf.Duration
+	34, // 18: bbq.v1.HeartbeatResponse.renew_after:type_name -> google.protobuf.Duration
+	34, // 19: bbq.v1.ReceiveRequest.wait:type_name -> google.protobuf.Duration
+	34, // 20: bbq.v1.ReceiveRequest.lease_duration:type_name -> google.protobuf.Duration
+	35, // 21: bbq.v1.ReceiveResponse.deliveries:type_name -> bbq.v1.Delivery
+	31, // 22: bbq.v1.AckRequest.results:type_name -> bbq.v1.AckRequest.ResultsEntry
+	36, // 23: bbq.v1.AckResponse.failures:type_name -> bbq.v1.ReceiptFailure
+	34, // 24: bbq.v1.NackRequest.delay:type_name -> google.protobuf.Duration
+	1,  // 25: bbq.v1.NackRequest.action:type_name -> bbq.v1.NackAction
+	36, // 26: bbq.v1.NackResponse.failures:type_name -> bbq.v1.ReceiptFailure
+	34, // 27: bbq.v1.ExtendRequest.lease_duration:type_name -> google.protobuf.Duration
+	32, // 28: bbq.v1.ExtendRequest.progress:type_name -> bbq.v1.ExtendRequest.ProgressEntry
+	36, // 29: bbq.v1.ExtendResponse.failures:type_name -> bbq.v1.ReceiptFailure
+	16, // 30: bbq.v1.TransactRequest.acks:type_name -> bbq.v1.AckRequest
+	3,  // 31: bbq.v1.TransactRequest.publishes:type_name -> bbq.v1.PublishRequest
+	4,  // 32: bbq.v1.TransactResponse.publishes:type_name -> bbq.v1.PublishResponse
+	34, // 33: bbq.v1.GetMessageRequest.wait:type_name -> google.protobuf.Duration
+	37, // 34: bbq.v1.GetMessageResponse.status:type_name -> bbq.v1.MessageStatus
+	34, // 35: bbq.v1.GetMessageResponse.retry_after:type_name -> google.protobuf.Duration
+	33, // 36: bbq.v1.GetMessageResponse.message:type_name -> bbq.v1.Message
+	2,  // 37: bbq.v1.CancelMessageResponse.result:type_name -> bbq.v1.CancelResult
+	37, // 38: bbq.v1.CancelMessageResponse.status:type_name -> bbq.v1.MessageStatus
+	3,  // 39: bbq.v1.QueueService.Publish:input_type -> bbq.v1.PublishRequest
+	8,  // 40: bbq.v1.QueueService.Subscribe:input_type -> bbq.v1.SubscribeRequest
+	14, // 41: bbq.v1.QueueService.Receive:input_type -> bbq.v1.ReceiveRequest
+	16, // 42: bbq.v1.QueueService.Ack:input_type -> bbq.v1.AckRequest
+	18, // 43: bbq.v1.QueueService.Nack:input_type -> bbq.v1.NackRequest
+	20, // 44: bbq.v1.QueueService.Extend:input_type -> bbq.v1.ExtendRequest
+	11, // 45: bbq.v1.QueueService.Heartbeat:input_type -> bbq.v1.HeartbeatRequest
+	22, // 46: bbq.v1.QueueService.Transact:input_type -> bbq.v1.TransactRequest
+	24, // 47: bbq.v1.QueueService.GetMessage:input_type -> bbq.v1.GetMessageRequest
+	26, // 48: bbq.v1.QueueService.CancelMessage:input_type -> bbq.v1.CancelMessageRequest
+	4,  // 49: bbq.v1.QueueService.Publish:output_type -> bbq.v1.PublishResponse
+	10, // 50: bbq.v1.QueueService.Subscribe:output_type -> bbq.v1.SubscribeResponse
+	15, // 51: bbq.v1.QueueService.Receive:output_type -> bbq.v1.ReceiveResponse
+	17, // 52: bbq.v1.QueueService.Ack:output_type -> bbq.v1.AckResponse
+	19, // 53: bbq.v1.QueueService.Nack:output_type -> bbq.v1.NackResponse
+	21, // 54: bbq.v1.QueueService.Extend:output_type -> bbq.v1.ExtendResponse
+	13, // 55: bbq.v1.QueueService.Heartbeat:output_type -> bbq.v1.HeartbeatResponse
+	23, // 56: bbq.v1.QueueService.Transact:output_type -> bbq.v1.TransactResponse
+	25, // 57: bbq.v1.QueueService.GetMessage:output_type -> bbq.v1.GetMessageResponse
+	27, // 58: bbq.v1.QueueService.CancelMessage:output_type -> bbq.v1.CancelMessageResponse
+	49, // [49:59] is the sub-list for method output_type
+	39, // [39:49] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_queue_service_proto_init() }
@@ -2325,7 +2375,7 @@ func file_bbq_v1_queue_service_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_queue_service_proto_rawDesc), len(file_bbq_v1_queue_service_proto_rawDesc)),
-			NumEnums:      2,
+			NumEnums:      3,
 			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,

@@ -24,6 +24,7 @@ class MessageState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
 class BlockedReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     BLOCKED_REASON_UNSPECIFIED: _ClassVar[BlockedReason]
+    BLOCKED_REASON_NONE: _ClassVar[BlockedReason]
     BLOCKED_REASON_EMPTY: _ClassVar[BlockedReason]
     BLOCKED_REASON_GONE: _ClassVar[BlockedReason]
     BLOCKED_REASON_PAUSED: _ClassVar[BlockedReason]
@@ -33,7 +34,7 @@ class BlockedReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     BLOCKED_REASON_SCHEDULED: _ClassVar[BlockedReason]
     BLOCKED_REASON_RETRYING: _ClassVar[BlockedReason]
     BLOCKED_REASON_ORDER: _ClassVar[BlockedReason]
-    BLOCKED_REASON_DEAD: _ClassVar[BlockedReason]
+    BLOCKED_REASON_DEAD_LETTER_PENDING: _ClassVar[BlockedReason]
     BLOCKED_REASON_LIMIT: _ClassVar[BlockedReason]
     BLOCKED_REASON_RATE_LIMIT: _ClassVar[BlockedReason]
     BLOCKED_REASON_KEY_LIMIT: _ClassVar[BlockedReason]
@@ -79,6 +80,7 @@ MESSAGE_STATE_BLOCKED: MessageState
 MESSAGE_STATE_DEAD: MessageState
 MESSAGE_STATE_RETRYING: MessageState
 BLOCKED_REASON_UNSPECIFIED: BlockedReason
+BLOCKED_REASON_NONE: BlockedReason
 BLOCKED_REASON_EMPTY: BlockedReason
 BLOCKED_REASON_GONE: BlockedReason
 BLOCKED_REASON_PAUSED: BlockedReason
@@ -88,7 +90,7 @@ BLOCKED_REASON_LEASED: BlockedReason
 BLOCKED_REASON_SCHEDULED: BlockedReason
 BLOCKED_REASON_RETRYING: BlockedReason
 BLOCKED_REASON_ORDER: BlockedReason
-BLOCKED_REASON_DEAD: BlockedReason
+BLOCKED_REASON_DEAD_LETTER_PENDING: BlockedReason
 BLOCKED_REASON_LIMIT: BlockedReason
 BLOCKED_REASON_RATE_LIMIT: BlockedReason
 BLOCKED_REASON_KEY_LIMIT: BlockedReason
@@ -517,7 +519,7 @@ class FailedMessage(_message.Message):
     def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ..., dead: bool = ..., attempts: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., retry_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., body_prefix: _Optional[bytes] = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class ExplainDeliveryRequest(_message.Message):
-    __slots__ = ("queue", "sequence", "topic", "routing_key", "attributes")
+    __slots__ = ("queue", "topic", "sequence", "routing_key", "attributes")
     class AttributesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -526,16 +528,16 @@ class ExplainDeliveryRequest(_message.Message):
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     QUEUE_FIELD_NUMBER: _ClassVar[int]
-    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     ROUTING_KEY_FIELD_NUMBER: _ClassVar[int]
     ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
     queue: str
-    sequence: int
     topic: str
+    sequence: int
     routing_key: str
     attributes: _containers.ScalarMap[str, str]
-    def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ..., topic: _Optional[str] = ..., routing_key: _Optional[str] = ..., attributes: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., topic: _Optional[str] = ..., sequence: _Optional[int] = ..., routing_key: _Optional[str] = ..., attributes: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ExplainDeliveryResponse(_message.Message):
     __slots__ = ("blocked_reason", "explanation", "advice")
@@ -604,20 +606,22 @@ class RedriveMessagesRequest(_message.Message):
     def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ..., target_queue: _Optional[str] = ..., max_messages: _Optional[int] = ...) -> None: ...
 
 class RedriveMessagesResponse(_message.Message):
-    __slots__ = ("moved", "next_page_token", "missing", "skipped", "promoted", "queue")
+    __slots__ = ("moved", "next_page_token", "missing", "skipped", "promoted", "queue", "advice")
     MOVED_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
     PROMOTED_FIELD_NUMBER: _ClassVar[int]
     QUEUE_FIELD_NUMBER: _ClassVar[int]
+    ADVICE_FIELD_NUMBER: _ClassVar[int]
     moved: int
     next_page_token: str
     missing: _containers.RepeatedScalarFieldContainer[int]
     skipped: _containers.RepeatedCompositeFieldContainer[SkippedMessages]
     promoted: int
     queue: str
-    def __init__(self, moved: _Optional[int] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ..., skipped: _Optional[_Iterable[_Union[SkippedMessages, _Mapping]]] = ..., promoted: _Optional[int] = ..., queue: _Optional[str] = ...) -> None: ...
+    advice: str
+    def __init__(self, moved: _Optional[int] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ..., skipped: _Optional[_Iterable[_Union[SkippedMessages, _Mapping]]] = ..., promoted: _Optional[int] = ..., queue: _Optional[str] = ..., advice: _Optional[str] = ...) -> None: ...
 
 class SkippedMessages(_message.Message):
     __slots__ = ("reason", "count")
@@ -863,18 +867,18 @@ class GetStatsHistoryResponse(_message.Message):
     def __init__(self, intervals: _Optional[_Iterable[_Union[StatsInterval, _Mapping]]] = ..., interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., incomplete: bool = ...) -> None: ...
 
 class StatsInterval(_message.Message):
-    __slots__ = ("start", "published", "acked", "failed", "depth")
-    START_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("started_at", "published", "acked", "failed", "depth")
+    STARTED_AT_FIELD_NUMBER: _ClassVar[int]
     PUBLISHED_FIELD_NUMBER: _ClassVar[int]
     ACKED_FIELD_NUMBER: _ClassVar[int]
     FAILED_FIELD_NUMBER: _ClassVar[int]
     DEPTH_FIELD_NUMBER: _ClassVar[int]
-    start: _timestamp_pb2.Timestamp
+    started_at: _timestamp_pb2.Timestamp
     published: int
     acked: int
     failed: int
     depth: int
-    def __init__(self, start: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., published: _Optional[int] = ..., acked: _Optional[int] = ..., failed: _Optional[int] = ..., depth: _Optional[int] = ...) -> None: ...
+    def __init__(self, started_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., published: _Optional[int] = ..., acked: _Optional[int] = ..., failed: _Optional[int] = ..., depth: _Optional[int] = ...) -> None: ...
 
 class WatchStatsRequest(_message.Message):
     __slots__ = ("queue", "interval", "prefix")
@@ -887,14 +891,14 @@ class WatchStatsRequest(_message.Message):
     def __init__(self, queue: _Optional[str] = ..., interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., prefix: _Optional[str] = ...) -> None: ...
 
 class WatchStatsResponse(_message.Message):
-    __slots__ = ("at", "queues", "truncated")
-    AT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("sampled_at", "queues", "truncated")
+    SAMPLED_AT_FIELD_NUMBER: _ClassVar[int]
     QUEUES_FIELD_NUMBER: _ClassVar[int]
     TRUNCATED_FIELD_NUMBER: _ClassVar[int]
-    at: _timestamp_pb2.Timestamp
+    sampled_at: _timestamp_pb2.Timestamp
     queues: _containers.RepeatedCompositeFieldContainer[QueueReport]
     truncated: bool
-    def __init__(self, at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueReport, _Mapping]]] = ..., truncated: bool = ...) -> None: ...
+    def __init__(self, sampled_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueReport, _Mapping]]] = ..., truncated: bool = ...) -> None: ...
 
 class QueueReport(_message.Message):
     __slots__ = ("queue", "stats", "published_per_second", "delivered_per_second", "acked_per_second", "redelivered_per_second")

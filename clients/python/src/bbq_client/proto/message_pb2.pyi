@@ -28,6 +28,14 @@ class JobState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     JOB_STATE_DROPPED: _ClassVar[JobState]
     JOB_STATE_REPLACED: _ClassVar[JobState]
 
+class DropReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    DROP_REASON_UNSPECIFIED: _ClassVar[DropReason]
+    DROP_REASON_PURGED: _ClassVar[DropReason]
+    DROP_REASON_DELETED: _ClassVar[DropReason]
+    DROP_REASON_MOVED: _ClassVar[DropReason]
+    DROP_REASON_OVERFLOW: _ClassVar[DropReason]
+
 class ReceiptFailureReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     RECEIPT_FAILURE_REASON_UNSPECIFIED: _ClassVar[ReceiptFailureReason]
@@ -51,6 +59,11 @@ JOB_STATE_CANCELLED: JobState
 JOB_STATE_EXPIRED: JobState
 JOB_STATE_DROPPED: JobState
 JOB_STATE_REPLACED: JobState
+DROP_REASON_UNSPECIFIED: DropReason
+DROP_REASON_PURGED: DropReason
+DROP_REASON_DELETED: DropReason
+DROP_REASON_MOVED: DropReason
+DROP_REASON_OVERFLOW: DropReason
 RECEIPT_FAILURE_REASON_UNSPECIFIED: ReceiptFailureReason
 RECEIPT_FAILURE_REASON_SUPERSEDED: ReceiptFailureReason
 RECEIPT_FAILURE_REASON_EXPIRED: ReceiptFailureReason
@@ -125,10 +138,10 @@ class MessageStatus(_message.Message):
     result: bytes
     result_dropped: bool
     cancel_requested: bool
-    drop_reason: str
+    drop_reason: DropReason
     version: int
     kind: str
-    def __init__(self, id: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., sequence: _Optional[int] = ..., published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., ready_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., started_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., finished_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., attempts: _Optional[int] = ..., last_error: _Optional[str] = ..., progress: _Optional[bytes] = ..., result: _Optional[bytes] = ..., result_dropped: bool = ..., cancel_requested: bool = ..., drop_reason: _Optional[str] = ..., version: _Optional[int] = ..., kind: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., sequence: _Optional[int] = ..., published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., ready_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., started_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., finished_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., attempts: _Optional[int] = ..., last_error: _Optional[str] = ..., progress: _Optional[bytes] = ..., result: _Optional[bytes] = ..., result_dropped: bool = ..., cancel_requested: bool = ..., drop_reason: _Optional[_Union[DropReason, str]] = ..., version: _Optional[int] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class Delivery(_message.Message):
     __slots__ = ("receipt", "sequence", "attempt", "published_at", "lease_expires_at", "message", "lease_remaining", "last_attempt", "lease_duration", "ack_first")

@@ -140,7 +140,7 @@ class QueueSettings(_message.Message):
     def __init__(self, ordering: _Optional[_Union[Ordering, str]] = ..., delivery: _Optional[_Union[DeliveryMode, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., retry_backoff: _Optional[_Union[RetryBackoff, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_messages: _Optional[int] = ..., max_bytes: _Optional[int] = ..., overflow: _Optional[_Union[Overflow, str]] = ..., deduplication_window: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., single_active_consumer: bool = ..., paused: bool = ..., description: _Optional[str] = ..., processing_timeout: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., discard_dead_letters: bool = ..., dead_letter_expired: bool = ..., rate_limit: _Optional[_Union[RateLimit, _Mapping]] = ..., max_in_flight_per_key: _Optional[int] = ..., circuit_breaker: _Optional[_Union[CircuitBreaker, _Mapping]] = ..., outcome_retention: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class Queue(_message.Message):
-    __slots__ = ("name", "settings", "created_at", "stats", "labels")
+    __slots__ = ("name", "settings", "created_at", "stats", "labels", "is_dead_letter_queue")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -153,15 +153,17 @@ class Queue(_message.Message):
     CREATED_AT_FIELD_NUMBER: _ClassVar[int]
     STATS_FIELD_NUMBER: _ClassVar[int]
     LABELS_FIELD_NUMBER: _ClassVar[int]
+    IS_DEAD_LETTER_QUEUE_FIELD_NUMBER: _ClassVar[int]
     name: str
     settings: QueueSettings
     created_at: _timestamp_pb2.Timestamp
     stats: QueueStats
     labels: _containers.ScalarMap[str, str]
-    def __init__(self, name: _Optional[str] = ..., settings: _Optional[_Union[QueueSettings, _Mapping]] = ..., created_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., stats: _Optional[_Union[QueueStats, _Mapping]] = ..., labels: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    is_dead_letter_queue: bool
+    def __init__(self, name: _Optional[str] = ..., settings: _Optional[_Union[QueueSettings, _Mapping]] = ..., created_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., stats: _Optional[_Union[QueueStats, _Mapping]] = ..., labels: _Optional[_Mapping[str, str]] = ..., is_dead_letter_queue: bool = ...) -> None: ...
 
 class QueueStats(_message.Message):
-    __slots__ = ("ready", "scheduled", "retrying", "leased", "bytes", "consumers", "oldest_published_at", "dead", "blocked", "circuit_state", "circuit_opened_at", "waiting_keys")
+    __slots__ = ("ready", "scheduled", "retrying", "leased", "bytes", "consumers", "oldest_published_at", "dead_letter_pending", "blocked", "circuit_state", "circuit_opened_at", "waiting_keys")
     READY_FIELD_NUMBER: _ClassVar[int]
     SCHEDULED_FIELD_NUMBER: _ClassVar[int]
     RETRYING_FIELD_NUMBER: _ClassVar[int]
@@ -169,7 +171,7 @@ class QueueStats(_message.Message):
     BYTES_FIELD_NUMBER: _ClassVar[int]
     CONSUMERS_FIELD_NUMBER: _ClassVar[int]
     OLDEST_PUBLISHED_AT_FIELD_NUMBER: _ClassVar[int]
-    DEAD_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTER_PENDING_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
     CIRCUIT_STATE_FIELD_NUMBER: _ClassVar[int]
     CIRCUIT_OPENED_AT_FIELD_NUMBER: _ClassVar[int]
@@ -181,9 +183,9 @@ class QueueStats(_message.Message):
     bytes: int
     consumers: int
     oldest_published_at: _timestamp_pb2.Timestamp
-    dead: int
+    dead_letter_pending: int
     blocked: int
     circuit_state: CircuitState
     circuit_opened_at: _timestamp_pb2.Timestamp
     waiting_keys: int
-    def __init__(self, ready: _Optional[int] = ..., scheduled: _Optional[int] = ..., retrying: _Optional[int] = ..., leased: _Optional[int] = ..., bytes: _Optional[int] = ..., consumers: _Optional[int] = ..., oldest_published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., dead: _Optional[int] = ..., blocked: _Optional[int] = ..., circuit_state: _Optional[_Union[CircuitState, str]] = ..., circuit_opened_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., waiting_keys: _Optional[int] = ...) -> None: ...
+    def __init__(self, ready: _Optional[int] = ..., scheduled: _Optional[int] = ..., retrying: _Optional[int] = ..., leased: _Optional[int] = ..., bytes: _Optional[int] = ..., consumers: _Optional[int] = ..., oldest_published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., dead_letter_pending: _Optional[int] = ..., blocked: _Optional[int] = ..., circuit_state: _Optional[_Union[CircuitState, str]] = ..., circuit_opened_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., waiting_keys: _Optional[int] = ...) -> None: ...

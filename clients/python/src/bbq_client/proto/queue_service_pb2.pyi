@@ -15,6 +15,14 @@ class WorkerState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     WORKER_STATE_DRAINING: _ClassVar[WorkerState]
     WORKER_STATE_LEAVING: _ClassVar[WorkerState]
 
+class NackAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    NACK_ACTION_UNSPECIFIED: _ClassVar[NackAction]
+    NACK_ACTION_RETRY: _ClassVar[NackAction]
+    NACK_ACTION_DEAD_LETTER: _ClassVar[NackAction]
+    NACK_ACTION_SNOOZE: _ClassVar[NackAction]
+    NACK_ACTION_UNSTARTED: _ClassVar[NackAction]
+
 class CancelResult(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     CANCEL_RESULT_UNSPECIFIED: _ClassVar[CancelResult]
@@ -25,6 +33,11 @@ WORKER_STATE_UNSPECIFIED: WorkerState
 WORKER_STATE_WORKING: WorkerState
 WORKER_STATE_DRAINING: WorkerState
 WORKER_STATE_LEAVING: WorkerState
+NACK_ACTION_UNSPECIFIED: NackAction
+NACK_ACTION_RETRY: NackAction
+NACK_ACTION_DEAD_LETTER: NackAction
+NACK_ACTION_SNOOZE: NackAction
+NACK_ACTION_UNSTARTED: NackAction
 CANCEL_RESULT_UNSPECIFIED: CancelResult
 CANCEL_RESULT_CANCELLED: CancelResult
 CANCEL_RESULT_REQUESTED: CancelResult
@@ -245,22 +258,18 @@ class AckResponse(_message.Message):
     def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ...) -> None: ...
 
 class NackRequest(_message.Message):
-    __slots__ = ("queue", "receipts", "delay", "dead_letter", "reason", "unstarted", "snooze")
+    __slots__ = ("queue", "receipts", "delay", "action", "reason")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     DELAY_FIELD_NUMBER: _ClassVar[int]
-    DEAD_LETTER_FIELD_NUMBER: _ClassVar[int]
+    ACTION_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    UNSTARTED_FIELD_NUMBER: _ClassVar[int]
-    SNOOZE_FIELD_NUMBER: _ClassVar[int]
     queue: str
     receipts: _containers.RepeatedScalarFieldContainer[str]
     delay: _duration_pb2.Duration
-    dead_letter: bool
+    action: NackAction
     reason: str
-    unstarted: bool
-    snooze: bool
-    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., dead_letter: bool = ..., reason: _Optional[str] = ..., unstarted: bool = ..., snooze: bool = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., action: _Optional[_Union[NackAction, str]] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class NackResponse(_message.Message):
     __slots__ = ("failures",)

@@ -16,7 +16,7 @@ from functools import cached_property
 from typing import Any, NamedTuple, TypedDict
 
 from .. import _json, _log, proto
-from .._failures import headline, nack_for, report
+from .._failures import headline, nack_for
 from .._handlers import check_handler, finish, may_hold_work
 from ..errors import FailedPrecondition
 from ..message import Nack, Seconds, seconds
@@ -61,11 +61,11 @@ class Failure(NamedTuple):
 
     @classmethod
     def of(cls, error: BaseException) -> Failure:
-        nack, kind = nack_for(error), type(error)
+        kind = type(error)
         # As in Python's tracebacks, so that a reader of the outcome can tell which class it was.
         is_qualified = kind.__module__ not in ("builtins", JobContext.__module__)
         prefix = f"{kind.__module__}.{kind.__qualname__}".removesuffix(kind.__name__) if is_qualified else ""
-        return cls(error, nack if nack.snooze else replace(nack, reason=report(error, prefix)))
+        return cls(error, nack_for(error, prefix))
 
 
 @dataclass

@@ -28,7 +28,7 @@ use crate::paging::{Among, Fetch, Fetched, Selection};
 use crate::reads::{Pending, QueueRead, ReadSlot, ReadStatus};
 use crate::removals::{RemovalReason, WarningLimiter};
 use crate::state::State;
-use crate::waits::{Job, Wake};
+use crate::waits::{Wake, Work};
 
 /// The maximum number of messages that are examined in one step of the event loop.
 const EXAMINED_MAX: usize = 4096;
@@ -68,7 +68,7 @@ impl QueueRead for Read {
 impl Expiry {
     /// Whether [`Self::run`] has work, and the memtable has room for the resulting writes.
     pub(crate) fn has_work(&self, state: &State) -> bool {
-        (self.read.has_work(state.waits(), Job::Expire) || state.waits().runnable_count(Job::Expire) > 0)
+        (self.read.has_work(state.waits(), Work::Expire) || state.waits().runnable_count(Work::Expire) > 0)
             && !matches!(state.store().pressure(), Pressure::Leases)
     }
 
@@ -82,13 +82,13 @@ impl Expiry {
         }
         self.continue_read(state, batch)?;
         if self.read.is_free() {
-            state.waits_mut().wake_one(Job::Expire, Wake::ReadSlot);
+            state.waits_mut().wake_one(Work::Expire, Wake::ReadSlot);
         }
         let mut examined = 0;
         while examined < EXAMINED_MAX
             && batch.has_budget()
             && batch.bytes() < state.settings().entry_bytes
-            && let Some(id) = state.waits_mut().next_runnable(Job::Expire)
+            && let Some(id) = state.waits_mut().next_runnable(Work::Expire)
         {
             examined += WINDOW_COST + self.sweep(state, batch, id);
         }
@@ -102,7 +102,7 @@ impl Expiry {
         }
         let Some(queue) = state.engine().queue(id).filter(|queue| queue.may_expire()) else {
             self.queues.remove(&id);
-            state.waits_mut().set_timer(Job::Expire, id, None);
+            state.waits_mut().set_timer(Work::Expire, id, None);
             return 0;
         };
         let new = || QueueExpiry { sweep: ExpirySweep::new(queue), overdue: BTreeSet::new() };
@@ -119,9 +119,9 @@ impl Expiry {
             Some(window) if !window.needs_read() => self.examine(state, batch, &window),
             None if entry.overdue.is_empty() => {
                 let next_round = entry.sweep.next_round(queue);
-                state.waits_mut().set_timer(Job::Expire, id, next_round);
+                state.waits_mut().set_timer(Work::Expire, id, next_round);
             }
-            _ if !self.read.is_free() => state.waits_mut().block(Job::Expire, id, Wake::ReadSlot),
+            _ if !self.read.is_free() => state.waits_mut().block(Work::Expire, id, Wake::ReadSlot),
             Some(window) => {
                 self.read.insert(id, Read::Window(batch.read(move |reader| window.read(reader))));
             }
@@ -173,7 +173,7 @@ impl Expiry {
                     }
                 },
             }
-            state.waits_mut().make_runnable(Job::Expire, id);
+            state.waits_mut().make_runnable(Work::Expire, id);
         }
         Ok(())
     }
@@ -209,7 +209,7 @@ impl Expiry {
             entry.sweep.record(queue, &summary, batch.now);
         }
         entry.overdue.extend(summary.overdue_paged);
-        state.waits_mut().make_runnable(Job::Expire, id);
+        state.waits_mut().make_runnable(Work::Expire, id);
     }
 }
 

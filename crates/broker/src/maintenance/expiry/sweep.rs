@@ -10,12 +10,12 @@
 use std::ops::Range;
 
 use bbq_engine::Queue;
-use bbq_types::{Duration, Sequence, Timestamp};
+use bbq_types::{Millis, Sequence, Timestamp};
 
 use super::window::{WindowSummary, should_pass_live_messages};
 
 /// The shortest pause between two rounds.
-const PAUSE_MIN: Duration = Duration(20);
+const PAUSE_MIN: Millis = Millis(20);
 /// Each millisecond of pause pays for this many messages that a round has read and left in the queue.
 const MESSAGES_PER_PAUSE_MS: u64 = 50;
 
@@ -23,7 +23,7 @@ const MESSAGES_PER_PAUSE_MS: u64 = 50;
 #[derive(Debug)]
 pub(super) struct ExpirySweep {
     /// The queue's TTL, from which the times were computed.
-    time_to_live: Duration,
+    time_to_live: Millis,
     /// The earliest expiry among the messages before the tail.
     earliest: Option<Timestamp>,
     /// Where the tail starts.
@@ -112,7 +112,7 @@ impl ExpirySweep {
         if let Some(start) = for_ttl.into_iter().chain(next_tombstones(queue, round.position)).min() {
             return Some(start..end);
         }
-        self.not_before = now.after(PAUSE_MIN).after(Duration(round.kept / MESSAGES_PER_PAUSE_MS));
+        self.not_before = now.after(PAUSE_MIN).after(Millis(round.kept / MESSAGES_PER_PAUSE_MS));
         self.round = None;
         None
     }

@@ -14,14 +14,14 @@ use std::ops::Range;
 use bbq_engine::Queue;
 use bbq_store::{Lookup, ReadError, Reader, Store};
 use bbq_types::{
-    Duration, MessageRef, MoveEntry, Priority, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId,
+    MessageRef, Millis, MoveEntry, Priority, QueueId, Sequence, StoredMessage, SubQueue, SubQueueId,
     Timestamp,
 };
 
 /// The maximum number of sequences in a window.
 const WINDOW_SEQUENCES: u64 = 512;
 /// Retry delay for expired messages that are leased, or that exceed the tombstone limit.
-pub(super) const RETRY_AFTER: Duration = Duration::seconds(1);
+pub(super) const RETRY_AFTER: Millis = Millis::seconds(1);
 /// The number of tombstones from which the cursor may pass live messages to reach them.
 const TOMBSTONES_MIN: u64 = 1024;
 /// How many tombstones take as much memory as one tracked message, roughly.

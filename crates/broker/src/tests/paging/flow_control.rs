@@ -44,7 +44,7 @@ impl Paging {
 #[tokio::test(start_paused = true)]
 async fn a_rate_limit_wakes_a_waiting_stream_and_survives_a_restart() {
     let mut test = Paging::new(THRESHOLD);
-    let rate_limit = Some(RateLimit { messages: 1, period: Duration::seconds(10), burst: 3 });
+    let rate_limit = Some(RateLimit { messages: 1, period: Millis::seconds(10), burst: 3 });
     let queue = test.rig.create(QueueSettings { rate_limit, ..QueueSettings::default() }).await;
     test.publish_keys(&queue, [0; 10]).await;
     let mut stream = test.rig.subscribe(&queue, 100).await;
@@ -85,7 +85,7 @@ async fn delayed_messages_take_turns_too() {
     for is_on_disk in [false, true] {
         let mut test = Paging::new(THRESHOLD);
         let queue =
-            test.rig.create(QueueSettings { delay: Duration::seconds(5), ..QueueSettings::default() }).await;
+            test.rig.create(QueueSettings { delay: Millis::seconds(5), ..QueueSettings::default() }).await;
         test.publish_keys(&queue, [1; 500].into_iter().chain([2])).await;
         if is_on_disk {
             // A clean stop takes a checkpoint.
@@ -101,7 +101,7 @@ async fn delayed_messages_take_turns_too() {
 async fn a_delayed_key_waits_for_earlier_messages_without_a_key_but_not_for_another_keys_backlog() {
     let test = Paging::new(THRESHOLD);
     let queue =
-        test.rig.create(QueueSettings { delay: Duration::seconds(5), ..QueueSettings::default() }).await;
+        test.rig.create(QueueSettings { delay: Millis::seconds(5), ..QueueSettings::default() }).await;
     test.publish_keys(&queue, [&[1; 250][..], &[0; 3], &[1; 250], &[2]].concat()).await;
     advance(6000).await;
     assert!(test.receive_keys(&queue, 10).await.contains(&2));
@@ -139,15 +139,15 @@ async fn random_work_under_flow_control_keeps_every_limit_and_loses_nothing() {
         });
         let settings = QueueSettings {
             max_attempts: 0,
-            lease_duration: Some(Duration::seconds(3600)),
+            lease_duration: Some(Millis::seconds(3600)),
             retry_backoff: random
                 .random_bool(0.5)
-                .then_some(RetryBackoff { max: Duration::seconds(2), ..RetryBackoff::DEFAULT }),
-            delay: Duration([0, 0, 700][random.random_range(0..3_usize)]),
+                .then_some(RetryBackoff { max: Millis::seconds(2), ..RetryBackoff::DEFAULT }),
+            delay: Millis([0, 0, 700][random.random_range(0..3_usize)]),
             max_in_flight_per_key: NonZeroU32::new(random.random_range(0..4_u32)),
             rate_limit: random.random_bool(0.5).then(|| RateLimit {
                 messages: 40,
-                period: Duration::seconds(1),
+                period: Millis::seconds(1),
                 burst: random.random_range(5..30_u32),
             }),
             circuit_breaker: random
@@ -163,7 +163,7 @@ async fn random_work_under_flow_control_keeps_every_limit_and_loses_nothing() {
             assert!(step < 3000, "seed {seed}: {} messages are stuck", unacked.len());
             if step < 60 && random.random_range(0..6_u8) == 0 {
                 let priority = Priority::new(random.random_range(0..2_u32)).unwrap();
-                let delay = Duration([0, 0, 900][random.random_range(0..3_usize)]);
+                let delay = Millis([0, 0, 900][random.random_range(0..3_usize)]);
                 let count = random.random_range(1..70_u64);
                 let keys = (0..count)
                     .map(|_| if random.random_bool(0.5) { 1 } else { random.random_range(0..6_u8) });
@@ -239,7 +239,7 @@ async fn an_outage_makes_no_dead_letters_and_one_ack_restores_full_speed() {
 #[tokio::test(start_paused = true)]
 async fn a_pause_does_not_use_up_the_time_that_a_circuit_stays_open() {
     let test = Paging::new(THRESHOLD);
-    let circuit_breaker = Some(CircuitBreaker { max_open: Duration::seconds(100), ..CircuitBreaker::new(1) });
+    let circuit_breaker = Some(CircuitBreaker { max_open: Millis::seconds(100), ..CircuitBreaker::new(1) });
     let queue = test.rig.create(QueueSettings { circuit_breaker, ..QueueSettings::default() }).await;
     test.publish_keys(&queue, [0; 3]).await;
     test.settle_all(&queue, &test.rig.receive(&queue, 1).await, nack(Retry::Backoff)).await;
@@ -256,7 +256,7 @@ async fn a_pause_does_not_use_up_the_time_that_a_circuit_stays_open() {
 /// A worker that polls is no consumer between its calls, and another one would not help.
 #[tokio::test(start_paused = true)]
 async fn explain_names_the_limit_that_holds_back_a_polled_queue() {
-    let limit = RateLimit { messages: 1, period: Duration::seconds(10), burst: 1 };
+    let limit = RateLimit { messages: 1, period: Millis::seconds(10), burst: 1 };
     let max_in_flight_per_key = NonZeroU32::new(1);
     for (settings, expected) in [
         (QueueSettings { rate_limit: Some(limit), ..QueueSettings::default() }, BlockedReason::RateLimit),

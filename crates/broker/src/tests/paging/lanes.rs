@@ -15,7 +15,7 @@ fn small_server() -> Paging {
 
 impl Paging {
     /// Publishes one message for each of `keys`.
-    async fn publish_with_keys(&self, queue: &QueueName, keys: impl Iterator<Item = u128>, delay: Duration) {
+    async fn publish_with_keys(&self, queue: &QueueName, keys: impl Iterator<Item = u128>, delay: Millis) {
         let message = |key: u128| {
             let envelope = Envelope { fairness_key: Some((1000 + key).into()), delay, ..Envelope::default() };
             Content::new(&envelope, b"m")
@@ -40,7 +40,7 @@ async fn many_light_keys_fill_every_slot_also_after_a_restart_and_under_a_limit_
     const SLOTS: usize = 200;
     let mut test = small_server();
     let queue = test.rig.create(QueueSettings::default()).await;
-    test.publish_with_keys(&queue, (0..100_000).map(|number| number / 4), Duration(0)).await;
+    test.publish_with_keys(&queue, (0..100_000).map(|number| number / 4), Millis(0)).await;
     for max_in_flight_per_key in [None, NonZeroU32::new(1)] {
         let settings = QueueSettings { max_in_flight_per_key, ..QueueSettings::default() };
         let patch = Patch::new(vec![SettingsField::MaxInFlightPerKey], settings);
@@ -80,7 +80,7 @@ async fn keys_at_their_limit_in_every_priority_take_few_lanes_and_hold_up_no_new
         }
         let lanes = test.wait_until(&queue, |_| true).await.waiting_keys;
         assert!(lanes < 5 * KEYS as u64, "{lanes} lanes");
-        test.publish_with_keys(&queue, std::iter::once(KEYS as u128), Duration(0)).await;
+        test.publish_with_keys(&queue, std::iter::once(KEYS as u128), Millis(0)).await;
         test.rig.publish(&queue, &["no key"]).await;
         test.settle_all(&queue, &test.fill_slots(&queue, 2).await, Settlement::Ack).await;
         test.settle_all(&queue, &held, Settlement::Ack).await;
@@ -108,8 +108,8 @@ async fn heavy_keys_that_share_lanes_in_many_priorities_all_reach_their_limit() 
 async fn lanes_that_only_hold_scheduled_messages_do_not_shrink_the_batches_of_a_backlog() {
     let test = small_server();
     let queue = test.rig.create(QueueSettings::default()).await;
-    test.publish_with_keys(&queue, 1..200, Duration::seconds(3600)).await;
-    test.publish_with_keys(&queue, std::iter::repeat_n(0, 30_000), Duration(0)).await;
+    test.publish_with_keys(&queue, 1..200, Millis::seconds(3600)).await;
+    test.publish_with_keys(&queue, std::iter::repeat_n(0, 30_000), Millis(0)).await;
     test.check_bounds(&queue).await;
     // The first few are in the common lane, and the others come from pages.
     let mut batches = 0;
@@ -127,7 +127,7 @@ async fn lanes_that_only_hold_scheduled_messages_do_not_shrink_the_batches_of_a_
 async fn a_key_on_disk_gets_its_turn_at_a_single_slot_beside_a_key_in_memory() {
     let mut test = small_server();
     let queue = test.rig.create(QueueSettings::default()).await;
-    test.publish_with_keys(&queue, std::iter::repeat_n(0, 30_000), Duration(0)).await;
+    test.publish_with_keys(&queue, std::iter::repeat_n(0, 30_000), Millis(0)).await;
     test.check_bounds(&queue).await;
     test.restart(0).await;
     let mut from_disk = 0;
@@ -135,7 +135,7 @@ async fn a_key_on_disk_gets_its_turn_at_a_single_slot_beside_a_key_in_memory() {
     // The paused clock must advance by less than ten minutes, or one slow checkpoint would pass for a hung disk.
     for _ in 0..22 {
         if !was_from_disk {
-            test.publish_with_keys(&queue, std::iter::once(1), Duration(0)).await;
+            test.publish_with_keys(&queue, std::iter::once(1), Millis(0)).await;
         }
         let held = test.fill_slots(&queue, 1).await;
         was_from_disk = held[0].receipt.sequence.0 <= 30_000;
@@ -172,7 +172,7 @@ async fn a_slow_poller_gets_a_full_batch_although_only_its_first_message_is_in_m
 async fn a_light_key_does_not_wait_for_the_bursts_of_a_thousand_heavy_ones() {
     let test = small_server();
     let queue = test.rig.create(QueueSettings::default()).await;
-    test.publish_with_keys(&queue, (0..=100_000).map(|number| number / 100), Duration(0)).await;
+    test.publish_with_keys(&queue, (0..=100_000).map(|number| number / 100), Millis(0)).await;
     let mut delivered = 0;
     loop {
         let held = test.fill_slots(&queue, 1000).await;
@@ -189,7 +189,7 @@ async fn a_light_key_does_not_wait_for_the_bursts_of_a_thousand_heavy_ones() {
 async fn keys_whose_messages_are_all_delayed_take_bounded_memory() {
     let test = small_server();
     let queue = test.rig.create(QueueSettings::default()).await;
-    test.publish_with_keys(&queue, 0..50_000, Duration::seconds(60)).await;
+    test.publish_with_keys(&queue, 0..50_000, Millis::seconds(60)).await;
     assert_eq!(test.check_bounds(&queue).await.scheduled, 50_000);
     advance(60_000).await;
     test.wait_until(&queue, |view| view.depth.ready == 50_000).await;
@@ -201,10 +201,10 @@ async fn keys_whose_messages_are_all_delayed_take_bounded_memory() {
 async fn keys_whose_messages_all_fail_take_bounded_memory() {
     let test = small_server();
     let queue = test.rig.create(QueueSettings::default()).await;
-    test.publish_with_keys(&queue, 0..50_000, Duration(0)).await;
+    test.publish_with_keys(&queue, 0..50_000, Millis(0)).await;
     for _ in 0..50 {
         let held = test.fill_slots(&queue, 1000).await;
-        test.settle_all(&queue, &held, nack(Retry::After(Duration::seconds(60)))).await;
+        test.settle_all(&queue, &held, nack(Retry::After(Millis::seconds(60)))).await;
     }
     assert_eq!(test.check_bounds(&queue).await.retrying, 50_000);
     advance(60_000).await;

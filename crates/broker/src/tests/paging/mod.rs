@@ -35,8 +35,7 @@ impl Paging {
 
     fn with(settings: BrokerSettings) -> Self {
         let (sender, receiver) = mpsc::channel();
-        let holder =
-            tokio::task::spawn_blocking(move || _ = receiver.recv_timeout(StdDuration::from_secs(300)));
+        let holder = tokio::task::spawn_blocking(move || _ = receiver.recv_timeout(Duration::from_secs(300)));
         let directory = DataDirectory::new();
         let started = Instant::now();
         let disk = FaultyDisk::default();
@@ -56,7 +55,7 @@ impl Paging {
     async fn publish(&self, queue: &QueueName, messages: impl IntoIterator<Item = (u32, u64)>) {
         let content = |(priority, delay)| {
             let priority = Priority::new(priority).unwrap();
-            let delay = Duration(delay);
+            let delay = Millis(delay);
             Content::new(&Envelope { priority, delay, ..Envelope::default() }, b"m")
         };
         self.rig.handle.publish(queue.clone(), messages.into_iter().map(content).collect()).await.unwrap();
@@ -70,7 +69,7 @@ impl Paging {
             }
             assert!(!self.clock_holder.1.is_finished(), "gave up at {:?} {:?}", view.depth, view.footprint);
             // Leave the CPU to the store's threads. Tokio's `sleep` would never end on this clock.
-            std::thread::sleep(StdDuration::from_millis(1));
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
 
@@ -87,7 +86,7 @@ impl Paging {
     ) -> Vec<u64> {
         let mut sequences = Vec::new();
         while sequences.len() < count {
-            let batch = tokio::time::timeout(StdDuration::from_secs(20), stream.next());
+            let batch = tokio::time::timeout(Duration::from_secs(20), stream.next());
             let batch = batch.await.expect("a delivery").unwrap().unwrap();
             sequences.extend(batch.iter().map(|delivery| delivery.receipt.sequence.0));
             let receipts = batch.iter().map(|delivery| Ok(delivery.receipt)).collect();
@@ -125,7 +124,7 @@ impl Paging {
 }
 
 async fn advance(ms: u64) {
-    tokio::time::advance(StdDuration::from_millis(ms)).await;
+    tokio::time::advance(Duration::from_millis(ms)).await;
 }
 
 const THRESHOLD: u64 = 1 << 20;
@@ -157,7 +156,7 @@ async fn a_delivery_with_a_scattered_delay_does_not_read_a_chunk_for_itself() {
     let mut paging = Paging::new(THRESHOLD);
     let queue = paging.rig.create(QueueSettings::default()).await;
     let content = |sequence| {
-        let envelope = Envelope { delay: Duration(scattered_delay(sequence)), ..Envelope::default() };
+        let envelope = Envelope { delay: Millis(scattered_delay(sequence)), ..Envelope::default() };
         Content::new(&envelope, &[(); 200].map(|()| rand::random::<u8>()))
     };
     paging.rig.handle.publish(queue.clone(), (1..=MESSAGES).map(content).collect()).await.unwrap();
@@ -187,7 +186,7 @@ async fn error_texts_are_cut_before_their_pages_fill_the_disk() {
     let queue = paging.rig.create(QueueSettings::default()).await;
     paging.publish(&queue, [(0, 0); 1000]).await;
     let nack =
-        Settlement::Nack { retry: Retry::After(Duration::seconds(3600)), reason: "e".repeat(1000).into() };
+        Settlement::Nack { retry: Retry::After(Millis::seconds(3600)), reason: "e".repeat(1000).into() };
     for _ in 0..10 {
         let receipts = paging.rig.receive(&queue, 100).await.iter().map(|it| Ok(it.receipt)).collect();
         assert_eq!(paging.rig.handle.settle(queue.clone(), receipts, nack.clone()).await, Ok(vec![]));
@@ -276,11 +275,7 @@ async fn a_receive_that_does_not_wait_gets_paged_messages_by_priority_and_age() 
     let view = paging.wait_until(&queue, |view| view.depth.ready == 7).await;
     assert_eq!(view.footprint.pageable, 0, "pages that are due entirely are not read");
     let oldest = paging.rig.handle.oldest(queue.clone(), Waiting::All).await.unwrap().unwrap();
-    assert_eq!(
-        paging.rig.handle.clock().since(oldest),
-        Duration(5000),
-        "the first to fall due has waited 5 s"
-    );
+    assert_eq!(paging.rig.handle.clock().since(oldest), Millis(5000), "the first to fall due has waited 5 s");
     assert_eq!(paging.receive_each(&queue, 7).await, [4, 7, 5, 2, 3, 1, 6]);
 }
 
@@ -312,7 +307,7 @@ async fn retries_that_back_off_do_not_stall_their_queue() {
     let paging = Paging::with(settings);
     let queue = paging.rig.create(QueueSettings::default()).await;
     paging.publish(&queue, [(0, 0); 6000]).await;
-    let fail = Settlement::Nack { retry: Retry::After(Duration(60_000)), reason: "e".repeat(1000).into() };
+    let fail = Settlement::Nack { retry: Retry::After(Millis(60_000)), reason: "e".repeat(1000).into() };
     let mut stream = paging.rig.subscribe(&queue, 200).await;
     paging.consume((&queue, &mut stream), 6000, &fail).await;
     let view = paging.wait_until(&queue, |view| view.footprint.pageable <= 300 << 10).await;
@@ -331,7 +326,7 @@ async fn paged_retries_go_before_the_messages_that_were_published_after_they_fel
     paging.publish(&queue, [(0, 0); 3]).await;
     for (delivery, delay) in paging.rig.receive(&queue, 3).await.iter().zip([30_000, 10_000, 20_000]) {
         assert_eq!(
-            paging.rig.settle(&queue, delivery.receipt, nack(Retry::After(Duration(delay)))).await,
+            paging.rig.settle(&queue, delivery.receipt, nack(Retry::After(Millis(delay)))).await,
             None
         );
     }
@@ -418,14 +413,14 @@ async fn a_snoozed_message_has_no_age_until_it_is_due_and_then_starts_at_zero() 
         };
         paging.publish(&queue, [(0, 0)]).await;
         advance(100_000).await;
-        assert_eq!(age().await, Some(Duration(100_000)));
+        assert_eq!(age().await, Some(Millis(100_000)));
         let held = paging.fill_slots(&queue, 1).await;
-        paging.settle_all(&queue, &held, nack(Retry::Snooze(Duration(60_000)))).await;
+        paging.settle_all(&queue, &held, nack(Retry::Snooze(Millis(60_000)))).await;
         let view = paging.wait_until(&queue, |view| view.footprint.pageable <= threshold).await;
         assert_eq!((view.depth.scheduled, view.depth.retrying, age().await), (1, 0, None));
         advance(60_000).await;
         paging.wait_until(&queue, |view| view.depth.ready == 1).await;
         advance(1000).await;
-        assert_eq!(age().await, Some(Duration(1000)), "threshold {threshold}");
+        assert_eq!(age().await, Some(Millis(1000)), "threshold {threshold}");
     }
 }

@@ -149,9 +149,9 @@ async fn late_calls_with_receipts_get_the_same_answers() {
     for place in PLACES {
         let mut paging = Paging::for_place(place);
         let retry_backoff = Some(bbq_types::RetryBackoff {
-            initial: Duration(DAY_MS / 24),
+            initial: Millis(DAY_MS / 24),
             multiplier_thousandths: 1000,
-            max: Duration(DAY_MS / 24),
+            max: Millis(DAY_MS / 24),
         });
         let queue = paging.rig.create(QueueSettings { retry_backoff, ..QueueSettings::default() }).await;
         paging.rig.publish(&queue, &["ack", "extend", "transact", "forge", "wait"]).await;
@@ -203,8 +203,8 @@ async fn messages_expire_by_their_own_time_to_live() {
         let mut paging = Paging::for_place(place);
         let queue = paging.rig.create(QueueSettings::default()).await;
         let content = |sequence| {
-            let time_to_live = (sequence % 3 == 0).then(|| Duration(scattered_delay(sequence)));
-            let delay = Duration(20 * DAY_MS + scattered_delay(sequence));
+            let time_to_live = (sequence % 3 == 0).then(|| Millis(scattered_delay(sequence)));
+            let delay = Millis(20 * DAY_MS + scattered_delay(sequence));
             Content::new(&Envelope { delay, time_to_live, ..Envelope::default() }, b"m")
         };
         paging.rig.handle.publish(queue.clone(), (1..=COUNT).map(content).collect()).await.unwrap();
@@ -220,7 +220,7 @@ async fn a_time_to_live_that_is_set_later_turns_all_messages_into_dead_letters()
     for place in PLACES {
         let settings = QueueSettings { dead_letter_expired: true, ..QueueSettings::default() };
         let (paging, queue) = Paging::filled(place, settings.clone()).await;
-        let settings = QueueSettings { time_to_live: Duration(5000), ..settings };
+        let settings = QueueSettings { time_to_live: Millis(5000), ..settings };
         let patch = Patch::new(vec![SettingsField::TimeToLive], settings);
         paging.rig.handle.update(queue.clone(), patch).await.unwrap();
         paging.advance_until(&queue, 0).await;

@@ -3,11 +3,11 @@ use std::sync::Arc;
 
 use bbq_types::{
     AckResult, Attempt, Binding, CircuitBreaker, ClockOffset, Consumer, DeliveryMode, DeliveryState,
-    DeliveryStatus, Durability, Duration, Epoch, FairnessKey, Fanout, IdHash, IdHolder, IdKey, IdKind,
-    LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, MessageRef, MoveEntry, MoveKind,
-    MoveTarget, Ordering, OrderingKey, Overflow, PageEntry, PageId, PageIn, PageSummary, Priority,
-    ProducerId, ProducerName, ProducerRequest, Publication, QueueId, QueueSettings, RateLimit, Refusals,
-    Retry, RetryBackoff, RowKey, Sequence, SessionId, StreamEnd, SubQueue, TopicCommand,
+    DeliveryStatus, Durability, Epoch, FairnessKey, Fanout, IdHash, IdHolder, IdKey, IdKind, LeaseCandidate,
+    LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, MessageRef, Millis, MoveEntry, MoveKind, MoveTarget,
+    Ordering, OrderingKey, Overflow, PageEntry, PageId, PageIn, PageSummary, Priority, ProducerId,
+    ProducerName, ProducerRequest, Publication, QueueId, QueueSettings, RateLimit, Refusals, Retry,
+    RetryBackoff, RowKey, Sequence, SessionId, StreamEnd, SubQueue, TopicCommand,
 };
 
 use super::*;
@@ -42,34 +42,34 @@ fn queue_commands() -> Vec<Golden> {
         ordering: Ordering::ByKey,
         delivery: DeliveryMode::AtMostOnce,
         durability: Durability::Buffered,
-        lease_duration: Some(Duration(4)),
+        lease_duration: Some(Millis(4)),
         max_attempts: 5,
         retry_backoff: Some(RetryBackoff {
-            initial: Duration(60),
+            initial: Millis(60),
             multiplier_thousandths: 61,
-            max: Duration(62),
+            max: Millis(62),
         }),
         dead_letter_queue: Some("d".parse().unwrap()),
-        time_to_live: Duration(8),
+        time_to_live: Millis(8),
         max_messages: 9,
         max_bytes: 10,
         overflow: Overflow::DropOldest,
-        deduplication_window: Duration(12),
+        deduplication_window: Millis(12),
         single_active_consumer: true,
         paused: false,
         description: "hi".into(),
-        processing_timeout: Duration(16),
-        delay: Duration(17),
+        processing_timeout: Millis(16),
+        delay: Millis(17),
         discard_dead_letters: false,
         dead_letter_expired: true,
-        rate_limit: Some(RateLimit { messages: 20, period: Duration(21), burst: 22 }),
+        rate_limit: Some(RateLimit { messages: 20, period: Millis(21), burst: 22 }),
         max_in_flight_per_key: 23.try_into().ok(),
         circuit_breaker: Some(CircuitBreaker {
             failures: 24,
-            max_probe_interval: Duration(25),
-            max_open: Duration(26),
+            max_probe_interval: Millis(25),
+            max_open: Millis(26),
         }),
-        outcome_retention: Duration(27),
+        outcome_retention: Millis(27),
     };
     let encoded_settings: &[u8] = &[
         2, 1, 1, 1, 4, 5, 1, 60, 61, 62, 1, 1, b'd', 8, 9, 10, 1, 12, 1, 0, 2, b'h', b'i', 16, 17, 0, 1, 1,
@@ -147,13 +147,13 @@ fn lease_commands() -> Vec<Golden> {
     let consumer = Arc::new(Consumer { name: "n".into(), peer: "p".into(), transport: "t".into(), session });
     let stream = LeaseTerms {
         lease_owner: LeaseOwner::Stream(lease_owner),
-        duration: Duration(3),
+        duration: Millis(3),
         consumer,
         is_final: false,
     };
     let receive = LeaseTerms {
         lease_owner: LeaseOwner::Receive(lease_owner),
-        duration: Duration(3),
+        duration: Millis(3),
         consumer: Arc::default(),
         is_final: true,
     };
@@ -191,18 +191,18 @@ fn lease_commands() -> Vec<Golden> {
         ),
         (Command::Ack { queue, lease_refs: lease_refs() }, vec![17, 7, 1, 8, 2, 3]),
         nack(Retry::Backoff, &[0]),
-        nack(Retry::After(Duration(9)), &[1, 9]),
+        nack(Retry::After(Millis(9)), &[1, 9]),
         nack(Retry::Never, &[2]),
         nack(Retry::Unstarted, &[3]),
-        nack(Retry::Snooze(Duration(9)), &[4, 9]),
+        nack(Retry::Snooze(Millis(9)), &[4, 9]),
         (
-            Command::Extend { queue, lease_refs: lease_refs(), duration: Some(Duration(5)) },
+            Command::Extend { queue, lease_refs: lease_refs(), duration: Some(Millis(5)) },
             vec![19, 7, 1, 8, 2, 3, 1, 5],
         ),
         (Command::Release { queue, lease_owner, end: StreamEnd::Server, limit: 4 }, vec![20, 7, 6, 1, 4]),
         (Command::Release { queue, lease_owner, end: StreamEnd::CrashAlone, limit: 4 }, vec![20, 7, 6, 2, 4]),
         (
-            Command::Detach { queue, lease_owner, end: StreamEnd::Crash, wait: Duration(3), limit: 4 },
+            Command::Detach { queue, lease_owner, end: StreamEnd::Crash, wait: Millis(3), limit: 4 },
             vec![21, 7, 6, 0, 3, 4],
         ),
     ]
@@ -232,7 +232,7 @@ fn message_commands() -> Vec<Golden> {
         (Command::DeadLetterLost { queue, candidates: candidates() }, vec![32, 7, 1, 0xac, 2, 2, 9]),
         (Command::DeleteExpired { queue, candidates: candidates() }, vec![33, 7, 1, 0xac, 2, 2, 9]),
         (
-            Command::Cancel { queue, id: IdHash([9; 16]), holder: Some(holder()), grace: Duration(6) },
+            Command::Cancel { queue, id: IdHash([9; 16]), holder: Some(holder()), grace: Millis(6) },
             [&[34, 7][..], &[9; 16], &[1, 3, 2, 0, 8, 0, 6]].concat(),
         ),
         (
@@ -268,7 +268,7 @@ fn other_commands() -> Vec<Golden> {
         RowChange { key: RowKey::labels(QUEUE), value: None },
     ];
     vec![
-        (Command::StartEpoch { limit: 9, grace: Duration(5) }, vec![0, 9, 5]),
+        (Command::StartEpoch { limit: 9, grace: Millis(5) }, vec![0, 9, 5]),
         (Command::SkipEpochs(300), vec![31, 0xac, 2]),
         (Command::ReleaseOldStreams { limit: 3, sessions: true }, vec![1, 3, 1]),
         (Command::Prune { limit: 101 }, vec![15, 101]),
@@ -345,7 +345,7 @@ fn an_index_beyond_a_page_and_an_invalid_row_are_rejected() {
 fn builder_reports_its_length_and_emptiness() {
     let mut entry = EntryBuilder::new(Timestamp(1));
     assert!(entry.is_empty());
-    entry.push(&Command::StartEpoch { limit: u32::MAX, grace: Duration(0) });
+    entry.push(&Command::StartEpoch { limit: u32::MAX, grace: Millis(0) });
     assert!(!entry.is_empty());
     assert_eq!(entry.len_bytes(), entry.into_record().len());
 }

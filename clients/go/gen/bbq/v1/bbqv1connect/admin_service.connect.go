@@ -173,6 +173,7 @@ type AdminServiceClient interface {
 	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`,
 	// unless they are leased. A message keeps the rest of its own delay unless the target is ordered. A full target
 	// ends the call, whatever its `overflow`; a call that could change nothing then fails with QUEUE_FULL.
+	// A dead letter that is still pending in its source queue moves to the end of that queue, even if it is full.
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error)
 	// Creates a topic. Succeeds if it already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
@@ -326,14 +327,12 @@ func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			httpClient,
 			baseURL+AdminServiceDeleteMessagesProcedure,
 			connect.WithSchema(adminServiceMethods.ByName("DeleteMessages")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
 			connect.WithClientOptions(opts...),
 		),
 		promoteMessages: connect.NewClient[v1.PromoteMessagesRequest, v1.PromoteMessagesResponse](
 			httpClient,
 			baseURL+AdminServicePromoteMessagesProcedure,
 			connect.WithSchema(adminServiceMethods.ByName("PromoteMessages")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
 			connect.WithClientOptions(opts...),
 		),
 		redriveMessages: connect.NewClient[v1.RedriveMessagesRequest, v1.RedriveMessagesResponse](
@@ -859,6 +858,7 @@ type AdminServiceHandler interface {
 	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`,
 	// unless they are leased. A message keeps the rest of its own delay unless the target is ordered. A full target
 	// ends the call, whatever its `overflow`; a call that could change nothing then fails with QUEUE_FULL.
+	// A dead letter that is still pending in its source queue moves to the end of that queue, even if it is full.
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error)
 	// Creates a topic. Succeeds if it already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
@@ -1008,14 +1008,12 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 		AdminServiceDeleteMessagesProcedure,
 		svc.DeleteMessages,
 		connect.WithSchema(adminServiceMethods.ByName("DeleteMessages")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
 		connect.WithHandlerOptions(opts...),
 	)
 	adminServicePromoteMessagesHandler := connect.NewUnaryHandlerSimple(
 		AdminServicePromoteMessagesProcedure,
 		svc.PromoteMessages,
 		connect.WithSchema(adminServiceMethods.ByName("PromoteMessages")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
 		connect.WithHandlerOptions(opts...),
 	)
 	adminServiceRedriveMessagesHandler := connect.NewUnaryHandlerSimple(

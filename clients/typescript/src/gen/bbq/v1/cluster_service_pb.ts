@@ -4,13 +4,15 @@
 
 import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
+import type { Duration } from "@bufbuild/protobuf/wkt";
+import { file_google_protobuf_duration } from "@bufbuild/protobuf/wkt";
 import type { Message } from "@bufbuild/protobuf";
 
 /**
  * Describes the file bbq/v1/cluster_service.proto.
  */
 export const file_bbq_v1_cluster_service: GenFile = /*@__PURE__*/
-  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3QihQEKEkdldENsdXN0ZXJSZXNwb25zZRIiCgVub2RlcxgBIAMoCzITLmJicS52MS5DbHVzdGVyTm9kZRIUCgxjb21taXRfaW5kZXgYAiABKAQSFAoMZGlza19zdGFsbGVkGAMgASgIEh8KF2NhX3JvdGF0aW9uX2luX3Byb2dyZXNzGAQgASgIIpsCCgtDbHVzdGVyTm9kZRIKCgJpZBgBIAEoBBIPCgdhZGRyZXNzGAIgASgJEh4KBHJvbGUYAyABKA4yEC5iYnEudjEuTm9kZVJvbGUSEQoJcmVhY2hhYmxlGAQgASgIEhMKC21hdGNoX2luZGV4GAUgASgEEhcKD2Rpc2tfZnJlZV9ieXRlcxgGIAEoBBIQCghkaXNrX2xvdxgHIAEoCBIUCgxkaXNrX3N0YWxsZWQYCCABKAgSEwoLY2F0Y2hpbmdfdXAYCSABKAgSDwoHdmVyc2lvbhgKIAEoCRIXCg9jbG9ja19vZmZzZXRfbXMYCyABKAMSEgoKbWVtb3J5X2xvdxgMIAEoCBITCgtwZWVyc191bnNldBgNIAEoCCIlChVUcmFuc2ZlckxlYWRlclJlcXVlc3QSDAoEbm9kZRgBIAEoBCIYChZUcmFuc2ZlckxlYWRlclJlc3BvbnNlIiEKEVJlbW92ZU5vZGVSZXF1ZXN0EgwKBG5vZGUYASABKAQiFAoSUmVtb3ZlTm9kZVJlc3BvbnNlIiEKD1JvdGF0ZUNhUmVxdWVzdBIOCgZmaW5pc2gYASABKAgiHgoQUm90YXRlQ2FSZXNwb25zZRIKCgJjYRgBIAEoCSpqCghOb2RlUm9sZRIZChVOT0RFX1JPTEVfVU5TUEVDSUZJRUQQABIUChBOT0RFX1JPTEVfTEVBREVSEAESFgoSTk9ERV9ST0xFX0ZPTExPV0VSEAISFQoRTk9ERV9ST0xFX0xFQVJORVIQAzKvAgoOQ2x1c3RlclNlcnZpY2USSAoKR2V0Q2x1c3RlchIZLmJicS52MS5HZXRDbHVzdGVyUmVxdWVzdBoaLmJicS52MS5HZXRDbHVzdGVyUmVzcG9uc2UiA5ACARJPCg5UcmFuc2ZlckxlYWRlchIdLmJicS52MS5UcmFuc2ZlckxlYWRlclJlcXVlc3QaHi5iYnEudjEuVHJhbnNmZXJMZWFkZXJSZXNwb25zZRJDCgpSZW1vdmVOb2RlEhkuYmJxLnYxLlJlbW92ZU5vZGVSZXF1ZXN0GhouYmJxLnYxLlJlbW92ZU5vZGVSZXNwb25zZRI9CghSb3RhdGVDYRIXLmJicS52MS5Sb3RhdGVDYVJlcXVlc3QaGC5iYnEudjEuUm90YXRlQ2FSZXNwb25zZUJFCgZiYnEudjFCE0NsdXN0ZXJTZXJ2aWNlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM");
+  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3QihQEKEkdldENsdXN0ZXJSZXNwb25zZRIiCgVub2RlcxgBIAMoCzITLmJicS52MS5DbHVzdGVyTm9kZRIUCgxjb21taXRfaW5kZXgYAiABKAQSFAoMZGlza19zdGFsbGVkGAMgASgIEh8KF2NhX3JvdGF0aW9uX2luX3Byb2dyZXNzGAQgASgIIrMCCgtDbHVzdGVyTm9kZRIKCgJpZBgBIAEoBBIPCgdhZGRyZXNzGAIgASgJEh4KBHJvbGUYAyABKA4yEC5iYnEudjEuTm9kZVJvbGUSEQoJcmVhY2hhYmxlGAQgASgIEhMKC21hdGNoX2luZGV4GAUgASgEEhcKD2Rpc2tfZnJlZV9ieXRlcxgGIAEoBBIQCghkaXNrX2xvdxgHIAEoCBIUCgxkaXNrX3N0YWxsZWQYCCABKAgSEwoLY2F0Y2hpbmdfdXAYCSABKAgSDwoHdmVyc2lvbhgKIAEoCRIvCgxjbG9ja19vZmZzZXQYCyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SEgoKbWVtb3J5X2xvdxgMIAEoCBITCgtwZWVyc191bnNldBgNIAEoCCIoChVUcmFuc2ZlckxlYWRlclJlcXVlc3QSDwoHbm9kZV9pZBgBIAEoBCIYChZUcmFuc2ZlckxlYWRlclJlc3BvbnNlIiQKEVJlbW92ZU5vZGVSZXF1ZXN0Eg8KB25vZGVfaWQYASABKAQiFAoSUmVtb3ZlTm9kZVJlc3BvbnNlIiEKD1JvdGF0ZUNhUmVxdWVzdBIOCgZmaW5pc2gYASABKAgiHgoQUm90YXRlQ2FSZXNwb25zZRIKCgJjYRgBIAEoCSpqCghOb2RlUm9sZRIZChVOT0RFX1JPTEVfVU5TUEVDSUZJRUQQABIUChBOT0RFX1JPTEVfTEVBREVSEAESFgoSTk9ERV9ST0xFX0ZPTExPV0VSEAISFQoRTk9ERV9ST0xFX0xFQVJORVIQAzKvAgoOQ2x1c3RlclNlcnZpY2USSAoKR2V0Q2x1c3RlchIZLmJicS52MS5HZXRDbHVzdGVyUmVxdWVzdBoaLmJicS52MS5HZXRDbHVzdGVyUmVzcG9uc2UiA5ACARJPCg5UcmFuc2ZlckxlYWRlchIdLmJicS52MS5UcmFuc2ZlckxlYWRlclJlcXVlc3QaHi5iYnEudjEuVHJhbnNmZXJMZWFkZXJSZXNwb25zZRJDCgpSZW1vdmVOb2RlEhkuYmJxLnYxLlJlbW92ZU5vZGVSZXF1ZXN0GhouYmJxLnYxLlJlbW92ZU5vZGVSZXNwb25zZRI9CghSb3RhdGVDYRIXLmJicS52MS5Sb3RhdGVDYVJlcXVlc3QaGC5iYnEudjEuUm90YXRlQ2FSZXNwb25zZUJFCgZiYnEudjFCE0NsdXN0ZXJTZXJ2aWNlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_google_protobuf_duration]);
 
 /**
  * @generated from message bbq.v1.GetClusterRequest
@@ -142,12 +144,12 @@ export type ClusterNode = Message<"bbq.v1.ClusterNode"> & {
   version: string;
 
   /**
-   * How many milliseconds the node's wall clock is ahead of the time that a majority agrees on. Negative if it is
-   * behind, and 0 if unknown.
+   * How far the node's wall clock is ahead of the time that a majority agrees on. Negative if it is behind,
+   * and unset if unknown.
    *
-   * @generated from field: int64 clock_offset_ms = 11;
+   * @generated from field: google.protobuf.Duration clock_offset = 11;
    */
-  clockOffsetMs: bigint;
+  clockOffset?: Duration | undefined;
 
   /**
    * True if the queues' state needs more memory than the node has.
@@ -158,7 +160,7 @@ export type ClusterNode = Message<"bbq.v1.ClusterNode"> & {
 
   /**
    * True if the node is one of several, and runs without the setting `cluster.peers`. After losing its data
-   * directory, it would start as a separate, empty server.
+   * directory, it could not rejoin.
    *
    * @generated from field: bool peers_unset = 13;
    */
@@ -179,9 +181,9 @@ export type TransferLeaderRequest = Message<"bbq.v1.TransferLeaderRequest"> & {
   /**
    * The ID of the new leader. 0 lets the current leader choose.
    *
-   * @generated from field: uint64 node = 1;
+   * @generated from field: uint64 node_id = 1;
    */
-  node: bigint;
+  nodeId: bigint;
 };
 
 /**
@@ -211,9 +213,9 @@ export type RemoveNodeRequest = Message<"bbq.v1.RemoveNodeRequest"> & {
   /**
    * The ID of the node to remove.
    *
-   * @generated from field: uint64 node = 1;
+   * @generated from field: uint64 node_id = 1;
    */
-  node: bigint;
+  nodeId: bigint;
 };
 
 /**

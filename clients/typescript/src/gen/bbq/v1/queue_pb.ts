@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/queue.proto.
  */
 export const file_bbq_v1_queue: GenFile = /*@__PURE__*/
-  fileDesc("ChJiYnEvdjEvcXVldWUucHJvdG8SBmJicS52MSJ2CgxSZXRyeUJhY2tvZmYSKgoHaW5pdGlhbBgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptdWx0aXBsaWVyGAIgASgBEiYKA21heBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJXCglSYXRlTGltaXQSEAoIbWVzc2FnZXMYASABKA0SKQoGcGVyaW9kGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg0KBWJ1cnN0GAMgASgNIoYBCg5DaXJjdWl0QnJlYWtlchIQCghmYWlsdXJlcxgBIAEoDRI1ChJtYXhfcHJvYmVfaW50ZXJ2YWwYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKwoIbWF4X29wZW4YAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24i7wYKDVF1ZXVlU2V0dGluZ3MSIgoIb3JkZXJpbmcYASABKA4yEC5iYnEudjEuT3JkZXJpbmcSJgoIZGVsaXZlcnkYAiABKA4yFC5iYnEudjEuRGVsaXZlcnlNb2RlEiYKCmR1cmFiaWxpdHkYAyABKA4yEi5iYnEudjEuRHVyYWJpbGl0eRIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIZCgxtYXhfYXR0ZW1wdHMYBSABKA1IAIgBARIrCg1yZXRyeV9iYWNrb2ZmGAYgASgLMhQuYmJxLnYxLlJldHJ5QmFja29mZhIZChFkZWFkX2xldHRlcl9xdWV1ZRgHIAEoCRIvCgx0aW1lX3RvX2xpdmUYCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbWF4X21lc3NhZ2VzGAkgASgEEhEKCW1heF9ieXRlcxgKIAEoBBIiCghvdmVyZmxvdxgLIAEoDjIQLmJicS52MS5PdmVyZmxvdxI3ChRkZWR1cGxpY2F0aW9uX3dpbmRvdxgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIeChZzaW5nbGVfYWN0aXZlX2NvbnN1bWVyGA0gASgIEg4KBnBhdXNlZBgOIAEoCBITCgtkZXNjcmlwdGlvbhgPIAEoCRI1ChJwcm9jZXNzaW5nX3RpbWVvdXQYECABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKAoFZGVsYXkYESABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHAoUZGlzY2FyZF9kZWFkX2xldHRlcnMYEiABKAgSGwoTZGVhZF9sZXR0ZXJfZXhwaXJlZBgTIAEoCBIlCgpyYXRlX2xpbWl0GBQgASgLMhEuYmJxLnYxLlJhdGVMaW1pdBIdChVtYXhfaW5fZmxpZ2h0X3Blcl9rZXkYFSABKA0SLwoPY2lyY3VpdF9icmVha2VyGBYgASgLMhYuYmJxLnYxLkNpcmN1aXRCcmVha2VyEjQKEW91dGNvbWVfcmV0ZW50aW9uGBcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uQg8KDV9tYXhfYXR0ZW1wdHMi6wEKBVF1ZXVlEgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIuCgpjcmVhdGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIhCgVzdGF0cxgEIAEoCzISLmJicS52MS5RdWV1ZVN0YXRzEikKBmxhYmVscxgFIAMoCzIZLmJicS52MS5RdWV1ZS5MYWJlbHNFbnRyeRotCgtMYWJlbHNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBIsQCCgpRdWV1ZVN0YXRzEg0KBXJlYWR5GAEgASgEEhEKCXNjaGVkdWxlZBgCIAEoBBIQCghyZXRyeWluZxgMIAEoBBIOCgZsZWFzZWQYAyABKAQSDQoFYnl0ZXMYBCABKAQSEQoJY29uc3VtZXJzGAUgASgEEjcKE29sZGVzdF9wdWJsaXNoZWRfYXQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgwKBGRlYWQYByABKAQSDwoHYmxvY2tlZBgIIAEoBBIrCg1jaXJjdWl0X3N0YXRlGAkgASgOMhQuYmJxLnYxLkNpcmN1aXRTdGF0ZRI1ChFjaXJjdWl0X29wZW5lZF9hdBgKIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFAoMd2FpdGluZ19rZXlzGAsgASgEKmQKCE9yZGVyaW5nEhgKFE9SREVSSU5HX1VOU1BFQ0lGSUVEEAASFgoST1JERVJJTkdfVU5PUkRFUkVEEAESEQoNT1JERVJJTkdfRklGTxACEhMKD09SREVSSU5HX0JZX0tFWRADKm4KDERlbGl2ZXJ5TW9kZRIdChlERUxJVkVSWV9NT0RFX1VOU1BFQ0lGSUVEEAASHwobREVMSVZFUllfTU9ERV9BVF9MRUFTVF9PTkNFEAESHgoaREVMSVZFUllfTU9ERV9BVF9NT1NUX09OQ0UQAipYCgpEdXJhYmlsaXR5EhoKFkRVUkFCSUxJVFlfVU5TUEVDSUZJRUQQABIVChFEVVJBQklMSVRZX1NZTkNFRBABEhcKE0RVUkFCSUxJVFlfQlVGRkVSRUQQAipTCghPdmVyZmxvdxIYChRPVkVSRkxPV19VTlNQRUNJRklFRBAAEhMKD09WRVJGTE9XX1JFSkVDVBABEhgKFE9WRVJGTE9XX0RST1BfT0xERVNUEAIqmQEKDENpcmN1aXRTdGF0ZRIdChlDSVJDVUlUX1NUQVRFX1VOU1BFQ0lGSUVEEAASGAoUQ0lSQ1VJVF9TVEFURV9DTE9TRUQQARIWChJDSVJDVUlUX1NUQVRFX09QRU4QAhIbChdDSVJDVUlUX1NUQVRFX1RJTUVEX09VVBADEhsKF0NJUkNVSVRfU1RBVEVfSEFMRl9PUEVOEARCPAoGYmJxLnYxQgpRdWV1ZVByb3RvUAFaJGJicS5pbnRlcm5hbC9jbGllbnQvZ2VuL2JicS92MTtiYnF2MWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChJiYnEvdjEvcXVldWUucHJvdG8SBmJicS52MSJ2CgxSZXRyeUJhY2tvZmYSKgoHaW5pdGlhbBgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptdWx0aXBsaWVyGAIgASgBEiYKA21heBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJXCglSYXRlTGltaXQSEAoIbWVzc2FnZXMYASABKA0SKQoGcGVyaW9kGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg0KBWJ1cnN0GAMgASgNIoYBCg5DaXJjdWl0QnJlYWtlchIQCghmYWlsdXJlcxgBIAEoDRI1ChJtYXhfcHJvYmVfaW50ZXJ2YWwYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKwoIbWF4X29wZW4YAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24i7wYKDVF1ZXVlU2V0dGluZ3MSIgoIb3JkZXJpbmcYASABKA4yEC5iYnEudjEuT3JkZXJpbmcSJgoIZGVsaXZlcnkYAiABKA4yFC5iYnEudjEuRGVsaXZlcnlNb2RlEiYKCmR1cmFiaWxpdHkYAyABKA4yEi5iYnEudjEuRHVyYWJpbGl0eRIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIZCgxtYXhfYXR0ZW1wdHMYBSABKA1IAIgBARIrCg1yZXRyeV9iYWNrb2ZmGAYgASgLMhQuYmJxLnYxLlJldHJ5QmFja29mZhIZChFkZWFkX2xldHRlcl9xdWV1ZRgHIAEoCRIvCgx0aW1lX3RvX2xpdmUYCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbWF4X21lc3NhZ2VzGAkgASgEEhEKCW1heF9ieXRlcxgKIAEoBBIiCghvdmVyZmxvdxgLIAEoDjIQLmJicS52MS5PdmVyZmxvdxI3ChRkZWR1cGxpY2F0aW9uX3dpbmRvdxgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIeChZzaW5nbGVfYWN0aXZlX2NvbnN1bWVyGA0gASgIEg4KBnBhdXNlZBgOIAEoCBITCgtkZXNjcmlwdGlvbhgPIAEoCRI1ChJwcm9jZXNzaW5nX3RpbWVvdXQYECABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKAoFZGVsYXkYESABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHAoUZGlzY2FyZF9kZWFkX2xldHRlcnMYEiABKAgSGwoTZGVhZF9sZXR0ZXJfZXhwaXJlZBgTIAEoCBIlCgpyYXRlX2xpbWl0GBQgASgLMhEuYmJxLnYxLlJhdGVMaW1pdBIdChVtYXhfaW5fZmxpZ2h0X3Blcl9rZXkYFSABKA0SLwoPY2lyY3VpdF9icmVha2VyGBYgASgLMhYuYmJxLnYxLkNpcmN1aXRCcmVha2VyEjQKEW91dGNvbWVfcmV0ZW50aW9uGBcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uQg8KDV9tYXhfYXR0ZW1wdHMiiQIKBVF1ZXVlEgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIuCgpjcmVhdGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIhCgVzdGF0cxgEIAEoCzISLmJicS52MS5RdWV1ZVN0YXRzEikKBmxhYmVscxgFIAMoCzIZLmJicS52MS5RdWV1ZS5MYWJlbHNFbnRyeRIcChRpc19kZWFkX2xldHRlcl9xdWV1ZRgGIAEoCBotCgtMYWJlbHNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBItMCCgpRdWV1ZVN0YXRzEg0KBXJlYWR5GAEgASgEEhEKCXNjaGVkdWxlZBgCIAEoBBIQCghyZXRyeWluZxgDIAEoBBIOCgZsZWFzZWQYBCABKAQSDQoFYnl0ZXMYBSABKAQSEQoJY29uc3VtZXJzGAYgASgEEjcKE29sZGVzdF9wdWJsaXNoZWRfYXQYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhsKE2RlYWRfbGV0dGVyX3BlbmRpbmcYCCABKAQSDwoHYmxvY2tlZBgJIAEoBBIrCg1jaXJjdWl0X3N0YXRlGAogASgOMhQuYmJxLnYxLkNpcmN1aXRTdGF0ZRI1ChFjaXJjdWl0X29wZW5lZF9hdBgLIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFAoMd2FpdGluZ19rZXlzGAwgASgEKmQKCE9yZGVyaW5nEhgKFE9SREVSSU5HX1VOU1BFQ0lGSUVEEAASFgoST1JERVJJTkdfVU5PUkRFUkVEEAESEQoNT1JERVJJTkdfRklGTxACEhMKD09SREVSSU5HX0JZX0tFWRADKm4KDERlbGl2ZXJ5TW9kZRIdChlERUxJVkVSWV9NT0RFX1VOU1BFQ0lGSUVEEAASHwobREVMSVZFUllfTU9ERV9BVF9MRUFTVF9PTkNFEAESHgoaREVMSVZFUllfTU9ERV9BVF9NT1NUX09OQ0UQAipYCgpEdXJhYmlsaXR5EhoKFkRVUkFCSUxJVFlfVU5TUEVDSUZJRUQQABIVChFEVVJBQklMSVRZX1NZTkNFRBABEhcKE0RVUkFCSUxJVFlfQlVGRkVSRUQQAipTCghPdmVyZmxvdxIYChRPVkVSRkxPV19VTlNQRUNJRklFRBAAEhMKD09WRVJGTE9XX1JFSkVDVBABEhgKFE9WRVJGTE9XX0RST1BfT0xERVNUEAIqmQEKDENpcmN1aXRTdGF0ZRIdChlDSVJDVUlUX1NUQVRFX1VOU1BFQ0lGSUVEEAASGAoUQ0lSQ1VJVF9TVEFURV9DTE9TRUQQARIWChJDSVJDVUlUX1NUQVRFX09QRU4QAhIbChdDSVJDVUlUX1NUQVRFX1RJTUVEX09VVBADEhsKF0NJUkNVSVRfU1RBVEVfSEFMRl9PUEVOEARCPAoGYmJxLnYxQgpRdWV1ZVByb3RvUAFaJGJicS5pbnRlcm5hbC9jbGllbnQvZ2VuL2JicS92MTtiYnF2MWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * Exponential backoff between attempts, applied after a nack, an expired lease or a processing timeout. Each
@@ -359,6 +359,13 @@ export type Queue = Message<"bbq.v1.Queue"> & {
    * @generated from field: map<string, string> labels = 5;
    */
   labels: { [key: string]: string };
+
+  /**
+   * Whether the server created this queue for dead letters, or another queue names it as its `dead_letter_queue`.
+   *
+   * @generated from field: bool is_dead_letter_queue = 6;
+   */
+  isDeadLetterQueue: boolean;
 };
 
 /**
@@ -391,28 +398,28 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
   /**
    * The number of messages waiting for the backoff after a failed attempt to end.
    *
-   * @generated from field: uint64 retrying = 12;
+   * @generated from field: uint64 retrying = 3;
    */
   retrying: bigint;
 
   /**
    * The number of messages leased to consumers.
    *
-   * @generated from field: uint64 leased = 3;
+   * @generated from field: uint64 leased = 4;
    */
   leased: bigint;
 
   /**
    * The total size of all messages in the queue, in bytes.
    *
-   * @generated from field: uint64 bytes = 4;
+   * @generated from field: uint64 bytes = 5;
    */
   bytes: bigint;
 
   /**
    * The number of Subscribe streams and waiting Receive calls.
    *
-   * @generated from field: uint64 consumers = 5;
+   * @generated from field: uint64 consumers = 6;
    */
   consumers: bigint;
 
@@ -421,36 +428,38 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
    * is ready, blocked or retrying. Unset if there is no such message. Only GetQueue and WatchStats set this
    * field.
    *
-   * @generated from field: google.protobuf.Timestamp oldest_published_at = 6;
+   * @generated from field: google.protobuf.Timestamp oldest_published_at = 7;
    */
   oldestPublishedAt?: Timestamp | undefined;
 
   /**
    * The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue is
-   * full, missing or cannot be created; ExplainDelivery gives the cause and the remedy.
+   * full, missing or cannot be created; ExplainDelivery gives the cause and the remedy. Dead letters that
+   * have moved count in the statistics of the dead-letter queue instead.
    *
-   * @generated from field: uint64 dead = 7;
+   * @generated from field: uint64 dead_letter_pending = 8;
    */
-  dead: bigint;
+  deadLetterPending: bigint;
 
   /**
-   * The number of messages waiting behind an earlier message with the same ordering key, in a BY_KEY queue.
+   * The number of messages waiting behind an earlier message with the same ordering key, in a BY_KEY queue,
+   * or behind a running message with the same ID.
    *
-   * @generated from field: uint64 blocked = 8;
+   * @generated from field: uint64 blocked = 9;
    */
   blocked: bigint;
 
   /**
    * The state of the circuit breaker.
    *
-   * @generated from field: bbq.v1.CircuitState circuit_state = 9;
+   * @generated from field: bbq.v1.CircuitState circuit_state = 10;
    */
   circuitState: CircuitState;
 
   /**
    * When the circuit opened. Unset unless it is OPEN, HALF_OPEN or TIMED_OUT.
    *
-   * @generated from field: google.protobuf.Timestamp circuit_opened_at = 10;
+   * @generated from field: google.protobuf.Timestamp circuit_opened_at = 11;
    */
   circuitOpenedAt?: Timestamp | undefined;
 
@@ -458,7 +467,7 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
    * The number of fairness keys that have waiting messages and a turn of their own. Beyond 128, only keys at
    * `max_in_flight_per_key` get one, so this is a lower bound on the keys that wait.
    *
-   * @generated from field: uint64 waiting_keys = 11;
+   * @generated from field: uint64 waiting_keys = 12;
    */
   waitingKeys: bigint;
 };

@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/queue_service.proto.
  */
 export const file_bbq_v1_queue_service: GenFile = /*@__PURE__*/
-  fileDesc("ChpiYnEvdjEvcXVldWVfc2VydmljZS5wcm90bxIGYmJxLnYxItwBCg5QdWJsaXNoUmVxdWVzdBIPCgVxdWV1ZRgBIAEoCUgAEg8KBXRvcGljGAIgASgJSAASEwoLcm91dGluZ19rZXkYAyABKAkSIQoIbWVzc2FnZXMYBCADKAsyDy5iYnEudjEuTWVzc2FnZRITCgtwcm9kdWNlcl9pZBgFIAEoCRIYChByZXF1ZXN0X3NlcXVlbmNlGAYgASgEEiIKGmZpcnN0X3VuY29uZmlybWVkX3NlcXVlbmNlGAcgASgEEhMKC2luZGVwZW5kZW50GAggASgIQggKBnRhcmdldCI5Cg9QdWJsaXNoUmVzcG9uc2USJgoHcmVzdWx0cxgBIAMoCzIVLmJicS52MS5QdWJsaXNoUmVzdWx0IoABCg1QdWJsaXNoUmVzdWx0EhAKCHNlcXVlbmNlGAEgASgEEhEKCWR1cGxpY2F0ZRgCIAEoCBIlCgZyb3V0ZWQYAyADKAsyFS5iYnEudjEuUm91dGVkTWVzc2FnZRIjCgVlcnJvchgEIAEoCzIULmJicS52MS5QdWJsaXNoRXJyb3IipAEKDFB1Ymxpc2hFcnJvchIMCgRjb2RlGAEgASgFEg8KB21lc3NhZ2UYAiABKAkSDgoGcmVhc29uGAMgASgJEjQKCG1ldGFkYXRhGAQgAygLMiIuYmJxLnYxLlB1Ymxpc2hFcnJvci5NZXRhZGF0YUVudHJ5Gi8KDU1ldGFkYXRhRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASIwCg1Sb3V0ZWRNZXNzYWdlEg0KBXF1ZXVlGAEgASgJEhAKCHNlcXVlbmNlGAIgASgEIpMCChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhUKDW1heF9pbl9mbGlnaHQYAiABKA0SGwoTbWF4X2luX2ZsaWdodF9ieXRlcxgDIAEoBBIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIVCg1jb25zdW1lcl9uYW1lGAUgASgJEhMKC2NvbmN1cnJlbmN5GAYgASgNEg8KB3Nlc3Npb24YByABKAkSEAoIcmVjZWlwdHMYCCADKAkSFAoMbWF4X3ByZWZldGNoGAogASgNEiQKBnN0YXR1cxgLIAEoCzIULmJicS52MS5Xb3JrZXJTdGF0dXMiRgoMV29ya2VyU3RhdHVzEiIKBXN0YXRlGAEgASgOMhMuYmJxLnYxLldvcmtlclN0YXRlEhIKCmJ1c3lfc2xvdHMYAiABKA0ikgEKEVN1YnNjcmliZVJlc3BvbnNlEiQKCmRlbGl2ZXJpZXMYASADKAsyEC5iYnEudjEuRGVsaXZlcnkSJAoEbG9zdBgCIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZRIOCgZudW1iZXIYAyABKAQSDgoGcmVjYWxsGAQgASgIEhEKCWNhbmNlbGxlZBgFIAMoCSKmAwoQSGVhcnRiZWF0UmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIPCgdzZXNzaW9uGAIgASgJEg4KBm51bWJlchgDIAEoBBIkCgZzdGF0dXMYBCABKAsyFC5iYnEudjEuV29ya2VyU3RhdHVzEhUKDWxhc3RfcmVzcG9uc2UYBSABKAQSDAoEYWNrcxgGIAMoCRIiCgVuYWNrcxgHIAMoCzITLmJicS52MS5OYWNrUmVxdWVzdBIgCgdyZW5ld2FsGAggASgLMg8uYmJxLnYxLlJlbmV3YWwSNgoHcmVzdWx0cxgJIAMoCzIlLmJicS52MS5IZWFydGJlYXRSZXF1ZXN0LlJlc3VsdHNFbnRyeRI4Cghwcm9ncmVzcxgKIAMoCzImLmJicS52MS5IZWFydGJlYXRSZXF1ZXN0LlByb2dyZXNzRW50cnkaLgoMUmVzdWx0c0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoDDoCOAEaLwoNUHJvZ3Jlc3NFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAw6AjgBIk4KB1JlbmV3YWwSEAoIcmVjZWlwdHMYASADKAkSMQoObGVhc2VfZHVyYXRpb24YAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iswEKEUhlYXJ0YmVhdFJlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlEjEKDmxlYXNlX2R1cmF0aW9uGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEi4KC3JlbmV3X2FmdGVyGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhEKCWNhbmNlbGxlZBgEIAMoCSKoAQoOUmVjZWl2ZVJlcXVlc3QSDQoFcXVldWUYASABKAkSFAoMbWF4X21lc3NhZ2VzGAIgASgNEicKBHdhaXQYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMQoObGVhc2VfZHVyYXRpb24YBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFQoNY29uc3VtZXJfbmFtZRgFIAEoCSI3Cg9SZWNlaXZlUmVzcG9uc2USJAoKZGVsaXZlcmllcxgBIAMoCzIQLmJicS52MS5EZWxpdmVyeSKkAQoKQWNrUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIwCgdyZXN1bHRzGAMgAygLMh8uYmJxLnYxLkFja1JlcXVlc3QuUmVzdWx0c0VudHJ5EhMKC2FueV9hdHRlbXB0GAQgASgIGi4KDFJlc3VsdHNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAw6AjgBIjcKC0Fja1Jlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlIqABCgtOYWNrUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIoCgVkZWxheRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhITCgtkZWFkX2xldHRlchgEIAEoCBIOCgZyZWFzb24YBSABKAkSEQoJdW5zdGFydGVkGAYgASgIEg4KBnNub296ZRgHIAEoCCI4CgxOYWNrUmVzcG9uc2USKAoIZmFpbHVyZXMYASADKAsyFi5iYnEudjEuUmVjZWlwdEZhaWx1cmUiywEKDUV4dGVuZFJlcXVlc3QSDQoFcXVldWUYASABKAkSEAoIcmVjZWlwdHMYAiADKAkSMQoObGVhc2VfZHVyYXRpb24YAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SNQoIcHJvZ3Jlc3MYBCADKAsyIy5iYnEudjEuRXh0ZW5kUmVxdWVzdC5Qcm9ncmVzc0VudHJ5Gi8KDVByb2dyZXNzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgMOgI4ASJNCg5FeHRlbmRSZXNwb25zZRIoCghmYWlsdXJlcxgBIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZRIRCgljYW5jZWxsZWQYAiADKAkisQEKD1RyYW5zYWN0UmVxdWVzdBIgCgRhY2tzGAEgAygLMhIuYmJxLnYxLkFja1JlcXVlc3QSKQoJcHVibGlzaGVzGAIgAygLMhYuYmJxLnYxLlB1Ymxpc2hSZXF1ZXN0EhMKC3Byb2R1Y2VyX2lkGAQgASgJEhgKEHJlcXVlc3Rfc2VxdWVuY2UYBSABKAQSIgoaZmlyc3RfdW5jb25maXJtZWRfc2VxdWVuY2UYBiABKAQiPgoQVHJhbnNhY3RSZXNwb25zZRIqCglwdWJsaXNoZXMYASADKAsyFy5iYnEudjEuUHVibGlzaFJlc3BvbnNlIoEBChFHZXRNZXNzYWdlUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIKCgJpZBgCIAEoCRInCgR3YWl0GAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg8KB3ZlcnNpb24YBCABKAYSFwoPaW5jbHVkZV9tZXNzYWdlGAUgASgIIsYBChJHZXRNZXNzYWdlUmVzcG9uc2USJQoGc3RhdHVzGAEgASgLMhUuYmJxLnYxLk1lc3NhZ2VTdGF0dXMSLgoLcmV0cnlfYWZ0ZXIYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SIAoHbWVzc2FnZRgDIAEoCzIPLmJicS52MS5NZXNzYWdlEhkKEWRlYWRfbGV0dGVyX3F1ZXVlGAQgASgJEhwKFGRlYWRfbGV0dGVyX3NlcXVlbmNlGAUgASgEIjEKFENhbmNlbE1lc3NhZ2VSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEgoKAmlkGAIgASgJImQKFUNhbmNlbE1lc3NhZ2VSZXNwb25zZRIkCgZyZXN1bHQYASABKA4yFC5iYnEudjEuQ2FuY2VsUmVzdWx0EiUKBnN0YXR1cxgCIAEoCzIVLmJicS52MS5NZXNzYWdlU3RhdHVzKnoKC1dvcmtlclN0YXRlEhwKGFdPUktFUl9TVEFURV9VTlNQRUNJRklFRBAAEhgKFFdPUktFUl9TVEFURV9XT1JLSU5HEAESGQoVV09SS0VSX1NUQVRFX0RSQUlOSU5HEAISGAoUV09SS0VSX1NUQVRFX0xFQVZJTkcQAyqDAQoMQ2FuY2VsUmVzdWx0Eh0KGUNBTkNFTF9SRVNVTFRfVU5TUEVDSUZJRUQQABIbChdDQU5DRUxfUkVTVUxUX0NBTkNFTExFRBABEhsKF0NBTkNFTF9SRVNVTFRfUkVRVUVTVEVEEAISGgoWQ0FOQ0VMX1JFU1VMVF9UT09fTEFURRADMpgFCgxRdWV1ZVNlcnZpY2USOgoHUHVibGlzaBIWLmJicS52MS5QdWJsaXNoUmVxdWVzdBoXLmJicS52MS5QdWJsaXNoUmVzcG9uc2USQgoJU3Vic2NyaWJlEhguYmJxLnYxLlN1YnNjcmliZVJlcXVlc3QaGS5iYnEudjEuU3Vic2NyaWJlUmVzcG9uc2UwARI6CgdSZWNlaXZlEhYuYmJxLnYxLlJlY2VpdmVSZXF1ZXN0GhcuYmJxLnYxLlJlY2VpdmVSZXNwb25zZRIzCgNBY2sSEi5iYnEudjEuQWNrUmVxdWVzdBoTLmJicS52MS5BY2tSZXNwb25zZSIDkAICEjYKBE5hY2sSEy5iYnEudjEuTmFja1JlcXVlc3QaFC5iYnEudjEuTmFja1Jlc3BvbnNlIgOQAgISPAoGRXh0ZW5kEhUuYmJxLnYxLkV4dGVuZFJlcXVlc3QaFi5iYnEudjEuRXh0ZW5kUmVzcG9uc2UiA5ACAhJFCglIZWFydGJlYXQSGC5iYnEudjEuSGVhcnRiZWF0UmVxdWVzdBoZLmJicS52MS5IZWFydGJlYXRSZXNwb25zZSIDkAICEj0KCFRyYW5zYWN0EhcuYmJxLnYxLlRyYW5zYWN0UmVxdWVzdBoYLmJicS52MS5UcmFuc2FjdFJlc3BvbnNlEkgKCkdldE1lc3NhZ2USGS5iYnEudjEuR2V0TWVzc2FnZVJlcXVlc3QaGi5iYnEudjEuR2V0TWVzc2FnZVJlc3BvbnNlIgOQAgESUQoNQ2FuY2VsTWVzc2FnZRIcLmJicS52MS5DYW5jZWxNZXNzYWdlUmVxdWVzdBodLmJicS52MS5DYW5jZWxNZXNzYWdlUmVzcG9uc2UiA5ACAkJDCgZiYnEudjFCEVF1ZXVlU2VydmljZVByb3RvUAFaJGJicS5pbnRlcm5hbC9jbGllbnQvZ2VuL2JicS92MTtiYnF2MWIGcHJvdG8z", [file_bbq_v1_message, file_google_protobuf_duration]);
+  fileDesc("ChpiYnEvdjEvcXVldWVfc2VydmljZS5wcm90bxIGYmJxLnYxItwBCg5QdWJsaXNoUmVxdWVzdBIPCgVxdWV1ZRgBIAEoCUgAEg8KBXRvcGljGAIgASgJSAASEwoLcm91dGluZ19rZXkYAyABKAkSIQoIbWVzc2FnZXMYBCADKAsyDy5iYnEudjEuTWVzc2FnZRITCgtwcm9kdWNlcl9pZBgFIAEoCRIYChByZXF1ZXN0X3NlcXVlbmNlGAYgASgEEiIKGmZpcnN0X3VuY29uZmlybWVkX3NlcXVlbmNlGAcgASgEEhMKC2luZGVwZW5kZW50GAggASgIQggKBnRhcmdldCI5Cg9QdWJsaXNoUmVzcG9uc2USJgoHcmVzdWx0cxgBIAMoCzIVLmJicS52MS5QdWJsaXNoUmVzdWx0IoABCg1QdWJsaXNoUmVzdWx0EhAKCHNlcXVlbmNlGAEgASgEEhEKCWR1cGxpY2F0ZRgCIAEoCBIlCgZyb3V0ZWQYAyADKAsyFS5iYnEudjEuUm91dGVkTWVzc2FnZRIjCgVlcnJvchgEIAEoCzIULmJicS52MS5QdWJsaXNoRXJyb3IipAEKDFB1Ymxpc2hFcnJvchIMCgRjb2RlGAEgASgFEg8KB21lc3NhZ2UYAiABKAkSDgoGcmVhc29uGAMgASgJEjQKCG1ldGFkYXRhGAQgAygLMiIuYmJxLnYxLlB1Ymxpc2hFcnJvci5NZXRhZGF0YUVudHJ5Gi8KDU1ldGFkYXRhRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASIwCg1Sb3V0ZWRNZXNzYWdlEg0KBXF1ZXVlGAEgASgJEhAKCHNlcXVlbmNlGAIgASgEIpMCChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhUKDW1heF9pbl9mbGlnaHQYAiABKA0SGwoTbWF4X2luX2ZsaWdodF9ieXRlcxgDIAEoBBIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIVCg1jb25zdW1lcl9uYW1lGAUgASgJEhMKC2NvbmN1cnJlbmN5GAYgASgNEg8KB3Nlc3Npb24YByABKAkSEAoIcmVjZWlwdHMYCCADKAkSFAoMbWF4X3ByZWZldGNoGAkgASgNEiQKBnN0YXR1cxgKIAEoCzIULmJicS52MS5Xb3JrZXJTdGF0dXMiRgoMV29ya2VyU3RhdHVzEiIKBXN0YXRlGAEgASgOMhMuYmJxLnYxLldvcmtlclN0YXRlEhIKCmJ1c3lfc2xvdHMYAiABKA0ikgEKEVN1YnNjcmliZVJlc3BvbnNlEiQKCmRlbGl2ZXJpZXMYASADKAsyEC5iYnEudjEuRGVsaXZlcnkSJAoEbG9zdBgCIAMoCzIWLmJicS52MS5SZWNlaXB0RmFpbHVyZRIOCgZudW1iZXIYAyABKAQSDgoGcmVjYWxsGAQgASgIEhEKCWNhbmNlbGxlZBgFIAMoCSKmAwoQSGVhcnRiZWF0UmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIPCgdzZXNzaW9uGAIgASgJEg4KBm51bWJlchgDIAEoBBIkCgZzdGF0dXMYBCABKAsyFC5iYnEudjEuV29ya2VyU3RhdHVzEhUKDWxhc3RfcmVzcG9uc2UYBSABKAQSDAoEYWNrcxgGIAMoCRIiCgVuYWNrcxgHIAMoCzITLmJicS52MS5OYWNrUmVxdWVzdBIgCgdyZW5ld2FsGAggASgLMg8uYmJxLnYxLlJlbmV3YWwSNgoHcmVzdWx0cxgJIAMoCzIlLmJicS52MS5IZWFydGJlYXRSZXF1ZXN0LlJlc3VsdHNFbnRyeRI4Cghwcm9ncmVzcxgKIAMoCzImLmJicS52MS5IZWFydGJlYXRSZXF1ZXN0LlByb2dyZXNzRW50cnkaLgoMUmVzdWx0c0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoDDoCOAEaLwoNUHJvZ3Jlc3NFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAw6AjgBIk4KB1JlbmV3YWwSEAoIcmVjZWlwdHMYASADKAkSMQoObGVhc2VfZHVyYXRpb24YAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iswEKEUhlYXJ0YmVhdFJlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlEjEKDmxlYXNlX2R1cmF0aW9uGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEi4KC3JlbmV3X2FmdGVyGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhEKCWNhbmNlbGxlZBgEIAMoCSKoAQoOUmVjZWl2ZVJlcXVlc3QSDQoFcXVldWUYASABKAkSFAoMbWF4X21lc3NhZ2VzGAIgASgNEicKBHdhaXQYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMQoObGVhc2VfZHVyYXRpb24YBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFQoNY29uc3VtZXJfbmFtZRgFIAEoCSI3Cg9SZWNlaXZlUmVzcG9uc2USJAoKZGVsaXZlcmllcxgBIAMoCzIQLmJicS52MS5EZWxpdmVyeSKkAQoKQWNrUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIwCgdyZXN1bHRzGAMgAygLMh8uYmJxLnYxLkFja1JlcXVlc3QuUmVzdWx0c0VudHJ5EhMKC2FueV9hdHRlbXB0GAQgASgIGi4KDFJlc3VsdHNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAw6AjgBIjcKC0Fja1Jlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlIowBCgtOYWNrUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIQCghyZWNlaXB0cxgCIAMoCRIoCgVkZWxheRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIiCgZhY3Rpb24YBCABKA4yEi5iYnEudjEuTmFja0FjdGlvbhIOCgZyZWFzb24YBSABKAkiOAoMTmFja1Jlc3BvbnNlEigKCGZhaWx1cmVzGAEgAygLMhYuYmJxLnYxLlJlY2VpcHRGYWlsdXJlIssBCg1FeHRlbmRSZXF1ZXN0Eg0KBXF1ZXVlGAEgASgJEhAKCHJlY2VpcHRzGAIgAygJEjEKDmxlYXNlX2R1cmF0aW9uGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjUKCHByb2dyZXNzGAQgAygLMiMuYmJxLnYxLkV4dGVuZFJlcXVlc3QuUHJvZ3Jlc3NFbnRyeRovCg1Qcm9ncmVzc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoDDoCOAEiTQoORXh0ZW5kUmVzcG9uc2USKAoIZmFpbHVyZXMYASADKAsyFi5iYnEudjEuUmVjZWlwdEZhaWx1cmUSEQoJY2FuY2VsbGVkGAIgAygJIrEBCg9UcmFuc2FjdFJlcXVlc3QSIAoEYWNrcxgBIAMoCzISLmJicS52MS5BY2tSZXF1ZXN0EikKCXB1Ymxpc2hlcxgCIAMoCzIWLmJicS52MS5QdWJsaXNoUmVxdWVzdBITCgtwcm9kdWNlcl9pZBgDIAEoCRIYChByZXF1ZXN0X3NlcXVlbmNlGAQgASgEEiIKGmZpcnN0X3VuY29uZmlybWVkX3NlcXVlbmNlGAUgASgEIj4KEFRyYW5zYWN0UmVzcG9uc2USKgoJcHVibGlzaGVzGAEgAygLMhcuYmJxLnYxLlB1Ymxpc2hSZXNwb25zZSKBAQoRR2V0TWVzc2FnZVJlcXVlc3QSDQoFcXVldWUYASABKAkSCgoCaWQYAiABKAkSJwoEd2FpdBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIPCgd2ZXJzaW9uGAQgASgGEhcKD2luY2x1ZGVfbWVzc2FnZRgFIAEoCCLGAQoSR2V0TWVzc2FnZVJlc3BvbnNlEiUKBnN0YXR1cxgBIAEoCzIVLmJicS52MS5NZXNzYWdlU3RhdHVzEi4KC3JldHJ5X2FmdGVyGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEiAKB21lc3NhZ2UYAyABKAsyDy5iYnEudjEuTWVzc2FnZRIZChFkZWFkX2xldHRlcl9xdWV1ZRgEIAEoCRIcChRkZWFkX2xldHRlcl9zZXF1ZW5jZRgFIAEoBCIxChRDYW5jZWxNZXNzYWdlUmVxdWVzdBINCgVxdWV1ZRgBIAEoCRIKCgJpZBgCIAEoCSJkChVDYW5jZWxNZXNzYWdlUmVzcG9uc2USJAoGcmVzdWx0GAEgASgOMhQuYmJxLnYxLkNhbmNlbFJlc3VsdBIlCgZzdGF0dXMYAiABKAsyFS5iYnEudjEuTWVzc2FnZVN0YXR1cyp6CgtXb3JrZXJTdGF0ZRIcChhXT1JLRVJfU1RBVEVfVU5TUEVDSUZJRUQQABIYChRXT1JLRVJfU1RBVEVfV09SS0lORxABEhkKFVdPUktFUl9TVEFURV9EUkFJTklORxACEhgKFFdPUktFUl9TVEFURV9MRUFWSU5HEAMqkAEKCk5hY2tBY3Rpb24SGwoXTkFDS19BQ1RJT05fVU5TUEVDSUZJRUQQABIVChFOQUNLX0FDVElPTl9SRVRSWRABEhsKF05BQ0tfQUNUSU9OX0RFQURfTEVUVEVSEAISFgoSTkFDS19BQ1RJT05fU05PT1pFEAMSGQoVTkFDS19BQ1RJT05fVU5TVEFSVEVEEAQqgwEKDENhbmNlbFJlc3VsdBIdChlDQU5DRUxfUkVTVUxUX1VOU1BFQ0lGSUVEEAASGwoXQ0FOQ0VMX1JFU1VMVF9DQU5DRUxMRUQQARIbChdDQU5DRUxfUkVTVUxUX1JFUVVFU1RFRBACEhoKFkNBTkNFTF9SRVNVTFRfVE9PX0xBVEUQAzKYBQoMUXVldWVTZXJ2aWNlEjoKB1B1Ymxpc2gSFi5iYnEudjEuUHVibGlzaFJlcXVlc3QaFy5iYnEudjEuUHVibGlzaFJlc3BvbnNlEkIKCVN1YnNjcmliZRIYLmJicS52MS5TdWJzY3JpYmVSZXF1ZXN0GhkuYmJxLnYxLlN1YnNjcmliZVJlc3BvbnNlMAESOgoHUmVjZWl2ZRIWLmJicS52MS5SZWNlaXZlUmVxdWVzdBoXLmJicS52MS5SZWNlaXZlUmVzcG9uc2USMwoDQWNrEhIuYmJxLnYxLkFja1JlcXVlc3QaEy5iYnEudjEuQWNrUmVzcG9uc2UiA5ACAhI2CgROYWNrEhMuYmJxLnYxLk5hY2tSZXF1ZXN0GhQuYmJxLnYxLk5hY2tSZXNwb25zZSIDkAICEjwKBkV4dGVuZBIVLmJicS52MS5FeHRlbmRSZXF1ZXN0GhYuYmJxLnYxLkV4dGVuZFJlc3BvbnNlIgOQAgISRQoJSGVhcnRiZWF0EhguYmJxLnYxLkhlYXJ0YmVhdFJlcXVlc3QaGS5iYnEudjEuSGVhcnRiZWF0UmVzcG9uc2UiA5ACAhI9CghUcmFuc2FjdBIXLmJicS52MS5UcmFuc2FjdFJlcXVlc3QaGC5iYnEudjEuVHJhbnNhY3RSZXNwb25zZRJICgpHZXRNZXNzYWdlEhkuYmJxLnYxLkdldE1lc3NhZ2VSZXF1ZXN0GhouYmJxLnYxLkdldE1lc3NhZ2VSZXNwb25zZSIDkAIBElEKDUNhbmNlbE1lc3NhZ2USHC5iYnEudjEuQ2FuY2VsTWVzc2FnZVJlcXVlc3QaHS5iYnEudjEuQ2FuY2VsTWVzc2FnZVJlc3BvbnNlIgOQAgJCQwoGYmJxLnYxQhFRdWV1ZVNlcnZpY2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjFiBnByb3RvMw", [file_bbq_v1_message, file_google_protobuf_duration]);
 
 /**
  * @generated from message bbq.v1.PublishRequest
@@ -320,7 +320,7 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
    * its `max_in_flight`. See also `SubscribeResponse.recall`. The sum is cut to `limits.in_flight_messages`. 0
    * means none.
    *
-   * @generated from field: uint32 max_prefetch = 10;
+   * @generated from field: uint32 max_prefetch = 9;
    */
   maxPrefetch: number;
 
@@ -328,7 +328,7 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
    * Requires `session`. Set by a consumer that calls Heartbeat. Its stream begins with a response without
    * deliveries. LEAVING is not allowed here.
    *
-   * @generated from field: bbq.v1.WorkerStatus status = 11;
+   * @generated from field: bbq.v1.WorkerStatus status = 10;
    */
   status?: WorkerStatus | undefined;
 };
@@ -370,7 +370,7 @@ export const WorkerStatusSchema: GenMessage<WorkerStatus> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue_service, 6);
 
 /**
- * An empty response is sent after `limits.stream_heartbeat_ms` without traffic, so that proxies keep the stream
+ * An empty response is sent after `limits.stream_keep_alive_ms` without traffic, so that proxies keep the stream
  * open.
  *
  * @generated from message bbq.v1.SubscribeResponse
@@ -399,7 +399,7 @@ export type SubscribeResponse = Message<"bbq.v1.SubscribeResponse"> & {
   number: bigint;
 
   /**
-   * If true, messages have waited about 50 ms for a slot. The consumer should nack as `unstarted` all that it
+   * If true, messages have waited about 50 ms for a slot. The consumer should nack as UNSTARTED all that it
    * has not started. Sent only to a stream that was opened with `status`.
    *
    * @generated from field: bool recall = 4;
@@ -724,43 +724,27 @@ export type NackRequest = Message<"bbq.v1.NackRequest"> & {
 
   /**
    * The delay before the next delivery, clamped to the range from 0 to 30 days. Unset means the queue's
-   * `retry_backoff`. Must not be positive with `dead_letter` or `unstarted`.
+   * `retry_backoff`, or 1 s with SNOOZE. Must not be positive with DEAD_LETTER or UNSTARTED.
    *
    * @generated from field: google.protobuf.Duration delay = 3;
    */
   delay?: Duration | undefined;
 
   /**
-   * If true, the messages are dead-lettered instead of retried. At most one of `dead_letter`, `unstarted` and
-   * `snooze` may be set.
+   * What happens to the messages. A number that the server does not know means RETRY, so that a newer client's
+   * nack is not refused.
    *
-   * @generated from field: bool dead_letter = 4;
+   * @generated from field: bbq.v1.NackAction action = 4;
    */
-  deadLetter: boolean;
+  action: NackAction;
 
   /**
    * Why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. It is shown as the
-   * message's last failure, and stored with a dead letter. Ignored with `unstarted` and `snooze`.
+   * message's last failure, and stored with a dead letter. Ignored with SNOOZE and UNSTARTED.
    *
    * @generated from field: string reason = 5;
    */
   reason: string;
-
-  /**
-   * If true, the consumer has not started to process the messages: they are ready immediately and the attempt
-   * is not counted.
-   *
-   * @generated from field: bool unstarted = 6;
-   */
-  unstarted: boolean;
-
-  /**
-   * If true, the messages did not fail but cannot be processed yet: they come back after `delay` (1 s if
-   * unset), and the attempt is not counted.
-   *
-   * @generated from field: bool snooze = 7;
-   */
-  snooze: boolean;
 };
 
 /**
@@ -882,21 +866,21 @@ export type TransactRequest = Message<"bbq.v1.TransactRequest"> & {
    * Makes the transaction idempotent, as in `PublishRequest`. A producer's publishes and transactions share
    * one series of sequence numbers.
    *
-   * @generated from field: string producer_id = 4;
+   * @generated from field: string producer_id = 3;
    */
   producerId: string;
 
   /**
    * As in `PublishRequest`.
    *
-   * @generated from field: uint64 request_sequence = 5;
+   * @generated from field: uint64 request_sequence = 4;
    */
   requestSequence: bigint;
 
   /**
    * As in `PublishRequest`.
    *
-   * @generated from field: uint64 first_unconfirmed_sequence = 6;
+   * @generated from field: uint64 first_unconfirmed_sequence = 5;
    */
   firstUnconfirmedSequence: bigint;
 };
@@ -1003,7 +987,8 @@ export type GetMessageResponse = Message<"bbq.v1.GetMessageResponse"> & {
   message?: Message$1 | undefined;
 
   /**
-   * The queue that holds the dead letter of a DEAD message. Empty if there is none, or the caller may not see it.
+   * The queue that holds the dead letter of a DEAD message: its own queue, until it has moved. Empty if there is
+   * none, or the caller may not see it.
    *
    * @generated from field: string dead_letter_queue = 4;
    */
@@ -1119,6 +1104,56 @@ export const WorkerStateSchema: GenEnum<WorkerState> = /*@__PURE__*/
   enumDesc(file_bbq_v1_queue_service, 0);
 
 /**
+ * What a nack does with its messages.
+ *
+ * @generated from enum bbq.v1.NackAction
+ */
+export enum NackAction {
+  /**
+   * The same as RETRY.
+   *
+   * @generated from enum value: NACK_ACTION_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * The attempt has failed. The messages come back after `delay`, if they have attempts left.
+   *
+   * @generated from enum value: NACK_ACTION_RETRY = 1;
+   */
+  RETRY = 1,
+
+  /**
+   * The messages are dead-lettered, even if they have attempts left.
+   *
+   * @generated from enum value: NACK_ACTION_DEAD_LETTER = 2;
+   */
+  DEAD_LETTER = 2,
+
+  /**
+   * The messages did not fail, but cannot be processed yet. They come back after `delay`, and the attempt is not
+   * counted.
+   *
+   * @generated from enum value: NACK_ACTION_SNOOZE = 3;
+   */
+  SNOOZE = 3,
+
+  /**
+   * The consumer has not started to process the messages. They are ready immediately, and the attempt is not
+   * counted.
+   *
+   * @generated from enum value: NACK_ACTION_UNSTARTED = 4;
+   */
+  UNSTARTED = 4,
+}
+
+/**
+ * Describes the enum bbq.v1.NackAction.
+ */
+export const NackActionSchema: GenEnum<NackAction> = /*@__PURE__*/
+  enumDesc(file_bbq_v1_queue_service, 1);
+
+/**
  * What CancelMessage has done.
  *
  * @generated from enum bbq.v1.CancelResult
@@ -1158,7 +1193,7 @@ export enum CancelResult {
  * Describes the enum bbq.v1.CancelResult.
  */
 export const CancelResultSchema: GenEnum<CancelResult> = /*@__PURE__*/
-  enumDesc(file_bbq_v1_queue_service, 1);
+  enumDesc(file_bbq_v1_queue_service, 2);
 
 /**
  * The data plane, for producers and consumers.

@@ -38,6 +38,20 @@ public final class MessageStatus {
     UNKNOWN
   }
 
+  /** Why a message is {@link State#DROPPED}. */
+  public enum DropReason {
+    /** Its queue was purged. */
+    PURGED,
+    /** It was deleted from its queue. */
+    DELETED,
+    /** A redrive moved it to another queue. */
+    MOVED,
+    /** Its queue was full, and dropped it for a newer message. */
+    OVERFLOW,
+    /** A reason that is newer than this client. */
+    UNKNOWN
+  }
+
   private final bbq.v1.MessageStatus wire;
 
   MessageStatus(bbq.v1.MessageStatus wire) {
@@ -160,9 +174,16 @@ public final class MessageStatus {
     return wire.getCancelRequested();
   }
 
-  /** For a dropped message, {@code purged}, {@code deleted}, {@code moved} or {@code overflow}. */
-  public String dropReason() {
-    return wire.getDropReason();
+  /** Returns why the message was dropped. Empty in every other state. */
+  public Optional<DropReason> dropReason() {
+    return switch (wire.getDropReason()) {
+      case DROP_REASON_UNSPECIFIED -> Optional.empty();
+      case DROP_REASON_PURGED -> Optional.of(DropReason.PURGED);
+      case DROP_REASON_DELETED -> Optional.of(DropReason.DELETED);
+      case DROP_REASON_MOVED -> Optional.of(DropReason.MOVED);
+      case DROP_REASON_OVERFLOW -> Optional.of(DropReason.OVERFLOW);
+      case UNRECOGNIZED -> Optional.of(DropReason.UNKNOWN);
+    };
   }
 
   long version() {

@@ -1,5 +1,6 @@
 package bbq.client;
 
+import bbq.v1.NackAction;
 import bbq.v1.NackRequest;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
@@ -33,10 +34,10 @@ public record Nack(Duration delay, boolean deadLetter, String reason, boolean un
       delay = delay.isNegative() ? Duration.ZERO : delay.compareTo(DELAY_MAX) > 0 ? DELAY_MAX : delay;
     }
     reason = reason == null ? "" : truncate(reason, REASON_BYTES_MAX);
-    // The server would refuse the whole heartbeat that carries such a nack.
     if (Stream.of(deadLetter, unstarted, snooze).filter(isSet -> isSet).count() > 1) {
       throw new IllegalArgumentException("a nack may set only one of deadLetter, unstarted and snooze");
     }
+    // The server would refuse the whole heartbeat that carries such a nack.
     if ((deadLetter || unstarted) && delay != null && !delay.isZero()) {
       throw new IllegalArgumentException("a nack with deadLetter or unstarted cannot have a delay");
     }
@@ -69,9 +70,19 @@ public record Nack(Duration delay, boolean deadLetter, String reason, boolean un
 
   /** Returns a request without a queue and receipts. */
   NackRequest.Builder wire() {
-    NackRequest.Builder request = NackRequest.newBuilder()
-        .setDeadLetter(deadLetter).setReason(reason).setUnstarted(unstarted).setSnooze(snooze);
+    NackRequest.Builder request = NackRequest.newBuilder().setAction(action()).setReason(reason);
     return delay == null ? request : request.setDelay(Times.wire(delay));
+  }
+
+  private NackAction action() {
+    if (deadLetter) {
+      return NackAction.NACK_ACTION_DEAD_LETTER;
+    } else if (snooze) {
+      return NackAction.NACK_ACTION_SNOOZE;
+    } else if (unstarted) {
+      return NackAction.NACK_ACTION_UNSTARTED;
+    }
+    return NackAction.NACK_ACTION_RETRY;
   }
 
   /** Maps a handler's exception to a nack. The outermost instruction among it and its causes applies. */

@@ -1,4 +1,4 @@
-//! The books of a queue and its dead-letter queue: which messages came in, and where each of them went.
+//! The ledger of a queue and its dead-letter queue: which messages came in, and where each of them went.
 //!
 //! An *audit* compares them with the server. A message that is missing there must be in the dead-letter
 //! queue, or have been removed for a reason that a setting asked for and that the server's counters show.
@@ -22,7 +22,7 @@ use crate::paging;
 const DELAY_SLACK_MS: u64 = DELAY_MAX_MS / 1000;
 /// The longest delay before an expired message is removed: the server pauses between two scans.
 const EXPIRY_SLACK_MS: u64 = 200;
-/// When the server looks again at an expired message that was leased, or whose dead-letter queue was full.
+/// Retry delay for expired messages that are leased, or whose dead-letter queue is full.
 const EXPIRY_RETRY_MS: u64 = 1000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl Amount {
     }
 }
 
-pub struct Books {
+pub struct Ledger {
     pub queue: Model,
     /// The memory of the queue at the last audit.
     pub footprint: Footprint,
@@ -60,7 +60,7 @@ pub struct Books {
     tombstones_due: u64,
 }
 
-impl Books {
+impl Ledger {
     pub fn new(plan: &QueuePlan, broker: &BrokerSettings) -> Self {
         let dead_letters = match &plan.settings.dead_letter_queue {
             Some(named) => Model::new(named.clone(), plan.dead_letter_settings.clone()),
@@ -261,7 +261,7 @@ impl Books {
         }
     }
 
-    /// Compares the books with the server. `delivered` are the messages whose deliveries are not entered yet.
+    /// Compares the ledger with the server. `delivered` are the messages whose deliveries are not entered yet.
     /// Returns how many messages the server has leased.
     pub async fn audit(&mut self, handle: &Handle, delivered: &BTreeSet<u64>, log: &mut Log) -> u64 {
         let view = handle.show(self.queue.name.clone()).await.unwrap();

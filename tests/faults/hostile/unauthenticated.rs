@@ -143,7 +143,7 @@ async fn quic_streams_with_gaps_cost_little() {
             let mut client = LossyQuic::connect(server).await;
             let (piece, rounds) = if number % 4 == 0 { (&large[..1], 400) } else { (&large[..], 1) };
             let sent = client.send_with_gaps(piece, rounds).await;
-            assert!((1..=16 << 10).contains(&sent), "the server let a stranger send {sent} bytes");
+            assert!((1..=16 << 10).contains(&sent), "an unauthenticated peer could send {sent} bytes");
             held.push(client);
         }
         held
@@ -195,7 +195,7 @@ async fn watch_as_keda(channel: Channel, token: &str) -> Streaming<Activity> {
 
 /// A leader with the queue `jobs`, and a follower that can forward to it.
 async fn leader_and_follower(follower_args: &[&str]) -> (Server, Server) {
-    let leader = Server::start().await;
+    let leader = Setup::new().admitting().start().await;
     let follower = Setup::new().joining(&leader).args(follower_args).start().await;
     leader.client().await.create_queue("jobs", QueueSettings::default()).await.unwrap();
     eventually("the follower is ready", async || (follower.get("/readyz").await.0 == 200).then_some(()))
@@ -228,7 +228,7 @@ async fn a_follower_answers_health_and_reflection_itself() {
 
 /// On a follower, which does not authenticate the calls itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_idle_strangers_are_closed_at_the_deadline_and_their_clients_reconnect() {
+async fn only_idle_unauthenticated_connections_are_closed_at_the_deadline_and_their_clients_reconnect() {
     let args = ["--set", "limits.handshake_timeout_ms=3000", "--set", "drain_timeout_ms=1000"];
     let (leader, follower) = leader_and_follower(&args).await;
     let token = leader.profile().token.unwrap();
@@ -241,12 +241,12 @@ async fn only_idle_strangers_are_closed_at_the_deadline_and_their_clients_reconn
         Raw::over(&connect().await, &token).queues.subscribe(request).await.unwrap().into_inner();
     let mut late_caller = Raw::over(&connect().await, &token);
 
-    // This stranger came last, and outlasts the drain with a call that it never finishes.
-    let stranger =
+    // This connection came last, and outlasts the drain with a call that it never finishes.
+    let unauthenticated =
         wire_h3::Raw::connect_at(&leader, follower.address, quinn::TransportConfig::default()).await;
-    let (mut send, _recv) = stranger.connection.open_bi().await.unwrap();
+    let (mut send, _recv) = unauthenticated.connection.open_bi().await.unwrap();
     send.write_all(&frames::call(HEALTH_CHECK)).await.unwrap();
-    let closed = within("the deadline", stranger.connection.closed()).await;
+    let closed = within("the deadline", unauthenticated.connection.closed()).await;
     assert!(matches!(closed, quinn::ConnectionError::ApplicationClosed(_)), "{closed}");
     eventually("the idle connection is closed", async || {
         follower.metric("bbq_connections{transport=\"h2\"}").await.filter(|connections| *connections == 3.0)
