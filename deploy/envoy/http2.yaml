@@ -28,7 +28,7 @@ static_resources:
                       routes:
                         # These are safe to retry. Remove Publish and Transact if one of your clients sends
                         # no `producer_id`.
-                        - match: { grpc: {}, safe_regex: { regex: '/bbq\.v1\.QueueService/(Publish|Transact|Ack|Nack|Extend|Heartbeat|GetMessage)' } }
+                        - match: { grpc: {}, safe_regex: { regex: '/bbq\.v1\.QueueService/(Publish|Transact|Ack|Nack|Extend|Heartbeat)' } }
                           route:
                             cluster: bbq
                             timeout: 0s

@@ -46,7 +46,7 @@ static_resources:
                         # These are safe to retry. Remove Publish and Transact if one of your clients sends no `producer_id`.
                         - match:
                             grpc: {}
-                            safe_regex: &idempotent { regex: '/bbq\.v1\.QueueService/(Publish|Transact|Ack|Nack|Extend|Heartbeat|GetMessage)' }
+                            safe_regex: &idempotent { regex: '/bbq\.v1\.QueueService/(Publish|Transact|Ack|Nack|Extend|Heartbeat)' }
                             headers: &shop [{ name: bbq-namespace, string_match: { exact: shop } }] # YOURS
                           route:
                             cluster: second

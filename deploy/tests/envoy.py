@@ -106,6 +106,10 @@ class Envoy:
         call = self._channel.unary_unary("/bbq.v1.QueueService/Publish", None, proto.PublishResponse.FromString)
         return call.future(request.SerializeToString(), **self._options)
 
+    def get_message(self, **fields):
+        call = self._channel.unary_unary("/bbq.v1.QueueService/GetMessage", None, proto.GetMessageResponse.FromString)
+        return call(proto.GetMessageRequest(queue="jobs", **fields).SerializeToString(), **self._options)
+
     def subscribe(self, **fields):
         call = self._channel.unary_stream("/bbq.v1.QueueService/Subscribe", None, proto.SubscribeResponse.FromString)
         return call(proto.SubscribeRequest(queue="jobs", **fields).SerializeToString(), **self._options)

@@ -60,6 +60,14 @@ def test_a_worker_keeps_a_job_that_outlasts_its_lease_and_the_default_route_time
         job.ack()
 
 
+@pytest.mark.parametrize("kind", SHIPPED)
+def test_a_wait_for_a_result_may_outlast_the_timeout_of_retried_calls(kind, one, cleanup):
+    envoy = Envoy(kind, one, cleanup)
+    one.bbq("publish", "jobs", "hello", "--id", "slow")
+    assert envoy.get_message(id="slow", wait={"seconds": 6}).status.id == "slow"
+    assert envoy.count("cluster.bbq.upstream_rq_retry") == 0
+
+
 @pytest.mark.parametrize("kind", ALL)
 def test_a_worker_keeps_its_job_when_the_server_drains(kind, one, cleanup):
     envoy, (node,) = Envoy(kind, one, cleanup), one.nodes
@@ -162,7 +170,7 @@ def test_envoy_refuses_a_certificate_for_another_name(kind, one, cleanup):
 
 @pytest.mark.parametrize("kind", SHIPPED)
 def test_only_a_named_envoy_gives_a_client_the_rights_of_its_certificate(kind, tmp_path, cleanup):
-    proxy, mail, admin, stranger = (f"spiffe://prod/{name}" for name in ["envoy", "mail", "admin", "stranger"])
+    proxy, mail, admin, unknown = (f"spiffe://prod/{name}" for name in ["envoy", "mail", "admin", "unknown"])
     shop, authority = "shop.example.com", Authority(tmp_path)
     one = Servers(tmp_path, 1, cleanup, f'tls.client_ca = "{authority.file}"\nauth.proxies = ["{proxy}"]')
     one.admin.ensure_queue("other")
@@ -175,9 +183,9 @@ def test_only_a_named_envoy_gives_a_client_the_rights_of_its_certificate(kind, t
     assert named.publish_as(admin, "other") == "OK"
     assert named.publish_as(mail, "other") == "PERMISSION_DENIED"
     assert named.publish_as(mail, "other", forged=admin) == "PERMISSION_DENIED"
-    assert named.publish_as(stranger, forged=admin) == "UNAUTHENTICATED"
+    assert named.publish_as(unknown, forged=admin) == "UNAUTHENTICATED"
 
-    unnamed = MutualEnvoy(kind, one, cleanup, authority, stranger)
+    unnamed = MutualEnvoy(kind, one, cleanup, authority, unknown)
     assert unnamed.publish_as(mail) == "UNAUTHENTICATED"
 
     # The client must not get the rights of Envoy's own certificate.
