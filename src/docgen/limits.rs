@@ -252,13 +252,13 @@ impl Constants {
         self.evaluate(expression.trim(), place)
     }
 
-    /// Evaluates sums, products and shifts without parentheses, and the constructors of a `Duration`.
+    /// Evaluates sums, products and shifts without parentheses, and the constructors of `Millis` and `Duration`.
     fn evaluate(&self, expression: &str, place: &str) -> u64 {
         let evaluate = |part: &str| self.evaluate(part.trim(), place);
         if let Some((constructor, argument)) = expression.split_once('(') {
             let milliseconds = match constructor {
-                "Duration" | "Duration::from_millis" => 1,
-                "Duration::seconds" | "Duration::from_secs" => 1000,
+                "Millis" | "Duration::from_millis" => 1,
+                "Millis::seconds" | "Duration::from_secs" => 1000,
                 _ => panic!("cannot evaluate {expression}; add the constant to `figures`"),
             };
             milliseconds * evaluate(argument.strip_suffix(')').unwrap())
