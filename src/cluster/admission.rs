@@ -38,6 +38,7 @@ pub(super) async fn answer_peer(cluster: Arc<Cluster>, remote: RemoteNode, seale
     }
     let mut reply = PeerReply { cluster: members.membership()?.cluster, ..PeerReply::new(settings) };
     if request.wants_to_join {
+        reply.leader = cluster.remote_leader_address();
         match add_peer(&cluster, &remote, request).await {
             Ok(()) => {
                 let ClusterConfig { index, nodes, .. } = cluster.config();

@@ -179,6 +179,30 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
     })
 }
 
+/// Says why no member has admitted a server that lists `peers`, and what to do.
+fn describe_refusals(replies: &[Surveyed], peers: &[String]) -> String {
+    let mut problems = Vec::new();
+    for (member, reply) in replies {
+        match reply {
+            Ok(PeerReply { leader: Some(leader), .. }) if !peers.contains(leader) => {
+                return format!(
+                    "only the leader, {leader}, can admit this node, and it is not in this node's \
+                     cluster.peers. Add it there and restart this node, or run `bbq cluster transfer-leader` \
+                     with the id of a listed node"
+                );
+            }
+            // The member is a follower, is unreachable, or has refused.
+            Ok(PeerReply { problem, .. }) | Err(problem) => problems.push(format!("{member}: {problem}")),
+        }
+    }
+    format!(
+        "a majority of the cluster must admit this node ({}). If that is lost for good, run \
+         `bbq cluster force-new` on a survivor or, if the cluster has never served, empty the data \
+         directories of all nodes",
+        problems.join("; ")
+    )
+}
+
 /// A server that is not a member yet.
 struct Candidate {
     settings: ClusterSection,
@@ -195,36 +219,22 @@ impl Candidate {
         let others: Vec<_> = self.settings.peers.iter().filter(|&peer| peer != address).cloned().collect();
         let mut log_at = Instant::now();
         loop {
-            let reason = match decide(
-                address,
-                &self.own,
-                &self.ask_all(&dialer, &others, Purpose::Survey).await,
-            ) {
-                Step::Found => return Ok(None),
-                Step::Fail(problem) => bail!(problem),
-                Step::Wait(reason) => reason,
-                // Only the leader can admit this server, and any of the members may be the leader.
-                Step::Join(members) => {
-                    let mut problems = Vec::new();
-                    for (member, reply) in self.ask_all(&dialer, &members, Purpose::Join).await {
-                        match reply {
-                            Ok(PeerReply { cluster, members: Some(list), .. }) => {
-                                return Ok(Some((cluster, list)));
-                            }
-                            // The member is a follower, is unreachable, or has refused.
-                            Ok(PeerReply { problem, .. }) | Err(problem) => {
-                                problems.push(format!("{member}: {problem}"));
+            let reason =
+                match decide(address, &self.own, &self.ask_all(&dialer, &others, Purpose::Survey).await) {
+                    Step::Found => return Ok(None),
+                    Step::Fail(problem) => bail!(problem),
+                    Step::Wait(reason) => reason,
+                    // Only the leader can admit this server, and any of the members may be the leader.
+                    Step::Join(members) => {
+                        let replies = self.ask_all(&dialer, &members, Purpose::Join).await;
+                        for (_, reply) in &replies {
+                            if let Ok(PeerReply { cluster, members: Some(list), .. }) = reply {
+                                return Ok(Some((*cluster, list.clone())));
                             }
                         }
+                        describe_refusals(&replies, &self.settings.peers)
                     }
-                    format!(
-                        "a majority of the cluster must admit this node ({}). If that is lost for good, \
-                             run `bbq cluster force-new` on a survivor or, if the cluster has never served, empty the \
-                             data directories of all nodes",
-                        problems.join("; ")
-                    )
-                }
-            };
+                };
             if Instant::now() >= log_at {
                 log_at = Instant::now() + LOG_INTERVAL;
                 tracing::warn!("waiting for the cluster: {reason}");
@@ -296,6 +306,16 @@ mod tests {
     use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
+
+    #[test]
+    fn a_leader_that_is_not_listed_is_named() {
+        let follower = PeerReply { leader: Some("b:1".to_owned()), ..PeerReply::default() };
+        let replies = [("a:1".to_owned(), Ok(follower))];
+        let text = describe_refusals(&replies, &["a:1".to_owned()]);
+        assert!(text.contains("the leader, b:1,") && !text.contains("force-new"), "{text}");
+        let text = describe_refusals(&replies, &["a:1".to_owned(), "b:1".to_owned()]);
+        assert!(text.contains("a majority"), "{text}");
+    }
 
     fn settings(count: usize) -> ClusterSection {
         ClusterSection { peers: (0..count).map(|index| format!("{index}:1")).collect(), ..Default::default() }

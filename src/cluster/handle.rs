@@ -147,6 +147,15 @@ impl Cluster {
         }
     }
 
+    /// The leader's address, if this node follows one.
+    pub(super) fn remote_leader_address(&self) -> Option<String> {
+        let id = match &*self.lock_node().as_ref()?.leadership.borrow() {
+            Leadership::Remote(id) => *id,
+            Leadership::Unknown | Leadership::Local(_) => return None,
+        };
+        self.config().nodes.into_iter().find(|node| node.id == id).map(|node| node.address)
+    }
+
     /// The broker's handle, if this node is the leader.
     #[must_use]
     pub fn broker_handle(&self) -> Option<Handle> {

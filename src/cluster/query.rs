@@ -56,6 +56,9 @@ pub(super) struct PeerReply {
     /// Why the sender has not been admitted.
     #[prost(string, tag = "6")]
     pub(super) problem: String,
+    /// The leader's address, if this server follows one.
+    #[prost(string, optional, tag = "7")]
+    pub(super) leader: Option<String>,
 }
 
 impl PeerReply {

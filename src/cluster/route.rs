@@ -10,8 +10,9 @@ use tower::util::BoxCloneSyncService;
 use super::forward::Forwarder;
 use super::repair::Cause;
 
-pub(super) const FORMING_MESSAGE: &str = "the cluster is forming, and serves once most of the nodes in cluster.peers have \
-    joined; start them, and see their logs";
+pub(super) const FORMING_MESSAGE: &str = "the cluster is forming, and serves once at least three nodes have \
+    joined, and more than half of those in cluster.peers; start them, and see their logs. If you have reduced the \
+    cluster to one node, restart that without cluster.peers";
 
 /// The middleware and services that handle calls on the leader.
 pub type Stack = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;

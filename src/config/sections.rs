@@ -189,6 +189,7 @@ pub struct Plaintext {
 pub struct WebSection {
     /// The address of the web listener. Default: `127.0.0.1:6791`. Empty or `off` disables the listener. It
     /// uses TLS unless the address is loopback.
+    /// A cluster's later nodes default to their gRPC port + 2, as does a server that finds 6791 taken.
     pub listen: Listen<SocketAddr>,
     /// The maximum number of connections. At the limit, a new connection evicts an unauthenticated one.
     #[serde(skip)]

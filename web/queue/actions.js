@@ -21,6 +21,8 @@ const SKIP_REASONS = {
   SKIP_REASON_NO_SOURCE: "not a dead letter",
   SKIP_REASON_SOURCE_DELETED: "the source queue is gone",
   SKIP_REASON_DISK_DAMAGE: "destroyed by disk damage",
+  SKIP_REASON_WOULD_EXPIRE: "it would expire before its delay ends",
+  SKIP_REASON_QUEUE_DELAY: "the queue's delay ends in order, so promote the earlier messages too",
 };
 
 export class Actions {

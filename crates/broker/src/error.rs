@@ -146,6 +146,12 @@ pub enum BrokerError {
     )]
     RedriveTargetFull(QueueName, LimitExceeded),
     #[error(
+        "the redrive stopped at a message that is too large for queue {0}: {amounts}; it and the other \
+         messages stay where they are. Raise the limit or choose another target, and redrive again",
+        amounts = format_oversize(.1)
+    )]
+    RedriveTargetTooSmall(QueueName, LimitExceeded),
+    #[error(
         "queue {0} has no deduplication_window, so a deduplication_id has no effect; set a window, or leave \
          the id unset"
     )]
@@ -387,6 +393,11 @@ fn describe_receipt_failure(why: ReceiptFailure) -> &'static str {
 fn format_amounts(&LimitExceeded { unit, current, incoming, limit }: &LimitExceeded) -> String {
     let [current, incoming, limit] = [current, incoming, limit].map(|amount| unit.format(amount));
     format!("it holds {current}, has no room for {incoming}, and its limit is {limit} ({})", unit.setting())
+}
+
+fn format_oversize(&LimitExceeded { unit, incoming, limit, .. }: &LimitExceeded) -> String {
+    let [incoming, limit] = [incoming, limit].map(|amount| unit.format(amount));
+    format!("the queue would need {incoming}, and its limit is {limit} ({})", unit.setting())
 }
 
 fn format_field_names(fields: &[SettingsField]) -> String {

@@ -51,7 +51,9 @@ impl From<BrokerError> for ApiError {
             BrokerError::Quota(quota) => {
                 with_reason(Reason::QuotaExceeded).with("namespace", &quota.namespace)
             }
-            BrokerError::Full(queue, _) | BrokerError::RedriveTargetFull(queue, _) => {
+            BrokerError::Full(queue, _)
+            | BrokerError::RedriveTargetFull(queue, _)
+            | BrokerError::RedriveTargetTooSmall(queue, _) => {
                 with_reason(Reason::QueueFull).with("queue", queue)
             }
             BrokerError::DeduplicationDisabled(queue) => {

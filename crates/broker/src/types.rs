@@ -311,6 +311,8 @@ pub struct MoveResult {
     pub messages: u64,
     /// The number of messages that stayed, because their target has an unfinished or a newer one with their id.
     pub superseded: u64,
+    /// The number of messages that stayed, because their target's `time_to_live` would end before their delay.
+    pub would_expire: u64,
     /// Set if the redrive stopped early because a target queue was full.
     pub full: Option<TargetFull>,
 }

@@ -152,6 +152,7 @@ fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Resu
     )?;
     if !rows.is_empty() {
         status.nodes.iter().filter_map(describe_problem).for_each(print_stderr);
+        status.nodes.iter().filter_map(|node| describe_taken_address(node, status)).for_each(print_stderr);
         status.nodes.iter().flat_map(describe_risks).for_each(print_stderr);
         print_stderr(describe_tolerance(status));
     } else if status.disk_stalled {
@@ -226,6 +227,19 @@ fn describe_problem(node: &proto::ClusterNode) -> Option<String> {
     ];
     let (_, problem) = problems.into_iter().find(|(applies, _)| *applies)?;
     Some(format!("node {} ({}): {problem}", node.id, node.address))
+}
+
+/// Gives the remedy if `node` is unreachable, and another member answers at its address.
+fn describe_taken_address(node: &proto::ClusterNode, status: &proto::GetClusterResponse) -> Option<String> {
+    if node.reachable {
+        return None;
+    }
+    let proto::ClusterNode { id, address, .. } = node;
+    let other = status.nodes.iter().find(|other| other.reachable && other.address == *address)?.id;
+    Some(format!(
+        "node {id} ({address}): node {other} now has this address; start node {id} at another one or, if its \
+         data directory is gone, run `bbq cluster remove {id}`"
+    ))
 }
 
 /// Describes what should be corrected on a node, although the cluster can count on it for now.
@@ -373,6 +387,17 @@ mod tests {
         status.nodes[2].match_index = 49;
         assert_eq!(pending_condition(&status, 50).unwrap(), "node 3 (a): it is catching up");
         assert_eq!(pending_condition(&status, 49), None, "later entries need not have arrived");
+    }
+
+    #[test]
+    fn a_member_whose_address_another_has_taken_gets_a_remedy() {
+        let mut status = cluster(3, 0);
+        status.nodes[2].reachable = false;
+        let text = describe_taken_address(&status.nodes[2], &status).unwrap();
+        assert!(text.contains("node 1 now has") && text.contains("`bbq cluster remove 3`"), "{text}");
+        assert_eq!(describe_taken_address(&status.nodes[0], &status), None);
+        status.nodes[2].address = "b".to_owned();
+        assert_eq!(describe_taken_address(&status.nodes[2], &status), None);
     }
 
     #[test]

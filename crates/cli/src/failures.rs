@@ -13,8 +13,12 @@ use crate::global_args::GlobalArgs;
 use crate::inspect::{failure_json, failure_origin, preview};
 use crate::output::Column::{self, Number, Text};
 use crate::output::{Output, confirm_on_terminal, escape, escape_lines, is_interactive, print_stderr};
-use crate::record::{bytes_json, count_with_noun, format_timestamp, json_object, message_label, text_json};
-use crate::selector::{Action, SelectorArgs};
+use crate::record::{
+    bytes_json, count_with_noun, count_with_verb, format_timestamp, json_object, message_label, text_json,
+};
+use crate::selector::{
+    Action, SelectorArgs, check_unambiguous, hint_at_near_matches, warn_of_earlier_dead_letters,
+};
 
 const COLUMNS: [Column; 6] = [
     Text("GROUP"),
@@ -47,6 +51,7 @@ impl Failures {
         let mut output = Output::new(global);
         with_client(global, async |client| {
             warn_of_hidden_dead_letters(&client, &self.queue).await;
+            warn_of_earlier_dead_letters(&client, &self.queue, &self.selector()?).await;
             if self.retry {
                 self.retry(&client, &mut output).await
             } else if self.delete {
@@ -59,14 +64,16 @@ impl Failures {
     }
 
     fn selector(&self) -> Result<MessageSelector> {
-        let selector = self.selector.to_proto()?;
-        ensure!(
-            selector.sequences.is_empty() || !selector.source_queue.is_empty(),
-            "a number can name a retry or a dead letter; add `--source {}` for a dead letter, or use \
-             `bbq message` for a retry",
-            self.queue
-        );
-        Ok(MessageSelector { failed: true, ..selector })
+        let selector = MessageSelector { failed: true, ..self.selector.to_proto()? };
+        let command = if self.retry {
+            "redrive --failed"
+        } else if self.delete {
+            "message delete"
+        } else {
+            "peek --failures"
+        };
+        check_unambiguous(&selector, &self.queue, command)?;
+        Ok(selector)
     }
 
     fn selects_all(&self) -> bool {
@@ -90,6 +97,9 @@ impl Failures {
             format!("no failed message of {queue} matches; `bbq failures {queue}` shows all")
         };
         output.print_table(COLUMNS, &rows, &empty_hint)?;
+        if rows.is_empty() && !self.selects_all() && !output.is_json() {
+            hint_at_near_matches(client, &self.queue, &self.selector()?).await;
+        }
         if !rows.is_empty() && !output.is_json() {
             print_stderr("--group ID shows a group's messages; add --retry or --delete to act on them");
         }
@@ -114,12 +124,16 @@ impl Failures {
             count_with_noun(promoted + redriven, "message"),
             count_with_noun(redriven, "dead letter")
         );
-        if promoted + redriven == 0 {
+        let skipped = totals.skipped_count();
+        if promoted + redriven + skipped == 0 {
             self.explain_no_effect("waits for a backoff or is a dead letter that can be redriven");
+            hint_at_near_matches(client, &self.queue, &self.selector()?).await;
         }
         output
             .print_result(text, &json!({"queue": self.queue, "promoted": promoted, "redriven": redriven}))?;
-        totals.report(&self.queue)
+        totals.report(&self.queue)?;
+        ensure!(skipped == 0, "{} not retried", count_with_verb(skipped, "message"));
+        Ok(())
     }
 
     async fn delete(&self, client: &Client, output: &mut Output) -> Result<()> {
@@ -133,6 +147,7 @@ impl Failures {
         let deleted = totals.changed;
         if deleted == 0 {
             self.explain_no_effect("has failed");
+            hint_at_near_matches(client, &self.queue, &self.selector()?).await;
         }
         let json = json!({"queue": self.queue, "deleted": deleted});
         output.print_result(format_args!("{} deleted", count_with_noun(deleted, "message")), &json)?;

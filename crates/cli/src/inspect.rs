@@ -15,7 +15,7 @@ use crate::layout::ellipsize;
 use crate::output::Column::{self, Number, Text};
 use crate::output::{Output, escape, escape_lines, print_stderr};
 use crate::record::{self, format_timestamp, json_object, message_label, text_json};
-use crate::selector::SelectorArgs;
+use crate::selector::{SelectorArgs, hint_at_near_matches, warn_of_earlier_dead_letters};
 
 /// The server's largest page size.
 const PAGE_MAX: u32 = 1000;
@@ -97,6 +97,7 @@ impl Peek {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let selector = self.selector.to_proto()?;
         with_client(global, async |client| {
+            warn_of_earlier_dead_letters(&client, &self.queue, &selector).await;
             let fetch_page = async |page| client.peek_matching(&self.queue, selector.clone(), page).await;
             let Page { items, next_page_token } =
                 collect_pages(self.count, self.page_token, fetch_page).await?;
@@ -108,6 +109,9 @@ impl Peek {
                 }
             } else {
                 output.print_table(PEEK_COLUMNS, &rows, "no such messages")?;
+            }
+            if items.is_empty() && !output.is_json() {
+                hint_at_near_matches(&client, &self.queue, &selector).await;
             }
             if items.iter().filter_map(|it| it.dead_letter.as_ref()).any(|it| it.source_queue == self.queue) {
                 print_stderr(

@@ -14,7 +14,9 @@ use crate::global_args::GlobalArgs;
 use crate::job::JobCommand;
 use crate::output::{Output, escape, escape_lines, print_stderr};
 use crate::record::{count_with_noun, json_object};
-use crate::selector::{Action, SelectorArgs};
+use crate::selector::{
+    Action, SelectorArgs, check_unambiguous, hint_at_near_matches, warn_of_earlier_dead_letters,
+};
 
 #[derive(Debug, Args)]
 pub struct Explain {
@@ -103,15 +105,17 @@ impl MessageCommand {
 
 impl SelectionCommand {
     async fn run(self, global: &GlobalArgs) -> Result<()> {
-        let (action, SelectionArgs { queue, selector }) = match self {
-            Self::Delete(args) => (Action::Delete, args),
-            Self::Promote(args) => (Action::Promote, args),
+        let (action, command, SelectionArgs { queue, selector }) = match self {
+            Self::Delete(args) => (Action::Delete, "message delete", args),
+            Self::Promote(args) => (Action::Promote, "message promote", args),
         };
         let selector = selector.to_proto()?;
+        check_unambiguous(&selector, &queue, command)?;
         with_client(global, async |client| {
             if selector.failed {
                 warn_of_hidden_dead_letters(&client, &queue).await;
             }
+            warn_of_earlier_dead_letters(&client, &queue, &selector).await;
             let totals = action.apply(&client, &queue, &selector).await?;
             let verb = action.past_tense();
             let json = json_object([("queue", queue.as_str().into()), (verb, totals.changed.into())]);
@@ -125,6 +129,10 @@ impl SelectionCommand {
             }
             if totals.changed + totals.skipped_count() == 0 {
                 print_stderr(format_args!("no message of {queue} matches"));
+                hint_at_near_matches(&client, &queue, &selector).await;
+            }
+            if totals.skipped_count() > 0 {
+                bail!("{} could not be {verb}", count_with_noun(totals.skipped_count(), "message"));
             }
             Ok(())
         })

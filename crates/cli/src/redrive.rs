@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
-use bbq_client::{Client, Error, MessageSelector, PageRequest, proto};
+use bbq_client::{Client, Error, MessageSelector, proto};
 use bbq_types::QueueName;
 use clap::Args;
 use serde_json::json;
@@ -20,7 +20,7 @@ use crate::failures::{peek_first, warn_of_hidden_dead_letters};
 use crate::global_args::GlobalArgs;
 use crate::output::{Output, print_stderr};
 use crate::record::{count_with_noun, count_with_verb};
-use crate::selector::{Action, SelectorArgs, Totals};
+use crate::selector::{Action, SelectorArgs, Totals, may_match};
 
 #[derive(Debug, Args)]
 pub struct Redrive {
@@ -29,13 +29,22 @@ pub struct Redrive {
     queue: String,
     #[command(flatten)]
     selector: SelectorArgs,
-    /// The maximum number of messages to move [default: all]
+    /// The maximum number of messages to move or, with --failed, to retry [default: all]
     #[arg(long, value_name = "COUNT", value_parser = integer::<u64>(1..=u64::MAX),
         allow_negative_numbers = true)]
     count: Option<u64>,
     /// The destination [default: each message's source queue]
     #[arg(long, value_name = "QUEUE", default_value = "", hide_default_value = true)]
     target: String,
+}
+
+/// The queue that the messages of one scan were moved out of.
+#[derive(Clone, Copy)]
+enum Origin {
+    /// The queue that was scanned last.
+    Scanned,
+    /// The named queue, its dead-letter queue, or both. The server does not count them separately.
+    Either,
 }
 
 impl Redrive {
@@ -75,7 +84,7 @@ impl Redrive {
         Ok(())
     }
 
-    /// Returns the number of messages that were moved.
+    /// Returns the number of messages that were moved or promoted.
     async fn redrive(
         &self,
         client: &Client,
@@ -85,12 +94,13 @@ impl Redrive {
     ) -> Result<u64> {
         let source = &selector.source_queue;
         let means_dead_letters = selector.failed || *source == self.queue;
-        let pending =
-            if means_dead_letters { queue.stats.unwrap_or_default().dead_letter_pending } else { 0 };
+        let moves_pending = means_dead_letters && queue.stats.unwrap_or_default().dead_letter_pending > 0;
+        let moves_retries = selector.failed && !self.target.is_empty();
+        let origin = if moves_pending || moves_retries { Origin::Either } else { Origin::Scanned };
         let first = self.action(0).apply(client, &self.queue, selector).await?;
         // A missing message fails the command only after the hints below, which may say where it is.
-        let reported = self.report(global, &first, pending);
-        let mut moved = first.changed;
+        let reported = self.report(global, &first, origin);
+        let mut moved = first.affected();
         let mut unmoved = first.skipped_count();
         warn_if_dead_letters_wait(&client.get_queue(&self.queue).await?);
         if let Some(own) = self.own_dead_letters(selector) {
@@ -102,7 +112,7 @@ impl Redrive {
                 }
                 if means_dead_letters && selector.sequences.is_empty() {
                     let rest = self.action(moved).apply(client, &other, &own).await?;
-                    self.report(global, &rest, 0)?;
+                    self.report(global, &rest, Origin::Scanned)?;
                     moved += rest.changed;
                     unmoved += rest.skipped_count();
                 } else {
@@ -157,15 +167,14 @@ impl Redrive {
         Action::Redrive { target: self.target.clone(), count: self.count.map(|count| count - moved) }
     }
 
-    /// Prints the result of one scan, and fails if a listed message was not found. The scan may also have
-    /// covered `pending` dead letters that had not left the named queue.
-    fn report(&self, global: &GlobalArgs, totals: &Totals, pending: u64) -> Result<()> {
+    /// Prints the result of one scan, and fails if a listed message was not found.
+    fn report(&self, global: &GlobalArgs, totals: &Totals, origin: Origin) -> Result<()> {
         let named = self.queue.as_str();
         let messages = count_with_noun(totals.changed, "message");
-        let (queue, mut text) = match totals.scanned_queue.as_str() {
-            "" => (named, format!("0 messages moved: {named} has no dead-letter queue yet")),
-            queue if pending > 0 => (queue, format!("{messages} of {named} redriven")),
-            queue => (queue, format!("{messages} moved out of {queue}")),
+        let (queue, mut text) = match (totals.scanned_queue.as_str(), origin) {
+            ("", _) => (named, format!("0 messages moved: {named} has no dead-letter queue yet")),
+            (_, Origin::Either) => (named, format!("{messages} of {named} redriven")),
+            (queue, Origin::Scanned) => (queue, format!("{messages} moved out of {queue}")),
         };
         let mut json = json!({"queue": queue, "moved": totals.changed, "skipped": totals.skipped_count()});
         if totals.promoted > 0 {
@@ -173,7 +182,7 @@ impl Redrive {
             json["promoted"] = totals.promoted.into();
         }
         Output::new(global).print_result(text, &json)?;
-        totals.report(queue)
+        totals.report(named)
     }
 
     /// Prints the command that moves the queue's dead letters out of `other`.
@@ -184,15 +193,6 @@ impl Redrive {
             "the dead letters of {queue} in {other} were left there; \
              `bbq redrive {other} --source {queue}{target}` moves them"
         ));
-    }
-}
-
-/// Whether `queue` has a match, or is too large for one call to rule that out.
-async fn may_match(client: &Client, queue: &str, selector: MessageSelector) -> Result<bool> {
-    match client.peek_matching(queue, selector, PageRequest { size: 1, token: String::new() }).await {
-        Ok(page) => Ok(!page.items.is_empty() || !page.next_page_token.is_empty()),
-        Err(Error::NotFound(_) | Error::PermissionDenied(_)) => Ok(false),
-        Err(error) => Err(error.into()),
     }
 }
 

@@ -8,9 +8,10 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use bbq_client::proto::{self, MessageSelector, SkipReason};
-use bbq_client::{Client, Error};
+use bbq_client::{Client, Error, PageRequest};
+use bbq_types::QueueName;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
@@ -22,22 +23,25 @@ use crate::record::count_with_verb;
 #[derive(Debug, Args)]
 #[group(id = "selector", multiple = true)]
 pub(super) struct SelectorArgs {
-    /// Only the messages with these sequence numbers
+    /// Only the messages with these sequence numbers in the queue or, if it is also the --source, in its
+    /// dead-letter queue
     #[arg(value_name = "MESSAGE", value_parser = integer::<u64>(1..=u64::MAX))]
     messages: Vec<u64>,
-    /// Only messages in this state
+    /// Only messages in this state. A dead letter that has moved is `dead` only with --failed or --source on the
+    /// queue that it came from; in its dead-letter queue it is `ready`
     #[arg(long, value_enum)]
     state: Option<StateFlag>,
     /// Only messages with this attribute; may be repeated
     #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]
     attributes: Vec<(String, String)>,
-    /// Only messages whose error, body or fairness key contains this text, ignoring case
+    /// Only messages whose error, body or fairness key contains this text, ignoring the case of ASCII letters
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     search: Option<String>,
     /// Only messages of exactly this kind
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     kind: Option<String>,
-    /// Only this group of `bbq failures`, which then shows each message with its worker and stack trace
+    /// Only this group of `bbq failures`, which then shows workers and stack traces. Other commands need
+    /// --failed to select both its retries and its dead letters
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     group: Option<String>,
     /// Only dead letters that came from this queue
@@ -80,6 +84,86 @@ impl SelectorArgs {
             source_queue: self.source.clone().unwrap_or_default(),
             failed: self.failed,
         })
+    }
+}
+
+/// Refuses sequence numbers among failed messages, which come from two queues that each number their own.
+/// `command` is the one that takes the numbers of `queue` itself.
+pub(super) fn check_unambiguous(selector: &MessageSelector, queue: &str, command: &str) -> Result<()> {
+    ensure!(
+        !selector.failed || selector.sequences.is_empty() || !selector.source_queue.is_empty(),
+        "a number can name a message in {queue} or in its dead-letter queue; for one that `bbq peek {queue}` \
+         lists, use `bbq {command} {queue} NUMBER`, and for one that has moved, add `--source {queue}`"
+    );
+    Ok(())
+}
+
+/// Mentions the dead letters that went to the default dead-letter queue before `queue` named another, if
+/// `selector` asks for dead letters. A scan covers only the current one.
+pub(super) async fn warn_of_earlier_dead_letters(client: &Client, queue: &str, selector: &MessageSelector) {
+    if !selector.failed && selector.source_queue != queue {
+        return;
+    }
+    let settings = client.get_queue(queue).await.ok().and_then(|queue| queue.settings);
+    let default = queue.parse::<QueueName>().ok().and_then(|name| name.default_dead_letter_queue());
+    let own = MessageSelector { source_queue: queue.to_owned(), ..MessageSelector::default() };
+    if let Some(named) = settings.map(|it| it.dead_letter_queue).filter(|name| !name.is_empty())
+        && let Some(former) = default.filter(|name| name.as_str() != named)
+        && may_match(client, former.as_str(), own).await.unwrap_or(false)
+    {
+        print_stderr(format_args!(
+            "warning: the dead letters in {former} are left out, because {queue} now uses {named}; \
+             `bbq peek {former} --failures` shows them, and `bbq redrive {former} --source {queue}` retries them"
+        ));
+    }
+}
+
+/// Says where the messages are that `selector` was probably meant for, after a command has found none.
+pub(super) async fn hint_at_near_matches(client: &Client, queue: &str, selector: &MessageSelector) {
+    use proto::MessageState::{Dead, Ready, Retrying, Unspecified};
+
+    let is_any_failure = selector.failed && selector.state() == Unspecified;
+    if is_any_failure || selector.state() == Retrying {
+        let ready = MessageSelector { state: Ready.into(), failed: true, ..selector.clone() };
+        if first_match(client, queue, ready).await.is_some() {
+            print_stderr(format_args!(
+                "failed messages whose backoff is over are ready, and wait their turn; \
+                 `bbq peek {queue} --failed --state ready` lists them, and `bbq explain {queue}` says why they wait"
+            ));
+        }
+    }
+    if is_any_failure || selector.state() == Dead {
+        let first = first_match(client, queue, MessageSelector::default()).await;
+        let source = first.and_then(|peeked| peeked.dead_letter).map(|letter| letter.source_queue);
+        if let Some(source) = source.filter(|source| source != queue) {
+            print_stderr(format_args!(
+                "the dead letters in {queue} count as ready there, and as dead in `bbq failures {source}`; \
+                 `bbq redrive {queue}` retries them"
+            ));
+        } else if !selector.failed && selector.source_queue.is_empty() {
+            print_stderr(format_args!(
+                "add `--source {queue}` for the messages that have moved to the dead-letter queue"
+            ));
+        }
+    }
+}
+
+/// The first match that one call finds. Errors are ignored, because it only serves a hint.
+async fn first_match(
+    client: &Client,
+    queue: &str,
+    selector: MessageSelector,
+) -> Option<proto::PeekedMessage> {
+    let first = PageRequest { size: 1, token: String::new() };
+    client.peek_matching(queue, selector, first).await.ok()?.items.pop()
+}
+
+/// Whether `queue` has a match, or is too large for one call to rule that out.
+pub(super) async fn may_match(client: &Client, queue: &str, selector: MessageSelector) -> Result<bool> {
+    match client.peek_matching(queue, selector, PageRequest { size: 1, token: String::new() }).await {
+        Ok(page) => Ok(!page.items.is_empty() || !page.next_page_token.is_empty()),
+        Err(Error::NotFound(_) | Error::PermissionDenied(_)) => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -127,7 +211,7 @@ impl Action {
             let progress = format!("{} {}", count_with_verb(totals.changed, "message"), self.past_tense());
             page_token = if totals.changed == 0 { page? } else { page.context(progress.clone())? };
             let is_enough =
-                matches!(self, Self::Redrive { count: Some(count), .. } if totals.changed >= *count);
+                matches!(self, Self::Redrive { count: Some(count), .. } if totals.affected() >= *count);
             if page_token.is_empty() || is_enough {
                 return Ok(totals);
             }
@@ -161,7 +245,7 @@ impl Action {
             }
             Self::Redrive { target, count } => {
                 let target_queue = target.clone();
-                let max_messages = count.map_or(0, |count| count - totals.changed);
+                let max_messages = count.map_or(0, |count| count - totals.affected());
                 let request =
                     proto::RedriveMessagesRequest { queue, selector, page_token, target_queue, max_messages };
                 let page = client.redrive_messages(request).await?;
@@ -183,12 +267,18 @@ impl Totals {
         }
     }
 
+    /// The number of messages that count towards `--count`.
+    pub(super) fn affected(&self) -> u64 {
+        self.changed + self.promoted
+    }
+
     pub(super) fn skipped_count(&self) -> u64 {
         self.skipped.values().sum()
     }
 
-    /// Prints why messages were skipped, and fails if a listed one was not found in `queue`.
-    pub(super) fn report(&self, queue: &str) -> Result<()> {
+    /// Prints why messages were skipped, and fails if a listed one was not found. The command has `named` a queue.
+    pub(super) fn report(&self, named: &str) -> Result<()> {
+        let queue = if self.scanned_queue.is_empty() { named } else { self.scanned_queue.as_str() };
         if !self.skipped.is_empty() {
             print_stderr(format_args!("{} skipped:", count_with_verb(self.skipped_count(), "message")));
         }
@@ -206,7 +296,11 @@ impl Totals {
 fn explain_skip(reason: SkipReason) -> &'static str {
     match reason {
         SkipReason::Leased => "taken by a consumer; try again when the lease has ended",
-        SkipReason::NotDelayed => "neither scheduled nor retrying",
+        SkipReason::NotDelayed => "neither scheduled nor retrying; a message that is ready waits its turn",
+        SkipReason::QueueDelay => {
+            "behind unselected messages, and the queue's delay ends in publish order; select those too, or \
+             shorten it for all with `bbq queue update QUEUE --delay DURATION`"
+        }
         SkipReason::IdConflict => {
             "because a newer or unfinished message has the same id; `bbq message show QUEUE ID` shows it"
         }
@@ -215,6 +309,9 @@ fn explain_skip(reason: SkipReason) -> &'static str {
             "from a queue that is gone; --target QUEUE moves them, or create it again"
         }
         SkipReason::DiskDamage => "destroyed by disk damage; publish them again, and delete them here",
+        SkipReason::WouldExpire => {
+            "delayed beyond the destination's time_to_live; raise that, or use `bbq message promote` first"
+        }
         SkipReason::Unspecified => "for a reason that only a newer version of bbq knows",
     }
 }

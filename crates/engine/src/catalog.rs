@@ -38,25 +38,42 @@ pub enum DeadLetterTarget {
     NoDefault,
 }
 
+/// The result of [`Engine::check_create`].
+#[derive(Debug)]
+pub enum CreateCheck<'a> {
+    /// The queue can be created.
+    Free,
+    /// This queue has the name, and the same settings.
+    Exists(&'a Queue),
+    /// This queue has the name, but other settings.
+    Conflict(&'a Queue),
+    /// The dead-letter queues would form this cycle.
+    Cycle(Vec<QueueName>),
+}
+
 impl Engine {
+    /// Checks whether a queue can be created with this name and these settings.
+    #[must_use]
+    pub fn check_create(&self, name: &QueueName, settings: &QueueSettings) -> CreateCheck<'_> {
+        match self.queue_by_name(name) {
+            Some(queue) if queue.settings() == settings => CreateCheck::Exists(queue),
+            Some(queue) => CreateCheck::Conflict(queue),
+            None => self.find_cycle(name, settings).map_or(CreateCheck::Free, CreateCheck::Cycle),
+        }
+    }
+
     pub(super) fn create_queue(
         &mut self,
         name: QueueName,
         settings: QueueSettings,
         now: Timestamp,
     ) -> Outcome {
-        if let Some(queue) = self.queue_by_name(&name) {
-            let is_same = *queue.settings() == settings;
-            return Outcome::Created(if is_same {
-                Created::Existed(queue.record().id)
-            } else {
-                Created::Conflict
-            });
+        match self.check_create(&name, &settings) {
+            CreateCheck::Free => self.insert_queue(name, settings, QueueOrigin::User, now),
+            CreateCheck::Exists(queue) => Outcome::Created(Created::Existed(queue.record().id)),
+            CreateCheck::Conflict(_) => Outcome::Created(Created::Conflict),
+            CreateCheck::Cycle(cycle) => Outcome::Created(Created::Cycle(cycle)),
         }
-        if let Some(cycle) = self.find_cycle(&name, &settings) {
-            return Outcome::Created(Created::Cycle(cycle));
-        }
-        self.insert_queue(name, settings, QueueOrigin::User, now)
     }
 
     pub(super) fn create_dead_letter_queue(&mut self, source: QueueId, now: Timestamp) -> Outcome {
@@ -223,8 +240,7 @@ impl Engine {
     }
 
     /// The cycle of dead-letter queues that would arise if `name` had `settings`.
-    #[must_use]
-    pub fn find_cycle(&self, name: &QueueName, settings: &QueueSettings) -> Option<Vec<QueueName>> {
+    pub(super) fn find_cycle(&self, name: &QueueName, settings: &QueueSettings) -> Option<Vec<QueueName>> {
         let mut chain = vec![name.clone()];
         let mut next = self.next_in_chain(name, settings);
         while let Some(dead_letter_queue) = next {

@@ -248,6 +248,13 @@ impl Engine {
         Some(sequence)
     }
 
+    /// Whether the message must wait for a running one with its id. Its status says so only once a consumer has
+    /// asked for it.
+    #[must_use]
+    pub fn is_successor(&self, id: QueueId, sequence: Sequence) -> bool {
+        self.withdrawn.successors.contains_key(&(id, sequence))
+    }
+
     /// Stops holding back the successor of a message that has been removed in the state `ended`.
     pub(super) fn release_successor(&mut self, id: QueueId, ended: &DeliveryState, effects: &mut Effects) {
         let Some(successor) = ended.withdrawal().and_then(|withdrawal| withdrawal.successor) else { return };

@@ -32,7 +32,7 @@ mod routing;
 mod sessions;
 mod topic;
 
-pub use catalog::DeadLetterTarget;
+pub use catalog::{CreateCheck, DeadLetterTarget};
 pub use engine::{Engine, Garbage};
 pub use index::{CrashScope, LeasedSuspects};
 pub use memory::{

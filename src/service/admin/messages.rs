@@ -4,15 +4,15 @@
 //! Invariant: each step of a change is one journal entry, and stays applied if a later step fails.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use bbq_api::reason::maybe_applied;
-use bbq_broker::{MessageState, PeekedMessage, SelectedMessage};
+use bbq_broker::{MessageState, PageRequest, PeekedMessage, SelectedMessage};
 use bbq_types::{DeliveryStatus, Sequence};
 use tonic::Status;
 
 use super::failures;
-use super::selection::{Selector, Step};
+use super::selection::{STEP_BYTES_MAX, STEP_MESSAGES_MAX, Selector, Step};
 use crate::service::caller::Caller;
 use crate::service::proto::{self, SkipReason};
 use crate::service::status::InvalidField;
@@ -23,6 +23,8 @@ use crate::service::{Services, audit, validate, wire};
 pub(super) const CHANGES_MAX: u64 = 5000;
 const PEEK_PAGE_DEFAULT: u32 = 10;
 const GROUPS_MAX: usize = 100;
+/// The most pages that one step of a promotion searches for unselected messages.
+const PROMOTION_PAGES_MAX: usize = 32;
 
 impl Services {
     pub(super) async fn peek_selected(
@@ -154,9 +156,12 @@ impl Services {
         step: Step,
         skipped: &mut Vec<proto::SkippedMessages>,
     ) -> Result<u64, Status> {
+        let end = self.promotable_end(&step).await?;
         let mut sequences = Vec::new();
         for peeked in step.matches {
-            if peeked.delivery_state.is_some_and(|state| state.status == DeliveryStatus::Successor) {
+            if is_held_back(&peeked) && end.is_some_and(|end| peeked.message.sequence >= end) {
+                count_skipped(skipped, SkipReason::QueueDelay, 1);
+            } else if peeked.delivery_state.is_some_and(|state| state.status == DeliveryStatus::Successor) {
                 count_skipped(skipped, SkipReason::IdConflict, 1);
             } else if is_delayed(peeked.state) {
                 sequences.push(peeked.message.sequence);
@@ -169,6 +174,34 @@ impl Services {
         }
         Ok(self.broker.promote_messages(step.queue, sequences).await?)
     }
+
+    /// The sequence from which ending the queue's `delay` could release a message that `step` has not selected,
+    /// because that delay ends in sequence order. Later publishes get higher sequences, so the answer stays safe.
+    async fn promotable_end(&self, step: &Step) -> Result<Option<Sequence>, Status> {
+        let held_back = step.matches.iter().filter(|peeked| is_held_back(peeked));
+        let selected: BTreeSet<_> = held_back.map(|peeked| peeked.message.sequence).collect();
+        let Some(&last) = selected.last() else { return Ok(None) };
+        let record = self.broker.show(step.queue.clone()).await?.record;
+        let mut next = record.delayed_runs.front().map(|run| run.first);
+        for _ in 0..PROMOTION_PAGES_MAX {
+            let Some(from) = next.filter(|&from| from < last) else { return Ok(None) };
+            let request = PageRequest { from, count: STEP_MESSAGES_MAX };
+            let state = Some(MessageState::Scheduled);
+            let page = self.broker.peek(step.queue.clone(), request, state, STEP_BYTES_MAX).await?;
+            let unselected =
+                page.items.iter().find(|it| is_held_back(it) && !selected.contains(&it.message.sequence));
+            if let Some(peeked) = unselected {
+                return Ok(Some(peeked.message.sequence));
+            }
+            next = page.next;
+        }
+        Ok(next)
+    }
+}
+
+/// Whether the message waits for its queue's `delay`, and not for one of its own.
+fn is_held_back(peeked: &PeekedMessage) -> bool {
+    peeked.state == MessageState::Scheduled && peeked.delivery_state.is_none()
 }
 
 fn is_delayed(state: MessageState) -> bool {

@@ -39,7 +39,8 @@ struct Redrive<'a> {
     is_retry: bool,
     /// Whether the selector lists sequence numbers.
     is_listed: bool,
-    moves_max: u64,
+    /// The most messages to move or promote.
+    changes_max: u64,
     /// Caches whether each source queue exists.
     source_exists_cache: HashMap<QueueName, bool>,
     /// The destinations so far, for the audit log.
@@ -79,7 +80,7 @@ impl Services {
             services: self,
             caller,
             target,
-            moves_max: limit.unwrap_or(CHANGES_MAX),
+            changes_max: limit.unwrap_or(CHANGES_MAX),
             source_exists_cache: HashMap::new(),
             destinations: BTreeSet::new(),
             response: proto::RedriveMessagesResponse::default(),
@@ -103,7 +104,7 @@ impl Services {
     /// Moves messages out of `from`, retrying while the store applies backpressure.
     async fn move_with_retry(&self, from: &QueueName, moves: &[MessageMove]) -> Result<MoveResult, Status> {
         if moves.is_empty() {
-            return Ok(MoveResult { messages: 0, superseded: 0, full: None });
+            return Ok(MoveResult { messages: 0, superseded: 0, would_expire: 0, full: None });
         }
         loop {
             match self.broker.move_messages(from.clone(), moves.to_vec()).await {
@@ -124,8 +125,7 @@ fn check_target(target: &QueueName, queue: &QueueName) -> Result<(), InvalidFiel
 
 impl Redrive<'_> {
     async fn run(mut self) -> Result<proto::RedriveMessagesResponse, Status> {
-        while self.response.moved < self.moves_max
-            && self.response.moved + self.response.promoted < CHANGES_MAX
+        while self.changed() < self.changes_max.min(CHANGES_MAX)
             && let Some(step) = self.scan.step(&self.services).await?
         {
             self.response.queue = step.queue.to_string();
@@ -135,7 +135,7 @@ impl Redrive<'_> {
                 self.move_step(step).await?
             };
             if let Some(full) = full {
-                if self.response.moved + self.response.promoted == 0 {
+                if self.changed() == 0 {
                     return Err(full.into());
                 }
                 // An error cannot carry the counts, so the next call reports the full target.
@@ -147,17 +147,27 @@ impl Redrive<'_> {
         Ok(self.response)
     }
 
+    fn changed(&self) -> u64 {
+        self.response.moved + self.response.promoted
+    }
+
     /// Retries failures that are still in their queue: moves the dead ones like [`Self::move_step`], and promotes
     /// the others.
     async fn retry_step(&mut self, step: Step) -> Result<Option<BrokerError>, Status> {
-        let Step { place, queue, matches } = step;
+        let Step { place, queue, mut matches } = step;
+        // A failure whose backoff is over needs no retry, so it does not count as skipped.
+        matches.retain(|peeked| !matches!(peeked.state, MessageState::Ready | MessageState::Blocked));
+        let allowed = usize::try_from(self.changes_max - self.changed()).unwrap_or(usize::MAX);
+        if let Some(next) = matches.get(allowed) {
+            // The step has more matches than `max_messages` leaves room for.
+            self.scan.rewind(place, next.message.sequence);
+            matches.truncate(allowed);
+        }
         let (dead, mut waiting): (Vec<_>, Vec<_>) =
             matches.into_iter().partition(|peeked| peeked.state == MessageState::Dead);
         let full = self.move_step(Step { place, queue: queue.clone(), matches: dead }).await?;
         // If the move has stopped early, the rest of the step belongs to the next call.
         waiting.retain(|peeked| self.scan.has_passed(place, peeked.message.sequence));
-        // A failure whose backoff is over needs no retry, so it does not count as skipped.
-        waiting.retain(|peeked| !matches!(peeked.state, MessageState::Ready | MessageState::Blocked));
         let delayed = Step { place, queue, matches: waiting };
         self.response.promoted += self.services.promote_step(delayed, &mut self.response.skipped).await?;
         self.audit_progress();
@@ -170,7 +180,7 @@ impl Redrive<'_> {
         let mut skips = Vec::new();
         for peeked in step.matches {
             let sequence = peeked.message.sequence;
-            if self.response.moved + moves.len() as u64 == self.moves_max {
+            if self.changed() + moves.len() as u64 == self.changes_max {
                 // The call has reached `max_messages`.
                 self.scan.rewind(step.place, sequence);
                 break;
@@ -183,11 +193,12 @@ impl Redrive<'_> {
         self.destinations.extend(moves.iter().map(|planned| planned.to.clone()));
         // Audit the destinations first: the move takes effect even if the call is cancelled while it waits.
         self.audit_progress();
-        let MoveResult { messages, superseded, full } =
+        let MoveResult { messages, superseded, would_expire, full } =
             self.services.move_with_retry(&step.queue, &moves).await?;
         self.response.moved += messages;
         self.audit_progress();
         count_skipped(&mut self.response.skipped, SkipReason::IdConflict, superseded);
+        count_skipped(&mut self.response.skipped, SkipReason::WouldExpire, would_expire);
         if let Some(full) = &full {
             // The next call selects the rest of this step again.
             self.scan.rewind(step.place, full.stopped_at);
@@ -195,7 +206,7 @@ impl Redrive<'_> {
             skips.retain(|&(sequence, _)| sequence < full.stopped_at);
         }
         // Consumers took these between the read and the move.
-        let taken = (moves.len() as u64).saturating_sub(messages + superseded);
+        let taken = (moves.len() as u64).saturating_sub(messages + superseded + would_expire);
         count_skipped(&mut self.response.skipped, SkipReason::Leased, taken);
         for (_, reason) in skips {
             count_skipped(&mut self.response.skipped, reason, 1);

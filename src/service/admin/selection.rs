@@ -25,8 +25,8 @@ use crate::service::{Services, audit, proto, validate};
 const SCAN_MESSAGES_MAX: usize = 50_000;
 const SCAN_BYTES_MAX: usize = 64 << 20;
 /// The most messages that one request to the broker changes, and their greatest size.
-const STEP_MESSAGES_MAX: usize = 256;
-const STEP_BYTES_MAX: usize = 1 << 20;
+pub(super) const STEP_MESSAGES_MAX: usize = 256;
+pub(super) const STEP_BYTES_MAX: usize = 1 << 20;
 const SEARCH_BYTES_MAX: usize = 256;
 
 /// A validated `MessageSelector`. The default matches every message.

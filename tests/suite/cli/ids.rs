@@ -116,7 +116,18 @@ async fn a_redrive_says_that_a_newer_message_has_the_id() {
     for command in ["redrive q", "redrive q 1", "failures q --retry"] {
         let output = run(&server, command).await;
         assert!(output.stderr.contains("a newer or unfinished message has the same id"), "{output:?}");
+        assert_eq!(output.code, Some(1), "{output:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replacement_is_explained_by_the_running_message_before_a_consumer_asks_for_it() {
+    let server = server_with_queue().await;
+    run(&server, "publish q old --id a").await.ok();
+    run(&server, "receive q --wait 20s --lease-duration 1h").await.ok();
+    run(&server, "publish q new --id a --replace").await.ok();
+    let explanation = run(&server, "explain q 2").await.ok();
+    assert!(explanation.contains("an older message with its id"), "{explanation}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -147,7 +147,10 @@ async fn failures_are_grouped_searched_retried_and_deleted() {
     .await;
     assert_eq!(groups[0]["retrying"], 1);
     assert_eq!(json(&server, "failures q --state dead").await["dead"], 1);
-    assert!(run(&server, "failures q 1 --delete").await.error_line().contains("--source q"));
+    for ambiguous in ["failures q 1 --delete", "message delete q 1 --failed"] {
+        let error = run(&server, ambiguous).await.error_line();
+        assert!(error.contains("--source q") && error.contains("`bbq message delete q NUMBER`"), "{error}");
+    }
     let table = run(&server, "peek q.dead").await.ok();
     assert!(table.contains("dead letter") && !table.contains("ready"), "{table}");
     assert_eq!(json(&server, "peek q.dead").await["dead_letter"]["source_queue"], "q");

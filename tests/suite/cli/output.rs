@@ -121,7 +121,6 @@ async fn a_command_whose_wanted_state_already_holds_says_so_and_succeeds() {
     }
     server.run(&["publish", "q", "ready"]).await.ok();
     for (command, note) in [
-        ("message promote q 1", "neither scheduled nor retrying"),
         ("message delete q --attr a=b", "no message of q matches"),
         ("failures q --retry", "no message of q waits for a backoff"),
         ("queue update q --remove-label team", "had no label"),
@@ -129,6 +128,11 @@ async fn a_command_whose_wanted_state_already_holds_says_so_and_succeeds() {
         let output = server.run(&command.split(' ').collect::<Vec<_>>()).await;
         assert!(output.code == Some(0) && output.stderr.contains(note), "{output:?}");
     }
+    let skipped = server.run(&["message", "promote", "q", "1"]).await;
+    assert!(
+        skipped.code == Some(1) && skipped.stderr.contains("neither scheduled nor retrying"),
+        "{skipped:?}"
+    );
     let error = server.run(&["message", "promote", "q", "--state", "ready"]).await.error_line();
     assert!(error.contains("only scheduled and retrying"), "{error}");
 }

@@ -331,7 +331,7 @@ async fn a_copy_of_the_first_node_from_before_the_joins_does_not_serve_alone() {
 
     files::copy(&only_member, &cluster.data(0));
     cluster.restart(0).await;
-    cluster.until_logged(0, "the cluster is forming").await;
+    cluster.until_logged(0, "the cluster is forming, and serves once at least three nodes").await;
     assert!(!cluster.is_ready(0).await);
 }
 

@@ -162,7 +162,7 @@ async fn a_retry_in_pages_takes_each_pending_dead_letter_and_each_backoff_once()
     let mut request = proto::RedriveMessagesRequest {
         queue: "jobs".to_owned(),
         selector: Some(proto::MessageSelector { failed: true, ..Default::default() }),
-        max_messages: 1,
+        max_messages: 2,
         ..Default::default()
     };
     for _ in 0..2 {
@@ -397,6 +397,10 @@ async fn a_redrive_moves_or_mentions_the_dead_letters_that_are_left_in_the_defau
         dead_letter(&client, queue, 1).await;
     }
     server.run(&["queue", "update", "changed", "--dead-letter-queue", "dead"]).await.ok();
+    for listing in [&["failures", "changed"][..], &["peek", "changed", "--failed"]] {
+        let output = server.run(listing).await;
+        assert!(output.stderr.contains("the dead letters in changed.dead are left out"), "{output:?}");
+    }
     let output = server.run(&["redrive", "changed", "1"]).await;
     assert!(output.stderr.contains("`bbq redrive changed.dead --source changed` moves them"), "{output:?}");
     let moved = server.run(&["redrive", "changed"]).await.ok();
@@ -509,7 +513,7 @@ async fn a_redrive_stops_when_the_target_is_full() {
     // A redrive costs no other messages, so it also stops at a target that drops its oldest ones.
     server.run(&["queue", "update", "tight", "--overflow", "drop-oldest"]).await.ok();
     let error = server.run(&["redrive", "dead", "--target", "tight"]).await.error_line();
-    assert!(error.contains("queue tight is full"), "{error}");
+    assert!(error.contains("too large for queue tight") && !error.contains("Consume"), "{error}");
     assert_eq!((queue_stats(&client, "dead").await.ready, queue_stats(&client, "tight").await.ready), (1, 0));
 }
 
@@ -732,4 +736,49 @@ async fn a_redrive_with_a_target_moves_the_messages_of_the_named_queue_unless_a_
         let output = server.run(&[&["redrive"], args].concat()).await;
         assert!(output.code == Some(1) && output.stderr.contains(problem), "{output:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scheduled_message_stays_if_it_would_expire_in_the_target() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    server.run(&["queue", "create", "old", "--retry-initial=1h"]).await.ok();
+    server.run(&["queue", "create", "new", "--time-to-live=20m"]).await.ok();
+    client.publish("old", "retrying").await.unwrap();
+    assert_eq!(nack_all(&client, "old", &Nack::new()).await, 1);
+    for delay in ["--delay=1h", "--delay=10m"] {
+        server.run(&["publish", "old", delay, "m"]).await.ok();
+    }
+    let output = server.run(&["redrive", "old", "--target", "new"]).await;
+    assert_eq!(output.stdout, "2 messages moved out of old\n");
+    assert!(output.stderr.contains("1 message was skipped:\n  1 delayed beyond"), "{output:?}");
+    assert_eq!((output.code, queue_stats(&client, "old").await.scheduled), (Some(1), 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_of_failures_counts_retries_as_well_as_dead_letters() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    for queue in ["jobs", "other"] {
+        server.run(&["queue", "create", queue, "--retry-initial=1h"]).await.ok();
+    }
+    dead_letter(&client, "jobs", 1).await;
+    server.run(&["publish", "jobs", "a", "b", "c"]).await.ok();
+    assert_eq!(nack_all(&client, "jobs", &Nack::new()).await, 3);
+    let output = server.run(&["redrive", "jobs", "--failed", "--count=1"]).await.ok();
+    assert_eq!(output, "0 messages moved out of jobs, 1 promoted\n");
+    assert_eq!(queue_stats(&client, "jobs").await.retrying, 2);
+    let output = server.run(&["redrive", "jobs", "--failed", "--target=other"]).await.ok();
+    assert_eq!(output, "4 messages of jobs redriven\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_advice_for_an_ambiguous_number_reaches_a_pending_dead_letter() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "jobs", "--dead-letter-queue=missing"]).await.ok();
+    server.run(&["publish", "jobs", "m"]).await.ok();
+    assert_eq!(nack_all(&server.client().await, "jobs", &Nack::dead_letter("")).await, 1);
+    let error = server.run(&["failures", "jobs", "1", "--retry"]).await.error_line();
+    assert!(error.contains("`bbq redrive --failed jobs NUMBER`"), "{error}");
+    assert_eq!(server.run(&["redrive", "--failed", "jobs", "1"]).await.ok(), "1 message of jobs redriven\n");
 }

@@ -136,3 +136,17 @@ async fn a_fifo_queue_with_a_delay_delivers_late_and_in_order() {
     server.run(&["publish", "q", "d"]).await.ok();
     assert_eq!(server.run(&["subscribe", "q", "--count", "3"]).await.ok(), "b\nc\nd\n");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_releases_only_selected_messages() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "q", "--delay", "1h"]).await.ok();
+    server.run(&["publish", "q", "a", "b", "c", "d"]).await.ok();
+    server.run(&["publish", "q", "--delay", "2h", "own"]).await.ok();
+    let output = server.run(&["message", "promote", "q", "1", "3", "5"]).await;
+    assert!(output.code == Some(1) && output.stderr.contains("1 behind unselected"), "{output:?}");
+    assert_eq!(counts(&server, "q").await, (2.into(), 3.into()));
+
+    server.run(&["message", "delete", "q", "2"]).await.ok();
+    assert_eq!(server.run(&["message", "promote", "q", "3", "4"]).await.ok(), "2 messages promoted\n");
+}

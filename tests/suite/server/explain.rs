@@ -262,6 +262,8 @@ async fn explain_names_the_failure_that_holds_a_job_back() {
     scene.expect(0, Reason::CircuitOpen, &["as a probe", "database is down", "No worker is connected"]).await;
     scene.start_job("worker-1").await;
     scene.expect(0, Reason::CircuitOpen, &["half-open", "is the probe, leased to worker-1"]).await;
+    scene.publish("--delay 1h e").await;
+    scene.expect(5, Reason::Scheduled, &["circuit is open"]).await;
 
     let mut scene = Scene::new(&server, "stalled", "").await;
     scene.run("queue create stalled.dead").await;
@@ -368,4 +370,33 @@ async fn explain_names_the_memory_that_has_run_out() {
     scene.publish_all(std::iter::repeat_n(proto::Message::default(), 20_000)).await;
     while !scene.receive(1000).await.is_empty() {}
     scene.expect(0, Reason::Limit, &["namespace mail", "memory for leased messages"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_point_at_ready_retries_and_moved_dead_letters() {
+    let server = Server::start().await;
+    let mut scene = Scene::new(&server, "q", "--retry-initial 1h --lease-duration 1h").await;
+    scene.publish("dead retry slow").await;
+    let receipts = scene.receive(1).await;
+    let action = proto::NackAction::DeadLetter.into();
+    scene.nack(receipts, proto::NackRequest { action, ..Default::default() }).await;
+    scene.expect(1, Reason::Gone, &["bbq peek q --source q"]).await;
+    let receipts = scene.receive(1).await;
+    scene.fail(receipts, "timeout\n  in resize").await;
+    scene.start_job("worker-1").await;
+    scene.run("message promote q 2").await;
+    scene.expect(2, Reason::Busy, &["Message 2 is ready", "message 2 continues:\n  in resize"]).await;
+
+    for (command, hint) in [
+        ("peek q --state retrying", "wait their turn"),
+        ("failures q --state retrying", "wait their turn"),
+        ("failures q --retry --search timeout", "wait their turn"),
+        ("message promote q --state retrying", "wait their turn"),
+        ("peek q --state dead", "add `--source q`"),
+        ("message delete q --state dead", "add `--source q`"),
+        ("failures q.dead --retry", "`bbq redrive q.dead`"),
+    ] {
+        let output = server.run(&command.split(' ').collect::<Vec<_>>()).await;
+        assert!(output.code == Some(0) && output.stderr.contains(hint), "{command}: {output:?}");
+    }
 }

@@ -65,6 +65,11 @@ impl Explainer<'_> {
         );
         if message.is_none() || concerns_workers {
             explained.add_recent_events(&self.recent(), self.now);
+            // The events now stand between the first line of the message's error and the rest.
+            if let Some(target) = message.filter(|_| !explained.trace.is_empty()) {
+                let heading = format!("\nThe error of message {} continues:", target.sequence);
+                explained.trace.insert_str(0, &heading);
+            }
         }
         explained
     }
@@ -231,11 +236,7 @@ impl Explainer<'_> {
         match &state.status {
             DeliveryStatus::Leased(lease) => self.leased(sequence, lease, state.counted_attempts()),
             DeliveryStatus::Delayed { until } => self.delayed(target, state, *until),
-            DeliveryStatus::Successor => Explanation::new(
-                Reason::Busy,
-                format!("Message {sequence} waits until an older message with its id has ended."),
-                format!("`bbq leases {name}` shows who has that one."),
-            ),
+            DeliveryStatus::Successor => self.successor(sequence),
             DeliveryStatus::Dead { reason } => {
                 let (outlook, advice) = match &self.stall_reason {
                     Some(stall) => (format!("cannot move: {}", stall.cause()), stall.remedy(name)),
@@ -246,6 +247,14 @@ impl Explainer<'_> {
             }
             DeliveryStatus::Ready | DeliveryStatus::Blocked | DeliveryStatus::Deleted => self.waiting(target),
         }
+    }
+
+    fn successor(&self, sequence: Sequence) -> Explanation {
+        Explanation::new(
+            Reason::Busy,
+            format!("Message {sequence} waits until an older message with its id has ended."),
+            format!("`bbq leases {}` shows who has that one.", self.name()),
+        )
     }
 
     fn leased(&self, sequence: Sequence, lease: &Lease, attempt: u32) -> Explanation {
@@ -291,6 +300,10 @@ impl Explainer<'_> {
             Explanation::new(Reason::Scheduled, text, promote)
         };
         self.add_early_expiry(&mut explained, target, until);
+        if self.open_circuit().is_some() {
+            explained.add_text("The queue's circuit is open, so it delivers only probes until one succeeds.");
+            explained.add_advice(&format!("`bbq explain {}` says more about the circuit.", self.name()));
+        }
         explained
     }
 
@@ -304,8 +317,11 @@ impl Explainer<'_> {
         );
         let mut explained = Explanation::new(Reason::Scheduled, text, "");
         if let Some(target) = target {
-            let promote = format!("`bbq message promote {name} {}`", target.sequence);
-            explained.advice = format!("{promote} makes it ready now, together with all earlier messages.");
+            explained.advice = format!(
+                "`bbq message promote {name} {}` makes it ready now, if all earlier messages that this delay \
+                 holds back are selected too.",
+                target.sequence
+            );
             self.add_early_expiry(&mut explained, target, until);
         }
         explained
@@ -339,6 +355,10 @@ impl Explainer<'_> {
             let summary =
                 format!("Message {sequence} waits for message {later}, which comes after it in the order.");
             return self.sequence(later).causing(Reason::Order, &summary);
+        }
+        // The message that it replaces still runs, so no consumer would get it.
+        if self.state.engine().is_successor(queue.record().id, sequence) {
+            return self.successor(sequence);
         }
         // Its own key is at the limit, while the dispatcher may have stopped for another reason.
         if let Some(explained) = self.key_limit(Some(target))
@@ -486,8 +506,13 @@ impl Explainer<'_> {
             );
             Explanation::new(Reason::Busy, text, self.load_advice())
         };
+        if target.is_some() {
+            let summary = format!("{} is ready, and waits its turn.", subject(target));
+            explained = explained.causing(Reason::Busy, &summary);
+        }
         if let Some((sequence, lease)) = oldest {
-            explained.add_text(&format!("Message {sequence} is {}.", self.describe_lease(lease)));
+            let held = self.describe_lease(lease);
+            explained.add_text(&format!("Message {sequence} is {held}; that is the oldest lease."));
             // A plain stream has no worker library that settles for it.
             if lease.is_of_plain_stream() {
                 explained.add_advice("Check that this consumer acks or nacks every delivery.");
@@ -731,7 +756,10 @@ pub(crate) fn explain_missing(
         "Message {sequence} is no longer in queue {name}: it was acked, deleted, expired, or moved, for \
          example to the dead-letter queue."
     );
-    let advice = format!("`bbq failures {name} --search TEXT` finds dead letters by their error or body.");
+    let advice = format!(
+        "`bbq peek {name} --source {name}` lists the messages that moved to the dead-letter queue, under new \
+         numbers. `bbq failures {name} --search TEXT` finds dead letters by their error or body."
+    );
     let mut explained = Explanation::new(Reason::Gone, text, advice);
     explained.add_recent_events(&state.recent_past(record.id, now), now);
     Ok(explained)

@@ -15,11 +15,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::jobs;
-use bbq_engine::{Depth, Outcome, Queue, TOMBSTONE_BYTES, Updated, queue_bytes};
+use bbq_engine::{CreateCheck, Depth, Outcome, Queue, TOMBSTONE_BYTES, Updated, queue_bytes};
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, Command, FoundIds, IdClaim, Labels, MessageRef, MoveEntry, MoveKind, MoveTarget, QueueId,
-    QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence, SettingsField, SubQueue,
+    Attributes, Command, DeliveryStatus, FoundIds, IdClaim, Labels, MessageRef, MoveEntry, MoveKind,
+    MoveTarget, QueueId, QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence, SettingsField,
+    SubQueue, Timestamp,
 };
 use std::collections::BTreeSet;
 
@@ -45,19 +46,17 @@ pub(crate) fn create(
     mode: RunMode,
 ) -> Result<QueueView, BrokerError> {
     let quota_namespace = quota_namespace_for(state.engine(), &name, grant_prefix);
-    if let Some(queue) = state.engine().queue_by_name(&name) {
-        // The queue exists. It must have these settings, but may have more labels than the call names.
-        if *queue.settings() != settings {
-            return Err(settings_conflict(name, queue.settings(), &settings));
+    match state.engine().check_create(&name, &settings) {
+        CreateCheck::Free => {}
+        CreateCheck::Exists(queue) => {
+            // The queue may have more labels than the call names.
+            return match labels.iter().find(|(key, value)| queue.record().labels.get(key) != Some(value)) {
+                Some((key, _)) => Err(BrokerError::LabelConflict(name, key.clone())),
+                None => Ok(state.queue_view(queue)),
+            };
         }
-        return match labels.iter().find(|(key, value)| queue.record().labels.get(key) != Some(value)) {
-            Some((key, _)) => Err(BrokerError::LabelConflict(name, key.clone())),
-            None => Ok(state.queue_view(queue)),
-        };
-    }
-    if let Some(cycle) = state.engine().find_cycle(&name, &settings) {
-        // The chain of dead-letter queues would lead back to this queue.
-        return Err(BrokerError::Cycle(cycle));
+        CreateCheck::Conflict(queue) => return Err(settings_conflict(name, queue.settings(), &settings)),
+        CreateCheck::Cycle(cycle) => return Err(BrokerError::Cycle(cycle)),
     }
     // Only a queue that is really new is subject to the limits.
     check_queue_id(state)?;
@@ -180,6 +179,7 @@ pub(crate) fn move_messages(
     let mut full = None;
     let mut moved_ids = BTreeSet::new();
     let mut superseded = 0;
+    let mut would_expire = 0;
     for planned in messages {
         let keys = jobs::MoveKeys::of(state, &planned);
         let MessageMove { message, sub_queue, to: target, .. } = planned;
@@ -191,6 +191,11 @@ pub(crate) fn move_messages(
         }
         let queue = state.queue_by_name(&target)?;
         let id = queue.record().id;
+        if expires_before_due(state.queue_by_name(name)?, sequence, queue, batch.now) {
+            // The target would never deliver the message, and refuses a publish with such a delay too.
+            would_expire += 1;
+            continue;
+        }
         if keys
             .is_some_and(|keys| !keys.allow(source, sequence, queue, found) || !moved_ids.insert(keys.target))
         {
@@ -205,24 +210,35 @@ pub(crate) fn move_messages(
             && let Err(limit) = incoming.entry(id).or_default().try_add(queue, content.size())
         {
             // The message would exceed the target's `max_messages` or `max_bytes`.
-            full = Some(TargetFull {
-                stopped_at: sequence,
-                error: BrokerError::RedriveTargetFull(target, limit),
-            });
+            let error = if limit.incoming > limit.limit {
+                BrokerError::RedriveTargetTooSmall(target, limit)
+            } else {
+                BrokerError::RedriveTargetFull(target, limit)
+            };
+            full = Some(TargetFull { stopped_at: sequence, error });
             break;
         }
         let to = Some(MoveTarget { queue: id, content });
         entries.push(MoveEntry { sequence, size, priority: sub_queue.priority(), key: None, target: to });
     }
     if entries.is_empty() {
-        return Ok(MoveResult { messages: 0, superseded, full });
+        return Ok(MoveResult { messages: 0, superseded, would_expire, full });
     }
     let command = Command::Move { queue: source, kind: MoveKind::Selected, messages: entries };
     let Outcome::Moved { messages: moved } = state.apply(batch, command) else {
         return Err(BrokerError::NoQueue(name.clone()));
     };
     metrics::counter!("bbq_messages_redriven_total").increment(moved);
-    Ok(MoveResult { messages: moved, superseded, full })
+    Ok(MoveResult { messages: moved, superseded, would_expire, full })
+}
+
+/// Whether a message that moves to `target` at `now` would expire there before its scheduled time.
+fn expires_before_due(source: &Queue, sequence: Sequence, target: &Queue, now: Timestamp) -> bool {
+    let Some(state) = source.delivery_state(sequence) else { return false };
+    let DeliveryStatus::Delayed { until } = state.status else { return false };
+    // A move ends a backoff, and an ordered target ends any delay.
+    let keeps_time = !state.is_retry() && !target.is_ordered();
+    keeps_time && target.settings().expires_at(now, None).is_some_and(|at| at <= until)
 }
 
 /// Deletes a queue, and returns the number of messages that it held.

@@ -274,11 +274,12 @@ async fn leadership_leaves_a_full_disk_and_a_full_majority_refuses_only_publishe
 
     let (second, handle) = cluster.leader().await;
     assert_ne!(first, second);
+    cluster.until_status(|status| status.node(first).is_some_and(|node| node.report.disk_low)).await;
     // Replication to the full node pauses while the others have space; otherwise it would run out and stop.
     for _ in 0..20 {
         publish(&handle).await.unwrap();
     }
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    cluster.until_status(|status| status.node(first).is_some_and(|node| node.is_catching_up)).await;
     let status = cluster.status(second).await;
     assert!(status.node(first).unwrap().match_index < status.last_index, "{status:?}");
     let third = 6 - first - second;

@@ -7,7 +7,7 @@
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use super::disk::{Disk, DiskFile, OsEnv};
@@ -51,6 +51,7 @@ struct FaultState {
     free_bytes_override: Option<u64>,
     is_frozen: bool,
     bytes_read: u64,
+    watcher: Option<mpsc::SyncSender<()>>,
 }
 
 /// Keeps a [`FaultyDisk`] frozen until it is dropped.
@@ -113,6 +114,13 @@ impl FaultyDisk {
         self.0.lock().unwrap().operations.clone()
     }
 
+    /// Returns a channel that holds a signal whenever an operation has begun since the last one was received.
+    pub fn watch(&self) -> mpsc::Receiver<()> {
+        let (sender, receiver) = mpsc::sync_channel(1);
+        self.0.lock().unwrap().watcher = Some(sender);
+        receiver
+    }
+
     /// The operation that failed, if any.
     pub fn failed_operation(&self) -> Option<(Operation, PathBuf)> {
         self.0.lock().unwrap().failed_operation.clone()
@@ -133,6 +141,9 @@ impl FaultyDisk {
             *successes_left = successes_left.wrapping_sub(1);
         }
         state.operations.push((operation, path.to_owned()));
+        if let Some(watcher) = &state.watcher {
+            _ = watcher.try_send(());
+        }
         if should_fail {
             state.fail_kind = None;
             state.failed_operation = Some((operation, path.to_owned()));

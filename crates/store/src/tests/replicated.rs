@@ -24,7 +24,10 @@ const SEED: u64 = 7;
 
 /// Opens a node, and appends `entries` committed entries in `term`, with a checkpoint at every 50th.
 fn run_term(path: &Path, term: u64, entries: u64) -> Harness {
-    let mut harness = Harness::open(path, SEED);
+    run_term_on(Harness::open(path, SEED), term, entries)
+}
+
+fn run_term_on(mut harness: Harness, term: u64, entries: u64) -> Harness {
     let reader = harness.journal.reader();
     let mut votes = reader.open_vote_file().unwrap();
     reader.open_cluster_config().unwrap().0.write(&term.to_be_bytes()).unwrap();
@@ -317,14 +320,16 @@ fn torn_tail_beside_a_torn_slot_of_the_mark_is_not_damage() {
 fn idle_journal_syncs_its_mark_without_being_closed() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("node");
-    let harness = run_term(&path, 1, 3);
+    let disk = FaultyDisk::default();
+    let activity = disk.watch();
+    let opened = open_with_disk(Arc::new(disk), &path, &options()).unwrap();
+    let harness = run_term_on(Harness::new(opened, SEED), 1, 3);
     let last = harness.last.index.to_be_bytes();
     // The second slot is written only after an fsync of the first. Its third field is the durable index.
-    let is_synced = (0..6000).any(|_| {
-        std::thread::sleep(std::time::Duration::from_millis(10));
-        fs::read(path.join("journal/mark")).unwrap()[4096 + 16..].starts_with(&last)
-    });
-    assert!(is_synced);
+    // Its own fsync follows the write, and ends the last wait.
+    while !fs::read(path.join("journal/mark")).unwrap()[4096 + 16..].starts_with(&last) {
+        activity.recv_timeout(std::time::Duration::from_secs(60)).expect("the mark is synced");
+    }
 }
 
 #[test]
