@@ -71,8 +71,8 @@ TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) ca
 OPTIMISED_TEST := BBQ_ACCEPTANCE=1 cargo test --locked --release --package bbq-faults --package bbq-simulation
 LONG_RUN := BBQ_BINARY=$(RELEASE_BINARY) $(OPTIMISED_TEST) --test faults -- --nocapture
 
-.PHONY: help demo docs lint check-macos check-workflows generate test-faults test-interop test-full test-network test-deploy test-sqs \
-	test-release test-packages sim powerloss cluster-test soak hostile fuzz crash-test release packages released FORCE
+.PHONY: help demo docs lint check-advisories check-macos check-workflows generate journal test-faults test-interop test-full test-network test-deploy test-sqs \
+	test-release test-packages test-upgrade sim powerloss cluster-test soak hostile fuzz crash-test release packages released FORCE
 
 help:
 	@sed -n 's/^\([a-z%-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | sed 's/-%/-NAME/' | expand -t 19
@@ -100,6 +100,9 @@ lint: $(BUF) $(CARGO_DENY) ## Check formats, lints, licences, advisories and API
 	$(STEP) 'lint: Python' clients/python/lint
 	$(STEP) 'lint: Rust' cargo clippy --locked --workspace --all-targets -- -D warnings
 
+check-advisories: $(CARGO_DENY) ## Check the crates against the RustSec advisories; unlike lint, fails if they can't be fetched
+	@ADVISORIES=required tools/advisories $(CARGO_DENY)
+
 check-macos: ## Check that the server compiles for macOS
 	$(STEP) 'check: macOS' tools/check-macos
 
@@ -112,6 +115,11 @@ generate: $(BUF) $(DEBUG_BINARY) ## Format proto/, and generate the clients' cod
 	@for template in clients/*/buf.gen.yaml; do language=$$(basename $$(dirname $$template)); \
 	$(PREPARE) clients/$$language/conformance/prepare || echo 'it may build once its code is generated'; \
 	clients/generate $$language || exit 1; done
+
+journal: ## Record the stored journal of the newest cluster version in crates/broker/journals; never overwrites one
+	@# A history is named after its test's thread, and with one thread all tests run on `main`.
+	BBQ_RECORD_JOURNAL=$$(mktemp -d) && export BBQ_RECORD_JOURNAL && trap 'rm -r "$$BBQ_RECORD_JOURNAL"' EXIT && \
+		cargo test --locked --lib -- --test-threads 2 scripts:: && cargo test --locked --lib -- stored_journals::
 
 # Tests that `cargo test` leaves out
 
@@ -172,6 +180,9 @@ cluster-test: $(RELEASE_BINARY) ## Three and five nodes: damage to every file, t
 	BBQ_CLUSTER_WALK=$(WALK) $(if $(SEED),BBQ_CLUSTER_SEED=$(SEED)) $(LONG_RUN) every_file::
 	BBQ_CLUSTER_ROUNDS=$(ROUNDS) $(if $(SEED),BBQ_CLUSTER_SEED=$(SEED)) $(LONG_RUN) powerloss::cluster
 
+test-upgrade: $(RELEASE_BINARY) ## Upgrade a cluster under load from BBQ_PREVIOUS_BINARY, with kills, snapshots and rollbacks
+	$(LONG_RUN) upgrade::
+
 soak: $(RELEASE_BINARY) ## ROUNDS=500 rounds of kill -9 and MINUTES=30 of churn
 	BBQ_SOAK_ROUNDS=$(ROUNDS) BBQ_SOAK_MINUTES=$(MINUTES) BBQ_SOAK_CHART=$(CURDIR)/docs/images/soak.svg $(LONG_RUN) kills:: soak::
 
@@ -202,7 +213,7 @@ packages: $(PORTABLE_BINARIES) ## Build the packages of the server, for x86-64 a
 	bash -c "clients/$$client/conformance/prepare && clients/$$client/package target/packages/$$client"; done
 	$(STEP) 'SBOM, checksums' tools/checksums
 
-released: $(BUF) ## Record the API and data directories of `make release`, which later versions must stay compatible with
+released: $(BUF) ## Record the API of `make release`, and its data if its cluster version is new; later releases must support both
 	$(BUF) build proto --exclude-source-info -o proto/released.binpb
 	BBQ_BINARY=$(abspath $(or $(BINARY),target/packages/bbq)) target/clients/python/venv/bin/python -B tests/release/test_stored.py
 

@@ -66,7 +66,7 @@ function disk({ diskFreeBytes = 0, diskLow }) {
 const columns = (commitIndex) => [
   { header: "node", cell: ({ id }) => id },
   { header: "address", class: "wraps", cell: ({ address }) => address },
-  { header: "role", cell: ({ role }) => ROLES[role] },
+  { header: "role", cell: ({ role }) => ROLES[role] ?? "unknown" },
   { header: "reachable", cell: ({ reachable }) => (reachable ? "yes" : html`<span class="alarm">no</span>`) },
   {
     header: "entries behind",

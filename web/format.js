@@ -93,3 +93,7 @@ export function parseAttributes(text) {
   }
   return attributes;
 }
+
+/** An enum value without its prefix. JSON has a number for a value that only a newer leader knows. */
+export const enumName = (value, prefix) =>
+  typeof value === "number" ? "UNKNOWN" : (value ?? "").replace(prefix, "");

@@ -5,6 +5,9 @@ on:
     branches: [main]
     tags: ["v*"]
   pull_request:
+  # An advisory can appear without a commit.
+  schedule:
+    - cron: "17 5 * * *"
 
 permissions:
   contents: read
@@ -15,7 +18,21 @@ env:
   CARGO_INCREMENTAL: "0"
 
 jobs:
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make check-advisories
+
   linux:
+    if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
@@ -26,6 +43,7 @@ jobs:
       - run: cargo test --locked --no-fail-fast
 
   macos:
+    if: github.event_name != 'schedule'
     runs-on: macos-15
     timeout-minutes: 60
     steps:
@@ -40,7 +58,7 @@ jobs:
   # Publishes nothing. The packages are kept with the run; see docs/internals/releasing.md.
   packages:
     if: github.ref_type == 'tag'
-    needs: linux
+    needs: [advisories, linux]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:

@@ -48,8 +48,21 @@ type Schedule struct {
 	Problem string
 }
 
-// specFields are all fields of a ScheduleSpec.
-var specFields = []string{"cron", "time_zone", "queue", "message", "missed", "missed_after", "paused"}
+// lastBaselineField is the highest field number of a ScheduleSpec that every server knows. It never changes.
+const lastBaselineField = 7
+
+// specMask names the fields that an update replaces. An older server refuses a path that it does not know, so a
+// field above lastBaselineField is named only if it is set.
+func specMask(spec *bbqv1.ScheduleSpec) *fieldmaskpb.FieldMask {
+	mask := &fieldmaskpb.FieldMask{}
+	fields := spec.ProtoReflect().Descriptor().Fields()
+	for i := 0; i < fields.Len(); i++ {
+		if field := fields.Get(i); field.Number() <= lastBaselineField || spec.ProtoReflect().Has(field) {
+			mask.Paths = append(mask.Paths, string(field.Name()))
+		}
+	}
+	return mask
+}
 
 func (s ScheduleSpec) wire() (*bbqv1.ScheduleSpec, error) {
 	protos, err := toProtos(s.Message)
@@ -102,7 +115,7 @@ func (c *Client) UpdateSchedule(ctx context.Context, name string, spec ScheduleS
 		return Schedule{}, err
 	}
 	response, err := c.Admin.UpdateSchedule(ctx, &bbqv1.UpdateScheduleRequest{Name: name, Spec: wire,
-		UpdateMask: &fieldmaskpb.FieldMask{Paths: specFields}})
+		UpdateMask: specMask(wire)})
 	return toSchedule(response.GetSchedule()), err
 }
 

@@ -34,7 +34,8 @@ func TestEveryFieldOfASpecAndItsMessageIsSentAndRead(t *testing.T) {
 	if read := toSchedule(&bbqv1.Schedule{Spec: wire}).Spec; !reflect.DeepEqual(read, spec) {
 		t.Fatal(read)
 	}
-	is(t, "the fields of an update", len(specFields), wire.ProtoReflect().Descriptor().Fields().Len())
+	is(t, "the fields of an update", len(specMask(wire).Paths), wire.ProtoReflect().Descriptor().Fields().Len())
+	is(t, "the unset fields of an update", len(specMask(must(ScheduleSpec{}.wire())).Paths), 7)
 	delivery := new(Client).delivery("q", &bbqv1.Delivery{Message: wire.GetMessage()}, nil)
 	is(t, "the key of a delivery", delivery.FairnessKey, "f")
 }

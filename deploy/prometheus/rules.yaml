@@ -201,12 +201,60 @@ groups:
           summary: "A namespace has used {{ $value | humanizePercentage }} of its share of {{ $labels.setting }}."
           description: "At 100% its new queues, deduplication ids or delayed messages are refused, or its consumers get no more messages. Raise `memory` or the container's limit, and restart the server."
 
-      - alert: BbqCertificateExpiring
-        expr: bbq_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+      - alert: BbqConnectionsNearLimit
+        expr: bbq_connections / bbq_connections_max > 0.4
+        for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."
-          description: "Put the new one where tls.certificate and tls.key say, and send the server SIGHUP."
+          summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its {{ $labels.transport }} connections."
+          description: "The clients that share a token name are refused at 50%. Share one client within each process, or raise `memory` and the limit on open files."
+
+      - alert: BbqCertificateExpiring
+        expr: bbq_certificate_expiry_timestamp_seconds{kind="server"} - time() < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }}, or one in its chain, ends in {{ $value | humanizeDuration }}."
+          description: "Put the new chain where tls.certificate and tls.key say. The server reloads it by itself."
+
+      # This comes earlier, because every client needs a new file.
+      - alert: BbqCaExpiring
+        expr: bbq_certificate_expiry_timestamp_seconds{kind=~"ca|client_ca"} - time() < 30 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "A certificate authority of {{ $labels.instance }} ({{ $labels.kind }}) ends in {{ $value | humanizeDuration }}."
+          description: "ca: run `bbq cluster rotate-ca`, give the clients the new ca.pem, and finish the rotation. client_ca: add a new CA to tls.client_ca, renew the clients' certificates, and remove the old one."
+
+      - alert: BbqRevocationListOutdated
+        expr: bbq_certificate_expiry_timestamp_seconds{kind="client_crl"} < time()
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A revocation list of {{ $labels.instance }} is past its next update."
+          description: "It stays in use, so clients that were revoked since are admitted. Put the current list where tls.client_crl says."
+
+      - alert: BbqCertificateNotReloaded
+        expr: bbq_certificate_last_reload_successful == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A TLS file of {{ $labels.instance }} is invalid or gone."
+          description: "The old one stays in use, but the server would not start again. Its log names the file."
+
+      - alert: BbqTokenExpiring
+        expr: max by (job, namespace, service) (bbq_tokens_expiring) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} tokens expire soon."
+          description: "`bbq token list` shows which. Replace them with `bbq token rotate` and give every client the new secret, or revoke those that nobody needs."
+
+      - alert: BbqJwtKeysNotFetched
+        expr: increase(bbq_jwt_key_fetches_failed_total[5m]) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot fetch the keys that verify JWTs."
+          description: "It refuses JWTs once it restarts or the issuer changes its key. Its log says why. Check the issuer, its certificate, jwt.keys and jwt.ca."
 
       # Delete this alert if you don't use `bbq backup`. It uses Prometheus's history, because a server
       # forgets the time of its last backup when it restarts.

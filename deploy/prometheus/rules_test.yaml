@@ -31,7 +31,15 @@ tests:
       - { series: bbq_commit_seconds_sum, values: '0+60x120' }
       - { series: bbq_commit_seconds_count, values: '0+100x120' }
       - { series: 'bbq_limit_used_ratio{setting="memory"}', values: '0.9x120' }
-      - { series: bbq_certificate_expiry_timestamp_seconds, values: '1000000x120' }
+      - { series: 'bbq_connections{transport="h2"}', values: '45x120' }
+      - { series: 'bbq_connections_max{transport="h2"}', values: '100x120' }
+      - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="server"}', values: '1000000x120' }
+      - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="ca"}', values: '2000000x120' }
+      - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="client_ca"}', values: '2000000x120' }
+      - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="client_crl"}', values: '3600x120' }
+      - { series: 'bbq_certificate_last_reload_successful', values: '0x120' }
+      - { series: 'bbq_tokens_expiring', values: '1x120' }
+      - { series: 'bbq_jwt_key_fetches_failed_total', values: '0+20x120' }
       - { series: 'bbq_last_backup_timestamp_seconds{job="bbq"}', values: '-200000x120' }
       - { series: bbq_cluster_has_leader, values: '0x120' }
       - { series: bbq_cluster_clock_skew_seconds, values: '60x120' }
@@ -67,7 +75,13 @@ tests:
           - { labels: '{alertname="BbqSlowDisk"}', value: 1 }
           - { labels: '{alertname="BbqQueueNearlyFull"}', value: 1 }
           - { labels: '{alertname="BbqNearLimit"}', value: 1 }
+          - { labels: '{alertname="BbqConnectionsNearLimit"}', value: 1 }
           - { labels: '{alertname="BbqCertificateExpiring"}', value: 1 }
+          - { labels: '{alertname="BbqCaExpiring"}', value: 1 }
+          - { labels: '{alertname="BbqRevocationListOutdated"}', value: 1 }
+          - { labels: '{alertname="BbqCertificateNotReloaded"}', value: 1 }
+          - { labels: '{alertname="BbqTokenExpiring"}', value: 1 }
+          - { labels: '{alertname="BbqJwtKeysNotFetched"}', value: 1 }
           - { labels: '{alertname="BbqNoBackup"}', value: 1 }
           - { labels: '{alertname="BbqNoLeader"}', value: 1 }
           - { labels: '{alertname="BbqClockSkew"}', value: 1 }
@@ -121,6 +135,19 @@ tests:
         exp_samples:
           - { labels: '{instance="slow"}', value: 1 }
 
+  - name: a CA fires a month ahead, however long the server's certificate lasts
+    interval: 1m
+    input_series:
+      - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="server"}', values: '30000000x120' }
+      - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="ca"}', values: '2500000x120' }
+      - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="client_ca"}', values: '2500000x120' }
+    promql_expr_test:
+      - expr: group by (alertname, kind) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{alertname="BbqCaExpiring",kind="ca"}', value: 1 }
+          - { labels: '{alertname="BbqCaExpiring",kind="client_ca"}', value: 1 }
+
   - name: none fires while all is well, and dead letters may wait
     interval: 1m
     input_series:
@@ -154,7 +181,15 @@ tests:
       - { series: bbq_commit_seconds_sum, values: '0+1x120' }
       - { series: bbq_commit_seconds_count, values: '0+100x120' }
       - { series: 'bbq_limit_used_ratio{setting="memory"}', values: '0.1x120' }
-      - { series: bbq_certificate_expiry_timestamp_seconds, values: '10000000x120' }
+      - { series: 'bbq_connections{transport="h2"}', values: '10x120' }
+      - { series: 'bbq_connections_max{transport="h2"}', values: '100x120' }
+      - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="server"}', values: '2000000x120' }
+      - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="ca"}', values: '10000000x120' }
+      - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="client_ca"}', values: '10000000x120' }
+      - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="client_crl"}', values: '10000x120' }
+      - { series: 'bbq_certificate_last_reload_successful', values: '1x120' }
+      - { series: 'bbq_tokens_expiring', values: '0x120' }
+      - { series: 'bbq_jwt_key_fetches_failed_total', values: '0x60 3x60' }
       # The server was restarted after its last backup.
       - { series: 'bbq_last_backup_timestamp_seconds{job="bbq"}', values: '0x60 -200000x60' }
       - { series: bbq_cluster_has_leader, values: '1x120' }

@@ -114,9 +114,14 @@ def test_under_load_it_grows_is_upgraded_and_survives_a_lost_volume_and_an_evict
     namespace.run(guide("Upgrade and grow"))
     check("grown", [1, 2, 3])
 
+    old_version = namespace.members()[0]["cluster_version"]
     # This upgrade changes the image by forgetting its tag, and forgets the number of nodes too.
-    namespace.run("helm upgrade bbq $chart --set image.repository=bbq --wait")
+    namespace.run("helm upgrade bbq $chart --set config=cluster.version_delay_ms=5000 --wait")
     assert namespace.run("kubectl get pods -l app.kubernetes.io/name=bbq -o jsonpath={..spec..image}").split() == ["bbq:0.1.0"] * 3
+    [new_version] = {member["max_cluster_version"] for member in namespace.members()}
+    assert new_version >= old_version
+    eventually("the cluster version to rise", lambda: namespace.members()[0]["cluster_version"] == new_version)
+    print(f"from cluster version {old_version} to {new_version}")
     check("upgraded", [1, 2, 3])
     assert "set nodes=3" in namespace.run("helm upgrade bbq $chart --set nodes=1", succeeds=False)
 

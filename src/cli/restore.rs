@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use bbq_cli::output::{Output, byte_progress_bar, print_stderr};
 use bbq_cli::{GlobalArgs, backup_json};
 use bbq_os::files::{self, Content, Origin};
-use bbq_store::{StoreOptions, backup_cluster_id, restore, restore_keeping_tokens};
+use bbq_store::{RestoreError, RestorePolicy, backup_cluster_id, restore_with};
 use clap::Args;
 
-use crate::config::{AvailableMemory, Memory};
+use crate::config::{self, Override};
 use crate::server::{self, DirectoryOwner};
 
 const SEPARATE_SYSTEM: &str = "the restored server is a separate system that delivers the backup's messages \
@@ -28,6 +28,15 @@ pub(super) struct Restore {
     /// Restore a cluster's backup as a new, separate system; a damaged node needs no backup
     #[arg(long)]
     force_new_cluster: bool,
+    /// The memory that the restored server will have, such as 512MiB [default: as for `bbq serve`]
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<String>,
+    /// The server's configuration file; not read with --memory [default: ./bbq.toml if it exists]
+    #[arg(long, value_name = "FILE", env = "BBQ_CONFIG")]
+    config: Option<PathBuf>,
+    /// Verify only the checksums, as a last resort; the restored server may fail to start
+    #[arg(long)]
+    skip_trial_start: bool,
 }
 
 impl Restore {
@@ -63,28 +72,48 @@ impl Restore {
         super::privileges::become_owner_of(existing, Some(&self.file))
     }
 
+    /// The settings for the trial start. With `--memory`, a broken configuration does not prevent a restore.
+    fn server_config(&self) -> Result<config::Config> {
+        match &self.memory {
+            Some(memory) => Ok(config::from_overrides(&[Override::flag("--memory", "memory", memory)])?),
+            None => config::load(self.config.as_deref(), &[])
+                .context("cannot load the server's settings; correct them, or pass --memory"),
+        }
+    }
+
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        bbq_store::check_format_version(&self.data_dir)?;
         let is_from_cluster = self.check_for_cluster()?;
-        let Self { file, data_dir, keep_tokens, .. } = self;
+        let mut config = self.server_config()?;
+        let Self { file, data_dir, keep_tokens, skip_trial_start, .. } = self;
+        // The trial copies and scans the empty journal. The server chooses its own segment size later.
+        config.store.segment_bytes = 1 << 20;
         let from = file.clone();
         let to = data_dir.clone();
         let restored = tokio::task::spawn_blocking(move || {
             let bar = byte_progress_bar();
-            let progress = |read, total| {
+            let mut progress = |read, total| {
                 bar.set_length(total);
                 bar.set_position(read);
             };
-            let mut options = StoreOptions::default();
-            options.fit(Memory::Auto.budget(AvailableMemory::detect()));
-            let restored = if keep_tokens {
-                restore_keeping_tokens(&from, &to, &options, progress)
-            } else {
-                restore(&from, &to, &options, progress)
+            let verify = |staged: &Path| {
+                if skip_trial_start {
+                    // The operator has no better backup, and takes the risk.
+                    return Ok(());
+                }
+                server::trial_start(staged, &config).map_err(|error| format!("{error:#}"))
             };
+            let policy = RestorePolicy { keeps_tokens: keep_tokens, verify: &verify };
+            let restored = restore_with(&policy, &from, &to, &config.store, &mut progress);
             bar.finish_and_clear();
             restored
         });
-        let restored = restored.await.context("the restore failed")??;
+        let restored = restored.await.context("the restore failed")?.map_err(|error| match error {
+            RestoreError::CannotStart { .. } if !skip_trial_start => {
+                anyhow!("{error}. As a last resort, pass --skip-trial-start")
+            }
+            error => anyhow::Error::from(error),
+        })?;
         if is_from_cluster {
             print_stderr(format_args!("warning: {SEPARATE_SYSTEM}"));
             print_stderr(
@@ -106,7 +135,8 @@ and cluster.peers, and give the other nodes empty directories",
             ));
         } else {
             print_stderr(format_args!(
-                "warning: no tokens were restored, so all clients need new ones; --keep-tokens restores them"
+                "warning: no tokens were restored, so all clients need new ones, also in place of those in \
+                 auth.admin_token_file and auth.app_token_file; --keep-tokens restores them"
             ));
         }
         let path = files::shell_quote(&data_dir);

@@ -34,6 +34,7 @@ struct Saved {
 
 impl Salvage {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+        bbq_store::check_format_version(&self.data_dir)?;
         let file = self.file.display().to_string();
         ensure!(!self.file.exists(), "{file} exists; choose another name");
         let saved = tokio::task::spawn_blocking(move || {

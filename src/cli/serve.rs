@@ -65,7 +65,6 @@ impl Serve {
         let announce = |addresses: &Addresses| {
             // A closed standard output must not stop the server.
             _ = print(&banner(addresses, &data_dir));
-            notify_systemd();
         };
         let served = server::run(config, sources, announce).await;
         served.map_err(|error| server::with_advice(error, &data_dir))
@@ -86,15 +85,6 @@ impl Serve {
             dedicated_flags.into_iter().filter_map(|(flag, key, value)| Some((flag, key, value.as_ref()?)));
         overrides.extend(given.map(|(flag, key, value)| Override::flag(flag, key, value)));
         Ok(overrides)
-    }
-}
-
-/// Completes the start of a unit with `Type=notify`. Does nothing outside of one.
-///
-/// This does not wait for a leader, as `/readyz` does, or nodes could not be started one after the other.
-fn notify_systemd() {
-    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::warn!(%error, "cannot tell systemd that the server has started (NOTIFY_SOCKET)");
     }
 }
 

@@ -176,6 +176,7 @@ impl service::ClusterControl for ClusterAdmin {
                     catching_up: peer.is_some_and(|node| node.is_catching_up),
                     version: peer.map(|node| node.report.version.to_string()).unwrap_or_default(),
                     clock_offset: peer.and_then(|node| node.clock_offset_ms).map(signed_duration),
+                    max_cluster_version: peer.and_then(|node| node.report.offer).map_or(0, |offer| offer.0),
                     memory_low: peer.is_some_and(|node| node.report.memory_low),
                     peers_unset: config.nodes.len() > 1 && self.0.peers.members.has_peers_unset(node.id),
                 }
@@ -185,6 +186,9 @@ impl service::ClusterControl for ClusterAdmin {
                 nodes,
                 commit_index: status.commit_index,
                 disk_stalled: status.is_disk_stalled,
+                cluster_version: status.upgrade.version.0,
+                max_cluster_version: status.upgrade.offer.0,
+                pending_upgrade: status.upgrade.pending.unwrap_or_default(),
                 ca_rotation_in_progress: self.0.authority().is_ok_and(|authority| authority.is_rotating()),
             })
         })

@@ -37,6 +37,11 @@ pub(super) async fn answer_peer(cluster: Arc<Cluster>, remote: RemoteNode, seale
             .ok()?;
     }
     let mut reply = PeerReply { cluster: members.membership()?.cluster, ..PeerReply::new(settings) };
+    if cluster.broker_handle().is_some()
+        && let Ok(status) = cluster.status().await
+    {
+        reply.cluster_version = status.upgrade.version.0;
+    }
     if request.wants_to_join {
         reply.leader = cluster.remote_leader_address();
         match add_peer(&cluster, &remote, request).await {
@@ -72,6 +77,13 @@ async fn add_peer(cluster: &Cluster, remote: &RemoteNode, request: PeerRequest) 
 
     let _guard = cluster.join_lock.lock().await;
     let status = cluster.status().await?;
+    // The peer's survey has missed the leader, or the version has risen since.
+    if request.newest_version < status.upgrade.version.0 {
+        return Err(refuse(format!(
+            "the binary at {address} is too old for cluster version {}; run a newer release of bbq there",
+            status.upgrade.version
+        )));
+    }
     // The reply to an earlier request was lost.
     if status.config.nodes.iter().any(|node| node.public_key == remote.public_key) {
         return Ok(());

@@ -20,6 +20,7 @@ use bbq_raft::ClusterConfig;
 use bbq_transport::nodes::{
     self, Admission, Dialer, FramedConnection, NodeHandler, NodeKey, RemoteNode, Resolver,
 };
+use bbq_types::{ClusterVersion, UnsupportedVersion};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use prost::Message as _;
@@ -66,7 +67,8 @@ type Surveyed = (String, Result<PeerReply, String>);
 /// peers on `listener`, and no client.
 ///
 /// # Errors
-/// If the secret cannot be read, or the data directory holds data that joining would replace.
+/// If the secret cannot be read, the data directory holds data that joining would replace, or this binary is too
+/// old for the cluster.
 pub async fn form(context: &NodeContext, listener: &TcpListener) -> anyhow::Result<Formed> {
     let config = &context.config;
     let directory = &config.data_dir;
@@ -125,6 +127,7 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
     // A cluster exists, so this server must never found one, even if some peers are silent.
     if !members.is_empty() {
         let clusters: BTreeSet<_> = replies().map(|(_, reply)| reply.cluster).filter(|&id| id != 0).collect();
+        let version = ClusterVersion(replies().map(|(_, reply)| reply.cluster_version).max().unwrap_or(0));
         return if own.has_data {
             Step::Fail(format!(
                 "the data directory holds the data of a standalone server, but {} are in a cluster already, \
@@ -142,6 +145,8 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
                     .collect::<Vec<_>>()
                     .join(", and ")
             ))
+        } else if version > ClusterVersion::NEWEST {
+            Step::Fail(format!("cannot join the cluster: {}", UnsupportedVersion(version)))
         } else {
             Step::Join(members.into_iter().map(str::to_owned).collect())
         };
@@ -254,8 +259,11 @@ impl Candidate {
         let secret = Secret::load(&self.settings).await?;
         let connection = dialer.open_query(peer).await?;
         let keys = Keys { asking: self.identity.key.public_key(), answering: connection.public_key.clone() };
-        let request =
-            PeerRequest { address: self.identity.address.clone(), wants_to_join: purpose == Purpose::Join };
+        let request = PeerRequest {
+            address: self.identity.address.clone(),
+            wants_to_join: purpose == Purpose::Join,
+            newest_version: ClusterVersion::NEWEST.0,
+        };
         let query =
             Query { peer: Some(secret.seal(Direction::Request, &keys, &request)), ..Query::default() };
         match connection.ask(query.encode_to_vec().into(), CONF_CHANGE_TIMEOUT * 2).await {
@@ -343,6 +351,22 @@ mod tests {
         let member = Ok(PeerReply { cluster: 7, ..empty.clone() });
         assert_eq!(step("0:1", &empty, member.clone()), Step::Join(vec!["2:1".into()]));
         assert!(matches!(step("0:1", &with_data, member), Step::Fail(_)));
+    }
+
+    #[test]
+    fn a_binary_that_is_too_old_for_the_cluster_does_not_ask_to_join() {
+        let own = PeerReply::new(&settings(2));
+        let step = |cluster_version| {
+            decide(
+                "0:1",
+                &own,
+                &[("1:1".into(), Ok(PeerReply { cluster: 7, cluster_version, ..own.clone() }))],
+            )
+        };
+        assert!(matches!(step(ClusterVersion::NEWEST.0), Step::Join(_)));
+        assert!(
+            matches!(step(ClusterVersion::NEWEST.0 + 1), Step::Fail(problem) if problem.contains("too old"))
+        );
     }
 
     /// A peer in the simulation. A restart forgets its survey, and so does a decision.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bbq_auth::Authenticator;
 use bbq_broker::{Handle, Leadership, NodeHandle};
-use bbq_raft::{ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError};
+use bbq_raft::{ClusterConfig, ClusterStatus, ConfChange, NodeCommand, ProposeError, SyncState};
 use bbq_transport::nodes::NodeKey;
 use bbq_transport::tls::GeneratedCertificate;
 use http::HeaderValue;
@@ -59,6 +59,7 @@ pub struct Cluster {
     /// The value of the `bbq-nodes` response header.
     pub(super) nodes_header: watch::Sender<Option<HeaderValue>>,
     pub(super) is_disk_stalled: watch::Sender<bool>,
+    pub(super) initial_sync: watch::Sender<SyncState>,
     /// The running node. Replaced when a snapshot is installed.
     node: Mutex<Option<NodeHandle>>,
     pub(super) stopping: CancellationToken,
@@ -86,6 +87,7 @@ impl Cluster {
             route: watch::Sender::new(Route::NoLeader),
             nodes_header: watch::Sender::default(),
             is_disk_stalled: watch::Sender::default(),
+            initial_sync: watch::Sender::new(SyncState::CatchingUp),
             node: Mutex::default(),
             stopping: CancellationToken::new(),
             repair_requests: RepairRequests::default(),
@@ -133,6 +135,12 @@ impl Cluster {
     #[must_use]
     pub fn is_disk_stalled(&self) -> watch::Receiver<bool> {
         self.is_disk_stalled.subscribe()
+    }
+
+    /// Subscribes to this node's progress since its start or last repair. Once it is `CaughtUp`, it stays so.
+    #[must_use]
+    pub fn initial_sync(&self) -> watch::Receiver<SyncState> {
+        self.initial_sync.subscribe()
     }
 
     pub(super) fn lock_node(&self) -> MutexGuard<'_, Option<NodeHandle>> {

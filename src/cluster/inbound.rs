@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::handle::Cluster;
 use super::peers::Purpose;
 use super::query::Query;
-use super::snapshot::{FRAME_TIMEOUT, SnapshotRequest, next_frame};
+use super::snapshot::{FRAME_TIMEOUT, SnapshotReply, SnapshotRequest, next_frame};
 use super::{admission, values};
 use crate::service;
 
@@ -125,10 +125,14 @@ async fn send_snapshot(
     // The request is dropped if this node is not the leader, or is stopping.
     let Ok(exported) = exported.await else { return Ok(()) };
     let mut chunks = Box::pin(service::backup_chunks(exported?, || ()));
-    // Read the configuration only now, so that it includes every change that the checkpoint covers.
-    let cluster_config = cluster.status().await?.config;
+    // Read the configuration and the version only now, so that they include every change that the checkpoint covers.
+    let status = cluster.status().await?;
+    let reply = SnapshotReply {
+        cluster_config: status.config.encode_to_vec().into(),
+        cluster_version: status.upgrade.version.0,
+    };
     cluster.peers.members.log.sending_snapshot(to, remote);
-    connection.send(Bytes::from(cluster_config.encode_to_vec())).await?;
+    connection.send(Bytes::from(reply.encode_to_vec())).await?;
     while let Some(chunk) = chunks.next().await {
         connection.send(chunk?).await?;
     }

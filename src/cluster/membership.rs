@@ -24,9 +24,8 @@ pub(super) fn new_cluster_id() -> u64 {
     rand::random::<u64>().max(1)
 }
 
-/// A node's identity.
+/// A node's identity. Unknown fields are ignored, because a later release may have written it before a rollback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Membership {
     /// The cluster id.
     pub cluster: u64,
@@ -163,6 +162,14 @@ pub(super) fn removed_error(directory: &Path) -> anyhow::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_identity_with_a_field_of_a_later_release_is_read() {
+        let membership = Membership::new(7, 2, "a:1".into(), "127.0.0.1:1".parse().unwrap());
+        let json =
+            serde_json::to_string(&membership).unwrap().replace(r#""address":"#, r#""zone":1,"address":"#);
+        assert_eq!(serde_json::from_str::<Membership>(&json).unwrap(), membership);
+    }
 
     #[test]
     fn the_identity_survives_one_bad_copy_and_is_never_mistaken_for_absent() {

@@ -105,6 +105,10 @@ pub(super) async fn open(
             skipped_epochs: if begins_history { bbq_store::epochs_to_skip() } else { 0 },
             quotas: config.live_quotas.namespaces.clone(),
             outcome_bytes: config.live_quotas.outcome_bytes.clone(),
+            upgrade: bbq_raft::UpgradeSettings {
+                max_version: config.cluster.live_max_version.clone(),
+                delay: bbq_types::Millis(config.cluster.version_delay_ms).into(),
+            },
             ..config.broker.clone()
         };
         anyhow::Ok(NodeTask::start(opened, settings, options, mailbox)?)

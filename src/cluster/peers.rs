@@ -206,9 +206,15 @@ impl PeerConnections {
         messages: &mut mpsc::Receiver<QueuedMessage>,
     ) -> io::Result<()> {
         let mut connection = self.connect(peer, Purpose::Raft).await?;
+        // Connecting to a node that is starting can take seconds. The commit index in a heartbeat from that time
+        // could make the node believe that it has caught up. The next heartbeat follows within a tick.
+        let mut backlog = 1 + messages.len();
         let mut next = Some(first);
         while let Some(queued) = next {
-            feed_frame(&mut connection, queued.message.encode_in_parts()).await?;
+            if backlog == 0 || !queued.message.is_heartbeat() {
+                feed_frame(&mut connection, queued.message.encode_in_parts()).await?;
+            }
+            backlog = backlog.saturating_sub(1);
             drop(queued);
             next = match messages.try_recv() {
                 Ok(message) => Some(message),

@@ -34,6 +34,9 @@ pub(super) struct PeerRequest {
     /// If false, the sender only wants to know whether there is a cluster.
     #[prost(bool, tag = "2")]
     pub(super) wants_to_join: bool,
+    /// The highest cluster version that the sender's binary supports.
+    #[prost(uint32, tag = "3")]
+    pub(super) newest_version: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -59,6 +62,9 @@ pub(super) struct PeerReply {
     /// The leader's address, if this server follows one.
     #[prost(string, optional, tag = "7")]
     pub(super) leader: Option<String>,
+    /// The cluster version, if this server leads; otherwise 0.
+    #[prost(uint32, tag = "8")]
+    pub(super) cluster_version: u32,
 }
 
 impl PeerReply {

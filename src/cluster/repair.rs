@@ -157,7 +157,7 @@ impl Repair {
     /// Replaces the node's data with a snapshot, waiting for a leader as long as it takes.
     ///
     /// # Errors
-    /// If the data directory cannot be written.
+    /// If the data directory cannot be written, or this binary is too old for the cluster.
     pub(super) async fn run(
         self,
         context: &NodeContext,
@@ -216,6 +216,8 @@ impl Repair {
                         metrics::gauge!("bbq_cluster_disk_too_small").set(0.0);
                         return Ok(snapshot);
                     }
+                    // This binary is too old. A newer one continues the repair.
+                    Err(FetchError::Version(error)) => return Err(error.into()),
                     // The peer is down or a follower, or the download broke off.
                     Err(FetchError::Remote(error)) => failures.push(format!("{}: {error:#}", peer.address)),
                     Err(error @ (FetchError::NoSpace | FetchError::Local(_))) => {

@@ -6,7 +6,7 @@
 //! does not purge the log entries that follow the snapshot, so the follower closes the connection only when
 //! it has caught up.
 //!
-//! The follower sends a [`SnapshotRequest`]. The leader sends the cluster configuration, a backup in chunks,
+//! The follower sends a [`SnapshotRequest`]. The leader sends a [`SnapshotReply`], a backup in chunks,
 //! and an empty frame. Any other node closes the connection. The leader's side is in `inbound`.
 
 use std::io::{self, Read};
@@ -18,6 +18,7 @@ use bbq_broker::Leadership;
 use bbq_raft::SyncState;
 use bbq_store::RestoreError;
 use bbq_transport::nodes::{FramedConnection, set_patience};
+use bbq_types::{ClusterVersion, UnsupportedVersion};
 use bytes::{Buf as _, Bytes};
 use futures_util::{SinkExt as _, StreamExt as _};
 use prost::Message as _;
@@ -51,6 +52,17 @@ pub(super) struct SnapshotRequest {
     pub(super) lacks_space: bool,
 }
 
+/// The leader's first frame.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct SnapshotReply {
+    /// The encoded [`ClusterConfig`](bbq_raft::ClusterConfig).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) cluster_config: Bytes,
+    /// At least the snapshot's version. A follower that is too old learns so before it sets any data aside.
+    #[prost(uint32, tag = "2")]
+    pub(super) cluster_version: u32,
+}
+
 /// A snapshot that the leader has begun to send.
 pub(super) struct Offer {
     leader: bbq_raft::Node,
@@ -68,6 +80,7 @@ pub(super) struct Snapshot {
     cluster_config: Bytes,
     /// The index of the last entry that the snapshot includes.
     applied_index: u64,
+    version: ClusterVersion,
     /// The connection to the leader, which retains its journal while this is open.
     leader_connection: FramedConnection,
 }
@@ -77,6 +90,8 @@ pub(super) enum FetchError {
     Remote(anyhow::Error),
     /// The snapshot does not fit on this node's disk.
     NoSpace,
+    /// This binary is too old for the cluster, so the server must exit.
+    Version(UnsupportedVersion),
     /// This node cannot store the snapshot for another reason.
     Local(anyhow::Error),
 }
@@ -102,6 +117,10 @@ impl FetchError {
                 );
                 LOCAL_ERROR_RETRY_DELAY
             }
+            Self::Version(error) => {
+                tracing::error!(address, "{error}");
+                LOCAL_ERROR_RETRY_DELAY
+            }
             Self::Local(error) => {
                 tracing::warn!(address, "cannot store the snapshot: {error:#}");
                 LOCAL_ERROR_RETRY_DELAY
@@ -125,10 +144,14 @@ pub(super) async fn request(
     let mut leader_connection = peers.connect(peer, Purpose::Snapshot).await.map_err(remote_error)?;
     set_patience(&leader_connection, FRAME_TIMEOUT).map_err(remote_error)?;
     leader_connection.send(Bytes::from(request.encode_to_vec())).await.map_err(remote_error)?;
-    match next_frame(&mut leader_connection).await {
-        None => Err(FetchError::Remote(anyhow!("it is not the leader"))),
-        Some(cluster_config) => Ok(Offer { leader: peer.clone(), cluster_config, leader_connection }),
+    let reply = next_frame(&mut leader_connection).await;
+    let reply = reply.ok_or_else(|| FetchError::Remote(anyhow!("it is not the leader")))?;
+    let reply = SnapshotReply::decode(reply).map_err(|error| FetchError::Remote(error.into()))?;
+    let version = ClusterVersion(reply.cluster_version);
+    if version > ClusterVersion::NEWEST {
+        return Err(FetchError::Version(UnsupportedVersion(version)));
     }
+    Ok(Offer { leader: peer.clone(), cluster_config: reply.cluster_config, leader_connection })
 }
 
 impl Offer {
@@ -153,7 +176,12 @@ impl Offer {
         })?;
         tracing::info!(bytes = staged.bytes, entry = staged.applied.index, "downloaded a snapshot");
         let Self { cluster_config, leader_connection, .. } = self;
-        Ok(Snapshot { cluster_config, applied_index: staged.applied.index, leader_connection })
+        Ok(Snapshot {
+            cluster_config,
+            applied_index: staged.applied.index,
+            version: staged.version,
+            leader_connection,
+        })
     }
 
     /// Passes frames on until the last one, or until the unpacking has failed.
@@ -202,11 +230,14 @@ impl Read for FrameReader {
 
 /// Waits until the running node needs a snapshot, and downloads one from the current leader. `None` if it
 /// does not fit beside the node's data.
+///
+/// # Errors
+/// If this binary is too old for the cluster.
 pub(super) async fn fetch_when_needed(
     context: &NodeContext,
     peers: &PeerConnections,
     (mut sync_state, leadership): (watch::Receiver<SyncState>, watch::Receiver<Leadership>),
-) -> Option<Snapshot> {
+) -> Result<Option<Snapshot>, UnsupportedVersion> {
     loop {
         if sync_state.wait_for(|sync_state| *sync_state == SyncState::NeedsSnapshot).await.is_err() {
             return std::future::pending().await;
@@ -219,8 +250,9 @@ pub(super) async fn fetch_when_needed(
                 request(peers, &leader, SnapshotRequest::default()).await?.download(context, peers).await
             };
             match fetch.await {
-                Ok(snapshot) => return Some(snapshot),
-                Err(FetchError::NoSpace) => return None,
+                Ok(snapshot) => return Ok(Some(snapshot)),
+                Err(FetchError::NoSpace) => return Ok(None),
+                Err(FetchError::Version(error)) => return Err(error),
                 Err(error) => delay = error.log(&leader.address),
             }
         }
@@ -231,10 +263,13 @@ pub(super) async fn fetch_when_needed(
 impl Snapshot {
     /// Replaces the stopped node's state with the snapshot.
     pub(super) async fn install(self, context: &NodeContext) -> anyhow::Result<Installed> {
-        let Self { cluster_config, leader_connection, .. } = self;
+        let Self { cluster_config, leader_connection, version, .. } = self;
         let config = Arc::clone(&context.config);
         let installed = tokio::task::spawn_blocking(move || {
-            open::retry_while_locked(|| bbq_store::install_snapshot(&config.data_dir, &cluster_config), true)
+            open::retry_while_locked(
+                || bbq_store::install_snapshot(&config.data_dir, version, &cluster_config),
+                true,
+            )
         });
         installed.await??;
         Ok(Installed(leader_connection))
@@ -256,10 +291,13 @@ impl Snapshot {
 }
 
 impl Installed {
-    /// Keeps the leader from purging its journal until the restarted node has caught up, or has stopped.
+    /// Keeps the leader from purging its journal until the restarted node has caught up, has no space for
+    /// the entries, or has stopped.
     pub(super) fn pin_journal_until_caught_up(self, mut sync_state: watch::Receiver<SyncState>) {
         tokio::spawn(async move {
-            _ = sync_state.wait_for(|sync_state| *sync_state == SyncState::CaughtUp).await;
+            _ = sync_state
+                .wait_for(|state| matches!(state, SyncState::CaughtUp | SyncState::OutOfSpace))
+                .await;
             drop(self.0);
         });
     }

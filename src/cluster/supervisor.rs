@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bbq_broker::{ExitRole, Leadership, Stopped};
-use bbq_raft::{ClusterConfig, ConfChange, Node, NodeCommand};
+use bbq_raft::{ClusterConfig, ConfChange, Node, NodeCommand, SyncState};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -54,6 +54,7 @@ impl Cluster {
     /// Repairs the node, and refuses calls meanwhile. Returns `None` if the server is stopping.
     async fn run_repair(&self, repair: Repair) -> anyhow::Result<Option<Startup>> {
         self.set_route(Route::Repairing(repair.cause));
+        self.initial_sync.send_replace(SyncState::CatchingUp);
         bbq_raft::record_absence();
         let repaired = self.stopping.run_until_cancelled(repair.run(&self.context, &self.peers)).await;
         repaired.transpose()
@@ -74,6 +75,7 @@ impl Cluster {
             async move { values::repair_when_needed(&peers, &value_config, &value_repair).await };
         let _value_task = AbortOnDropHandle::new(tokio::spawn(repair_values));
         let is_disk_stalled = handle.is_disk_stalled.clone();
+        let sync_state = handle.sync_state.clone();
         *self.lock_node() = Some(handle);
         // `stop` was called before this node could receive commands.
         if self.stopping.is_cancelled() {
@@ -83,6 +85,7 @@ impl Cluster {
             leadership,
             config,
             is_disk_stalled,
+            sync_state,
         )));
         let mut node_run = std::pin::pin!(node.run());
         let (exit, snapshot) = tokio::select! {
@@ -103,8 +106,10 @@ impl Cluster {
             (Ok(_), _) if self.stopping.is_cancelled() => return Ok(None),
             (Ok(_), None) => return Ok(None),
             // The node was stopped above, to install the snapshot.
-            (Ok(role), Some(Some(snapshot))) => (role, snapshot),
-            (Ok(_), Some(None)) => {
+            (Ok(role), Some(Ok(Some(snapshot)))) => (role, snapshot),
+            // This binary is too old for the cluster.
+            (Ok(_), Some(Err(error))) => return Err(error.into()),
+            (Ok(_), Some(Ok(None))) => {
                 let reason = "the disk has no room for a snapshot beside this node's outdated data";
                 return Ok(Some(Startup::NeedsRepair(Repair::new(Cause::NoData, reason))));
             }
@@ -153,6 +158,7 @@ impl Cluster {
         leadership: watch::Receiver<Leadership>,
         config: watch::Receiver<ClusterConfig>,
         is_disk_stalled: watch::Receiver<bool>,
+        sync_state: watch::Receiver<SyncState>,
     ) {
         tokio::join!(
             self.watch_leadership(leadership, config.clone()),
@@ -160,6 +166,7 @@ impl Cluster {
             self.watch_config(config.clone()),
             self.save_addresses(config),
             self.watch_disk(is_disk_stalled),
+            self.watch_catch_up(sync_state),
             repair::watch_old_files(self.data_dir()),
         );
     }
@@ -250,6 +257,17 @@ impl Cluster {
                 _ = tokio::task::spawn_blocking(move || (cluster.hooks.on_addresses)(&addresses)).await;
             }
             if config.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Ignores later lag, or a burst of load would take all followers out of their load balancer at once.
+    async fn watch_catch_up(&self, mut sync_state: watch::Receiver<SyncState>) {
+        while *self.initial_sync.borrow() != SyncState::CaughtUp {
+            let state = *sync_state.borrow_and_update();
+            self.initial_sync.send_if_modified(|old| std::mem::replace(old, state) != state);
+            if sync_state.changed().await.is_err() {
                 return;
             }
         }

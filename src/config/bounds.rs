@@ -21,6 +21,8 @@ const MILLION: i64 = 1_000_000;
 
 const BOUNDS: &[Bound] = &[
     ("drain_timeout_ms", 0, 600_000),
+    ("cluster.max_version", 0, u32::MAX as i64),
+    ("cluster.version_delay_ms", 0, 365 * 24 * HOUR_MS),
     ("auth.token_ttl_max_ms", 0, 100 * 365 * 24 * HOUR_MS),
     ("jwt.leeway_ms", 0, HOUR_MS),
     ("jwt.lifetime_max_ms", 0, 100 * 365 * 24 * HOUR_MS),

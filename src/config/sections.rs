@@ -100,6 +100,16 @@ pub struct ClusterSection {
     /// Whether the `peers` found a cluster if none of them has one. Set it to false once the cluster exists, so
     /// that the loss of all disks is an outage, and not a new, empty cluster. Default: true.
     pub may_found: bool,
+    /// Keeps the cluster version from rising above this number, so that the previous release can still run. It
+    /// works on a standalone server too, and in a cluster on any one node. It never lowers the version. A change in
+    /// the file needs no restart. Default: 0, which means no limit.
+    pub max_version: u32,
+    /// The `max_version` in effect. The server sets it at its start and at each reload.
+    #[serde(skip)]
+    pub live_max_version: Reloadable<u32>,
+    /// For how long every node must be connected and allow a higher cluster version before it rises, in
+    /// milliseconds. Until then, an upgrade can be rolled back. The leader's value counts. Default: 10 minutes.
+    pub version_delay_ms: u64,
 }
 
 /// The `[tls]` section. Without `certificate` and `key`, the server generates its own on the first start.
@@ -332,7 +342,14 @@ impl Config {
 
 impl Default for ClusterSection {
     fn default() -> Self {
-        Self { peers: Vec::new(), secret_file: None, may_found: true }
+        Self {
+            peers: Vec::new(),
+            secret_file: None,
+            may_found: true,
+            max_version: 0,
+            live_max_version: Reloadable::default(),
+            version_delay_ms: 600_000,
+        }
     }
 }
 

@@ -63,12 +63,7 @@ where
         if self.layer.streaming_paths.contains(&request.uri().path()) {
             return Abortable::new(self.inner.call(request), Some(signal));
         }
-        // The token has just been found valid, so an earlier expiry came from a wrong clock.
-        let request = if identity.has_expired() {
-            request
-        } else {
-            request.map(|upload| fail_on_signal(upload, signal))
-        };
+        let request = request.map(|upload| fail_on_signal(upload, signal));
         Abortable::new(self.inner.call(request), None)
     }
 }

@@ -6,7 +6,9 @@
 //!
 //! Invariants:
 //! - The profile is written before the token, so a crash cannot leave an admin token whose secret is lost.
+//! - The limits on tokens do not apply, because only an admin could make room.
 //! - A member of a cluster creates an admin token only on request.
+//! - Only a new installation imports the token files. Anywhere else, their tokens may have been revoked.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -16,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use bbq_auth::identity::{Grant, Permission, QueuePattern};
-use bbq_auth::tokens::{CreateError, TokenTable, token_id_of};
+use bbq_auth::tokens::{CreateError, Plan, Secret, Token, TokenTable, token_id_of};
 use bbq_client::{Pem, Profile};
 use bbq_os::files;
 use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
@@ -37,19 +39,21 @@ const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// that the server will write. Blocking.
 ///
 /// # Errors
-/// If `directory` is not a data directory, or cannot be written.
+/// If `directory` is not a data directory of a supported format, or cannot be written.
 pub fn request_admin_token(directory: &Path) -> anyhow::Result<PathBuf> {
     let shown = directory.display();
     ensure!(
         directory.join("FORMAT").is_file(),
         "{shown} is not a data directory, or this user cannot read it; pass the server's --data-dir"
     );
+    bbq_store::check_format_version(directory)?;
     let created = files::replace(&directory.join(REQUEST_FILE), b"", files::PRIVATE_MODE);
     created.with_context(|| format!("cannot write to {shown}; run the command as the server's user"))?;
     Ok(directory.join(PROFILE_FILE))
 }
 
 /// The contents of `auth.admin_token_file` and `auth.app_token_file`.
+#[derive(Default)]
 pub(super) struct FirstSecrets {
     admin: Option<String>,
     app: Option<String>,
@@ -77,6 +81,18 @@ impl FirstSecrets {
     }
 }
 
+/// Plans an admin token with `secret`, or with a random one.
+pub(super) fn plan_admin_token(
+    table: &TokenTable,
+    secret: Option<&str>,
+) -> anyhow::Result<Plan<(Token, Secret)>> {
+    let grants = vec![Grant { permission: Permission::Admin, queues: QueuePattern::All }];
+    Ok(match secret {
+        Some(secret) => table.plan_import(secret, "admin", grants, now())?,
+        None => table.plan_create_beyond_limit("admin", grants, now())?,
+    })
+}
+
 /// Issues admin tokens together with their profile.
 pub(super) struct AdminTokenIssuer {
     pub(super) config: Config,
@@ -102,10 +118,10 @@ impl AdminTokenIssuer {
         let writer = self.writer()?;
         if self.take_request()? {
             self.issue_on_request(&writer).await?;
+        } else if self.is_new_installation()? {
+            self.issue(&writer, &self.first_secrets).await?;
         } else if !self.table.has_admin(now()) {
-            // The admin token comes last, so that a start after a crash repeats both steps.
-            self.import_app_token(&writer).await?;
-            self.issue(&writer, self.first_secrets.admin.as_deref()).await?;
+            self.issue(&writer, &FirstSecrets::default()).await?;
         } else if path.exists() {
             let file = ProfileFile::lock(&self.config.data_dir);
             file.save(&Profile { url: https_url(self.address), ..file.load()? })?;
@@ -119,6 +135,13 @@ impl AdminTokenIssuer {
             );
         }
         Ok(())
+    }
+
+    /// Whether this data has never had a token. The last admin token cannot be revoked, so only a restore empties
+    /// the table again.
+    fn is_new_installation(&self) -> anyhow::Result<bool> {
+        let is_restored = bbq_store::is_restored(&self.config.data_dir)?;
+        Ok(!is_restored && self.table.list().is_empty())
     }
 
     /// Answers requests for as long as the server runs.
@@ -135,8 +158,9 @@ impl AdminTokenIssuer {
                 && !self.table.contains(id)
             {
                 tracing::warn!(
-                    "the token in auth.app_token_file is not valid here, because it was revoked or the data is older \
-                     than the setting; give the applications a token from `bbq token create`"
+                    "the token in auth.app_token_file is not valid here, because it was revoked, a restore left it \
+                     out, or the data is older than the setting; give the applications a token \
+                     from `bbq token create`"
                 );
             }
             let path = self.config.data_dir.join(REQUEST_FILE);
@@ -154,8 +178,9 @@ impl AdminTokenIssuer {
             return;
         }
         tracing::warn!(
-            "the token in auth.admin_token_file is not valid here, because it was revoked or the existing data had \
-             an admin token already; use one of that data's tokens, and remove the setting"
+            "the token in auth.admin_token_file is not valid here, because it was revoked, a restore left it out, \
+             or the existing data had an admin token already; use one of that \
+             data's tokens, and remove the setting"
         );
         let file = ProfileFile::lock(&self.config.data_dir);
         if file.load().is_ok_and(|profile| profile.token.as_deref() == Some(secret)) {
@@ -189,7 +214,7 @@ impl AdminTokenIssuer {
     }
 
     async fn issue_on_request(&self, writer: &TokenWriter) -> anyhow::Result<()> {
-        let detail = format!("new token {}: admin", self.issue(writer, None).await?);
+        let detail = format!("new token {}: admin", self.issue(writer, &FirstSecrets::default()).await?);
         if let Some(audit) = &self.audit {
             let entry = AuditEntry::new(now(), "RecoverToken", "OK");
             audit.write(Class::Change, AuditEntry { object: Some("admin"), detail: Some(&detail), ..entry });
@@ -212,24 +237,16 @@ impl AdminTokenIssuer {
         ProfileFile::lock(&self.config.data_dir).save(&profile)
     }
 
-    async fn import_app_token(&self, writer: &TokenWriter) -> anyhow::Result<()> {
-        let Some(secret) = &self.first_secrets.app else { return Ok(()) };
-        let plan = |table: &TokenTable| {
-            let grant = Grant { permission: Permission::Manage, queues: QueuePattern::All };
-            anyhow::Ok(table.plan_import(secret, "app", vec![grant], now())?)
-        };
-        writer.commit(plan).await.map(drop)
-    }
-
-    /// Creates an admin token with `secret`, or with a random one. Returns its ID.
-    async fn issue(&self, writer: &TokenWriter, secret: Option<&str>) -> anyhow::Result<String> {
+    /// Creates an admin token, with a random secret unless `secrets` has one, and returns its ID. An app token
+    /// goes into the same log entry, so that a crash leaves both or neither.
+    async fn issue(&self, writer: &TokenWriter, secrets: &FirstSecrets) -> anyhow::Result<String> {
         let path = self.profile_path();
         let plan = |table: &TokenTable| {
-            let grant = Grant { permission: Permission::Admin, queues: QueuePattern::All };
-            let plan = match secret {
-                Some(secret) => table.plan_import(secret, "admin", vec![grant], now())?,
-                None => table.plan_create("admin", vec![grant], None, now())?,
-            };
+            let mut plan = plan_admin_token(table, secrets.admin.as_deref())?;
+            if let Some(secret) = &secrets.app {
+                let grant = Grant { permission: Permission::Manage, queues: QueuePattern::All };
+                plan.changes.extend(table.plan_import(secret, "app", vec![grant], now())?.changes);
+            }
             self.write_profile(plan.result.1.expose())?;
             anyhow::Ok(plan)
         };
@@ -248,7 +265,7 @@ impl AdminTokenIssuer {
 
     fn writer(&self) -> anyhow::Result<TokenWriter> {
         let broker = self.cluster.broker_handle().context("this node is no longer the leader")?;
-        let writer = TokenWriter::new(Arc::clone(&self.table), broker.clone());
+        let writer = TokenWriter::new(Arc::clone(&self.table), broker.clone()).without_limit();
         // The table ignores the tokens of a broker that has stopped.
         ensure!(broker.tokens().has_changed().is_ok(), "the broker has stopped");
         Ok(writer)

@@ -55,6 +55,15 @@ pub(super) fn fit_to_descriptor_limit(config: &Config) -> Result<H2Settings, des
     Ok(H2Settings { connections_max: configured_max.min(per_listener_max), ..config.http2.clone() })
 }
 
+/// Exports the limits of the listeners for applications, so that an alert can come before a refusal.
+pub(super) fn record_limits(config: &Config) {
+    let tcp_max = config.http2.connections_max;
+    let quic_max = config.http3.connections_max;
+    for (transport, limit) in [("h3", quic_max), ("h2", tcp_max), ("h2c", tcp_max), ("sqs", tcp_max)] {
+        metrics::gauge!("bbq_connections_max", "transport" => transport).set(limit as f64);
+    }
+}
+
 /// Returns an observer that records the listeners' connections and streams as gauges.
 pub(super) fn observer() -> Arc<dyn TransportObserver> {
     Arc::new(MetricsObserver::default())

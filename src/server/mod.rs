@@ -15,12 +15,14 @@ mod memory;
 mod methods;
 mod ports;
 mod public;
+mod readiness;
 mod reload;
 mod renewal;
 mod reset_key;
 mod signals;
 mod stack;
 mod tokens;
+mod trial_start;
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -46,8 +48,9 @@ use bbq_web::{IssueCodes, Logins, Translator};
 pub use check::check;
 use gateways::Gateways;
 use signals::{SignalAction, Signals};
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
+pub use trial_start::trial_start;
 
 pub(crate) use crate::cluster::is_damage;
 use crate::cluster::{
@@ -99,6 +102,8 @@ pub async fn run(
     sources: ConfigSources,
     ready: impl FnOnce(&Addresses),
 ) -> anyhow::Result<()> {
+    // Before any file is written, including the audit log.
+    bbq_store::check_format_version(&config.data_dir)?;
     let _log_guard = bbq_telemetry::logs::install(&config.log)?;
     let metrics = bbq_telemetry::metrics::install()?;
     memory::report_budget(&config);
@@ -110,7 +115,7 @@ pub async fn run(
         bbq_telemetry::audit::AuditLog::open(&config.audit, service::tokens::now)?.unzip();
     let audit = audit.map(Arc::new);
     let observers = stack::call_observers(spans, audit.clone());
-    let quota_reloader = reload::QuotaReloader::new(&config, sources, audit.clone());
+    let config_reloader = reload::ConfigReloader::new(&config, sources, audit.clone());
     jwks::check_local_files(&config.jwt)?;
     files::verify(&config.data_dir, files::Origin::Explicit, files::Content::Secret).context("data_dir")?;
 
@@ -134,7 +139,7 @@ pub async fn run(
     let sqs_listener = config.sqs.listen.0.map(bind_tcp).transpose().context("sqs.listen")?;
     let mut tasks = JoinSet::new();
     let reload_requests = Arc::new(Notify::new());
-    tasks.spawn(quota_reloader.run(Arc::clone(&reload_requests)));
+    tasks.spawn(config_reloader.run(Arc::clone(&reload_requests)));
     let pressure = MemoryPressure::new(config.budget);
     tasks.spawn(memory::monitor(pressure.clone()));
     let queue_metrics = Arc::new(Mutex::new(None::<QueueMetrics>));
@@ -193,9 +198,9 @@ pub async fn run(
     }
     let tls_file_stamps = renewal::read_file_stamps(&config.tls);
     let (identity, ca) = first_start::load_tls_identity(&config, &certificate)?;
-    renewal::record_expiry(&identity);
+    tasks.spawn(renewal::watch_expiry(Arc::clone(&certificate), identity.clone()));
     tasks.spawn(renewal::watch_files(config.tls.clone(), tls_file_stamps, identity.clone()));
-    tasks.spawn(renewal::maintain_generated(Arc::clone(&certificate), identity.clone()));
+    tasks.spawn(renewal::maintain_generated(Arc::clone(&certificate)));
     // 0 means that there has been no backup since startup.
     metrics::gauge!("bbq_last_backup_timestamp_seconds").set(0.0);
     let is_new_member = matches!(&started, Startup::NeedsRepair(repair) if repair.cause == Cause::NoData);
@@ -271,6 +276,7 @@ pub async fn run(
         0 => Drain::new(),
         age => Drain::new().with_connection_age(Duration::from_millis(age)),
     };
+    connections::record_limits(&config);
     let observer = connections::observer();
     let http2 = config.http2.clone();
     let env = ListenerEnv {
@@ -308,7 +314,7 @@ pub async fn run(
         |listener| gateways.start_sqs(listener, client, authenticator, pressure, readiness.clone());
     let sqs = sqs_listener.map(start_sqs).transpose()?;
 
-    tasks.spawn(track_readiness(route.clone(), cluster.is_disk_stalled(), readiness.clone()));
+    tasks.spawn(readiness::track(&cluster, readiness.clone()));
     if is_new_member {
         tokio::select! {
             () = async { while cluster.config().cluster_id == 0 && route.changed().await.is_ok() {} } => {}
@@ -328,6 +334,7 @@ pub async fn run(
         web,
         sqs,
     });
+    tasks.spawn(readiness::notify_systemd(readiness.subscribe()));
 
     let reload = || {
         reload_requests.notify_one();
@@ -385,35 +392,6 @@ fn stack_builder(
             uploads.clone(),
         ))
     })
-}
-
-/// Sets the phase for `/readyz` and gRPC health checks, and returns the task that keeps it current. A node is
-/// ready if it is the leader or can forward to one, and its disk works.
-fn track_readiness(
-    mut route: watch::Receiver<Route>,
-    mut is_disk_stalled: watch::Receiver<bool>,
-    readiness: Readiness,
-) -> impl Future<Output = ()> {
-    let update = move |route: &Route, is_stalled: bool| {
-        readiness.set_unless_stopping(match route {
-            Route::Repairing(_) => Phase::Repairing,
-            _ if is_stalled => Phase::DiskStalled,
-            Route::Forming => Phase::Forming,
-            Route::NoLeader | Route::Deposed => Phase::Leaderless,
-            Route::Forward(_) | Route::Local(_) => Phase::Ready,
-        });
-    };
-    update(&route.borrow_and_update(), *is_disk_stalled.borrow_and_update());
-    async move {
-        loop {
-            tokio::select! {
-                Ok(()) = route.changed() => {}
-                Ok(()) = is_disk_stalled.changed() => {}
-                else => return std::future::pending().await,
-            }
-            update(&route.borrow_and_update(), *is_disk_stalled.borrow_and_update());
-        }
-    }
 }
 
 /// Handles SIGHUP until a shutdown signal arrives or a task fails.

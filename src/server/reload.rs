@@ -1,4 +1,4 @@
-//! Reloads the quotas when the configuration file changes, and on SIGHUP.
+//! Reloads the quotas and `cluster.max_version` when the configuration file changes, and on SIGHUP.
 //!
 //! Each node does so, whether it leads or not. The file is polled through its path, so that a swapped
 //! symbolic link, as in a mounted ConfigMap, counts as a change. Variables and flags still override the file.
@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_telemetry::audit::{AuditEntry, AuditLog, Class};
+use bbq_types::Reloadable;
 use serde::Serialize;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
@@ -24,23 +25,26 @@ use crate::config::{Config, ConfigSources, LiveQuotas, Quotas};
 /// and an empty file would lift all quotas.
 const SETTLE_TIME: Duration = Duration::from_millis(250);
 
-pub(super) struct QuotaReloader {
+pub(super) struct ConfigReloader {
     sources: ConfigSources,
-    /// The settings other than quotas with which the server started.
+    /// The settings that are not reloaded, as they were at the start.
     started_with: BTreeMap<String, toml::Value>,
     quotas: Quotas,
     live: LiveQuotas,
+    max_version: Reloadable<u32>,
     audit: Option<Arc<AuditLog>>,
 }
 
-impl QuotaReloader {
-    /// Puts the quotas of `config`, as it was loaded from `sources`, into effect.
+impl ConfigReloader {
+    /// Puts the reloadable settings of `config`, as it was loaded from `sources`, into effect.
     pub(super) fn new(config: &Config, sources: ConfigSources, audit: Option<Arc<AuditLog>>) -> Self {
         config.live_quotas.set(&config.quotas);
         record_outcome(Ok(()));
         let quotas = config.quotas.clone();
         let live = config.live_quotas.clone();
-        Self { sources, started_with: other_settings(config), quotas, live, audit }
+        let max_version = config.cluster.live_max_version.clone();
+        max_version.set(config.cluster.max_version);
+        Self { sources, started_with: other_settings(config), quotas, live, max_version, audit }
     }
 
     /// Reloads when the file has changed, and when `requests` is notified. Never returns.
@@ -96,11 +100,19 @@ impl QuotaReloader {
             self.report_changes("quotas", &budget(&old), &budget(&config.quotas));
             tracing::info!("quotas reloaded");
         }
+        let max_version = config.cluster.max_version;
+        if max_version != *self.max_version.get() {
+            self.max_version.set(max_version);
+            tracing::info!(max_version, "cluster.max_version reloaded");
+        }
         let settings = other_settings(config);
         let keys: Vec<_> = changed_keys(&self.started_with, &settings).collect();
         if !keys.is_empty() {
             let keys = keys.join(", ");
-            tracing::warn!(keys, "changed settings need a restart; only quotas are reloaded");
+            tracing::warn!(
+                keys,
+                "changed settings need a restart; only quotas and cluster.max_version are reloaded"
+            );
         }
     }
 
@@ -137,7 +149,7 @@ fn describe(quota: Option<&impl Serialize>) -> String {
     quota.and_then(|quota| toml::Value::try_from(quota).ok()).map_or("none".to_owned(), |it| it.to_string())
 }
 
-/// The value of each `section.key` outside `[quotas]`.
+/// The value of each `section.key` that is not reloaded.
 fn other_settings(config: &Config) -> BTreeMap<String, toml::Value> {
     let sections = toml::Table::try_from(config).unwrap_or_default().into_iter();
     let keys = |(name, value)| match value {
@@ -146,7 +158,11 @@ fn other_settings(config: &Config) -> BTreeMap<String, toml::Value> {
         }
         value => vec![(name, value)],
     };
-    sections.filter(|(name, _)| name != "quotas").flat_map(keys).collect()
+    sections
+        .filter(|(name, _)| name != "quotas")
+        .flat_map(keys)
+        .filter(|(key, _)| key != "cluster.max_version")
+        .collect()
 }
 
 fn changed_keys<'a, V: PartialEq>(

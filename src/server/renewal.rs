@@ -1,8 +1,9 @@
-//! Renews and reloads certificates without a restart.
+//! Renews and reloads certificates without a restart, and exports when they expire.
 //!
 //! The server maintains its generated certificate itself. Configured files are polled, because tools such as
 //! cert-manager replace them without sending a signal.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -40,6 +41,7 @@ pub(super) fn read_file_stamps(tls: &Tls) -> Vec<FileStamp> {
 
 /// Reloads whenever one of the configured files has changed. Never returns.
 pub(super) async fn watch_files(tls: Tls, mut previous_stamps: Vec<FileStamp>, identity: ServerIdentity) {
+    metrics::gauge!("bbq_certificate_last_reload_successful").set(1.0);
     loop {
         sleep(POLL_INTERVAL).await;
         let tls = tls.clone();
@@ -59,19 +61,15 @@ pub(super) async fn watch_files(tls: Tls, mut previous_stamps: Vec<FileStamp>, i
 
 /// Keeps the generated certificate and its files intact, unexpired, and signed by the current CA. Never
 /// returns.
-pub(super) async fn maintain_generated(certificate: Arc<GeneratedCertificate>, identity: ServerIdentity) {
+pub(super) async fn maintain_generated(certificate: Arc<GeneratedCertificate>) {
     let mut last_error = None;
-    let mut last_expiry = identity.expires_at();
     loop {
         _ = timeout(REFRESH_INTERVAL, certificate.until_authority_changes()).await;
         let error = refresh(&certificate).await.err().map(|error| error.to_string());
         if error.is_some() && error != last_error {
             tracing::error!(error, "cannot update the generated certificate files; retrying");
         }
-        if identity.expires_at() != last_expiry {
-            record_expiry(&identity);
-        }
-        (last_error, last_expiry) = (error, identity.expires_at());
+        last_error = error;
     }
 }
 
@@ -88,11 +86,10 @@ async fn refresh(certificate: &Arc<GeneratedCertificate>) -> Result<(), Identity
 }
 
 pub(super) fn reload(tls: &Tls, identity: &ServerIdentity) {
-    match verify_tls_files(tls).and_then(|()| Ok(identity.reload()?)) {
-        Ok(()) => {
-            tracing::info!("certificate reloaded");
-            record_expiry(identity);
-        }
+    let outcome = verify_tls_files(tls).and_then(|()| Ok(identity.reload()?));
+    metrics::gauge!("bbq_certificate_last_reload_successful").set(f64::from(u8::from(outcome.is_ok())));
+    match outcome {
+        Ok(()) => tracing::info!("certificate reloaded"),
         Err(error) => {
             tracing::error!(
                 error = format!("{error:#}"),
@@ -102,14 +99,44 @@ pub(super) fn reload(tls: &Tls, identity: &ServerIdentity) {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
-pub(super) fn record_expiry(identity: &ServerIdentity) {
-    if let Some(expires_at) = identity.expires_at() {
-        metrics::gauge!("bbq_certificate_expiry_timestamp_seconds").set(expires_at as f64);
-        if expires_at < UnixTime::now().as_secs() {
-            tracing::error!(
-                "the server's certificate has expired, and clients will reject it; renew it (tls.certificate)"
-            );
+/// Exports the expiry of the certificates and revocation lists in use, and logs once when one has passed. Never
+/// returns.
+pub(super) async fn watch_expiry(generated: Arc<GeneratedCertificate>, identity: ServerIdentity) {
+    let mut logged = BTreeSet::new();
+    loop {
+        for (kind, expires_at, problem) in [
+            (
+                "server",
+                identity.expires_at(),
+                "a certificate in the server's chain has expired, and clients will reject it; renew it \
+                 (tls.certificate)",
+            ),
+            (
+                "ca",
+                identity.ca_expires_at(&generated),
+                "the server's CA has expired, and clients may reject it; replace it with `bbq cluster rotate-ca`",
+            ),
+            (
+                "client_ca",
+                identity.client_ca_expires_at(),
+                "a CA for client certificates has expired; replace or remove it (tls.client_ca)",
+            ),
+            (
+                "client_crl",
+                identity.client_crl_expires_at(),
+                "a revocation list is outdated, so revoked clients may be admitted; replace it (tls.client_crl)",
+            ),
+        ] {
+            // This kind is not configured, or a new member has no certificate yet.
+            let Some(expires_at) = expires_at else { continue };
+            metrics::gauge!("bbq_certificate_expiry_timestamp_seconds", "kind" => kind)
+                .set(Duration::from_secs(expires_at).as_secs_f64());
+            if expires_at >= UnixTime::now().as_secs() {
+                logged.remove(kind);
+            } else if logged.insert(kind) {
+                tracing::error!("{problem}");
+            }
         }
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -40,6 +40,8 @@ pub(super) fn start_authenticator(
         loop {
             sleep(EXPIRY_INTERVAL).await;
             task_authenticator.abort_expired();
+            let expiring = task_authenticator.table.count_expiring(now());
+            metrics::gauge!("bbq_tokens_expiring").set(f64::from(expiring));
         }
     });
     authenticator

@@ -172,7 +172,7 @@ pub(super) fn changes(old: &QueueSettings, new: &QueueSettings) -> String {
 }
 
 macro_rules! value {
-    ($($(#[$doc:meta])* $number:literal $name:ident $field:ident: $type:ty
+    ($($(#[$doc:meta])* $number:literal $name:ident $field:ident $(since $since:literal)?: $type:ty
         = $default:expr $(, $fixed:ident)?;)+) => {
         fn value(settings: &QueueSettings, field: SettingsField) -> String {
             match field {

@@ -16,6 +16,8 @@ use bbq_broker::{BrokerError, Handle, wall_clock};
 use bbq_types::CertificatePattern;
 use tonic::Status;
 
+use super::validate::{UnsettledClock, settled_clock};
+
 /// The tokens, during one leadership term.
 pub struct Tokens {
     authenticator: Arc<Authenticator>,
@@ -72,17 +74,22 @@ impl Tokens {
             let time_to_live = self.lifetime(time_to_live)?;
             let plan = |table: &TokenTable| {
                 let plan = match &kind {
-                    TokenKind::Sqs { namespace } => {
-                        table.plan_create_access_key(namespace, name, grants, time_to_live, now())
-                    }
-                    _ => table.plan_create(name, grants, time_to_live, now()),
+                    TokenKind::Sqs { namespace } => table.plan_create_access_key(
+                        namespace,
+                        name,
+                        grants,
+                        time_to_live,
+                        self.settled_now()?,
+                    ),
+                    _ => table.plan_create(name, grants, time_to_live, self.settled_now()?),
                 };
                 plan.map_err(|error| create_error(&error))
             };
             return self.writer.commit(plan).await.map(to_new_token);
         };
         let plan = |table: &TokenTable| {
-            let plan = table.plan_create_for_certificate(pattern, name, grants, time_to_live, now());
+            let plan =
+                table.plan_create_for_certificate(pattern, name, grants, time_to_live, self.settled_now()?);
             plan.map_err(|error| create_error(&error))
         };
         let token = self.writer.commit(plan).await?;
@@ -92,7 +99,7 @@ impl Tokens {
     /// Creates a replacement for token `id`, which then expires after `overlap`.
     pub(super) async fn rotate(&self, id: &str, overlap: Duration) -> Result<NewToken, TokenError> {
         let plan = move |table: &TokenTable| {
-            table.plan_rotate(id, overlap, self.ttl_max, now()).map_err(|error| match error {
+            table.plan_rotate(id, overlap, self.ttl_max, self.settled_now()?).map_err(|error| match error {
                 RotateError::NotFound => TokenError::NotFound(id.to_owned()),
                 RotateError::NoSecret | RotateError::Replaced(_) => {
                     TokenError::Invalid { field: "id", problem: error.to_string() }
@@ -105,12 +112,23 @@ impl Tokens {
 
     pub(super) async fn revoke(&self, id: &str) -> Result<(), TokenError> {
         let plan = |table: &TokenTable| {
-            table.plan_revoke(id, now()).map_err(|error| match error {
+            table.plan_revoke(id, self.now()).map_err(|error| match error {
                 RevokeError::NotFound { id } => TokenError::NotFound(id),
                 RevokeError::LastAdmin { id } => TokenError::LastAdmin(id),
             })
         };
         self.writer.commit(plan).await
+    }
+
+    /// The time for a new token. A briefly wrong clock must not set an expiry or evict a token.
+    fn settled_now(&self) -> Result<SystemTime, TokenError> {
+        let now = self.now();
+        settled_clock(self.writer.broker.clock())?;
+        Ok(now)
+    }
+
+    fn now(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_millis(self.writer.broker.clock().steady_wall().0)
     }
 
     /// Applies the maximum lifetime, which is also the default, to a requested lifetime.
@@ -130,13 +148,19 @@ impl Tokens {
 pub(crate) struct TokenWriter {
     table: Arc<TokenTable>,
     broker: Handle,
+    is_limited: bool,
 }
 
 impl TokenWriter {
     /// Also brings `table` up to date, so that a new leader never authenticates with stale tokens.
     pub(crate) fn new(table: Arc<TokenTable>, broker: Handle) -> Self {
         table.update(broker.tokens());
-        Self { table, broker }
+        Self { table, broker, is_limited: true }
+    }
+
+    /// Waives the limit on the tokens' memory.
+    pub(crate) fn without_limit(self) -> Self {
+        Self { is_limited: false, ..self }
     }
 
     /// Plans a change against the current tokens, and returns once it is committed and in the table.
@@ -148,10 +172,15 @@ impl TokenWriter {
         let Plan { changes, result } = plan(&self.table)?;
         let table = Arc::clone(&self.table);
         let broker = self.broker.clone();
+        let is_limited = self.is_limited;
         // A task of its own holds the lock. Otherwise a caller that gives up would let the next change be
         // planned against tokens that are about to change, and could bring back a revoked one.
         let committed = tokio::spawn(async move {
-            let committed = broker.change_tokens(changes).await;
+            let committed = if is_limited {
+                broker.change_tokens(changes).await
+            } else {
+                broker.force_tokens(changes).await
+            };
             table.update(broker.tokens());
             drop(lock);
             committed.map_err(|error| match error {
@@ -164,7 +193,7 @@ impl TokenWriter {
     }
 }
 
-/// The broker's wall clock as a `SystemTime`.
+/// The machine's wall clock as a `SystemTime`.
 pub(crate) fn now() -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(wall_clock().0)
 }
@@ -187,6 +216,8 @@ pub enum TokenError {
     TooMany(String),
     #[error("the token change may not have been stored: {0}")]
     Store(String),
+    #[error(transparent)]
+    Clock(#[from] UnsettledClock),
 }
 
 impl From<TokenError> for Status {
@@ -198,6 +229,7 @@ impl From<TokenError> for Status {
             TokenError::Invalid { field, problem } => InvalidField::new(field, problem).into(),
             TokenError::TooMany(_) => Reason::TooManyTokens.status(message),
             TokenError::Store(_) => Reason::TokenNotStored.status(message),
+            TokenError::Clock(error) => error.into(),
         }
     }
 }
@@ -218,5 +250,43 @@ fn create_error(error: &CreateError) -> TokenError {
         CreateError::TimeToLive { .. } => TokenError::Invalid { field: "time_to_live", problem },
         CreateError::Secret => TokenError::Invalid { field: "secret", problem },
         CreateError::TooMany => TokenError::TooMany(problem),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use prost::Message as _;
+
+    use super::*;
+    use crate::service::proto;
+    use crate::service::validate::clock_for_deliver_at;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unsettled_clock_refuses_new_tokens_and_deliver_at_but_no_revocation() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = crate::config::Config::default();
+        let opened = bbq_store::open(directory.path(), &config.store).unwrap();
+        let wall_us = Arc::new(AtomicU64::new(1_780_000_000_000_000));
+        let shared_us = Arc::clone(&wall_us);
+        let wall = Box::new(move || shared_us.load(Ordering::Relaxed));
+        let (handle, _broker) = bbq_broker::start_with_clock(wall, opened, config.broker).unwrap();
+        let authenticator = Arc::new(Authenticator { table: Arc::default(), jwts: None, clock: now });
+        let tokens = Tokens::new(authenticator, handle.clone(), Duration::ZERO);
+        let publish = |deliver_at| {
+            let message = proto::Message { deliver_at, ..Default::default() }.encode_to_vec();
+            let request = proto::PublishRequest { messages: vec![message.into()], ..Default::default() };
+            clock_for_deliver_at(handle.clock(), &[request])
+        };
+        let deliver_at = Some(prost_types::Timestamp::default());
+        assert_eq!(publish(deliver_at), Ok(()));
+
+        wall_us.fetch_add(3_600_000_000, Ordering::Relaxed);
+        assert_eq!((publish(None), publish(deliver_at)), (Ok(()), Err(UnsettledClock)));
+        let refused = Err(TokenError::Clock(UnsettledClock));
+        assert_eq!(tokens.create("a", Vec::new(), None, TokenKind::Bearer).await, refused);
+        assert_eq!(tokens.rotate("a", Duration::ZERO).await, refused);
+        assert_eq!(tokens.revoke("a").await, Err(TokenError::NotFound("a".into())));
     }
 }

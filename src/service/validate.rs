@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use bbq_api::bounds::{self, FIELDS_MAX, STRING_BYTES_MAX, Unbounded};
+use bbq_api::bounds::{self, FIELDS_MAX, STRING_BYTES_MAX, Violation};
 use bbq_api::status::InvalidField;
 use bbq_api::{ATTRIBUTE_BYTES_MAX, is_server_attribute, proto};
 use bbq_broker::{BrokerError, PageRequest, Refusal};
@@ -58,8 +58,8 @@ pub(super) struct Publisher<'a> {
 
 /// Validates encoded messages, and returns their stored form and their attributes.
 ///
-/// The stored form is a new, canonical encoding of the known fields. Protobuf libraries disagree about groups,
-/// overlong varints and odd map entries, and a message that a consumer cannot parse would block its queue.
+/// The stored form is a new, canonical encoding. Protobuf libraries disagree about overlong varints and odd map
+/// entries, and a message that a consumer cannot parse would block its queue.
 pub(super) fn messages(
     messages: &[Bytes],
     limits: &RequestLimits,
@@ -161,20 +161,22 @@ fn decode_message(
     encoded: &Bytes,
     limits: &RequestLimits,
 ) -> Result<proto::Message, InvalidField> {
-    bounds::check::<proto::Message>(encoded).map_err(|unbounded| {
+    bounds::check_message(encoded).map_err(|violation| {
         let field = format!("messages[{index}]");
-        match unbounded {
-            Unbounded::TooManyFields => {
+        match violation {
+            Violation::TooManyFields => {
                 let problem = format!("has more than {FIELDS_MAX} fields; send fewer attributes, and each field once");
                 InvalidField::over_limit(field, problem)
             }
-            Unbounded::LongString { bytes, .. } => {
+            Violation::LongString { bytes, .. } => {
                 let problem = format!(
                     "has a string of {bytes} bytes, and none may exceed {STRING_BYTES_MAX}; move data into the body"
                 );
                 InvalidField::over_limit(field, problem)
             }
-            Unbounded::Malformed => InvalidField::new(field, "not a valid Message"),
+            Violation::Malformed => InvalidField::new(field, "not a valid Message"),
+            Violation::Unknown { path, what } if path.is_empty() => InvalidField::unknown(field, &what),
+            Violation::Unknown { path, what } => InvalidField::unknown(path.join("."), &what).within(&field),
         }
     })?;
     let mut decoded = proto::Message::decode(encoded.clone()).map_err(|error| {
@@ -186,7 +188,7 @@ fn decode_message(
         let problem = format!("the body is {size} bytes, the limit is {limit} (limits.message_bytes)");
         return Err(InvalidField::over_limit(format!("messages[{index}].body"), problem));
     }
-    // Duplicate and unknown fields are not stored, but they are decoded, so they count here.
+    // Duplicate fields are not stored, but they are decoded, so they count here.
     let size = encoded.len();
     let limit = limits.message_bytes + ATTRIBUTE_BYTES_MAX + OVERHEAD_BYTES_MAX;
     if size > limit {
@@ -276,6 +278,36 @@ fn parse_id(message: &proto::Message, publisher: Publisher<'_>) -> Result<Option
         publisher: digest::of_publisher(publisher.token_name),
         claim,
     }))
+}
+
+/// A call would store a time from a wall clock that has just been stepped, and may be wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the server's clock has just jumped, and this call depends on it; retry in up to 10 s")]
+pub struct UnsettledClock;
+
+impl From<UnsettledClock> for tonic::Status {
+    fn from(error: UnsettledClock) -> Self {
+        bbq_api::reason::Reason::StoreBehind.status(error.to_string())
+    }
+}
+
+pub(super) fn settled_clock(clock: &bbq_broker::ClockView) -> Result<(), UnsettledClock> {
+    clock.is_settled().then_some(()).ok_or(UnsettledClock)
+}
+
+/// Fails if the clock is unsettled, and a message has a `deliver_at`. Decodes nothing while it is settled.
+pub(super) fn clock_for_deliver_at(
+    clock: &bbq_broker::ClockView,
+    publishes: &[proto::PublishRequest],
+) -> Result<(), UnsettledClock> {
+    let has_deliver_at = |encoded: &Bytes| {
+        bounds::check_message(encoded).is_ok()
+            && proto::Message::decode(encoded.clone()).is_ok_and(|message| message.deliver_at.is_some())
+    };
+    if !clock.is_settled() && publishes.iter().flat_map(|publish| &publish.messages).any(has_deliver_at) {
+        return Err(UnsettledClock);
+    }
+    Ok(())
 }
 
 /// Converts `delay` or `deliver_at`.
@@ -528,6 +560,8 @@ pub(super) fn retry_delay(
 
 #[cfg(test)]
 mod tests {
+    use bbq_api::reason::Reason;
+
     use super::*;
 
     fn encoded(message: &proto::Message) -> Vec<Bytes> {
@@ -547,11 +581,7 @@ mod tests {
 
     #[test]
     fn a_message_is_stored_in_its_canonical_encoding() {
-        let nested_groups = [[0x7b; 100], [0x7c; 100]].concat();
-        let cases: [(&str, &[u8], &[u8]); 14] = [
-            ("nested groups", &nested_groups, b""),
-            ("a group", b"\x0a\x01x\x7b\x08\x01\x7c", b"\x0a\x01x"),
-            ("an unknown field", b"\x0a\x01x\xfa\x7f\x01y", b"\x0a\x01x"),
+        let cases: [(&str, &[u8], &[u8]); 8] = [
             ("an overlong tag", b"\x8a\x80\x80\x80\x80\x00\x01x", b"\x0a\x01x"),
             ("an overlong length", b"\x0a\x81\x80\x80\x80\x80\x00x", b"\x0a\x01x"),
             ("an overlong value", b"\x20\x81\x80\x80\x00", b"\x20\x01"),
@@ -559,13 +589,33 @@ mod tests {
             ("a repeated field", b"\x0a\x01x\x0a\x01y", b"\x0a\x01y"),
             ("fields out of order", b"\x20\x01\x0a\x01x", b"\x0a\x01x\x20\x01"),
             ("a value before its key", b"\x12\x06\x12\x01v\x0a\x01k", b"\x12\x06\x0a\x01k\x12\x01v"),
-            ("a third field in a map entry", b"\x12\x05\x0a\x01k\x18\x01", b"\x12\x03\x0a\x01k"),
-            ("a group in a map entry", b"\x12\x05\x0a\x01k\x7b\x7c", b"\x12\x03\x0a\x01k"),
             ("a replaced reserved key", b"\x12\x09\x0a\x04bbq-\x0a\x01k", b"\x12\x03\x0a\x01k"),
-            ("a group in a duration", b"\x2a\x04\x08\x01\x7b\x7c", b"\x2a\x02\x08\x01"),
         ];
         for (what, sent, canonical) in cases {
             assert_eq!(stored(sent).as_deref(), Ok(canonical), "{what}");
+        }
+    }
+
+    #[test]
+    fn a_message_with_an_unknown_field_is_rejected() {
+        // Field 1000 starts a group with c3 3e, and ends it with c4 3e.
+        let nested_groups = [b"\xc3\x3e".repeat(100), b"\xc4\x3e".repeat(100)].concat();
+        let cases: [(&str, &[u8], &str); 7] = [
+            ("nested groups", &nested_groups, ""),
+            ("a group", b"\x0a\x01x\xc3\x3e\x08\x01\xc4\x3e", ""),
+            ("an unknown field", b"\x0a\x01x\xfa\x7f\x01y", ""),
+            ("an unknown enum value", b"\x50\x63", ".if_exists"),
+            ("a third field in a map entry", b"\x12\x05\x0a\x01k\x18\x01", ".attributes"),
+            ("a group in a map entry", b"\x12\x05\x0a\x01k\x7b\x7c", ".attributes"),
+            ("a group in a duration", b"\x2a\x04\x08\x01\x7b\x7c", ".delay"),
+        ];
+        for (what, sent, path) in cases {
+            let error = stored(sent).unwrap_err();
+            assert_eq!(
+                (error.reason, error.field),
+                (Reason::UnknownField, format!("messages[0]{path}")),
+                "{what}"
+            );
         }
     }
 
@@ -613,7 +663,8 @@ mod tests {
         let error =
             check(&proto::Message { body: "123456789".into(), ..proto::Message::default() }).unwrap_err();
         assert_eq!(error.field, "messages[0].body");
-        assert!(error.over_limit && error.problem.contains("limits.message_bytes"), "{error:?}");
+        assert_eq!(error.reason, Reason::LimitExceeded);
+        assert!(error.problem.contains("limits.message_bytes"), "{error:?}");
         let reserved = [("bbq-x".to_owned(), String::new())].into();
         let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
         for (bad, field) in [

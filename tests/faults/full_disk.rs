@@ -360,6 +360,7 @@ async fn a_follower_with_a_nearly_full_disk_recovers_when_the_backlog_is_gone() 
 
     client.purge_queue("q").await.unwrap();
     cluster.until_voter(2).await;
+    eventually("the follower is ready", async || cluster.is_ready(2).await.then_some(())).await;
     cluster.kill(1).await;
     eventually("the other two serve", async || client.publish("q", "after").await.ok()).await;
 }

@@ -4,11 +4,14 @@ A node's address is stored with its data and cannot change, so the ports are fix
 range and the ranges of the other tests. Concurrent runs on one machine take turns.
 """
 
+import re
 import signal
 import socket
+import tempfile
 from contextlib import suppress
+from pathlib import Path
 
-from conftest import BINARY
+from conftest import BINARY, Shell
 from launcher import HOST, TIMEOUT, eventually, free_port, peers_setting, secret_setting
 
 # The port of each node.
@@ -19,6 +22,18 @@ def try_lock_ports():
     """Listens on a fourth port, which unlike a lock file has the same scope as the nodes' ports."""
     with suppress(OSError):
         return socket.create_server((HOST, 61780))
+
+
+def cluster_version(shell):
+    """The version of the cluster or standalone server that the shell's commands reach."""
+    return int(re.search(r"cluster version (\d+)", shell.run("bbq cluster status 2>&1"))[1])
+
+
+def newest_version(binary=BINARY):
+    """The highest cluster version that `binary` supports, at which a new installation starts."""
+    with tempfile.TemporaryDirectory() as directory, Shell(Path(directory)) as shell:
+        shell.serve(f"'{binary}' serve")
+        return cluster_version(shell)
 
 
 def serve_as_cluster(shell):

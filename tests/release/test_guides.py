@@ -98,6 +98,6 @@ def test_a_cluster_forms_from_its_files_and_returns_from_a_backup_with_the_same_
     shell.run(f"{bbq} queue create jobs; {bbq} publish jobs kept; {bbq} backup saved")
     for node in nodes:
         node.stop()
-    shell.run("rm -r node-?; bbq restore saved --data-dir node-2 --force-new-cluster")
+    shell.run("rm -r node-?; bbq restore saved --data-dir node-2 --force-new-cluster --keep-tokens")
     start()
     assert shell.run(f"{bbq} subscribe jobs --count 1").strip() == "kept"

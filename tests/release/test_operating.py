@@ -5,7 +5,7 @@ from dataclasses import replace
 from http.client import HTTPConnection
 
 import pytest
-from bbq_client import Client, Nack, PermissionDenied, Profile, Unauthenticated, proto
+from bbq_client import Client, InvalidArgument, Nack, PermissionDenied, Profile, Unauthenticated, proto
 from cluster import serve_as_cluster
 from launcher import TIMEOUT, eventually
 from pages import blocks
@@ -76,17 +76,22 @@ def test_ensure_queue_needs_manage_even_if_the_queue_exists(shell):
         worker.ensure_queue("jobs")
 
 
-def test_a_server_ignores_the_fields_of_a_newer_client(shell):
+def test_a_server_refuses_the_fields_of_a_newer_publisher_and_ignores_those_of_a_consumer(shell):
     shell.serve()
     shell.run("bbq queue create jobs")
     # Field 1000, a varint with the value 1.
     unknown = b"\xc0\x3e\x01"
-    request = proto.PublishRequest(queue="jobs", messages=[proto.Message(body=b"hello")])
-    for part in (request, request.messages[0]):
+    client = connect(shell)
+    for name in ("PublishRequest", "Message"):
+        request = proto.PublishRequest(queue="jobs", messages=[proto.Message(body=b"refused")])
+        part = request.messages[0] if name == "Message" else request
         part.MergeFromString(unknown)
-    assert request.SerializeToString().count(unknown) == 2
-    connect(shell).call(request)
-    assert shell.run("bbq subscribe jobs --count 1") == "hello\n"
+        with pytest.raises(InvalidArgument, match=f"field 1000 of bbq.v1.{name}"):
+            client.call(request)
+    client.publish("jobs", "hello")
+    receive = proto.ReceiveRequest(queue="jobs", max_messages=10, wait={"seconds": 20})
+    receive.MergeFromString(unknown)
+    assert [delivery.message.body for delivery in client.call(receive).deliveries] == [b"hello"]
 
 
 def test_dead_letters_do_not_inherit_the_time_to_live_of_their_queue(shell):

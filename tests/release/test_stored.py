@@ -1,18 +1,24 @@
-"""Every release's data directories, standalone and of a cluster, and its backup must open, with all their state.
+"""Every cluster version's data directories, standalone and of a cluster, and its backup must open, with all their state.
 
-`make released` runs this file as a program, which adds the current version to stored/. Never change the others.
+`make released` runs this file as a program, which adds the archives of a new cluster version to stored/. It never
+replaces one.
 """
 
+import shutil
 import signal
+import tarfile
 import tempfile
+import time
 from pathlib import Path
 
 import pytest
-from cluster import NODES, Cluster
-from conftest import Shell
+from cluster import NODES, Cluster, cluster_version, newest_version
+from conftest import ROOT, Shell
 from launcher import eventually
 
-STORED = Path(__file__).with_name("stored")
+STORED = Path(__file__).resolve().with_name("stored")
+# The cluster version of the first release.
+BASELINE = 18
 # It runs twice: one namespace ends up in a checkpoint, and the other only in the journal.
 # The default consumer name would put the host name into the archive.
 FILL = """
@@ -44,6 +50,28 @@ NAMESPACES = ("checkpoint", "journal")
 STORE_FLAGS = "--set store.segment_bytes=16777216 --set store.checkpoint_interval_ms=3600000"
 
 
+def archive_name(version):
+    return f"version-{version}.tar.gz"
+
+
+def archives(directory):
+    return sorted(path.name for path in directory.glob("*.tar.gz"))
+
+
+def unpack(shell, archive):
+    """Extracts `archive`. The shell's later processes see a wall clock that starts an hour after it was recorded.
+
+    With the real date, its delays would end, its outcomes and certificates expire, and its schedules fire.
+    """
+    shell.run(f"tar --no-same-owner -xzf '{archive}'")
+    shell.run(f"cc -shared -fPIC -o wall_clock.so '{ROOT}/tests/harness/c/wall_clock.c'")
+    with tarfile.open(archive) as members:
+        recorded_at = max(member.mtime for member in members)
+    offset = shell.directory / "clock-offset"
+    offset.write_text(str(int(recorded_at + 3600 - time.time())))
+    shell.environment |= {"LD_PRELOAD": str(shell.directory / "wall_clock.so"), "WALL_CLOCK_OFFSET": str(offset)}
+
+
 def assert_complete(shell):
     for name in NAMESPACES:
         jobs = shell.json(f"bbq peek {name}/jobs")
@@ -67,25 +95,33 @@ def assert_usable(shell):
         assert shell.run(f"bbq subscribe {name}/ordered --count 2") == "first\nsecond\n"
 
 
+def test_every_supported_version_has_its_archives():
+    expected = {archive_name(version) for version in range(BASELINE, newest_version() + 1)}
+    for directory in (STORED, STORED / "cluster"):
+        assert set(archives(directory)) == expected, "record a new version with `make released BINARY=target/debug/bbq`"
+
+
 @pytest.mark.parametrize("source", ["directory", "backup"])
-@pytest.mark.parametrize("archive", sorted(path.name for path in STORED.glob("*.tar.gz")))
+@pytest.mark.parametrize("archive", archives(STORED))
 def test_the_state_of_a_release_is_complete(shell, archive, source):
-    shell.run(f"tar --no-same-owner -xzf '{STORED / archive}'")
+    unpack(shell, STORED / archive)
     if source == "backup":
         shell.run("rm -r bbq-data; bbq restore backup --keep-tokens --data-dir bbq-data")
     server = shell.serve()
     shell.environment |= {"BBQ_URL": f"https://{shell.address}", "BBQ_CA_FILE": "bbq-data/ca.pem", "BBQ_TOKEN_FILE": "token"}
+    assert archive_name(cluster_version(shell)) == archive
     assert_complete(shell)
     assert_usable(shell)
     assert server.stop(signal.SIGTERM) == 0
     shell.run("bbq check bbq-data")
 
 
-@pytest.mark.parametrize("archive", sorted(path.name for path in (STORED / "cluster").iterdir()))
+@pytest.mark.parametrize("archive", archives(STORED / "cluster"))
 def test_every_node_of_a_released_cluster_has_the_whole_state(shell, archive):
-    shell.run(f"tar --no-same-owner -xzf '{STORED / 'cluster' / archive}'")
+    unpack(shell, STORED / "cluster" / archive)
     cluster = Cluster(shell)
     cluster.open()
+    assert archive_name(cluster_version(shell)) == archive
     # Followers forward reads, so only a leader shows its own copy.
     for node in NODES:
         cluster.make_leader(node)
@@ -110,7 +146,7 @@ def store_standalone(shell, archive):
     shell.run("cp -a bbq-data copy")
     shell.serve("bbq serve --data-dir copy")
     shell.run(f"BBQ_URL=https://{shell.address} bbq backup backup")
-    # Certificates would expire. A server generates them again.
+    # A server generates its keys and certificates again.
     shell.run(f"rm bbq-data/*.pem bbq-data/*.key bbq-data/spare; tar --numeric-owner -czf '{archive}' bbq-data backup token")
 
 
@@ -122,13 +158,23 @@ def store_cluster(shell, archive):
         cluster.wait_until_healthy()
         for node in NODES:
             cluster.stop(node, ending)
-    # Server certificates would expire. The nodes issue them again from the cluster's CA.
+    # The nodes issue their certificates again from the cluster's CA.
     shell.run(f"rm node-*/server.pem node-*/*.key node-*/spare; tar --numeric-owner -czf '{archive}' node-*")
 
 
+def record(store, archive):
+    if archive.exists():
+        print(f"kept {archive}")
+        return
+    with tempfile.TemporaryDirectory() as directory, Shell(Path(directory)) as shell:
+        # A run that fails must leave no archive, because the next would keep it.
+        store(shell, archive.name)
+        archive.parent.mkdir(parents=True, exist_ok=True)
+        shutil.move(shell.directory / archive.name, archive)
+    print(f"wrote {archive}")
+
+
 if __name__ == "__main__":
-    for store, parent in [(store_standalone, STORED), (store_cluster, STORED / "cluster")]:
-        with tempfile.TemporaryDirectory() as directory, Shell(Path(directory)) as shell:
-            archive = parent.resolve() / f"{shell.run('bbq --version').split()[1]}.tar.gz"
-            store(shell, archive)
-            print(f"wrote {archive}")
+    newest = archive_name(newest_version())
+    record(store_standalone, STORED / newest)
+    record(store_cluster, STORED / "cluster" / newest)

@@ -1,14 +1,15 @@
-"""Upgrades a cluster under load from BBQ_PREVIOUS_BINARY, which defaults to the binary under test."""
+"""Upgrades a cluster and a standalone server under load from BBQ_PREVIOUS_BINARY, which defaults to the binary under test."""
 
 import os
+import signal
 import sys
 from pathlib import Path
 from types import SimpleNamespace
 
 from bbq_client import Client, Profile, proto
-from cluster import NODES, Cluster
-from conftest import BINARY, ROOT
-from launcher import TIMEOUT
+from cluster import NODES, Cluster, cluster_version, newest_version
+from conftest import BINARY, ROOT, blocks
+from launcher import TIMEOUT, eventually, free_port
 
 sys.path.append(str(ROOT / "deploy/tests"))
 from application import Application
@@ -16,17 +17,30 @@ from application import Application
 PREVIOUS = Path(os.environ.get("BBQ_PREVIOUS_BINARY") or BINARY).resolve()
 # Workers keep their jobs even if a busy machine delays their reconnection.
 PATIENT = f"--set broker.session_grace_ms={TIMEOUT * 1000} --set broker.session_reconnect_ms={TIMEOUT * 1000}"
+FLAGS = f"{PATIENT} --set cluster.version_delay_ms=200"
+
+
+def start_application(shell, data):
+    """Also publishes the message that `assert_backlog` expects."""
+    shell.run("bbq queue create backlog; bbq publish backlog before")
+    profile = Profile.load(shell.directory / data / "client.toml")
+    admin = shell.enter_context(Client.connect(profile))
+    release = SimpleNamespace(admin=admin, stats=lambda queue: admin.call(proto.GetQueueRequest(name=queue)).queue.stats)
+    return Application(release, profile, "orders", shell)
+
+
+def assert_backlog(shell):
+    for client in (PREVIOUS, BINARY):
+        assert [job["body"] for job in shell.json(f"'{client}' peek backlog")] == ["before"]
 
 
 def test_a_rolling_upgrade_fails_no_call_and_loses_no_message(shell):
-    cluster = Cluster(shell, PATIENT)
+    old, new = newest_version(PREVIOUS), newest_version()
+    cluster = Cluster(shell, FLAGS)
     cluster.create(PREVIOUS)
-    shell.run("bbq queue create backlog; bbq publish backlog before")
-    profile = Profile.load(shell.directory / "node-1/client.toml")
-    admin = shell.enter_context(Client.connect(profile))
-    release = SimpleNamespace(admin=admin, stats=lambda queue: admin.call(proto.GetQueueRequest(name=queue)).queue.stats)
-    application = Application(release, profile, "orders", shell)
+    application = start_application(shell, "node-1")
     for node in NODES:
+        assert cluster_version(shell) == old
         cluster.stop(node)
         cluster.start(node, BINARY)
         cluster.wait_until_healthy()
@@ -34,6 +48,39 @@ def test_a_rolling_upgrade_fails_no_call_and_loses_no_message(shell):
         for leader in (node, node % len(NODES) + 1):
             cluster.make_leader(leader)
             application.goes_on()
+    eventually("the cluster version to rise", lambda: cluster_version(shell) == new)
     application.handled_each_message_once()
-    assert [job["body"] for job in shell.json("bbq peek backlog")] == ["before"]
+    assert_backlog(shell)
     cluster.stop_and_check()
+
+
+def test_a_standalone_server_can_go_back_until_its_version_rises_and_then_by_a_backup(shell):
+    old, new = newest_version(PREVIOUS), newest_version()
+    port = free_port()
+    server = shell.serve(f"'{PREVIOUS}' serve {FLAGS}", port=port)
+    application = start_application(shell, "bbq-data")
+    [preparation] = blocks("operations/upgrading.md")
+    shell.run(preparation)
+    for binary, max_version, expected in [(BINARY, old, old), (PREVIOUS, 0, old), (BINARY, 0, new)]:
+        assert server.stop(signal.SIGTERM) == 0
+        server = shell.serve(f"'{binary}' serve {FLAGS} --set cluster.max_version={max_version}", port=port)
+        application.goes_on()
+        eventually(f"cluster version {expected}", lambda: cluster_version(shell) == expected)
+    application.handled_each_message_once()
+    assert_backlog(shell)
+    shell.run("bbq backup after-upgrade.backup")
+    assert server.stop(signal.SIGTERM) == 0
+
+    # Two releases of one cluster version stay interchangeable.
+    if new > old:
+        checksums = "find bbq-data -type f -exec cksum {} + | sort"
+        before = shell.run(checksums)
+        serve = f"serve --listen {shell.address} --set operations_listen=off --set web.listen=off"
+        for command in (serve, "check bbq-data", "restore after-upgrade.backup --data-dir refused"):
+            assert "too old for cluster version" in shell.run(f"! '{PREVIOUS}' {command} 2>&1")
+        assert shell.run(checksums) == before
+        assert not (shell.directory / "refused").exists()
+
+    shell.run(f"rm -r bbq-data; '{PREVIOUS}' restore before-upgrade.backup --data-dir bbq-data")
+    shell.serve(f"'{PREVIOUS}' serve")
+    assert_backlog(shell)

@@ -4,7 +4,7 @@
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission } from "../api.js";
-import { age, dateTime, duration, milliseconds, oneLine, plural, since, until } from "../format.js";
+import { age, dateTime, duration, enumName, milliseconds, oneLine, plural, since, until } from "../format.js";
 import { navigate, routes } from "../navigation.js";
 import {
   confirmAction,
@@ -52,7 +52,7 @@ const STATES = {
   },
   cancelled: { tone: "neutral", isFinal: true, describe: () => "It gets no further attempt." },
   expired: { tone: "", isFinal: true, describe: () => "Its time to live passed." },
-  dropped: { tone: "", isFinal: true, describe: ({ dropReason }) => DROP_REASONS[dropReason] },
+  dropped: { tone: "", isFinal: true, describe: ({ dropReason }) => DROP_REASONS[dropReason] ?? "" },
   replaced: { tone: "neutral", isFinal: true, describe: () => "A newer message took its place." },
 };
 
@@ -63,9 +63,10 @@ const CANCEL_RESULTS = {
 };
 
 /** `JOB_STATE_READY` is `ready`. */
-const stateName = ({ state }) => state.replace("JOB_STATE_", "").toLowerCase();
+const stateName = ({ state }) => enumName(state, "JOB_STATE_").toLowerCase();
 
-const stateOf = (status) => STATES[stateName(status)] ?? { tone: "neutral", describe: () => "" };
+/** A state that a newer server adds comes after SUCCEEDED, and so is final. */
+const stateOf = (status) => STATES[stateName(status)] ?? { tone: "", isFinal: true, describe: () => "" };
 
 export const stateBadge = (status) =>
   html`<span class="badge state ${stateOf(status).tone}">${stateName(status)}</span>`;
@@ -165,7 +166,7 @@ export class JobView {
     if (!(await confirmAction(title, text, "Cancel the job", "Keep it"))) return;
     try {
       const { result } = await call("QueueService/CancelMessage", { queue: this.name, id: this.id });
-      showSuccess(CANCEL_RESULTS[result]);
+      showSuccess(CANCEL_RESULTS[result] ?? "The server has taken the request.");
     } catch (error) {
       showError("Cancelling the job failed", error);
     }

@@ -8,6 +8,7 @@ import {
   age,
   dateTime,
   duration,
+  enumName,
   milliseconds,
   oneLine,
   plural,
@@ -26,7 +27,7 @@ export const PROMOTABLE_STATES = ["MESSAGE_STATE_SCHEDULED", "MESSAGE_STATE_RETR
 const DEAD_LETTER = "bbq-dead-letter-";
 
 /** `MESSAGE_STATE_READY` is `ready`. */
-export const stateName = (state = "") => state.replace("MESSAGE_STATE_", "").toLowerCase();
+export const stateName = (state) => enumName(state, "MESSAGE_STATE_").toLowerCase();
 
 /** Whether the message was dead-lettered from another queue. */
 export const isDeadLetter = ({ deadLetter }) => Boolean(deadLetter);

@@ -6,7 +6,7 @@
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { call, hasPermission } from "../api.js";
-import { count, dateTime, duration, milliseconds, plural, size as formatSize } from "../format.js";
+import { count, dateTime, duration, enumName, milliseconds, plural, size as formatSize } from "../format.js";
 import { routes } from "../navigation.js";
 import { closeDialog, errorMessage, openDialog, requestRender, showSuccess, table } from "../ui.js";
 
@@ -68,8 +68,8 @@ const flag = {
 
 const choice = (prefix, ...choices) => ({
   choices,
-  display: (value = "") => value.replace(prefix, ""),
-  toInput: (value = "") => value.replace(prefix, ""),
+  display: (value) => enumName(value, prefix),
+  toInput: (value) => enumName(value, prefix),
   parse: (text) => prefix + text,
 });
 

@@ -57,6 +57,8 @@ export function editSchedule({ name, spec }) {
     fields: specFields(spec),
     request(form) {
       const changes = specOf(form);
+      // A policy that only a newer server knows stays, unless another one is chosen.
+      if (!changes.missed) delete changes.missed;
       const overlap = form.get("overlap");
       if (overlap !== overlapOf(spec.message)) changes.message = withOverlap(spec.message, name, overlap);
       return { name, spec: changes, updateMask: Object.keys(changes).join() };
@@ -87,6 +89,7 @@ const selectField = (label, name, options, selected) =>
   html`<label
     >${label}
     <select name=${name}>
+      ${selected && !(selected in options) ? html`<option value="" selected>unchanged</option>` : nothing}
       ${Object.entries(options).map(
         ([value, text]) => html`<option value=${value} ?selected=${value === selected}>${text}</option>`,
       )}

@@ -24,6 +24,7 @@ from bbq_client import (
     proto,
 )
 from bbq_client._rpc import Rpc
+from bbq_client.jobs import cancellation_of
 from bbq_client.testing import RecordingDelivery, run_handler
 from servers import TIMEOUT, ServerTest, next_delivery
 
@@ -316,3 +317,10 @@ def test_an_oversized_progress_is_an_error_of_its_caller() -> None:
 def test_the_package_does_not_import_its_django_backend() -> None:
     program = "import sys, bbq_client; sys.exit(any('django' in name.split('.') for name in sys.modules))"
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_the_enum_values_of_a_newer_server_are_unknown() -> None:
+    added: Any = 99
+    status = proto.MessageStatus(state=added, drop_reason=added)
+    answer = cancellation_of(proto.CancelMessageResponse(result=added, status=status))
+    assert {answer.result, answer.status.state, answer.status.drop_reason} == {"unknown"}

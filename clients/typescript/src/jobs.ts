@@ -28,7 +28,10 @@ const LAST_ANSWER_MS = 1_000;
 const PAGE_SIZE_MAX = 1_000;
 const UTF8 = new TextDecoder();
 
-/** Where a message is in its life cycle. `succeeded` and all after it are final. */
+/**
+ * Where a message is in its life cycle. `succeeded` and all after it are final. `unknown` is a state that a
+ * newer server has added.
+ */
 export type JobState =
   | "scheduled"
   | "ready"
@@ -39,10 +42,11 @@ export type JobState =
   | "cancelled"
   | "expired"
   | "dropped"
-  | "replaced";
+  | "replaced"
+  | "unknown";
 
-/** Why a message is `dropped`. */
-export type DropReason = "purged" | "deleted" | "moved" | "overflow";
+/** Why a message is `dropped`. `unknown` is a reason that a newer server has added. */
+export type DropReason = "purged" | "deleted" | "moved" | "overflow" | "unknown";
 
 /** The state of a message with an id or, once it has finished, its outcome. Times are the server's. */
 export class MessageStatus {
@@ -80,7 +84,7 @@ export class MessageStatus {
     const date = (time: Timestamp | undefined) => time && timestampDate(time);
     this.id = wire.id;
     this.kind = wire.kind;
-    this.state = String(WireState[wire.state]).toLowerCase() as JobState;
+    this.state = nameOf(WireState, wire.state) as JobState;
     this.finished = wire.state >= WireState.SUCCEEDED;
     this.sequence = wire.sequence;
     this.publishedAt = date(wire.publishedAt);
@@ -96,7 +100,7 @@ export class MessageStatus {
     this.dropReason =
       wire.dropReason === WireDropReason.UNSPECIFIED
         ? undefined
-        : (String(WireDropReason[wire.dropReason]).toLowerCase() as DropReason);
+        : (nameOf(WireDropReason, wire.dropReason) as DropReason);
   }
 
   /** The result as UTF-8. */
@@ -137,8 +141,9 @@ export interface Cancellation {
    * - `cancelled`: the message will not be delivered.
    * - `requested`: it is running, and its worker is asked to stop. It may still succeed, but is not retried.
    * - `too-late`: it had already finished in another way.
+   * - `unknown`: a result that a newer server has added; see `status`.
    */
-  result: "cancelled" | "requested" | "too-late";
+  result: "cancelled" | "requested" | "too-late" | "unknown";
   /** The status after the call. */
   status: MessageStatus;
 }
@@ -180,7 +185,7 @@ export async function inspectMessage(stub: QueueStub, name: MessageName): Promis
 export async function cancelMessage(stub: QueueStub, name: MessageName): Promise<Cancellation> {
   checkName(name);
   const response = await stub.connection.unary(method.cancelMessage, name, stub.deadline()).catch(rethrow);
-  const result = String(CancelResult[response.result]).toLowerCase().replace("_", "-");
+  const result = nameOf(CancelResult, response.result);
   return { result: result as Cancellation["result"], status: new MessageStatus(response.status!) };
 }
 
@@ -257,4 +262,9 @@ function checkName(name: MessageName): void {
 
 function rethrow(error: BbqError): never {
   throw error.reason === "MESSAGE_NOT_FOUND" ? new MessageNotFoundError(error.message) : error;
+}
+
+/** The name of an enum value, such as `too-late`. */
+function nameOf(names: Record<number, string>, value: number): string {
+  return (names[value] ?? "unknown").toLowerCase().replaceAll("_", "-");
 }

@@ -237,9 +237,12 @@ export function wireLease(leaseDurationMs: number | undefined) {
   return leaseDurationMs === undefined ? {} : { leaseDuration: duration(leaseDurationMs) };
 }
 
-/** Converts the server's receipt failures to plain objects. */
+/** Converts the server's receipt failures to plain objects. An unknown reason counts as INVALID. */
 export function failures(wire: WireFailure[]): ReceiptFailure[] {
-  return wire.map(({ receipt, reason }) => ({ receipt, reason: Reason[reason] as ReceiptFailureReason }));
+  return wire.map(({ receipt, reason }) => ({
+    receipt,
+    reason: (Reason[reason] ?? "INVALID") as ReceiptFailureReason,
+  }));
 }
 
 /** Makes one call per RECEIPTS_MAX receipts. Returns the receipts that the server rejected. */

@@ -6,7 +6,8 @@ import { once } from "node:events";
 import { test } from "node:test";
 
 import { type Client, type Handler, MessageNotFoundError, TimeoutError } from "../src/index.js";
-import { GetMessageResponseSchema, JobState, QueueService } from "../src/proto.js";
+import { MessageStatus } from "../src/jobs.js";
+import { GetMessageResponseSchema, JobState, MessageStatusSchema, QueueService } from "../src/proto.js";
 import { runHandler, TestDelivery } from "../src/testing.js";
 import { type Call, gate, page, peek, server, setUp, TIMEOUT, until, untilCounts } from "./server.js";
 
@@ -243,4 +244,10 @@ test("a test delivery records progress and the result, and can be cancelled", as
   const outcome = await runHandler((job) => (job.reportProgress(1), job.cancelRequested), job);
   assert.deepEqual(outcome, { kind: "acked", published: [], result: bytes("true") });
   assert.deepEqual(job.progress, [bytes("1")]);
+});
+
+test("the state and drop reason of a newer server are unknown", () => {
+  const added: number = 99;
+  const status = new MessageStatus(create(MessageStatusSchema, { state: added, dropReason: added }));
+  assert.deepEqual([status.state, status.dropReason, status.finished], ["unknown", "unknown", true]);
 });

@@ -13,7 +13,8 @@ use crate::bounds;
 /// long enough to delay other tasks on the same worker thread.
 const BLOCKING_DECODE_BYTES: usize = 1 << 20;
 
-/// A prost codec that rejects requests that would take too much memory. The root's `build.rs` installs it.
+/// A prost codec that rejects requests that would take too much memory, and changes with unknown fields.
+/// The root's `build.rs` installs it.
 pub struct BoundedCodec<T, U>(SizedCodec<T, U>);
 
 /// See [`BoundedCodec`].

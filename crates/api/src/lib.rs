@@ -8,6 +8,7 @@ pub mod local;
 pub mod metric_specs;
 pub mod reason;
 pub mod rejection;
+mod shape;
 pub mod status;
 
 /// The messages generated from `proto/`.

@@ -163,6 +163,7 @@ sections! {
             "Duration of calls, in seconds. It includes the wait of a long poll and the whole life of a \
              stream.";
         Gauge bbq_connections(transport) "Open connections.";
+        Gauge bbq_connections_max(transport) "The limit on open connections. One token name may use half.";
         Counter bbq_connections_total(transport) "Connections opened.";
         Gauge bbq_streams(transport) "HTTP requests in flight, including streaming calls.";
         Counter bbq_stalled_calls_reset_total()
@@ -229,6 +230,10 @@ sections! {
 
     "Cluster",
     "Each node of a [cluster](../operations/cluster.md) reports its own view." {
+        Gauge bbq_cluster_version()
+            "The cluster version, which selects the features and the stored format. A standalone server has one too.";
+        Gauge bbq_cluster_max_version()
+            "The highest cluster version that this node's binary and its `cluster.max_version` allow.";
         Gauge bbq_cluster_is_leader() "1 if this node is the leader.";
         Gauge bbq_cluster_has_leader() "1 if this node knows a leader.";
         Gauge bbq_cluster_nodes() "Members of the cluster, including those that do not vote.";
@@ -254,8 +259,14 @@ sections! {
         Gauge bbq_config_last_reload_successful()
             "0 if the last reload of the configuration failed, so that the old quotas still apply; \
              otherwise 1.";
-        Gauge bbq_certificate_expiry_timestamp_seconds()
-            "Unix time at which the server's certificate expires.";
+        Gauge bbq_certificate_expiry_timestamp_seconds(kind)
+            "Unix time of the earliest expiry of each kind in use: `server` (the presented chain), `ca` (the CA \
+             of a generated certificate), `client_ca` or `client_crl` (its next update).";
+        Gauge bbq_certificate_last_reload_successful()
+            "0 if the last reload of the TLS files failed, so that the next start would fail too; otherwise 1.";
+        Gauge bbq_tokens_expiring()
+            "Tokens that expire within 14 days, and either are in the last quarter of a lifetime of more than a \
+             day, or were rotated and are still in use.";
         Counter bbq_client_certificates_refused_total()
             "Client certificates that failed verification in a TLS handshake.";
         Counter bbq_jwt_key_fetches_failed_total() "Failed attempts to fetch the keys that verify JWTs.";

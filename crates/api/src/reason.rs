@@ -102,6 +102,9 @@ macro_rules! reasons {
 reasons! {
     InvalidField = "INVALID_FIELD", InvalidArgument, No, None, ["field"],
         "A field is malformed or out of range." => "Fix the request.";
+    UnknownField = "UNKNOWN_FIELD", InvalidArgument, No, None, ["field"],
+        "The request has a field, enum value or mask path that the server does not know."
+            => "Leave it out, or upgrade every node.";
     DelayTooLong = "DELAY_TOO_LONG", InvalidArgument, No, None, ["queue", "field"],
         "The message would expire before its delay, or the queue's, ends." => "Shorten the delay.";
     DelayNotSupported = "DELAY_NOT_SUPPORTED", InvalidArgument, No, None, ["queue", "field"],
@@ -212,6 +215,10 @@ reasons! {
         "This is the last ADMIN token that never expires." => "Create another one first.";
     BackupRunning = "BACKUP_RUNNING", FailedPrecondition, No, None, [],
         "Another backup is in progress." => "Retry after it ends.";
+    ClusterVersionTooLow = "CLUSTER_VERSION_TOO_LOW", FailedPrecondition, No, None,
+        ["feature", "required_version", "cluster_version"],
+        "The request uses a feature that the cluster version does not allow yet."
+            => "Leave it unset, or finish the upgrade.";
     ClusterNotReady = "CLUSTER_NOT_READY", FailedPrecondition, Unknown, None, [],
         "The cluster's state does not allow this change." => "Follow the error message.";
     StaleReceipt = "STALE_RECEIPT", Aborted, No, None, ["queue", "receipt", "failure"],
@@ -249,7 +256,7 @@ reasons! {
     ClusterBusy = "CLUSTER_BUSY", Unavailable, Unknown, Some(500), [],
         "Another cluster change is in progress, or this one did not complete." => "Retry after the delay.";
     StoreBehind = "STORE_BEHIND", Unavailable, No, Some(500), [],
-        "The server cannot write this now: checkpoints are behind, or a node with more disk space is taking over."
+        "The server cannot write this now: checkpoints are behind, a node with more disk space is taking over, or the clock has just jumped."
             => "Retry after the delay.";
     StoreFailed = "STORE_FAILED", Unavailable, Unknown, Some(500), [],
         "The disk failed and the server is exiting."

@@ -20,17 +20,25 @@ pub struct InvalidField {
     pub field: String,
     /// Describes the problem, the limit and the remedy.
     pub problem: String,
-    /// Whether the value is well formed but exceeds a limit.
-    pub over_limit: bool,
+    /// Whether the value is invalid, exceeds a limit, or is unknown to this server.
+    pub reason: Reason,
 }
 
 impl InvalidField {
     pub fn new(field: impl Into<String>, problem: impl Into<String>) -> Self {
-        Self { field: field.into(), problem: problem.into(), over_limit: false }
+        Self { field: field.into(), problem: problem.into(), reason: Reason::InvalidField }
     }
 
     pub fn over_limit(field: impl Into<String>, problem: impl Into<String>) -> Self {
-        Self { over_limit: true, ..Self::new(field, problem) }
+        Self { reason: Reason::LimitExceeded, ..Self::new(field, problem) }
+    }
+
+    /// The error for something that a newer release may know. `what` names it, such as `field 7 of bbq.v1.Grant`.
+    pub fn unknown(field: impl Into<String>, what: &str) -> Self {
+        let problem = format!(
+            "this server does not know {what}; leave it out, or upgrade every node to a release that has it"
+        );
+        Self { reason: Reason::UnknownField, ..Self::new(field, problem) }
     }
 
     /// Prefixes the field path: `field` becomes `parent.field`.
@@ -62,8 +70,7 @@ impl From<InvalidField> for Status {
 
 impl From<InvalidField> for ApiError {
     fn from(invalid: InvalidField) -> Self {
-        let InvalidField { field, problem, over_limit } = invalid;
-        let reason = if over_limit { Reason::LimitExceeded } else { Reason::InvalidField };
+        let InvalidField { field, problem, reason } = invalid;
         reason.error(format!("{field}: {problem}")).with("field", &field).violation(field, problem)
     }
 }

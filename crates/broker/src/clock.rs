@@ -2,36 +2,41 @@
 //!
 //! Invariants: readings never decrease, and they advance within 10 % of the monotonic clock's rate whatever
 //! the wall clock does. Small drift from the wall clock is slewed away. A jump of over a minute is treated as
-//! a clock step and absorbed into an offset, so that it does not affect leases or TTLs.
+//! a clock step and absorbed into an offset, so that it does not affect leases or TTLs. For [`STEP_DELAY`] after
+//! a step, or until it is undone, the clock is unsettled, and nothing irreversible may be decided by wall time.
 //!
 //! Downtime counts as elapsed time. Only the wall clock can measure it.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bbq_types::{ClockOffset, EngineRecord, Millis, Timestamp, WallTime};
 use tokio::time::Instant;
 
 /// A source of wall-clock time, in microseconds since the Unix epoch.
-pub type WallClock = Box<dyn Fn() -> u64 + Send>;
+pub type WallClock = Box<dyn Fn() -> u64 + Send + Sync>;
 
 /// The engine's clock.
+#[derive(Debug)]
 pub struct Clock {
-    wall: WallClock,
     /// The last reading. Kept in microseconds, because slewing a frequently read clock needs that precision.
     last_us: u64,
     last_read_at: Instant,
     view: ClockView,
+    /// The offset with which the clock was last settled before its latest step.
+    offset_before_step: ClockOffset,
 }
 
 /// A read-only view of the engine's clock, for converting its timestamps. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ClockView(Arc<SharedClock>);
 
-#[derive(Debug)]
 struct SharedClock {
+    wall: WallClock,
+    /// The engine time until which the clock is unsettled.
+    settles_at_ms: AtomicU64,
     offset_ms: AtomicI64,
     origin: Instant,
     /// The engine time at `origin`, extrapolated back from the last reading along the monotonic clock.
@@ -45,7 +50,10 @@ const SLEW_DIVISOR: u64 = 10;
 pub(super) const RESOLUTION_US: u64 = 100;
 /// The largest difference from the wall clock that is treated as drift. A larger difference is treated as a
 /// clock step.
-const STEP_THRESHOLD_US: u128 = 60_000_000;
+const STEP_THRESHOLD_MS: u64 = 60_000;
+/// How long a clock step must last before it is trusted. What a wrong time decides cannot be undone: a
+/// schedule has fired, or a `deliver_at` has become a delay.
+pub(super) const STEP_DELAY: Duration = Duration::from_secs(10);
 /// The earliest plausible wall-clock time, 2020-01-01. A wall clock that shows an earlier date is assumed
 /// never to have been set.
 pub(crate) const EARLIEST_PLAUSIBLE_MS: u64 = 1_577_836_800_000;
@@ -53,21 +61,43 @@ pub(crate) const EARLIEST_PLAUSIBLE_MS: u64 = 1_577_836_800_000;
 /// A clock that starts at zero.
 impl Default for ClockView {
     fn default() -> Self {
-        Self::new(ClockOffset::default())
+        let started = Instant::now();
+        Self::new(ClockOffset::default(), Box::new(move || micros(started.elapsed())))
     }
 }
 
 impl ClockView {
-    fn new(offset: ClockOffset) -> Self {
+    fn new(offset: ClockOffset, wall: WallClock) -> Self {
+        let settles_at_ms = AtomicU64::new(0);
         let offset_ms = AtomicI64::new(offset.0);
         let origin_us = AtomicU64::new(0);
-        Self(Arc::new(SharedClock { offset_ms, origin: Instant::now(), origin_us }))
+        Self(Arc::new(SharedClock { wall, settles_at_ms, offset_ms, origin: Instant::now(), origin_us }))
     }
 
     /// Converts an engine timestamp to wall-clock time.
     #[must_use]
     pub fn wall(&self, at: Timestamp) -> WallTime {
         self.offset().wall(at)
+    }
+
+    /// Whether the wall clock has made no recent step, including one that an idle broker has not seen yet.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        let now = self.now();
+        self.stepped_offset(now.0.saturating_mul(1000), (self.0.wall)()).is_none() && now >= self.settles_at()
+    }
+
+    pub(super) fn settles_at(&self) -> Timestamp {
+        Timestamp(self.0.settles_at_ms.load(Ordering::Relaxed))
+    }
+
+    /// The machine's wall clock, unless it is far from the one that the cluster agrees on. For times that are
+    /// stored, and later compared with a machine's clock.
+    #[must_use]
+    pub fn steady_wall(&self) -> WallTime {
+        let machine = wall();
+        let accepted = self.wall(self.now());
+        if machine.0.abs_diff(accepted.0) > STEP_THRESHOLD_MS { accepted } else { machine }
     }
 
     /// The time remaining until `at`; zero if it has passed.
@@ -90,7 +120,7 @@ impl ClockView {
     }
 
     pub(super) fn offset(&self) -> ClockOffset {
-        ClockOffset(self.0.offset_ms.load(Ordering::Relaxed))
+        ClockOffset(self.0.offset_ms.load(Ordering::Acquire))
     }
 
     /// Publishes the reading `now_us`, taken at the monotonic instant `read_at`.
@@ -104,14 +134,15 @@ impl ClockView {
         wall_us.saturating_add_signed(self.offset().0.saturating_mul(-1000))
     }
 
-    /// Updates the offset if the wall clock has been stepped, and returns whether it has.
-    fn absorb_step(&self, engine_us: u64, wall_us: u64) -> bool {
+    /// The new offset, if the wall clock has been stepped.
+    fn stepped_offset(&self, engine_us: u64, wall_us: u64) -> Option<ClockOffset> {
         let offset_us = i128::from(wall_us) - i128::from(engine_us);
-        let stepped = offset_us.abs_diff(i128::from(self.offset().0) * 1000) > STEP_THRESHOLD_US;
-        if stepped {
-            self.0.offset_ms.store(i64::try_from(offset_us / 1000).unwrap_or(0), Ordering::Relaxed);
-        }
-        stepped
+        let offset = ClockOffset(i64::try_from(offset_us / 1000).unwrap_or(0));
+        is_step(self.offset(), offset).then_some(offset)
+    }
+
+    fn set_offset(&self, offset: ClockOffset) {
+        self.0.offset_ms.store(offset.0, Ordering::Release);
     }
 }
 
@@ -119,29 +150,30 @@ impl Clock {
     /// Resumes from the last applied entry, adding the downtime that the wall clock measured.
     #[must_use]
     pub fn starting_after(last: EngineRecord, wall: WallClock) -> Self {
-        let view = ClockView::new(last.clock_offset);
         let wall_us = wall();
+        let view = ClockView::new(last.clock_offset, wall);
         let last_us = last.now.0.saturating_mul(1000);
         // If the wall clock was not yet set at the last entry, the difference spans decades. Ignore it.
         let is_new = last.now == Timestamp::default();
         let knows_downtime = is_new || last.clock_offset.wall(last.now) >= WallTime(EARLIEST_PLAUSIBLE_MS);
         let now_us = if knows_downtime { view.to_engine_us(wall_us).max(last_us) } else { last_us };
-        view.absorb_step(now_us, wall_us);
+        if let Some(offset) = view.stepped_offset(now_us, wall_us) {
+            view.set_offset(offset);
+        }
         let read_at = Instant::now();
         view.store_reading(now_us, read_at);
-        Self { last_us: now_us, last_read_at: read_at, wall, view }
+        Self { last_us: now_us, last_read_at: read_at, offset_before_step: view.offset(), view }
     }
 
     /// Starts at `now` regardless of the wall clock. A new leader uses this to continue its predecessor's
     /// time.
     #[must_use]
     pub fn starting_at(now: Timestamp, offset: ClockOffset, wall: WallClock) -> Self {
-        let view = ClockView::new(offset);
+        let view = ClockView::new(offset, wall);
         let now_us = now.0.saturating_mul(1000);
-        view.absorb_step(now_us, wall());
         let read_at = Instant::now();
         view.store_reading(now_us, read_at);
-        Self { last_us: now_us, last_read_at: read_at, wall, view }
+        Self { last_us: now_us, last_read_at: read_at, offset_before_step: view.offset(), view }
     }
 
     #[must_use]
@@ -155,25 +187,45 @@ impl Clock {
         let elapsed_us = micros(read_at.duration_since(self.last_read_at));
         if elapsed_us >= RESOLUTION_US {
             let expected = self.last_us.saturating_add(elapsed_us);
-            let wall_us = (self.wall)();
-            self.last_us = match self.view.absorb_step(expected, wall_us) {
-                true => expected,
-                false => slewed_reading(self.last_us, elapsed_us, self.view.to_engine_us(wall_us)),
-            };
+            let wall_us = (self.view.0.wall)();
+            if let Some(offset) = self.view.stepped_offset(expected, wall_us) {
+                self.last_us = expected;
+                self.absorb_step(offset);
+            } else {
+                self.last_us = slewed_reading(self.last_us, elapsed_us, self.view.to_engine_us(wall_us));
+            }
             self.last_read_at = read_at;
             self.view.store_reading(self.last_us, read_at);
         }
         Timestamp(self.last_us / 1000)
     }
-}
 
-impl fmt::Debug for Clock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Clock").field("last_us", &self.last_us).finish_non_exhaustive()
+    /// Takes the new offset at once, because a restart would count a step that is not logged as downtime.
+    fn absorb_step(&mut self, offset: ClockOffset) {
+        let now = Timestamp(self.last_us / 1000);
+        if now >= self.view.settles_at() {
+            self.offset_before_step = self.view.offset();
+        }
+        let is_undone = !is_step(self.offset_before_step, offset);
+        let was_unset = self.offset_before_step.wall(now).0 < EARLIEST_PLAUSIBLE_MS;
+        let settles_at_ms = if is_undone || was_unset { 0 } else { now.0 + micros(STEP_DELAY) / 1000 };
+        // Stored first, so that a thread that sees the new offset also sees that it is unsettled.
+        self.view.0.settles_at_ms.store(settles_at_ms, Ordering::Relaxed);
+        self.view.set_offset(offset);
     }
 }
 
-fn micros(elapsed: std::time::Duration) -> u64 {
+impl fmt::Debug for SharedClock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SharedClock").field("offset_ms", &self.offset_ms).finish_non_exhaustive()
+    }
+}
+
+fn is_step(from: ClockOffset, to: ClockOffset) -> bool {
+    from.0.abs_diff(to.0) > STEP_THRESHOLD_MS
+}
+
+fn micros(elapsed: Duration) -> u64 {
     u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)
 }
 
@@ -252,12 +304,45 @@ mod tests {
         for stepped_ms in [TODAY_MS, TODAY_MS + 3_600_000, 7, TODAY_MS] {
             let before = clock.now();
             wall_us.store(stepped_ms * 1000, Ordering::Relaxed);
-            tokio::time::advance(std::time::Duration::from_secs(1)).await;
+            tokio::time::advance(Duration::from_secs(1)).await;
             let now = clock.now();
             assert_eq!((now.since(before).0, clock.view().wall(now).0), (1000, stepped_ms));
-            tokio::time::advance(std::time::Duration::from_secs(2)).await;
+            tokio::time::advance(Duration::from_secs(2)).await;
             assert_eq!(clock.view().until(now.after(Millis::seconds(5))), Millis::seconds(3));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_clock_is_unsettled_until_its_step_has_lasted_or_is_undone() {
+        let [ahead, behind] = [TODAY_MS + YEAR_MS, TODAY_MS - YEAR_MS];
+        let set_ms = Arc::new(AtomicU64::new(ahead));
+        let shared_ms = Arc::clone(&set_ms);
+        let started = Instant::now();
+        let wall = Box::new(move || shared_ms.load(Ordering::Relaxed) * 1000 + micros(started.elapsed()));
+        let mut clock = Clock::starting_at(Timestamp(TODAY_MS), ClockOffset(0), wall);
+        // Neither repeated steps nor different ones add up to a lasting step.
+        for stepped_ms in [ahead, TODAY_MS, ahead, behind, 0, TODAY_MS] {
+            set_ms.store(stepped_ms, Ordering::Relaxed);
+            for _ in 0..3 {
+                tokio::time::advance(Duration::from_secs(3)).await;
+                let now = clock.now();
+                assert_eq!(clock.view().wall(now).0, stepped_ms + micros(started.elapsed()) / 1000);
+                assert_eq!(clock.view().is_settled(), stepped_ms == TODAY_MS);
+            }
+        }
+        set_ms.store(ahead, Ordering::Relaxed);
+        assert!(!clock.view().is_settled(), "a step counts before the broker has seen it");
+        for is_settled in [false, true] {
+            tokio::time::advance(STEP_DELAY).await;
+            clock.now();
+            assert_eq!(clock.view().is_settled(), is_settled);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_steady_wall_clock_ignores_a_machine_that_disagrees_with_the_cluster() {
+        let accepted = wall().0 + YEAR_MS;
+        assert_eq!(clock(accepted, 0, accepted).view().steady_wall(), WallTime(accepted));
     }
 
     /// A busy broker reads the clock far more often than every 10 ms.

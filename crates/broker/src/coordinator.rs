@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bbq_engine::PriorResult;
 use bbq_raft::PeerDiskSpace;
 use bbq_raft::replica::Replica;
-use bbq_types::{ClockOffset, Command, FoundIds, Millis, Timestamp};
+use bbq_types::{ClockOffset, ClusterVersion, Command, FoundIds, Millis, Timestamp};
 
 use super::admin::explain::{Explainer, explain_missing, explain_route};
 use super::admin::{peek, tokens, topics};
@@ -103,6 +103,11 @@ impl Coordinator {
     /// Starts a new epoch, which ends the streams of earlier epochs. Must be called before any request is
     /// handled.
     pub(crate) fn start_epoch(&mut self, batch: &mut Batch) {
+        if self.state.engine().record().version.is_none() {
+            // A new installation has no earlier release to go back to, so it need not wait.
+            let version = self.state.settings().upgrade.offer();
+            self.state.apply(batch, Command::RaiseVersion(version));
+        }
         let grace = Millis(self.state.settings().session_grace_ms);
         if let skipped @ 1.. = self.state.settings().skipped_epochs {
             self.state.apply(batch, Command::SkipEpochs(skipped));
@@ -114,6 +119,17 @@ impl Coordinator {
         cron::start(&mut self.cron, &mut self.state);
     }
 
+    /// Logs a cluster version that every member offers.
+    pub(crate) fn raise_version(&mut self, batch: &mut Batch, version: ClusterVersion) {
+        let from = self.state.engine().version().0;
+        tracing::info!(
+            from,
+            to = version.0,
+            "raising the cluster version; older releases can no longer run here"
+        );
+        self.state.apply(batch, Command::RaiseVersion(version));
+    }
+
     /// Fails every consumer with `error`, and gives up the replica.
     pub(crate) fn shut_down(mut self, error: &BrokerError) -> Replica {
         self.state.consumers_mut().close_all(error);
@@ -121,8 +137,14 @@ impl Coordinator {
     }
 
     /// Appends a `SetClock` command if the wall clock's offset has changed. After a restart, the broker needs
-    /// that offset to measure the downtime.
-    pub(crate) fn sync_clock_offset(&mut self, batch: &mut Batch, offset: ClockOffset) {
+    /// that offset to measure the downtime. Schedules rest until `settles_at`.
+    pub(crate) fn sync_clock_offset(
+        &mut self,
+        batch: &mut Batch,
+        offset: ClockOffset,
+        settles_at: Timestamp,
+    ) {
+        self.cron.rest_until(settles_at);
         let logged_offset = self.state.engine().record().clock_offset;
         if logged_offset != offset {
             let by_ms = offset.0.saturating_sub(logged_offset.0);
@@ -424,6 +446,7 @@ impl Coordinator {
                 prepare_response(reply, Ok(topics::list(state, &page_request)))
             }
             Request::ChangeTokens { changes, reply } => tokens::change(state, batch, changes, reply),
+            Request::ForceTokens { changes, reply } => tokens::force(state, batch, changes, reply),
             Request::StartBackup { reply } if self.streams.is_draining() => {
                 prepare_response(reply, Err(BrokerError::Draining))
             }

@@ -11,8 +11,8 @@ use bbq_api::status::InvalidField;
 use bbq_raft::replica::RecoveryError;
 use bbq_store::ReadError;
 use bbq_types::{
-    Attributes, BINDINGS_BYTES_MAX, LimitExceeded, Millis, PageId, QueueId, QueueName, ReceiptFailure,
-    RoutingPattern, Sequence, SettingsError, SettingsField, TopicName,
+    Attributes, BINDINGS_BYTES_MAX, ClusterVersion, LimitExceeded, Millis, PageId, QueueId, QueueName,
+    ReceiptFailure, RoutingPattern, Sequence, SettingsError, SettingsField, TopicName,
 };
 
 use super::accounts::{Exceeded, Limit, format_mebibytes};
@@ -102,6 +102,11 @@ pub enum BrokerError {
     /// The queue's settings would contradict each other.
     #[error(transparent)]
     Settings(SettingsError),
+    #[error(
+        "{feature} needs cluster version {required}, and the cluster version is {current}; leave it unset, or \
+         finish the upgrade. `bbq cluster status` says what holds the version back"
+    )]
+    VersionTooLow { feature: &'static str, required: ClusterVersion, current: ClusterVersion },
     /// Temporary backpressure: the store has too much to write, or leadership is moving away from a full
     /// disk.
     #[error("the store cannot take this write now; try again in a moment")]

@@ -228,6 +228,7 @@ impl Listener {
             Request::IsRepeat { reply, .. } => _ = reply.send(Ok(false)),
             Request::ReceiveTimeout(_)
             | Request::ChangeTokens { .. }
+            | Request::ForceTokens { .. }
             | Request::History { .. }
             | Request::ShowSchedule { .. }
             | Request::StartWatch { .. }

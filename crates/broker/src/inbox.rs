@@ -243,6 +243,8 @@ requests! {
 
     /// Writes and deletes access tokens atomically. When it returns, [`tokens`](Self::tokens) has the change.
     ChangeTokens => pub fn change_tokens(changes: Vec<RowChange>) -> ();
+    /// Like `change_tokens`, but also at the memory limit. For the admin token that an operator recovers.
+    ForceTokens => pub fn force_tokens(changes: Vec<RowChange>) -> ();
 
     // Used by the hand-written methods below.
     Subscribe => fn open_stream(

@@ -101,4 +101,6 @@ mod interpreter;
 #[cfg(test)]
 mod scripts;
 #[cfg(test)]
+mod stored_journals;
+#[cfg(test)]
 mod tests;

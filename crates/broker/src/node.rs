@@ -86,7 +86,8 @@ impl NodeTask {
         let sync_state = publishers.sync_state.subscribe();
         let is_disk_stalled = publishers.is_disk_stalled.subscribe();
         let (leadership, leadership_receiver) = watch::channel(Leadership::Unknown);
-        let mut driver = RaftDriver::new(events, command_inbox, Some(mailbox), publishers);
+        let mut driver =
+            RaftDriver::new(events, command_inbox, Some(mailbox), publishers, settings.upgrade.clone());
         if let Some(options) = options {
             let node = RaftNode::new(options, &mut replica, checkpoint_index)?;
             let stored = node.config().index;
@@ -267,7 +268,7 @@ impl From<RaftError> for Stopped {
             error if error.is_damage() => Self::Damaged(message),
             RaftError::ConflictingCommit { .. } => Self::Diverged(message),
             RaftError::Entry { .. } => Self::BadEntry(message),
-            RaftError::Library(_) => Self::Cluster(message),
+            RaftError::Library(_) | RaftError::Version(_) => Self::Cluster(message),
             _ => Self::Store(message),
         }
     }

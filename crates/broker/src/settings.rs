@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 
+use bbq_raft::UpgradeSettings;
 use bbq_types::{MemoryBudget, NamespaceQuotas, Reloadable, cap};
 use serde::{Deserialize, Serialize};
 
@@ -99,6 +100,9 @@ pub struct BrokerSettings {
     /// receipts from a previous cluster, which contain its epoch, are not valid here. Default: 0.
     #[serde(skip)]
     pub skipped_epochs: u32,
+    /// How far and when the cluster version rises, from `[cluster]`. Default: to the newest, at once.
+    #[serde(skip)]
+    pub upgrade: UpgradeSettings,
 }
 
 impl Default for BrokerSettings {
@@ -126,6 +130,7 @@ impl Default for BrokerSettings {
             queues_in_metrics: 1000,
             state_hashes: None,
             skipped_epochs: 0,
+            upgrade: UpgradeSettings::default(),
             quotas: Reloadable::default(),
             outcome_bytes: Reloadable::default(),
         }

@@ -64,6 +64,10 @@ impl State {
 
     /// Adds a command to the batch's entry, applies it, and updates all derived state.
     pub(crate) fn apply(&mut self, batch: &mut Batch, command: Command) -> Outcome {
+        debug_assert!(
+            command.required_version() <= self.engine().version(),
+            "the cluster version does not allow {command:?}"
+        );
         let mut effects = Effects::default();
         let is_ack = matches!(command, Command::Ack { .. });
         let is_page_in = matches!(command, Command::PageIn(_));

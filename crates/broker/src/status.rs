@@ -122,6 +122,12 @@ impl From<BrokerError> for ApiError {
             // This reason has the code INTERNAL, so that clients do not assume that nothing was stored.
             BrokerError::OutcomeUnknown(_) => with_reason(Reason::OutcomeUnknown),
             BrokerError::TooManyProducers { .. } => with_reason(Reason::TooManyProducers),
+            BrokerError::VersionTooLow { feature, required, current } => {
+                with_reason(Reason::ClusterVersionTooLow)
+                    .with("feature", feature)
+                    .with("required_version", required)
+                    .with("cluster_version", current)
+            }
             BrokerError::BackupRunning => with_reason(Reason::BackupRunning),
             BrokerError::Settings(error) => InvalidField::from(error).into(),
             BrokerError::Stale { queue, why, .. } => stale_receipt(queue.as_str(), "", why, &message),

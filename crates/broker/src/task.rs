@@ -186,7 +186,11 @@ impl Broker {
     async fn serve(&mut self) -> Result<(), Stopped> {
         self.coordinator.set_cluster_id(self.driver.cluster_id());
         let mut first_batch = Batch::new(self.clock.now());
-        self.coordinator.sync_clock_offset(&mut first_batch, self.clock.view().offset());
+        self.coordinator.sync_clock_offset(
+            &mut first_batch,
+            self.clock.view().offset(),
+            self.clock.view().settles_at(),
+        );
         self.coordinator.start_epoch(&mut first_batch);
         self.append_batch(first_batch)?;
         let interval = Duration::from_millis(self.replica().store.options().checkpoint_interval_ms.max(1));
@@ -343,9 +347,16 @@ impl Broker {
     /// Fills the entry in stages: timers, the inbox, chunked work, then dead letters and deliveries.
     fn fill_batch(&mut self, batch: &mut Batch) -> Result<(), Stopped> {
         let should_yield = || has_waiters(&self.inbox, &self.outbox, &self.driver);
-        self.coordinator.sync_clock_offset(batch, self.clock.view().offset());
+        self.coordinator.sync_clock_offset(batch, self.clock.view().offset(), self.clock.view().settles_at());
         if !self.is_stopping {
             self.coordinator.fire_timers(batch, &should_yield)?;
+        }
+        // A server that is shutting down may be on its way back to the old binary.
+        if let Some(version) = self.driver.due_version()
+            && !self.is_stopping
+            && !self.coordinator.is_draining()
+        {
+            self.coordinator.raise_version(batch, version);
         }
         if self.coordinator.update_totals() {
             gauges::set_totals(self.coordinator.state());
@@ -411,6 +422,8 @@ impl Broker {
             let next_id = self.driver.next_log_id(replica);
             let id = next_id
                 .ok_or_else(|| Stopped::Store("cannot append a log entry: Raft is not ready".into()))?;
+            #[cfg(test)]
+            crate::stored_journals::record::note_entry(id, entry.payload());
             self.driver.append(replica, id, entry, notify_on)?;
         }
         // A response that comes with no new entry may be stale if this node has been deposed, so confirm
@@ -553,7 +566,7 @@ pub fn start_with_clock(
 ) -> Result<(Handle, Broker), RecoveryError> {
     let (replica, events) = recover(opened, &settings)?;
     let clock = Clock::starting_after(replica.engine.record(), wall);
-    Ok(Broker::new(replica, RaftDriver::standalone(events), clock, settings))
+    Ok(Broker::new(replica, RaftDriver::standalone(events, settings.upgrade.clone()), clock, settings))
 }
 
 /// Rebuilds the replica by replaying the journal over the last checkpoint.

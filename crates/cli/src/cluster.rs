@@ -31,7 +31,7 @@ const CLOCK_SKEW_SECONDS_MIN: u64 = 5;
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCall {
-    /// Show the nodes, and how many failures the cluster tolerates
+    /// Show the nodes, the cluster version, and how many failures the cluster tolerates
     Status {
         /// Wait until all nodes are healthy and have what is committed now, and one of them may fail
         #[arg(long)]
@@ -141,10 +141,14 @@ async fn remove(client: &bbq_client::Client, node: u64) -> Result<(), bbq_client
 }
 
 fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Result<()> {
-    let rows =
-        status.nodes.iter().map(|node| (table_cells(node), node_json(node).into())).collect::<Vec<_>>();
+    let rows = status
+        .nodes
+        .iter()
+        .map(|node| (table_cells(node), node_json(node, status.cluster_version).into()))
+        .collect::<Vec<_>>();
     let columns =
-        ["NODE", "ADDRESS", "ROLE", "VERSION", "REACHABLE", "MATCH INDEX", "DISK FREE"].map(Column::Text);
+        ["NODE", "ADDRESS", "ROLE", "VERSION", "CLUSTER VERSION", "REACHABLE", "MATCH INDEX", "DISK FREE"]
+            .map(Column::Text);
     output.print_table(
         columns,
         &rows,
@@ -157,6 +161,10 @@ fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Resu
         print_stderr(describe_tolerance(status));
     } else if status.disk_stalled {
         print_stderr("its disk is stalled: writes do not complete, so nothing can be published");
+    }
+    match status.pending_upgrade.as_str() {
+        "" => print_stderr(format_args!("cluster version {}", status.cluster_version)),
+        pending => print_stderr(format_args!("cluster version {}: {pending}", status.cluster_version)),
     }
     if status.ca_rotation_in_progress {
         print_stderr(
@@ -293,13 +301,17 @@ fn role_name(node: &proto::ClusterNode) -> &'static str {
     }
 }
 
-fn table_cells(node: &proto::ClusterNode) -> [String; 7] {
+fn table_cells(node: &proto::ClusterNode) -> [String; 8] {
     let reachable = if node.reachable { "yes" } else { "no" };
     [
         node.id.to_string(),
         node.address.clone(),
         role_name(node).to_owned(),
         if node.version.is_empty() { "unknown".to_owned() } else { node.version.clone() },
+        match node.max_cluster_version {
+            0 => "unknown".to_owned(),
+            max => format!("up to {max}"),
+        },
         reachable.to_owned(),
         node.match_index.to_string(),
         match (node.disk_free_bytes, node.disk_low) {
@@ -311,12 +323,14 @@ fn table_cells(node: &proto::ClusterNode) -> [String; 7] {
     ]
 }
 
-fn node_json(node: &proto::ClusterNode) -> serde_json::Map<String, serde_json::Value> {
+fn node_json(node: &proto::ClusterNode, cluster_version: u32) -> serde_json::Map<String, serde_json::Value> {
     json_object([
         ("node", node.id.into()),
         ("address", node.address.clone().into()),
         ("role", role_name(node).into()),
         ("version", node.version.clone().into()),
+        ("cluster_version", cluster_version.into()),
+        ("max_cluster_version", node.max_cluster_version.into()),
         ("reachable", node.reachable.into()),
         ("match_index", node.match_index.into()),
         ("catching_up", node.catching_up.into()),

@@ -176,7 +176,8 @@ async fn cancel(client: &Client, queue: &str, id: &str, global: &GlobalArgs) -> 
     let text = match result {
         CancelResult::Cancelled => "is cancelled",
         CancelResult::Requested => "is running; its worker was asked to stop, but it can still succeed",
-        CancelResult::TooLate | CancelResult::Unspecified => {
+        CancelResult::Unspecified => "got the request, with a result that only a newer version of bbq knows",
+        CancelResult::TooLate => {
             output.print_if_json(&json.into())?;
             bail!("it is too late to cancel message {id}: it has finished as {}", state_text(&status));
         }

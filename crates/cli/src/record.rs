@@ -152,7 +152,11 @@ fn plural(noun: &str) -> String {
 
 /// Formats a protobuf enum value without its prefix: `DELIVERY_MODE_AT_LEAST_ONCE` becomes `at-least-once`.
 pub(super) fn enum_name(name: &str, prefix: &str) -> String {
-    name.trim_start_matches(prefix).to_lowercase().replace('_', "-")
+    match name.trim_start_matches(prefix) {
+        // prost's getters return this for the value of a newer server.
+        "UNSPECIFIED" => "unknown".to_owned(),
+        name => name.to_lowercase().replace('_', "-"),
+    }
 }
 
 /// The state of a peeked message.

@@ -443,9 +443,9 @@ pub(super) fn with_defaults(mut settings: proto::QueueSettings) -> proto::QueueS
 /// Returns the settings as JSON, omitting unset ones.
 pub(super) fn settings_json(settings: &proto::QueueSettings) -> Map<String, Value> {
     let count = |count: u64| if count == 0 { Value::Null } else { count.into() };
-    let choice = |name: &str, prefix| match enum_name(name, prefix).as_str() {
-        "unspecified" => Value::Null,
-        enum_name => enum_name.into(),
+    let choice = |number: i32, name: &str, prefix: &str| match number {
+        0 => Value::Null,
+        _ => enum_name(name, prefix).into(),
     };
     let flag = |flag: bool| if flag { Value::Bool(true) } else { Value::Null };
     let text = |text: &str| if text.is_empty() { Value::Null } else { text.into() };
@@ -470,9 +470,9 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> Map<String, Valu
         ])
     });
     json_object([
-        ("ordering", choice(settings.ordering().as_str_name(), "ORDERING_")),
-        ("delivery", choice(settings.delivery().as_str_name(), "DELIVERY_MODE_")),
-        ("durability", choice(settings.durability().as_str_name(), "DURABILITY_")),
+        ("ordering", choice(settings.ordering, settings.ordering().as_str_name(), "ORDERING_")),
+        ("delivery", choice(settings.delivery, settings.delivery().as_str_name(), "DELIVERY_MODE_")),
+        ("durability", choice(settings.durability, settings.durability().as_str_name(), "DURABILITY_")),
         ("lease_duration", format_proto_duration(settings.lease_duration).into()),
         ("max_attempts", settings.max_attempts.into()),
         ("retry_backoff", backoff.into()),
@@ -480,7 +480,7 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> Map<String, Valu
         ("time_to_live", format_proto_duration(settings.time_to_live).into()),
         ("max_messages", count(settings.max_messages)),
         ("max_bytes", count(settings.max_bytes)),
-        ("overflow", choice(settings.overflow().as_str_name(), "OVERFLOW_")),
+        ("overflow", choice(settings.overflow, settings.overflow().as_str_name(), "OVERFLOW_")),
         ("deduplication_window", format_proto_duration(settings.deduplication_window).into()),
         ("single_active_consumer", flag(settings.single_active_consumer)),
         ("paused", flag(settings.paused)),

@@ -9,9 +9,9 @@ use std::hash::{Hash, Hasher};
 use std::ops::Bound;
 
 use bbq_types::{
-    Change, Command, DeliveryState, DeliveryStatus, DirtyRecords, EngineRecord, Epoch, Labels, LeaseOwner,
-    LeaseOwnerId, Millis, OutcomeKind, Producer, ProducerName, QueueId, QueueName, QueueRecord,
-    RETAINED_BYTES_MAX, RowChange, RowKey, RowKind, RowTable, Sequence, SmallList, Timestamp,
+    Change, ClusterVersion, Command, DeliveryState, DeliveryStatus, DirtyRecords, EngineRecord, Epoch,
+    Labels, LeaseOwner, LeaseOwnerId, Millis, OutcomeKind, Producer, ProducerName, QueueId, QueueName,
+    QueueRecord, RETAINED_BYTES_MAX, RowChange, RowKey, RowKind, RowTable, Sequence, SmallList, Timestamp,
 };
 use bytes::Bytes;
 
@@ -96,6 +96,12 @@ impl Engine {
     #[must_use]
     pub fn record(&self) -> EngineRecord {
         self.record
+    }
+
+    /// The cluster version. It is the baseline until a leader has logged one.
+    #[must_use]
+    pub fn version(&self) -> ClusterVersion {
+        self.record.version.unwrap_or(ClusterVersion::BASELINE)
     }
 
     #[must_use]
@@ -274,6 +280,10 @@ impl Engine {
             Command::SetClock { offset } => {
                 self.record.clock_offset = offset;
                 Outcome::ClockSet
+            }
+            Command::RaiseVersion(version) => {
+                self.record.version = Some(self.version().max(version));
+                Outcome::VersionRaised
             }
             // Leases begin, are renewed or end.
             Command::Lease { queue, terms, candidates } => {

@@ -59,6 +59,7 @@ pub enum Outcome {
         messages: u64,
     },
     ClockSet,
+    VersionRaised,
     Cancelled(Cancelled),
     OutcomesChanged,
     Pruned,

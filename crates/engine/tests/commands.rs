@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use bbq_engine::{Effects, Engine, Outcome, PublishError, RouteBudget, RouteError, TopicOutcome};
 use bbq_types::{
-    Attributes, BINDINGS_MAX, Binding, Command, Consumer, Content, DeliveryMode, Envelope, Fanout,
-    LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, Millis, Ordering, PackedAttributes,
-    Priority, Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, SessionId, StreamEnd,
-    Timestamp, TopicCommand,
+    Attributes, BINDINGS_MAX, Binding, ClusterVersion, Command, Consumer, Content, DeliveryMode, Envelope,
+    Fanout, LeaseCandidate, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, Millis, Ordering,
+    PackedAttributes, Priority, Publication, QueueId, QueueName, QueueSettings, Retry, Sequence, SessionId,
+    StreamEnd, Timestamp, TopicCommand,
 };
 
 const QUEUE: QueueId = QueueId(0);
@@ -354,4 +354,14 @@ fn time_does_not_go_back() {
         Command::StartEpoch { limit: u32::MAX, grace: Millis::default() },
         &mut Effects::default(),
     );
+}
+
+#[test]
+fn the_cluster_version_never_falls() {
+    let mut fixture = Fixture::new(&[]);
+    assert_eq!(fixture.engine.version(), ClusterVersion::BASELINE);
+    for (logged, expected) in [(90, 90), (80, 90), (91, 91)] {
+        fixture.apply(Command::RaiseVersion(ClusterVersion(logged)));
+        assert_eq!(fixture.engine.version(), ClusterVersion(expected));
+    }
 }

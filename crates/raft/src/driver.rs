@@ -12,13 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_store::{BackupRequest, EntryBuilder, NotifyOn, Pressure, StoreEvent};
-use bbq_types::{LogId, Timestamp};
+use bbq_types::{ClusterVersion, LogId, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 
 use super::clocks::{AgreedClock, PeerClocks, system_time_us};
 use super::stall::{DiskHealth, DiskProgress, StallDetector};
 use super::status::{self, ClusterStatus};
+use super::upgrade::{Upgrade, UpgradeSettings};
 use super::voters::{self, PeerDiskSpace, best_transferee};
 use crate::config::{ClusterConfig, ConfChange};
 use crate::error::{ProposeError, RaftError};
@@ -83,7 +84,7 @@ pub struct RaftDriver {
     node: Option<RaftNode>,
     tick_timer: Interval,
     stall_detector: StallDetector,
-    /// Whether the disk had pending writes at the last `advance`. A standalone server needs ticks only then.
+    /// Whether the disk had pending writes at the last `advance`. A standalone server needs ticks then.
     is_writing: bool,
     /// Whether the last `advance` left entries to apply.
     has_entries_to_apply: bool,
@@ -93,6 +94,7 @@ pub struct RaftDriver {
     /// The latest reading of the leader's clock, and when this node received that reading.
     leader_clock: Option<(Timestamp, Instant)>,
     clocks: PeerClocks,
+    upgrade: Upgrade,
     is_stopping: bool,
 }
 
@@ -115,8 +117,8 @@ impl Default for StatePublishers {
 
 impl RaftDriver {
     /// A driver for a server that can never join a cluster.
-    pub fn standalone(store_events: mpsc::UnboundedReceiver<StoreEvent>) -> Self {
-        Self::new(store_events, mpsc::unbounded_channel().1, None, StatePublishers::default())
+    pub fn standalone(store_events: mpsc::UnboundedReceiver<StoreEvent>, upgrade: UpgradeSettings) -> Self {
+        Self::new(store_events, mpsc::unbounded_channel().1, None, StatePublishers::default(), upgrade)
     }
 
     pub fn new(
@@ -124,6 +126,7 @@ impl RaftDriver {
         commands: mpsc::UnboundedReceiver<NodeCommand>,
         mailbox: Option<Mailbox>,
         publishers: StatePublishers,
+        upgrade: UpgradeSettings,
     ) -> Self {
         let mut tick_timer = interval(TICK);
         tick_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -141,6 +144,7 @@ impl RaftDriver {
             publishers,
             leader_clock: None,
             clocks: PeerClocks::new(),
+            upgrade: Upgrade::new(upgrade),
             is_stopping: false,
         }
     }
@@ -148,6 +152,7 @@ impl RaftDriver {
     /// Leaves standalone mode: from now on, entries go through `node`.
     pub fn enable_raft(&mut self, node: RaftNode) {
         self.publishers.config.send_replace(node.config().clone());
+        self.publishers.sync_state.send_replace(node.sync_state());
         self.node = Some(node);
     }
 
@@ -159,7 +164,10 @@ impl RaftDriver {
             tokio::task::yield_now().await;
         }
         let in_cluster = self.node.is_some();
-        let needs_ticks = in_cluster || self.is_writing || self.stall_detector.stalled_ticks() > 0;
+        let needs_ticks = in_cluster
+            || self.is_writing
+            || self.upgrade.is_waiting()
+            || self.stall_detector.stalled_ticks() > 0;
         let wake = self.node.as_ref().map(RaftNode::wake);
         let Self { store_events, commands, mailbox, tick_timer, .. } = self;
         let work = async {
@@ -262,6 +270,7 @@ impl RaftDriver {
     /// Checks for a stalled disk, and ticks Raft. A leader also gives up leadership if its disk is stalled or
     /// nearly full.
     pub fn on_tick(&mut self, replica: &Replica) {
+        self.upgrade.tick(TICK);
         self.stall_detector.tick(self.disk_progress(replica));
         let disk_health = self.stall_detector.health();
         let is_stalled = disk_health == DiskHealth::Stalled;
@@ -290,6 +299,13 @@ impl RaftDriver {
             tracing::warn!(node = to, "disk is nearly full; transferring leadership to a node with space");
             node.transfer_leader(to);
         }
+    }
+
+    /// The cluster version that this leader should log now, if any.
+    pub fn due_version(&self) -> Option<ClusterVersion> {
+        let reaches_all =
+            |node: &RaftNode| node.config().nodes.iter().all(|member| node.is_reachable(member.id));
+        self.upgrade.due().filter(|_| self.node.as_ref().is_none_or(reaches_all))
     }
 
     pub fn peer_disk_space(&self) -> PeerDiskSpace {
@@ -341,6 +357,7 @@ impl RaftDriver {
                     node.as_ref(),
                     &self.clocks,
                     self.stall_detector.health(),
+                    self.upgrade.status(replica, node.as_ref()),
                 ));
             }
         }
@@ -348,6 +365,7 @@ impl RaftDriver {
 
     /// Processes pending Raft work, sends the resulting messages, and replies to finished proposals.
     pub fn advance(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
+        self.upgrade.update(replica, self.node.as_mut());
         let Some(node) = &mut self.node else {
             let Replica { journal, store, .. } = replica;
             self.is_writing = journal.durable_index() < journal.last_id().index || store.checkpoint_running();

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use bbq_types::LogId;
+use bbq_types::{LogId, UnsupportedVersion};
 
 use crate::replica::RecoveryError;
 
@@ -15,9 +15,12 @@ pub enum RaftError {
     /// Reading entries from the journal failed.
     #[error("cannot read old entries of the journal: {0}")]
     Unreadable(io::Error),
-    /// An entry could not be applied, usually because a newer binary wrote it.
+    /// An entry could not be applied.
     #[error("cannot apply the leader's entry {id}: {error}; check the versions in `bbq cluster status`")]
     Entry { id: LogId, error: io::Error },
+    /// The leader's entry raises the cluster version beyond this binary's. It was neither applied nor appended.
+    #[error(transparent)]
+    Version(UnsupportedVersion),
     /// A standalone node could not append an entry.
     #[error(transparent)]
     Append(io::Error),
@@ -42,6 +45,14 @@ pub enum RaftError {
 }
 
 impl RaftError {
+    /// Classifies the error with which the replica has refused the leader's entry `id`.
+    pub(super) fn from_refused_entry(id: LogId, error: io::Error) -> Self {
+        match error.downcast::<UnsupportedVersion>() {
+            Ok(unsupported) => Self::Version(unsupported),
+            Err(error) => Self::Entry { id, error },
+        }
+    }
+
     /// Whether this node's files do not verify or do not agree, as opposed to a failure of the machine.
     #[must_use]
     pub fn is_damage(&self) -> bool {
@@ -49,7 +60,11 @@ impl RaftError {
             Self::Disk(error) => error.kind() == io::ErrorKind::InvalidData,
             Self::Recovery(error) => error.is_damage(),
             Self::Unreadable(_) | Self::LostEntries { .. } | Self::StaleConfig { .. } => true,
-            Self::Entry { .. } | Self::Append(_) | Self::ConflictingCommit { .. } | Self::Library(_) => false,
+            Self::Entry { .. }
+            | Self::Version(_)
+            | Self::Append(_)
+            | Self::ConflictingCommit { .. }
+            | Self::Library(_) => false,
         }
     }
 }

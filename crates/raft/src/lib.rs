@@ -30,6 +30,7 @@ mod stall;
 mod state_writer;
 mod status;
 mod tokens;
+mod upgrade;
 mod voters;
 mod worker;
 
@@ -43,13 +44,9 @@ pub use flow::ReplicationLimits;
 pub use message::{NodeReport, RaftMessage, Version};
 pub use node::{RaftNode, RaftOptions};
 pub use peers::SyncState;
-pub use salvage::{Salvage, first_failing_entry, save_state};
+pub use salvage::{Salvage, first_failing_entry, save_state, verify_checkpoint};
 pub use stall::DiskHealth;
 pub use status::record_absence;
 pub use status::{ClusterStatus, NodeStatus};
+pub use upgrade::{UpgradeSettings, UpgradeStatus};
 pub use voters::PeerDiskSpace;
-
-const _: () = assert!(
-    bbq_store::FORMAT == 17,
-    "nodes exchange entries and snapshots in the store's format: raise the version in the nodes' ALPN names too"
-);

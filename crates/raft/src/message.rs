@@ -4,7 +4,7 @@
 //! Messages are encoded with prost, because the protobuf 2 decoder that raft-rs uses can be crashed by
 //! crafted input (RUSTSEC-2024-0437) and must never see bytes from the network.
 
-use bbq_types::{LogId, Timestamp};
+use bbq_types::{ClusterVersion, LogId, Timestamp};
 use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
@@ -62,6 +62,10 @@ pub struct NodeReport {
     pub message_bytes: Option<u64>,
     /// Whether the sender leads, and has committed an entry of its own term.
     pub is_established: bool,
+    /// The sender's commit index. The one in a Raft heartbeat is capped at what the recipient has acknowledged.
+    pub commit_index: u64,
+    /// The highest cluster version that the sender's binary and settings allow.
+    pub offer: Option<ClusterVersion>,
 }
 
 /// A message from one Raft node to another. It may be lost, delayed or duplicated.
@@ -130,6 +134,10 @@ struct WireMessage {
     message_bytes: Option<u64>,
     #[prost(bool, tag = "29")]
     is_established: bool,
+    #[prost(uint64, tag = "30")]
+    commit_index: u64,
+    #[prost(uint32, optional, tag = "32")]
+    offer: Option<u32>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -208,6 +216,12 @@ impl RaftMessage {
     #[must_use]
     pub fn is_append(&self) -> bool {
         self.message.get_msg_type() == MessageType::MsgAppend
+    }
+
+    /// Whether the message is a leader's heartbeat.
+    #[must_use]
+    pub fn is_heartbeat(&self) -> bool {
+        self.message.get_msg_type() == MessageType::MsgHeartbeat
     }
 
     /// The total size of the message's log entries.
@@ -298,6 +312,8 @@ impl RaftMessage {
             memory_low: self.report.memory_low,
             message_bytes: self.report.message_bytes,
             is_established: self.report.is_established,
+            commit_index: self.report.commit_index,
+            offer: self.report.offer.map(|offer| offer.0),
         }
     }
 
@@ -336,6 +352,8 @@ impl RaftMessage {
             memory_low: wire.memory_low,
             message_bytes: wire.message_bytes,
             is_established: wire.is_established,
+            commit_index: wire.commit_index,
+            offer: wire.offer.map(ClusterVersion),
         };
         let is_valid = wire.is_ping || is_well_formed(&message);
         is_valid.then_some(Self {
@@ -409,6 +427,8 @@ mod tests {
             memory_low: true,
             message_bytes: Some(8),
             is_established: true,
+            commit_index: 11,
+            offer: Some(ClusterVersion(99)),
         };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));
@@ -427,6 +447,8 @@ mod tests {
             memory_low: true,
             message_bytes: Some(8),
             is_established: true,
+            commit_index: 11,
+            offer: Some(ClusterVersion(99)),
         };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bbq_store::{DiskSpace, EntryBuilder, NotifyOn, Vote};
-use bbq_types::LogId;
+use bbq_types::{ClusterVersion, LogId};
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Config, RawNode, SnapshotStatus, StateRole};
 use tokio::sync::Notify;
@@ -36,6 +36,9 @@ use crate::replica::Replica;
 const HEARTBEAT_TICKS: usize = 1;
 /// The interval between the pings of a node that has no leader.
 const PING_TICKS: u64 = 3;
+/// For how long a silent node's offer of a cluster version stands. It exceeds [`UNREACHABLE_TICKS`], or the brief
+/// pauses of a busy cluster would restart the delay of a rise for ever.
+const OFFER_TICKS: u64 = 25;
 /// The size limit of one append message.
 const APPEND_BYTES_MAX: u64 = 256 << 10;
 /// A state with fewer bytes of messages is not what fills a disk.
@@ -237,10 +240,11 @@ impl RaftNode {
                     return self.peers.on_snapshot();
                 }
             }
-            MessageType::MsgAppend => append = Some((message.index, message.log_term, message.commit)),
-            // A heartbeat's commit index never exceeds what this node has acknowledged, so its whole log is
-            // committed.
-            MessageType::MsgHeartbeat if message.commit == log.last_index() => self.peers.on_heartbeat(),
+            MessageType::MsgAppend => append = Some((message.index, message.log_term)),
+            // A heartbeat of an earlier term is from a deposed leader.
+            MessageType::MsgHeartbeat if message.term >= self.raft.raft.term => {
+                self.peers.on_heartbeat(report)
+            }
             _ => {}
         }
         self.peers.on_message(message.from, report);
@@ -253,9 +257,9 @@ impl RaftNode {
             self.election.raise_term(&mut self.raft);
         }
         let log = &self.raft.raft.raft_log;
-        if let Some((_, _, leader_commit)) = append.filter(|&(index, term, _)| log.match_term(index, term)) {
-            // The append fits this node's log, so its commit index shows how far the node is behind.
-            self.peers.on_append(leader_commit.saturating_sub(log.last_index()));
+        if append.is_some_and(|(index, term)| log.match_term(index, term)) {
+            // The append fits this node's log.
+            self.peers.on_append();
         }
     }
 
@@ -362,7 +366,12 @@ impl RaftNode {
         } else if self.would_gain_space() {
             SyncState::NeedsSnapshot
         } else {
-            self.peers.sync_state()
+            match self.peers.sync_state() {
+                SyncState::CatchingUp if self.report.disk_low && self.peers.gets_no_entries() => {
+                    SyncState::OutOfSpace
+                }
+                state => state,
+            }
         }
     }
 
@@ -432,7 +441,7 @@ impl RaftNode {
         let must_wait = match change {
             ConfChange::Members(changes) if changes.is_empty() => raft.has_pending_conf(),
             ConfChange::Members(_) | ConfChange::Reset(_) | ConfChange::Address(_) => {
-                raft.has_pending_conf() || self.config().is_joint()
+                self.is_changing_members()
             }
             ConfChange::Ca(_) => false,
         };
@@ -483,6 +492,22 @@ impl RaftNode {
     pub fn set_disk_status(&mut self, disk_space: DiskSpace, disk_free: u64, disk_health: DiskHealth) {
         let disk_low = matches!(disk_space, DiskSpace::Low { .. });
         self.report = NodeReport { disk_low, disk_free, disk_health, ..self.report };
+    }
+
+    /// Updates the cluster version that this node offers in its messages.
+    pub(super) fn set_offer(&mut self, offer: ClusterVersion) {
+        self.report.offer = Some(offer);
+    }
+
+    /// The cluster version that `node` offers; `None` if it has closed its connection or fallen silent.
+    pub(super) fn offer_of(&self, node: u64) -> Option<ClusterVersion> {
+        let is_connected = node == self.id() || self.peers.had_contact_within(node, OFFER_TICKS);
+        self.peer_report(node)?.offer.filter(|_| is_connected)
+    }
+
+    /// Whether this leader has a membership change in progress.
+    pub(super) fn is_changing_members(&self) -> bool {
+        self.raft.raft.has_pending_conf() || self.config().is_joint()
     }
 
     /// Updates what this node reports about the size of its state.
@@ -580,6 +605,10 @@ impl RaftNode {
         if self.state_writer.is_idle() {
             replica.journal.commit(applied_index);
         }
+        // A replica that is being rebuilt has not applied its log.
+        if replica.is_ready() {
+            self.peers.on_applied(applied_index.min(replica.last_id().index));
+        }
         if std::mem::take(&mut self.has_ticked) {
             replica.journal.record_commit_index();
         }
@@ -675,7 +704,7 @@ impl RaftNode {
     /// as long as the other nodes can form a quorum. So are entries for a node with a stalled disk.
     pub fn take_messages(&mut self) -> Vec<RaftMessage> {
         let is_established = self.term_if_leader().is_some() && self.raft.raft.commit_to_current_term();
-        let report = NodeReport { is_established, ..self.report };
+        let report = NodeReport { is_established, commit_index: self.commit_index(), ..self.report };
         let sendable = self.outgoing.take(|message| self.state_writer.may_send(message));
         let mut messages: Vec<_> = sendable.map(|message| RaftMessage::new(message, report)).collect();
         let must_not_store =

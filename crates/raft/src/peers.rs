@@ -13,16 +13,16 @@ pub(super) const UNREACHABLE_TICKS: u64 = 5;
 /// nodes exchange messages with each other only during elections.
 pub(super) const UNREACHABLE_TICKS_NOT_LEADER: u64 = 25;
 
-/// A node also counts as caught up after more than this many consecutive heartbeats without an append.
-const IDLE_HEARTBEATS_MIN: u32 = 5;
-
 /// How far a node is behind the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncState {
-    /// The node has all entries that were committed when the leader last sent it any.
+    /// The node has applied what the leader had committed about a second ago, and at least what it had
+    /// committed at its first heartbeat. Under load, a follower never has the very latest entries.
     CaughtUp,
-    /// The node is receiving missing entries.
+    /// The node is receiving missing entries, or has not heard from a leader yet.
     CatchingUp,
+    /// The node is behind, and gets no entries because its disk is nearly full.
+    OutOfSpace,
     /// The leader has purged entries that the node needs, or the node has no disk space for them.
     NeedsSnapshot,
 }
@@ -33,10 +33,14 @@ pub(super) struct PeerTracker {
     /// The tick of each peer's latest message.
     last_contact: BTreeMap<u64, u64>,
     reports: BTreeMap<u64, NodeReport>,
-    sync_state: SyncState,
-    /// Heartbeats since the last append from the leader.
-    idle_heartbeats: u32,
-    /// The tick of that append.
+    needs_snapshot: bool,
+    /// The commit index that the leader's latest heartbeat reported.
+    leader_commit: Option<u64>,
+    /// The recent values of `leader_commit`.
+    leader_commits: RecentCommits,
+    /// The index of the last committed entry that the replica has applied.
+    applied_index: u64,
+    /// The tick of the last append from the leader.
     last_append: u64,
 }
 
@@ -46,14 +50,19 @@ impl PeerTracker {
             ticks: 0,
             last_contact: BTreeMap::new(),
             reports: BTreeMap::new(),
-            sync_state: SyncState::CatchingUp,
-            idle_heartbeats: 0,
+            needs_snapshot: false,
+            leader_commit: None,
+            leader_commits: RecentCommits::default(),
+            applied_index: 0,
             last_append: 0,
         }
     }
 
     pub(super) fn tick(&mut self) {
         self.ticks += 1;
+        if let Some(commit_index) = self.leader_commit {
+            self.leader_commits.record(commit_index);
+        }
     }
 
     pub(super) fn on_message(&mut self, node: u64, report: NodeReport) {
@@ -65,13 +74,22 @@ impl PeerTracker {
         self.last_contact.remove(&node);
     }
 
-    /// Records a heartbeat from a leader that knows this node's whole log to be committed.
-    pub(super) fn on_heartbeat(&mut self) {
-        self.idle_heartbeats += 1;
-        // The leader would have sent any missing entries by now.
-        if self.idle_heartbeats > IDLE_HEARTBEATS_MIN && self.sync_state == SyncState::CatchingUp {
-            self.sync_state = SyncState::CaughtUp;
+    /// Records the report in a heartbeat of the current leader. The report in an append would not do: on a slow
+    /// link it is outdated when it arrives.
+    pub(super) fn on_heartbeat(&mut self, report: NodeReport) {
+        // A new leader does not know the commit index until it has committed an entry of its term (§8).
+        if !report.is_established {
+            return;
         }
+        if self.leader_commit.is_none() {
+            self.leader_commits.record(report.commit_index);
+        }
+        self.leader_commit = Some(report.commit_index);
+    }
+
+    /// Records that the replica has applied the committed entries up to `index`.
+    pub(super) fn on_applied(&mut self, index: u64) {
+        self.applied_index = index;
     }
 
     /// Whether this node has accepted no append for a while.
@@ -79,19 +97,25 @@ impl PeerTracker {
         self.ticks > self.last_append + UNREACHABLE_TICKS
     }
 
-    /// Records an accepted append, after which the log is `lag` entries short of the leader's commit index.
-    pub(super) fn on_append(&mut self, lag: u64) {
-        (self.idle_heartbeats, self.last_append) = (0, self.ticks);
-        self.sync_state = if lag == 0 { SyncState::CaughtUp } else { SyncState::CatchingUp };
+    /// Records an accepted append.
+    pub(super) fn on_append(&mut self) {
+        self.last_append = self.ticks;
+        self.needs_snapshot = false;
     }
 
     /// Records that the leader offered a snapshot instead of entries.
     pub(super) fn on_snapshot(&mut self) {
-        self.sync_state = SyncState::NeedsSnapshot;
+        self.needs_snapshot = true;
     }
 
     pub(super) fn sync_state(&self) -> SyncState {
-        self.sync_state
+        if self.needs_snapshot {
+            SyncState::NeedsSnapshot
+        } else if self.leader_commit.is_some() && self.applied_index >= self.leader_commits.oldest() {
+            SyncState::CaughtUp
+        } else {
+            SyncState::CatchingUp
+        }
     }
 
     /// Ticks since startup.
@@ -127,5 +151,53 @@ impl RecentCommits {
 
     pub(super) fn oldest(&self) -> u64 {
         self.0.front().copied().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Lets one tick pass, in which a heartbeat arrives.
+    fn state_after(peers: &mut PeerTracker, commit_index: u64, applied_index: u64) -> SyncState {
+        peers.tick();
+        peers.on_heartbeat(NodeReport { is_established: true, commit_index, ..NodeReport::default() });
+        peers.on_applied(applied_index);
+        peers.sync_state()
+    }
+
+    #[test]
+    fn heartbeats_without_appends_do_not_end_a_catch_up() {
+        let mut peers = PeerTracker::new();
+        for _ in 0..100 {
+            assert_eq!(state_after(&mut peers, 50, 49), SyncState::CatchingUp);
+        }
+        assert_eq!(state_after(&mut peers, 50, 50), SyncState::CaughtUp);
+    }
+
+    #[test]
+    fn under_load_a_node_has_caught_up_once_it_is_a_second_behind() {
+        let mut peers = PeerTracker::new();
+        // The node has its first backlog at tick 50, and would draw level at tick 100.
+        let caught_up_at =
+            (0..100).find(|tick| state_after(&mut peers, 1000 + 10 * tick, 20 * tick) == SyncState::CaughtUp);
+        assert_eq!(caught_up_at, Some(90));
+    }
+
+    #[test]
+    fn the_commit_index_of_a_leader_counts_only_once_it_is_established() {
+        let mut peers = PeerTracker::new();
+        peers.on_applied(5);
+        peers.on_heartbeat(NodeReport { commit_index: 5, ..NodeReport::default() });
+        assert_eq!(peers.sync_state(), SyncState::CatchingUp);
+    }
+
+    #[test]
+    fn a_snapshot_is_needed_until_an_append_fits() {
+        let mut peers = PeerTracker::new();
+        peers.on_snapshot();
+        assert_eq!(state_after(&mut peers, 50, 5), SyncState::NeedsSnapshot);
+        peers.on_append();
+        assert_eq!(peers.sync_state(), SyncState::CatchingUp);
     }
 }

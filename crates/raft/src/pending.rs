@@ -70,7 +70,7 @@ impl ApplyQueue {
             let id = entry::entry_id(&entry);
             replica
                 .apply_and_append(id, &entry::to_journal_payload(&entry))
-                .map_err(|error| RaftError::Entry { id, error })?;
+                .map_err(|error| RaftError::from_refused_entry(id, error))?;
         }
         Ok(())
     }

@@ -277,6 +277,7 @@ impl Replica {
         if bbq_store::is_config_entry(&payload) {
             self.store.record_config_entry(id.index);
         }
+        self.journal.raise_format(self.engine.version());
         let bytes = self.journal.append_payload(id, payload, notify_on);
         self.store.record_append(bytes);
         self.last_entry_time = self.engine.record().now;
@@ -470,9 +471,12 @@ impl HashLog {
 #[cfg(test)]
 mod tests {
     use bbq_store::{Opened, StoreOptions};
-    use bbq_types::{Command, Content, Envelope, Fanout, Millis, Publication, QueueSettings};
+    use bbq_types::{ClusterVersion, Command, Content, Envelope, Fanout, Millis, Publication, QueueSettings};
 
     use super::*;
+    use crate::error::RaftError;
+
+    const TOO_NEW: ClusterVersion = ClusterVersion(ClusterVersion::NEWEST.0 + 1);
 
     struct Running {
         replica: Replica,
@@ -572,6 +576,41 @@ mod tests {
         let needed = needed();
         assert!(needed < MemoryBudget::new(256 << 20));
         assert_eq!(Running::start(directory.path(), needed).unwrap().digest(), digest);
+    }
+
+    #[test]
+    fn an_entry_that_raises_the_version_raises_the_format() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut replica = Running::create(directory.path(), MemoryBudget::MIN).replica;
+        // As the leader of a later release would.
+        let command = Command::RaiseVersion(TOO_NEW);
+        let mut entry = EntryBuilder::new(Timestamp(1));
+        entry.push(&command);
+        replica.engine.apply(Timestamp(1), command, &mut Effects::default());
+        replica.append(replica.last_id().next(), entry.into_payload(), NotifyOn::Durable).unwrap();
+        drop(replica);
+        let checked = bbq_store::check_format_version(directory.path());
+        assert!(matches!(checked, Err(OpenError::UnsupportedFormat { found: TOO_NEW, .. })), "{checked:?}");
+    }
+
+    #[test]
+    fn a_follower_that_is_too_old_for_an_entry_says_so_and_keeps_its_state() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut running = Running::create(directory.path(), MemoryBudget::MIN);
+        let before = (running.replica.last_id(), running.digest());
+        let id = running.replica.last_id().next();
+        let mut entry = EntryBuilder::new(Timestamp(2));
+        entry.push(&Command::LimitOutcomes { bytes: 7 });
+        entry.push(&Command::RaiseVersion(TOO_NEW));
+        for unknown_command in [&b""[..], b"\xff\x7f"] {
+            let payload = Bytes::from([entry.payload(), unknown_command].concat());
+            let error = running.replica.apply_and_append(id, &payload).unwrap_err();
+            let error = RaftError::from_refused_entry(id, error);
+            assert!(matches!(error, RaftError::Version(_)) && !error.is_damage(), "{error}");
+            assert_eq!((running.replica.last_id(), running.digest()), before);
+        }
+        drop(running);
+        bbq_store::check_format_version(directory.path()).unwrap();
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Offline help for a journal with an entry that cannot be applied, which only a bug can cause.
+//! Offline help for an inconsistent checkpoint, or a journal with an entry that cannot be applied.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -9,6 +9,14 @@ use bbq_types::{LogId, WallTime};
 use tokio::sync::oneshot;
 
 use crate::replica::{RecoveryError, Replica, catch_bad_entry, restore_engine};
+
+/// Builds the engine from `snapshot`, and checks its invariants.
+///
+/// # Panics
+/// If one of them is broken.
+pub fn verify_checkpoint(snapshot: Snapshot) {
+    restore_engine(snapshot).verify();
+}
 
 /// Applies `entries` to `snapshot` in memory. Returns the first entry that fails, and why.
 pub fn first_failing_entry(

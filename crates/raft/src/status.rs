@@ -8,6 +8,7 @@ use crate::message::NodeReport;
 use crate::node::RaftNode;
 use crate::replica::Replica;
 use crate::stall::DiskHealth;
+use crate::upgrade::UpgradeStatus;
 
 /// The cluster as one node sees it.
 #[derive(Clone, Debug)]
@@ -20,6 +21,7 @@ pub struct ClusterStatus {
     pub commit_index: u64,
     /// Whether this node's disk is stalled.
     pub is_disk_stalled: bool,
+    pub upgrade: UpgradeStatus,
     /// The status of every member. Empty on a follower that has a leader: followers do not talk to each
     /// other.
     pub nodes: Vec<NodeStatus>,
@@ -88,6 +90,7 @@ pub(super) fn cluster_status(
     raft: Option<&RaftNode>,
     clocks: &PeerClocks,
     disk: DiskHealth,
+    upgrade: UpgradeStatus,
 ) -> ClusterStatus {
     let is_disk_stalled = disk == DiskHealth::Stalled;
     let last_index = replica.last_id().index;
@@ -99,6 +102,7 @@ pub(super) fn cluster_status(
             last_index,
             commit_index,
             is_disk_stalled,
+            upgrade,
             nodes: Vec::new(),
         };
     };
@@ -109,6 +113,7 @@ pub(super) fn cluster_status(
         last_index,
         commit_index: raft.commit_index(),
         is_disk_stalled,
+        upgrade,
         nodes,
         config,
     }

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bbq_api::proto;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::call::Call;
 use crate::error::{Error, ErrorKind, echo};
@@ -86,6 +86,20 @@ impl Task {
     }
 }
 
+fn parse_tasks(text: &str) -> Vec<Task> {
+    serde_json::from_str(text).unwrap_or_default()
+}
+
+/// Fails the tasks that have lost their node. A record from the future counts too, or one that was written
+/// while the clock was ahead would block its queue until that time.
+fn fail_abandoned(tasks: &mut [Task], now_ms: u64) {
+    for task in tasks {
+        if task.is_active() && now_ms.abs_diff(task.updated_at_ms) > ABANDONED_AFTER_MS {
+            task.fail("The node that ran this task has stopped, or its key was revoked. Start another task.");
+        }
+    }
+}
+
 fn not_found(parameter: &str) -> Error {
     let message = format!("The resource that you specified for the {parameter} parameter doesn't exist.");
     ErrorKind::ResourceNotFound.with(message)
@@ -103,25 +117,13 @@ impl Call {
         self.find_queue(&name).await?.ok_or_else(|| not_found(parameter))
     }
 
-    fn parse_tasks(&self, text: &str) -> Vec<Task> {
-        let mut tasks: Vec<Task> = serde_json::from_str(text).unwrap_or_default();
-        for task in &mut tasks {
-            if task.is_active() && self.now_ms().saturating_sub(task.updated_at_ms) > ABANDONED_AFTER_MS {
-                task.fail(
-                    "The node that ran this task has stopped, or its key was revoked. Start another task.",
-                );
-            }
-        }
-        tasks
-    }
-
     async fn change_tasks(
         &self,
         source: &Name,
         mut change: impl FnMut(&mut Vec<Task>) -> Result<(), Error> + Send,
     ) -> Result<(), Error> {
         let change_text = |text: &str| {
-            let mut tasks = self.parse_tasks(text);
+            let mut tasks = parse_tasks(text);
             change(&mut tasks).map(|()| json!(tasks).to_string())
         };
         self.change_label(source, LABEL, change_text).await
@@ -183,6 +185,7 @@ impl Call {
 
     async fn add_task(&self, source: &Name, task: &Task) -> Result<(), Error> {
         let add = |tasks: &mut Vec<Task>| {
+            fail_abandoned(tasks, self.now_ms());
             // The record is there already if the first attempt was applied without a response.
             tasks.retain(|other| other.id != task.id);
             if tasks.iter().any(Task::is_active) {
@@ -200,16 +203,23 @@ impl Call {
 
     /// Runs a task to its end. Fails if its record cannot be updated.
     async fn run_task(&self, source: &Name, mut task: Task) -> Result<(), Error> {
+        let mut updated_at = Instant::now();
         while task.is_active() {
             if task.rate.is_some() {
                 sleep(Duration::from_secs(1)).await;
             }
             let queue = self.queue(source).await?;
-            let tasks = self.parse_tasks(label(&queue, LABEL).unwrap_or_default());
+            // Others have seen the task as failed by now. The monotonic clock decides, so that a step of the
+            // wall clock ends no task.
+            if updated_at.elapsed() > Duration::from_millis(ABANDONED_AFTER_MS) {
+                return Err(no_task());
+            }
+            let tasks = parse_tasks(label(&queue, LABEL).unwrap_or_default());
             if tasks.iter().any(|stored| stored.id == task.id && stored.status == Status::Running) {
                 self.step(&queue, &mut task).await;
             }
             task.updated_at_ms = self.now_ms();
+            updated_at = Instant::now();
             let mut status = task.status;
             let save = |tasks: &mut Vec<Task>| {
                 let stored =
@@ -270,6 +280,7 @@ impl Call {
         let source = Name::of(&self.queue_by_arn("SourceArn", &handle.source_arn).await?);
         let mut moved = 0;
         let cancel = |tasks: &mut Vec<Task>| {
+            fail_abandoned(tasks, self.now_ms());
             let task = tasks.iter_mut().find(|task| task.id == handle.task_id).ok_or_else(no_task)?;
             if !task.is_active() {
                 return Err(Error::invalid("Only active tasks can be cancelled."));
@@ -301,7 +312,25 @@ impl Call {
                 ("StartedTimestamp", task.started_at_ms.into()),
             ])
         };
-        let tasks = self.parse_tasks(label(&queue, LABEL).unwrap_or_default());
+        let mut tasks = parse_tasks(label(&queue, LABEL).unwrap_or_default());
+        fail_abandoned(&mut tasks, self.now_ms());
         Ok(json!({ "Results": tasks.into_iter().take(count as usize).map(output).collect::<Vec<_>>() }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_is_abandoned_if_its_record_is_old_or_from_the_future() {
+        let record = json!([{
+            "id": "a", "status": "RUNNING", "moved": 0, "to_move": 1, "started_at_ms": 0, "updated_at_ms": 100_000
+        }]);
+        for (now_ms, status) in [(0, Status::Failed), (99_000, Status::Running), (200_000, Status::Failed)] {
+            let mut tasks = parse_tasks(&record.to_string());
+            fail_abandoned(&mut tasks, now_ms);
+            assert_eq!(tasks[0].status, status);
+        }
     }
 }

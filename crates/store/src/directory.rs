@@ -1,4 +1,4 @@
-//! The data directory: its lock, its `FORMAT` file, and crash-safe replacement of its subdirectories.
+//! The data directory: its creation, its lock, and crash-safe replacement of its subdirectories.
 //!
 //! Invariant: after a power loss at any point, the directory either counts as empty or can be opened. Every
 //! file and directory is fsynced before the next is created. Existing directories are fsynced too, because
@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use rustix::fs::FlockOperation;
 
-use crate::encoding::FORMAT;
 use crate::env::disk::{Disk, OsEnv};
 use crate::error::{Context, OpenError};
+use crate::format::FormatFile;
 use crate::options::StoreOptions;
 use crate::space;
 
@@ -27,8 +27,8 @@ pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 #[derive(Debug)]
 pub(crate) struct Directory {
     root: PathBuf,
-    /// sled's segment size, fixed when the directory was created.
-    pub(crate) sled_segment_bytes: u64,
+    /// `FORMAT`, as it was when the directory was opened.
+    pub(crate) format: FormatFile,
     pub(crate) disk: Arc<dyn Disk>,
     _lock: Option<DirectoryLock>,
 }
@@ -54,19 +54,20 @@ impl Directory {
     ) -> Result<Arc<Self>, OpenError> {
         create(&*disk, root)?;
         // Check before creating LOCK, so that an unrelated directory is left untouched.
-        if read_format(root)?.is_none() {
+        if FormatFile::read(root)?.is_none() {
             ensure_empty(root)?;
         }
         let lock = lock(&*disk, root)?;
-        let sled_segment_bytes = match read_format(root)? {
-            Some(bytes) => bytes,
+        let format = match FormatFile::read(root)? {
+            Some(format) => format,
             None => {
                 ensure_empty(root)?;
-                write_format(&*disk, root, sled_segment_bytes)?;
-                sled_segment_bytes
+                let format = FormatFile::new(root, sled_segment_bytes);
+                format.write(&*disk)?;
+                format
             }
         };
-        let directory = Self { root: root.to_owned(), sled_segment_bytes, disk, _lock: Some(lock) };
+        let directory = Self { root: root.to_owned(), format, disk, _lock: Some(lock) };
         finish_interrupted_swaps(&*directory.disk, root)?;
         ensure_no_gap(root)?;
         create(&*directory.disk, &directory.journal())?;
@@ -82,8 +83,8 @@ impl Directory {
         root: &Path,
         sled_segment_bytes: u64,
     ) -> Result<Arc<Self>, OpenError> {
-        let sled_segment_bytes = read_format(root)?.unwrap_or(sled_segment_bytes);
-        Ok(Arc::new(Self { root: root.to_owned(), sled_segment_bytes, disk, _lock: None }))
+        let format = FormatFile::read(root)?.unwrap_or_else(|| FormatFile::new(root, sled_segment_bytes));
+        Ok(Arc::new(Self { root: root.to_owned(), format, disk, _lock: None }))
     }
 
     pub(crate) fn root(&self) -> &Path {
@@ -164,52 +165,7 @@ pub(crate) fn lock(disk: &dyn Disk, root: &Path) -> Result<DirectoryLock, OpenEr
     Ok(DirectoryLock(file))
 }
 
-/// Validates the `FORMAT` file and returns sled's segment size from it, or `None` if the file is absent.
-fn read_format(root: &Path) -> Result<Option<u64>, OpenError> {
-    let path = root.join("FORMAT");
-    let corrupt = |reason: &str| OpenError::Corrupt { file: path.clone(), offset: 0, reason: reason.into() };
-    let bytes = match fs::read(&path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error).context("read", &path),
-    };
-    let text = String::from_utf8_lossy(&bytes);
-    // Verify a checksum before the version is believed. Other versions need not have one.
-    let checked = text.split_once(CHECKSUM_LABEL).map(|(fields, _)| fields);
-    if checked.is_some_and(|fields| format_line(fields) != text) {
-        return Err(corrupt("checksum mismatch"));
-    }
-    let malformed =
-        || corrupt("it must be the line `bbq format <number> sled-segment-bytes <number> crc32 <checksum>`");
-    let words: Vec<_> = checked.unwrap_or(&text).split_whitespace().collect();
-    let ["bbq", "format", found, rest @ ..] = &words[..] else { return Err(malformed()) };
-    let found: u32 = found.parse().map_err(|_| malformed())?;
-    if found != FORMAT {
-        return Err(OpenError::UnsupportedFormat { directory: root.to_owned(), found });
-    }
-    let (Some(_), ["sled-segment-bytes", bytes]) = (checked, rest) else { return Err(malformed()) };
-    bytes.parse().ok().filter(|bytes: &u64| bytes.is_power_of_two()).map(Some).ok_or_else(malformed)
-}
-
-/// Checks only that no other version has written the data directory. Blocking.
-///
-/// # Errors
-/// [`OpenError::UnsupportedFormat`]. A missing or damaged `FORMAT` is left for [`open`](crate::open) to report.
-pub fn check_format_version(root: &Path) -> Result<(), OpenError> {
-    match read_format(root) {
-        Err(error @ OpenError::UnsupportedFormat { .. }) => Err(error),
-        Ok(_) | Err(_) => Ok(()),
-    }
-}
-
-const CHECKSUM_LABEL: &str = " crc32 ";
-
-/// The contents of `FORMAT`: the fields, and their CRC-32 in hexadecimal.
-fn format_line(fields: &str) -> String {
-    format!("{fields}{CHECKSUM_LABEL}{:08x}\n", crc32fast::hash(fields.as_bytes()))
-}
-
-fn missing(file: PathBuf) -> OpenError {
+pub(crate) fn missing(file: PathBuf) -> OpenError {
     OpenError::Corrupt { file, offset: 0, reason: "it is missing".to_owned() }
 }
 
@@ -240,17 +196,6 @@ fn ensure_empty(root: &Path) -> Result<(), OpenError> {
         }
     }
     Ok(())
-}
-
-/// Atomically writes `FORMAT`, a single line: `bbq format <number> sled-segment-bytes <size> crc32 <checksum>`.
-fn write_format(disk: &dyn Disk, root: &Path, sled_segment_bytes: u64) -> Result<(), OpenError> {
-    let temporary = root.join("FORMAT.new");
-    let mut file = File::create(&temporary).context("create", &temporary)?;
-    let line = format_line(&format!("bbq format {FORMAT} sled-segment-bytes {sled_segment_bytes}"));
-    file.write_all(line.as_bytes()).context("write", &temporary)?;
-    file.sync_all().context("fsync", &temporary)?;
-    fs::rename(&temporary, root.join("FORMAT")).context("rename", &temporary)?;
-    sync(disk, root)
 }
 
 /// The current, new and old database directories of a compaction.
@@ -317,6 +262,12 @@ pub fn has_data(root: &Path) -> bool {
 /// # Errors
 /// An I/O error.
 pub fn set_aside(root: &Path, target: Option<&Path>, options: &StoreOptions) -> Result<(), OpenError> {
+    let mut format = FormatFile::new(root, options.sled_segment_bytes);
+    // The version stays if it can be read. An interrupted attempt may have moved `FORMAT` already.
+    if let Some(old) = [root].into_iter().chain(target).find_map(|path| FormatFile::read(path).ok().flatten())
+    {
+        format.version = old.version;
+    }
     finish_install(&OsEnv, root)?;
     for name in DATA_DIRECTORIES.into_iter().chain(["FORMAT"]) {
         let path = root.join(name);
@@ -324,12 +275,12 @@ pub fn set_aside(root: &Path, target: Option<&Path>, options: &StoreOptions) -> 
             _ if !path.exists() => {}
             Some(moved) => fs::rename(&path, moved).context("set aside", &path)?,
             None if path.is_dir() => fs::remove_dir_all(&path).context("remove", &path)?,
-            // `write_format` replaces it.
+            // `FORMAT` is replaced below.
             None => {}
         }
     }
     target.map_or(Ok(()), |target| sync(&OsEnv, target))?;
-    write_format(&OsEnv, root, options.sled_segment_bytes)?;
+    format.write(&OsEnv)?;
     STAGED_DIRECTORIES.iter().try_for_each(|name| create(&OsEnv, &root.join(name)))
 }
 

@@ -10,7 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 
-use bbq_types::MemoryBudget;
+use bbq_types::{ClusterVersion, MemoryBudget, UnsupportedVersion};
 
 /// Why a data directory can't be opened.
 #[derive(Debug, thiserror::Error)]
@@ -41,12 +41,8 @@ pub enum OpenError {
         /// The reason why it is not a data directory.
         problem: &'static str,
     },
-    #[error(
-        "data directory {} has format {found}, but this build supports only format {}; use the version \
-         of bbq that wrote it, or a new directory",
-        .directory.display(), crate::encoding::FORMAT
-    )]
-    UnsupportedFormat { directory: PathBuf, found: u32 },
+    #[error("data directory {} has format {found}; {}", .directory.display(), UnsupportedVersion(*.found))]
+    UnsupportedFormat { directory: PathBuf, found: ClusterVersion },
     #[error("{} is damaged at byte {offset}: {reason}", .file.display())]
     Corrupt { file: PathBuf, offset: u64, reason: String },
     #[error("state in {}: {reason}{}", .directory.display(), state_advice(.reason))]

@@ -7,6 +7,7 @@ use bbq_types::Sequence;
 use bytes::Bytes;
 
 use crate::backup::fuzzing::RepairLevel;
+pub use crate::backup::fuzzing::{alter_backup, alter_backup_state};
 use crate::encoding::bitmap::Bitmap;
 use crate::encoding::record::{self, DeliveryStates};
 use crate::encoding::rows::{self, ChunkKey, PageKey};

@@ -21,6 +21,7 @@ mod encoding;
 pub mod env;
 mod error;
 mod event;
+mod format;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod ids;
@@ -38,15 +39,15 @@ mod state;
 mod store;
 
 pub use backup::restore::{
-    BackupInfo, RestoreError, backup_cluster_id, epochs_to_skip, install_snapshot, restore,
-    restore_keeping_tokens, restore_with_env, stage_snapshot, verify,
+    BackupInfo, RestoreError, RestorePolicy, backup_cluster_id, epochs_to_skip, install_snapshot,
+    is_restored, restore, restore_with, restore_with_env, stage_snapshot, verify,
 };
 pub use backup::{Backup, BackupRequest, PinGuard};
-pub use directory::{DirectoryLock, check_format_version, has_data, lock_directory, set_aside};
-pub use encoding::FORMAT;
+pub use directory::{DirectoryLock, has_data, lock_directory, set_aside};
 pub use encoding::entry::{EntryBuilder, is_config as is_config_entry};
 pub use error::{OpenError, ReadError, catch_panic_message, is_media_error};
 pub use event::{Compacted, DiskCheck, NotifyOn, StoreEvent};
+pub use format::check_format_version;
 pub use ids::lookup::{IdDetail, IdLookup, IdLookups, IdQuery, OutcomePage, OutcomeSearch};
 pub use ids::sets::{IdSet, IdUsage, IdUsages, LogKey};
 pub use journal::catch_up::{CatchUpReader, EntryBatch};

@@ -50,6 +50,7 @@ pub fn install() -> Result<PrometheusHandle, MetricsError> {
     metrics::gauge!("bbq_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     // An alert on the increase needs a sample from before the first finding.
     metrics::counter!("bbq_damage_found_total").increment(0);
+    metrics::counter!("bbq_jwt_key_fetches_failed_total").increment(0);
     // 0 means that no pass has completed since startup.
     metrics::gauge!("bbq_last_scrub_timestamp_seconds").set(0.0);
     Ok(handle)

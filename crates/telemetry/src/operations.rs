@@ -37,6 +37,10 @@ pub enum Phase {
     Leaderless,
     /// A cluster member that is getting its data from the other nodes.
     Repairing,
+    /// A cluster member that has not caught up with the leader since it started. It already forwards calls.
+    CatchingUp,
+    /// A cluster member that cannot catch up, because its disk is nearly full.
+    OutOfSpace,
     /// The disk has stopped completing writes.
     DiskStalled,
     /// Accepting calls.
@@ -62,6 +66,8 @@ impl Phase {
             Self::Forming => "waiting for its peers",
             Self::Leaderless => "no leader",
             Self::Repairing => "waiting for a snapshot",
+            Self::CatchingUp => "catching up",
+            Self::OutOfSpace => "out of disk space",
             Self::DiskStalled => "disk stalled",
             Self::Ready => "ready",
             Self::Draining => "draining",

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, QueueId, Sequence};
 use crate::job::IdChange;
@@ -23,6 +22,7 @@ use crate::queue::QueueRecord;
 use crate::sub_queue::SubQueue;
 use crate::time::{ClockOffset, Timestamp};
 use crate::topic::{Binding, BindingKey, TopicName};
+use crate::version::ClusterVersion;
 
 /// A change to the messages of a queue. The store holds it in the memtable until the next checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl Change {
 }
 
 /// The engine's persistent state that belongs to no queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct EngineRecord {
     /// The id of the next queue to be created.
     pub next_queue: QueueId,
@@ -89,6 +89,8 @@ pub struct EngineRecord {
     pub retained_bytes_max: Option<u64>,
     /// The budget for the outcomes of all queues, in bytes. `None` until a leader has set it.
     pub outcome_bytes_max: Option<u64>,
+    /// `None` only in a new installation, until its first leader has logged a version.
+    pub version: Option<ClusterVersion>,
 }
 
 /// The records that changed since the last checkpoint began. `None` marks a removal.

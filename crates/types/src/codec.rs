@@ -1,8 +1,8 @@
 //! The parts of the encoding of commands and records that serde cannot derive.
 //!
 //! The store encodes them with postcard, whose layout follows from the order of fields and variants;
-//! `docs/internals/format.md` has the rules. This file has the exceptions: newtypes that must be validated,
-//! values that have a more compact form, and adapters for `#[serde(with)]`.
+//! `docs/internals/format.md` has the rules. This file has the exceptions: records with field numbers,
+//! newtypes that must be validated, values that have a more compact form, and adapters for `#[serde(with)]`.
 //!
 //! Invariant: decoding is safe on any input. It does not panic, and allocates in proportion to the input.
 
@@ -13,17 +13,106 @@ use bytes::Bytes;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::change::EngineRecord;
 use crate::fanout::{Fanout, PublishResult, Published, Refusals, SmallList};
+use crate::flow_control::{Circuit, CircuitBreaker, RateLimit};
 use crate::id::Sequence;
+use crate::job::{IdRecord, MessageOutcome};
 use crate::message::Content;
 use crate::name::QueueName;
+use crate::numbered::numbered_fields;
 use crate::page::PageEntry;
-use crate::queue::DelayedRun;
+use crate::queue::{DelayedRun, QueueRecord};
+use crate::retry::RetryBackoff;
 use crate::sequence_set::SequenceSet;
 use crate::state_list::StateList;
 use crate::sub_queue::{Priority, SubQueue};
 use crate::time::Timestamp;
-use crate::topic::{RoutingPattern, TopicName};
+use crate::topic::{Binding, RoutingPattern, TopicName};
+
+// A released number never changes, and is never reused. `QueueSettings` has the numbers of its table.
+numbered_fields! {
+    EngineRecord {
+        1 next_queue,
+        2 next_page,
+        3 epoch,
+        4 now,
+        5 clock_offset,
+        6 sessions_until,
+        7 retained_bytes_max,
+        8 outcome_bytes_max,
+        9 version,
+    }
+}
+
+numbered_fields! {
+    QueueRecord {
+        1 name,
+        2 settings,
+        3 created_at,
+        4 sub_queues,
+        5 next_sequence,
+        6 ids_end,
+        7 message_ttl_end,
+        8 dead_letter_log,
+        9 origin,
+        10 outcomes_from,
+        11 deduplication_from,
+        12 next_payload,
+        13 delayed_runs with delayed_runs,
+        14 quota_namespace with optional_shared,
+        15 arrival_time,
+        16 circuit,
+        17 heavy_keys,
+    } skip { id, labels }
+}
+
+numbered_fields! {
+    Circuit {
+        1 failures,
+        2 failing_since,
+        3 succeeded_at,
+        4 succeeded_in,
+        5 has_retry_succeeded,
+        6 closed_at,
+        7 open,
+    }
+}
+
+numbered_fields! { RetryBackoff { 1 initial, 2 multiplier_thousandths, 3 max } }
+
+numbered_fields! { RateLimit { 1 messages, 2 period, 3 burst } }
+
+numbered_fields! { CircuitBreaker { 1 failures, 2 max_probe_interval, 3 max_open } }
+
+numbered_fields! {
+    IdRecord {
+        1 hash,
+        2 text,
+        3 kind,
+        4 publisher,
+        5 published_at,
+        6 holder,
+        7 reclaimed_from,
+        8 outcome,
+    }
+}
+
+numbered_fields! {
+    MessageOutcome {
+        1 kind,
+        2 at,
+        3 attempts,
+        4 ran_for,
+        5 error with optional_shared,
+        6 error_position,
+        7 result,
+        8 result_position,
+        9 dead_letter,
+    }
+}
+
+numbered_fields! { Binding { 1 queue, 2 pattern, 3 attributes } }
 
 /// Encodes each newtype as the value that its getter returns, and decodes it through its constructor.
 macro_rules! validated {
@@ -97,7 +186,7 @@ impl<'de> Deserialize<'de> for PublishResult {
 
 /// A list of: first sequence, publish time, messages. The first two are relative to the previous run, for the
 /// same reason as in a [`SequenceSet`].
-pub(crate) mod delayed_runs {
+mod delayed_runs {
     use super::*;
 
     pub(crate) fn serialize<S: Serializer>(runs: &VecDeque<DelayedRun>, out: S) -> Result<S::Ok, S::Error> {

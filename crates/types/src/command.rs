@@ -25,6 +25,7 @@ use crate::settings::QueueSettings;
 use crate::sub_queue::Priority;
 use crate::time::{ClockOffset, Millis};
 use crate::topic::{Binding, TopicName};
+use crate::version::ClusterVersion;
 
 /// The owner and duration of the leases that a command grants to one consumer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -350,4 +351,56 @@ pub enum Command {
     LimitOutcomes {
         bytes: u64,
     },
+    /// Raises the cluster version, unless it is already as high.
+    RaiseVersion(ClusterVersion),
+}
+
+impl Command {
+    /// The lowest cluster version at which a leader may log this command.
+    #[must_use]
+    pub fn required_version(&self) -> ClusterVersion {
+        // No wildcard: a new command needs an arm of its own, with the version that adds it.
+        match self {
+            Self::CreateQueue { settings, .. } | Self::UpdateQueue { settings, .. } => {
+                settings.required_version()
+            }
+            Self::StartEpoch { .. }
+            | Self::ReleaseOldStreams { .. }
+            | Self::Resume { .. }
+            | Self::CreateDeadLetterQueue { .. }
+            | Self::SetQuotaNamespace { .. }
+            | Self::DeleteQueue { .. }
+            | Self::PurgeQueue { .. }
+            | Self::PurgeUntracked { .. }
+            | Self::PurgeTracked { .. }
+            | Self::Publish(_)
+            | Self::Drop { .. }
+            | Self::DeleteMessages { .. }
+            | Self::Promote { .. }
+            | Self::Expire { .. }
+            | Self::Prune { .. }
+            | Self::Lease { .. }
+            | Self::Ack { .. }
+            | Self::Nack { .. }
+            | Self::Extend { .. }
+            | Self::Release { .. }
+            | Self::Detach { .. }
+            | Self::Topic(_)
+            | Self::ChangeRows(_)
+            | Self::LimitRetainedResults { .. }
+            | Self::SetClock { .. }
+            | Self::FireTimers { .. }
+            | Self::PageOut { .. }
+            | Self::PageIn(_)
+            | Self::Move { .. }
+            | Self::SkipEpochs(_)
+            | Self::DeadLetterLost { .. }
+            | Self::DeleteExpired { .. }
+            | Self::Cancel { .. }
+            | Self::AddResults { .. }
+            | Self::EvictOutcomes { .. }
+            | Self::LimitOutcomes { .. }
+            | Self::RaiseVersion(_) => ClusterVersion::BASELINE,
+        }
+    }
 }

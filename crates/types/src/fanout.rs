@@ -133,11 +133,14 @@ impl PublishResult {
         (fanouts, published)
     }
 
-    /// The heap memory used, in bytes.
+    /// The heap memory that is charged, in bytes. It decides which results a publish evicts, so it must not
+    /// depend on how a binary lays out its types.
     #[must_use]
     pub fn bytes(&self) -> u64 {
+        const GROUP_BYTES: usize = 48;
+        const INDEX_BYTES: usize = 4;
         let bytes_of =
-            |group: &Refusals| size_of_val(group) + group.reason.len() + size_of_val(&*group.indexes);
+            |group: &Refusals| GROUP_BYTES + group.reason.len() + INDEX_BYTES * group.indexes.len();
         let refusal_bytes: usize = self.refusals.iter().map(bytes_of).sum();
         self.fanouts.bytes() + self.duplicates.bytes() + refusal_bytes as u64
     }
@@ -177,9 +180,9 @@ impl<const N: usize> Runs<N> {
         self.0.iter().flat_map(|run| (0..run.count).map(|index| run.row(index)))
     }
 
-    /// The heap memory used, in bytes.
+    /// See [`PublishResult::bytes`]. A run has two rows and a count, of eight bytes per number.
     fn bytes(&self) -> u64 {
-        std::mem::size_of_val(&*self.0) as u64
+        (self.0.len() * (2 * N + 1) * 8) as u64
     }
 }
 

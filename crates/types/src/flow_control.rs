@@ -13,7 +13,7 @@ use crate::time::{Millis, Timestamp};
 const NANOS_PER_MILLI: u128 = 1_000_000;
 
 /// A limit on the rate of deliveries, enforced by the generic cell rate algorithm (ITU-T I.371, annex A).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RateLimit {
     /// The deliveries per `period`: 1 to [`Self::MESSAGES_MAX`].
     pub messages: u32,
@@ -104,7 +104,7 @@ impl fmt::Display for RateLimit {
 }
 
 /// The settings of a circuit breaker (Nygard, *Release It!*, "Stability Patterns").
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CircuitBreaker {
     /// The number of different messages that must fail in a row: 1 to [`Self::FAILURES_MAX`].
     pub failures: u32,
@@ -156,7 +156,7 @@ pub enum CircuitState {
 ///
 /// An outage and bad messages look alike until another message succeeds. So only a success, or `max_open`
 /// without one, lets a message use its last attempt, whether or not the circuit has opened.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Circuit {
     /// The failures since the last ack that count towards opening.
     pub failures: u32,

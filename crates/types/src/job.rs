@@ -43,7 +43,7 @@ pub type TakenIds = BTreeMap<IdKey, IdHolder>;
 pub type FoundIds = BTreeMap<IdKey, IdRecord>;
 
 /// The index's record for one id of one message.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdRecord {
     pub hash: IdHash,
     /// `Message.id`. Empty unless the record is of [`IdKind::Message`].
@@ -166,7 +166,7 @@ impl PayloadPosition {
 }
 
 /// How a message has ended. The index on disk has only the positions of its error text and of a kept result.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MessageOutcome {
     pub kind: OutcomeKind,
     pub at: Timestamp,
@@ -175,7 +175,6 @@ pub struct MessageOutcome {
     /// How long before `at` the attempt began that has ended the message. `None` if no attempt has.
     pub ran_for: Option<Millis>,
     /// The error of its last failed attempt, or else the reason why it died.
-    #[serde(with = "crate::codec::optional_shared")]
     pub error: Option<Arc<str>>,
     pub error_position: Option<PayloadPosition>,
     pub result: AckResult,

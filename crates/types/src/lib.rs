@@ -22,6 +22,7 @@ mod memory;
 mod message;
 mod message_id;
 mod name;
+mod numbered;
 mod opaque_row;
 mod page;
 mod publication;
@@ -34,6 +35,7 @@ mod state_list;
 mod sub_queue;
 mod time;
 mod topic;
+mod version;
 
 pub use auth::{
     CertificateNames, CertificatePattern, InvalidCertificatePattern, Owner, Permission, SignedBy,
@@ -96,3 +98,4 @@ pub use topic::{
     Attributes, BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, BindingKey, PackedAttributes, PatternWord,
     RoutingError, RoutingKey, RoutingPattern, TopicName,
 };
+pub use version::{ClusterVersion, UnsupportedVersion};

@@ -7,6 +7,9 @@
 //! The bits of `flags`, lowest first, say which of the eight later fields are present. Integers are big-endian, and
 //! times are in milliseconds. An empty envelope is omitted. That is unambiguous, because no protobuf message
 //! starts with `0x01`.
+//!
+//! No protobuf message starts with any byte below 8, which would be field number 0. `0x02` is reserved for an envelope
+//! with a second byte of flags. Only a message that has a ninth field will use it, so all others keep their bytes.
 
 use std::num::NonZeroU64;
 

@@ -3,7 +3,8 @@
 //! A row is a kind, a name and a value of at most 32 KiB. The log, checkpoints, recovery, `bbq check` and
 //! backups carry rows without knowing their kinds. The feature that owns a kind defines its values.
 //!
-//! To add a kind, append it to [`RowKind`], complete the `match`es in this file, and raise `bbq_store::FORMAT`.
+//! To add a kind, append it to [`RowKind`], complete the `match`es in this file, and give it a new version in
+//! [`Command::required_version`](crate::Command::required_version).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -20,10 +20,9 @@ use crate::sub_queue::{SubQueue, SubQueues};
 use crate::time::Timestamp;
 
 /// The persistent state of a queue, excluding its messages.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct QueueRecord {
     /// Stored as the key of the record.
-    #[serde(skip)]
     pub id: QueueId,
     pub name: QueueName,
     pub settings: QueueSettings,
@@ -44,11 +43,9 @@ pub struct QueueRecord {
     /// No result or error text has this position or a later one.
     pub next_payload: PayloadPosition,
     /// The untracked messages that the queue's `delay` holds back, in sequence order.
-    #[serde(with = "crate::codec::delayed_runs")]
     pub delayed_runs: VecDeque<DelayedRun>,
     /// The namespace whose account the queue counts in, unless its own namespace has a quota by name. Set
     /// if its namespace was first used under a grant that does not name it, such as `shop*`.
-    #[serde(with = "crate::codec::optional_shared")]
     pub quota_namespace: Option<Arc<str>>,
     /// The state of the rate limit. Zero without one.
     pub arrival_time: ArrivalTime,
@@ -57,7 +54,6 @@ pub struct QueueRecord {
     /// Counts the messages of the fairness keys that find no lane of their own.
     pub heavy_keys: HeavyKeys,
     /// Stored in a row of their own, because with them the record could exceed the store's limit on a value.
-    #[serde(skip)]
     pub labels: Labels,
 }
 

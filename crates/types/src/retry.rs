@@ -40,7 +40,7 @@ pub enum Retry {
 }
 
 /// The delay before the next attempt after a failed one: exponential, with jitter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RetryBackoff {
     /// The shortest delay, and the base of the first: 1 ms to `RETRY_DELAY_MAX`.
     pub initial: Millis,

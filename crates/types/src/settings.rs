@@ -1,8 +1,8 @@
 //! Queue settings, including size limits.
 //!
 //! [`each_setting`] is the single table of settings. Macros derive [`QueueSettings`] and the protobuf
-//! conversion from it. The store encodes the settings in the order of the table, so a new one changes the
-//! stored format. CONTRIBUTING.md lists all steps.
+//! conversion from it. Settings are stored under their numbers, and a queue that is older than a setting reads
+//! it as zero, whatever its default is. CONTRIBUTING.md lists all steps.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -11,8 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::flow_control::{CircuitBreaker, RateLimit};
 use crate::name::QueueName;
+use crate::numbered::numbered_fields;
 use crate::retry::RetryBackoff;
 use crate::time::{Millis, Timestamp};
+use crate::version::ClusterVersion;
 
 /// The delivery order that a queue promises.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -65,10 +67,11 @@ pub const DESCRIPTION_MAX: usize = 256;
 
 /// Invokes the macro `$callback` with the table of settings. Each row has this form:
 ///
-/// `<protobuf field number> <field name> <SettingsField variant>: <type> = <default> [, fixed];`
+/// `<protobuf field number> <field name> <SettingsField variant> [since <version>]: <type> = <default> [, fixed];`
 ///
 /// The number and name are those in `bbq.v1.QueueSettings`. `fixed` marks a setting that can change only
-/// while the queue is empty.
+/// while the queue is empty. `since` is the [`ClusterVersion`] that added the setting, unless that is the baseline.
+/// Below it, only the default is accepted, so the default must be the type's zero value and have no effect.
 #[macro_export]
 macro_rules! each_setting {
     ($callback:ident) => {
@@ -128,12 +131,14 @@ macro_rules! each_setting {
 }
 
 macro_rules! settings {
-    ($($(#[$doc:meta])* $number:literal $name:ident $field:ident: $type:ty = $default:expr $(, $fixed:ident)?;)+) => {
+    ($($(#[$doc:meta])* $number:literal $name:ident $field:ident $(since $since:literal)?: $type:ty = $default:expr $(, $fixed:ident)?;)+) => {
         /// The settings of a queue.
-        #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+        #[derive(Clone, Debug, PartialEq, Eq, Hash)]
         pub struct QueueSettings {
             $($(#[$doc])* pub $name: $type,)+
         }
+
+        numbered_fields! { QueueSettings { $($number $name),+ } }
 
         impl Default for QueueSettings {
             fn default() -> Self {
@@ -156,6 +161,15 @@ macro_rules! settings {
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$field => stringify!($name),)+
+                }
+            }
+
+            /// The lowest cluster version at which the setting may differ from its default.
+            #[must_use]
+            pub fn since(self) -> ClusterVersion {
+                // The baseline is the first element only if the setting's row has no `since`.
+                match self {
+                    $(Self::$field => [$(ClusterVersion($since),)? ClusterVersion::BASELINE][0],)+
                 }
             }
 
@@ -291,6 +305,19 @@ impl QueueSettings {
             field.requires_empty_queue() && self.clone().with(new, &[field]) != *self
         };
         SettingsField::ALL.iter().copied().find(differs)
+    }
+
+    /// Of the settings that differ from their default, the one that needs the highest cluster version.
+    #[must_use]
+    pub fn newest_field(&self) -> Option<SettingsField> {
+        let is_set = |&field: &SettingsField| Self::default().with(self, &[field]) != Self::default();
+        SettingsField::ALL.iter().copied().filter(is_set).max_by_key(|field| field.since())
+    }
+
+    /// The lowest cluster version that allows these settings.
+    #[must_use]
+    pub fn required_version(&self) -> ClusterVersion {
+        self.newest_field().map_or(ClusterVersion::BASELINE, SettingsField::since)
     }
 
     /// Checks that the settings are consistent.

@@ -9,8 +9,6 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 use crate::id::QueueId;
 use crate::name::{NameError, QueueName};
 
@@ -94,7 +92,7 @@ pub enum RoutingError {
 }
 
 /// Routes a topic's messages to a queue if their key matches `pattern` and they have all `attributes`.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Binding {
     pub queue: QueueId,
     pub pattern: RoutingPattern,

@@ -41,9 +41,17 @@ impl Schema {
 }
 
 /// Converts a JSON request to a length-prefixed gRPC message.
+///
+/// An unknown name is refused in every call. It is usually a typing error, and without its number it could not be
+/// forwarded to a leader that knows it.
 pub(super) fn json_to_grpc_message(descriptor: MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     let name = descriptor.full_name().to_owned();
     let invalid = |error: serde_json::Error| {
+        // Only the text tells prost-reflect's errors apart.
+        if let Some(unknown) = error.to_string().strip_prefix("unrecognized ") {
+            let what = format!("the {unknown} of {name} (check its spelling)");
+            return Status::from(InvalidField::unknown("request", &what));
+        }
         let problem = format!(
             "not valid JSON for {name}: {error}; send an object, with bytes in base64 and durations like \"90s\""
         );
@@ -69,4 +77,21 @@ pub(super) fn protobuf_to_json(
         .serialize_with_options(&mut serde_json::Serializer::new(&mut json), &SerializeOptions::new())
         .ok()?;
     Some(json)
+}
+
+#[cfg(test)]
+mod tests {
+    use bbq_api::reason::Reason;
+
+    use super::*;
+
+    #[test]
+    fn an_unknown_name_in_json_is_refused() {
+        let method = Schema::new().unwrap().method("/bbq.v1.AdminService/CreateQueue").unwrap();
+        for json in [r#"{"settings": {"colour": 1}}"#, r#"{"settings": {"ordering": "colour"}}"#] {
+            let status = json_to_grpc_message(method.input(), json.as_bytes()).unwrap_err();
+            assert_eq!(Reason::from_status(&status), Some(Reason::UnknownField), "{status}");
+            assert!(status.message().contains("colour"), "{status}");
+        }
+    }
 }

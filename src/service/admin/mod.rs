@@ -516,9 +516,9 @@ impl FromStr for MaskPath {
         field.map(MaskPath).ok_or_else(|| {
             let valid_paths =
                 SettingsField::ALL.iter().map(|field| field.name()).collect::<Vec<_>>().join(", ");
-            InvalidField::new(
+            InvalidField::unknown(
                 "update_mask",
-                format!("{path:?} is not a setting; the settings are: {valid_paths}"),
+                &format!("the setting {path:?} (the settings are: {valid_paths})"),
             )
         })
     }

@@ -24,7 +24,7 @@ trait ProtoField: Sized {
 }
 
 macro_rules! settings {
-    ($($(#[$doc:meta])* $number:literal $name:ident $field:ident: $type:ty
+    ($($(#[$doc:meta])* $number:literal $name:ident $field:ident $(since $since:literal)?: $type:ty
         = $default:expr $(, $fixed:ident)?;)+) => {
         /// Converts every field without checking its range.
         fn read(wire: &proto::QueueSettings) -> Result<QueueSettings, InvalidField> {

@@ -37,6 +37,7 @@ impl Services {
         let name = parse_name(caller, &request.name)?;
         let spec = self.parse_spec(caller, &name, request.spec.unwrap_or_default())?;
         let mode = run_mode(caller, request.validate_only, describe(&spec));
+        validate::settled_clock(self.broker.clock())?;
         Ok(to_proto(
             &name,
             self.broker
@@ -66,6 +67,7 @@ impl Services {
             let old = self.authorized_schedule(caller, &name).await?.spec;
             let spec = self.parse_spec(caller, &name, merge(spec_to_proto(&old), &new, &paths)?)?;
             let mode = run_mode(caller, request.validate_only, describe(&spec));
+            validate::settled_clock(self.broker.clock())?;
             match self
                 .broker
                 .put_schedule(name.clone(), spec, caller.identity.token_id.clone(), Some(old), mode)
@@ -266,12 +268,9 @@ fn merge(
     new: &proto::ScheduleSpec,
     paths: &[String],
 ) -> Result<proto::ScheduleSpec, InvalidField> {
-    let invalid = |problem: &str| {
-        let fields = "cron, time_zone, queue, message, missed, missed_after and paused";
-        InvalidField::new("update_mask", format!("{problem}; choose among {fields}"))
-    };
+    let fields = "cron, time_zone, queue, message, missed, missed_after and paused";
     if paths.is_empty() {
-        return Err(invalid("names no field"));
+        return Err(InvalidField::new("update_mask", format!("names no field; choose among {fields}")));
     }
     for path in paths {
         match path.as_str() {
@@ -283,10 +282,9 @@ fn merge(
             "missed_after" => spec.missed_after = new.missed_after,
             "paused" => spec.paused = new.paused,
             other => {
-                return Err(invalid(&format!(
-                    "{:?} is no field of a schedule",
-                    &other[..other.floor_char_boundary(64)]
-                )));
+                let start = &other[..other.floor_char_boundary(64)];
+                let what = format!("the field {start:?} (a schedule has {fields})");
+                return Err(InvalidField::unknown("update_mask", &what));
             }
         }
     }

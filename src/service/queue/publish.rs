@@ -29,6 +29,7 @@ impl Services {
         let is_topic = matches!(target, Target::Topic(..));
         let to_status = |error: BrokerError| if is_topic { caller.redact(error) } else { error.into() };
         let publisher = self.publisher(caller, &target);
+        validate::clock_for_deliver_at(self.broker.clock(), std::slice::from_ref(&request))?;
         let parse = |limits: &RequestLimits| {
             let (part, invalid) = parse_messages(target.clone(), &request, limits, publisher)?;
             let id = producer_request.clone().map(|producer_request| ProducerRequest {

@@ -190,7 +190,8 @@ fn consumer_options(
 pub(super) fn parse_worker_status(
     status: proto::WorkerStatus,
 ) -> Result<bbq_broker::WorkerStatus, InvalidField> {
-    let state = match status.state() {
+    // A newer worker's unknown state is not refused, because it would lose its leases.
+    let state = match proto::WorkerState::try_from(status.state).unwrap_or(proto::WorkerState::Working) {
         proto::WorkerState::Working => bbq_broker::WorkerState::Working,
         proto::WorkerState::Draining => bbq_broker::WorkerState::Draining,
         proto::WorkerState::Leaving => bbq_broker::WorkerState::Leaving,
@@ -264,5 +265,16 @@ fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
         last_attempt: is_last_attempt,
         ack_first,
         lease_duration: lease_expires_at.map(|_| wire::duration(lease_duration)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_worker_in_an_unknown_state_is_working() {
+        let status = parse_worker_status(proto::WorkerStatus { state: 99, busy_slots: 0 }).unwrap();
+        assert!(matches!(status.state, bbq_broker::WorkerState::Working));
     }
 }

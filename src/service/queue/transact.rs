@@ -41,6 +41,7 @@ impl Services {
         for (index, publish) in publishes.iter().enumerate() {
             targets.push(self.authorize_part(caller, index, publish, &mut namespace)?);
         }
+        validate::clock_for_deliver_at(self.broker.clock(), &publishes)?;
         let parse = |limits: &RequestLimits| {
             check_item_count(&acks, &publishes, limits)?;
             let validated_acks = parse_acks(&queues, &acks, limits)?;

@@ -95,8 +95,19 @@ pub fn expect_status<T>(outcome: Result<T, Status>) -> (Code, String, String, St
 /// Asserts `INVALID_ARGUMENT`, with the field `expected` named in both the details and the message.
 #[track_caller]
 pub fn assert_invalid_field<T>(outcome: Result<T, Status>, expected: &str) {
+    assert_field_error(outcome, "INVALID_FIELD", expected);
+}
+
+/// Like [`assert_invalid_field`], for a field or value that the server does not know.
+#[track_caller]
+pub fn assert_unknown_field<T>(outcome: Result<T, Status>, expected: &str) {
+    assert_field_error(outcome, "UNKNOWN_FIELD", expected);
+}
+
+#[track_caller]
+fn assert_field_error<T>(outcome: Result<T, Status>, expected_reason: &str, expected: &str) {
     let (code, reason, field, message) = expect_status(outcome);
-    assert_eq!((code, reason.as_str()), (Code::InvalidArgument, "INVALID_FIELD"), "{expected}: {message}");
+    assert_eq!((code, reason.as_str()), (Code::InvalidArgument, expected_reason), "{expected}: {message}");
     assert_eq!(field, expected, "{message}");
     assert!(message.starts_with(expected), "{message}");
 }

@@ -1,7 +1,6 @@
 //! Membership scenarios: rolling upgrades, removal and `force-new`.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -16,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 const SETTINGS: [&str; 3] =
     ["store.segment_bytes=65536", "store.checkpoint_interval_ms=200", "store.journal_keep_bytes=0"];
 
-/// Follows the documented upgrade procedure; the application must see no error. `BBQ_CLUSTER_NEXT` names a
-/// newer binary with the same format. Without it, the nodes are only restarted.
+/// Follows the documented upgrade procedure; the application must see no error. The nodes are only
+/// restarted here; tests/faults/upgrade.rs has two binaries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_upgrade_is_invisible_to_clients() {
     let mut cluster = Cluster::start_with(3, &SETTINGS).await;
@@ -43,10 +42,8 @@ async fn a_rolling_upgrade_is_invisible_to_clients() {
         published
     });
 
-    let next = std::env::var_os("BBQ_CLUSTER_NEXT").map(PathBuf::from);
     for index in 0..3 {
         cluster.stop(index).await;
-        cluster.configure(index, |setup| setup.binary(next.clone()));
         cluster.restart(index).await;
         cluster.run(&["cluster", "status", "--wait", "--timeout", "1m"]).await.ok();
     }
@@ -57,12 +54,6 @@ async fn a_rolling_upgrade_is_invisible_to_clients() {
     let mut done = done.lock().unwrap().clone();
     done.extend(waiting.iter().map(Delivery::sequence));
     assert!(published.is_subset(&done), "{:?}", published.difference(&done));
-
-    if next.is_some() {
-        cluster.stop(2).await;
-        let message = cluster.node(2).restart_setup().binary(None).run().await.stderr;
-        assert!(message.contains("upgrade this node"), "{message}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -105,6 +105,7 @@ async fn a_certificate_that_loses_trust_loses_its_connection_and_its_messages() 
     let profile = next.with_certificate("me", server.profile_of(None, Transport::Http3));
     ca.write("ca.pem", "torn");
     server.process.stderr.contains("not reloaded").await;
+    assert_eq!(server.metric("bbq_certificate_last_reload_successful").await, Some(0.0));
     assert_eq!(whoami(&profile).await.unwrap(), "mail");
 }
 
@@ -222,4 +223,48 @@ async fn a_client_cannot_forge_a_certificate_with_a_header() {
     for server in [&leader, &follower] {
         assert_eq!(expect_status(call(server, "bbq-origin", ";;").await).1, "NO_TOKEN");
     }
+}
+
+/// A CA that expires `expires_at` seconds after the Unix epoch, and its key, as PEM.
+fn expiring_ca(expires_at: u32) -> String {
+    let mut params = rcgen::CertificateParams::default();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    params.not_after = time::OffsetDateTime::from_unix_timestamp(expires_at.into()).unwrap();
+    let key = rcgen::KeyPair::generate().unwrap();
+    params.self_signed(&key).unwrap().pem() + &key.serialize_pem()
+}
+
+async fn expiry(server: &Server, kind: &str) -> Option<f64> {
+    server.metric(&format!("bbq_certificate_expiry_timestamp_seconds{{kind=\"{kind}\"}}")).await
+}
+
+async fn until_expiry_is(server: &Server, kind: &str, expected: u32) {
+    eventually("the expiry is exported", async || {
+        (expiry(server, kind).await == Some(f64::from(expected))).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_expiry_of_the_operators_ca_is_exported() {
+    const EXPIRES_AT: u32 = 4_000_000_000;
+    let files = CertificateAuthority::new("ours");
+    files.write("own", &expiring_ca(EXPIRES_AT));
+    let server = Setup::new().args(&[&files.set("tls.ca_file", "own")]).start().await;
+    until_expiry_is(&server, "ca", EXPIRES_AT).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_earliest_expiry_in_a_chain_or_bundle_is_exported_after_a_reload() {
+    const EXPIRED_AT: u32 = 1_000_000_000;
+    let ca = CertificateAuthority::new("ours");
+    let server = start_strict(&ca).await;
+    for file in ["server", "ca.pem"] {
+        ca.write(file, &(std::fs::read_to_string(ca.path(file)).unwrap() + &expiring_ca(EXPIRED_AT)));
+    }
+    until_expiry_is(&server, "server", EXPIRED_AT).await;
+    until_expiry_is(&server, "client_ca", EXPIRED_AT).await;
+    server.process.stderr.contains("the server's chain has expired").await;
+    assert!(expiry(&server, "client_crl").await > Some(f64::from(EXPIRED_AT)));
+    assert_eq!(expiry(&server, "ca").await, None, "the generated CA is not in use");
 }

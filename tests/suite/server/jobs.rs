@@ -116,7 +116,6 @@ async fn bad_input_gets_a_true_answer_and_costs_no_job() {
     for (field, message) in [
         ("id", with_id(&"x".repeat(257))),
         ("if_exists", replacing("")),
-        ("if_exists", Message { if_exists: 9, ..with_id("x") }),
         ("deliver_at", Message { deliver_at: at(250_000_000_000), ..with_id("x") }),
         ("deliver_at", Message { deliver_at: at(i64::MAX), ..with_id("x") }),
         ("deliver_at", Message { deliver_at: at(0), delay: MINUTE, ..with_id("x") }),

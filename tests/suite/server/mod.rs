@@ -1,11 +1,13 @@
 //! One server over real sockets, one module per feature.
 
+mod altered_backups;
 mod attempts;
 mod audit;
 mod auth;
 mod backup;
 mod by_key;
 mod certificates;
+mod cluster_version;
 mod corpora;
 mod dead_letters;
 mod deadlines;

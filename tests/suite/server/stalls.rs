@@ -150,6 +150,26 @@ async fn wall_clock_jumps_do_not_change_lease_durations() {
     assert_lease_duration(&client, || ()).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_subscribes_again_after_the_clock_was_ahead() {
+    let clock = FakeClock::new();
+    let server = clock.setup().start().await;
+    let admin = queue(&server).await;
+    let grants =
+        vec![proto::Grant { permission: proto::Permission::Consume.into(), queue_pattern: String::new() }];
+    let (_, secret) = admin.create_token("worker", grants, Some(Duration::from_secs(3600))).await.unwrap();
+    let profile = bbq_client::Profile { token: Some(secret), ..server.profile() };
+    let worker = Client::connect(profile).await.unwrap();
+    let mut stream = within("a subscription", worker.subscribe("q").start()).await.unwrap();
+    clock.jump(24 * HOUR);
+    within("the end of the stream", stream.next()).await.unwrap().unwrap_err();
+
+    clock.jump(0);
+    admin.publish("q", Message::new("a")).await.unwrap();
+    let mut stream = within("another subscription", worker.subscribe("q").start()).await.unwrap();
+    within("a delivery", stream.next()).await.unwrap().unwrap();
+}
+
 /// A stream reads one response and then stalls. Its leases expire, and no backlog builds up in the server.
 /// Deliveries that were never sent don't count as attempts, so no message is dead-lettered.
 #[tokio::test(flavor = "multi_thread")]

@@ -3,6 +3,8 @@
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
+use bbq_harness::cluster::files;
+use bbq_harness::command::Cli;
 use bbq_harness::ports::non_ephemeral_address;
 use bbq_harness::{Output, Server, Setup};
 use tempfile::TempDir;
@@ -212,15 +214,40 @@ async fn flags_override_the_environment_which_overrides_the_file() {
 async fn a_directory_of_another_format_is_left_alone() {
     let mut server = Server::start().await;
     server.stop().await;
-    let format = server.data().join("FORMAT");
+    let data = server.data();
+    let format = data.join("FORMAT");
     let text = std::fs::read_to_string(&format).unwrap();
-    let other = "bbq format 99 shards 3\n";
-    std::fs::write(&format, other).unwrap();
-    assert_fails(
-        &server.restart_setup().run().await,
-        &["format 99", "the version of bbq that wrote it", server.data().to_str().unwrap()],
-    );
-    assert_eq!(std::fs::read_to_string(&format).unwrap(), other);
+    std::fs::write(&format, "bbq format 99 shards 3\n").unwrap();
+    std::fs::rename(data.join("journal"), data.join("wal")).unwrap();
+    std::fs::remove_file(data.join("LOCK")).unwrap();
+    let tree = || {
+        let stamp = |name: PathBuf| {
+            let metadata = data.join(&name).metadata().unwrap();
+            (name, metadata.len(), metadata.modified().unwrap())
+        };
+        files::list(&data).into_iter().chain([PathBuf::from(".")]).map(stamp).collect::<Vec<_>>()
+    };
+    let before = tree();
+
+    let path = data.to_str().unwrap();
+    let backup = format!("{path}/backup");
+    let audit = format!("--set=audit.file={path}/audit.log");
+    let fragments = ["format 99", "this binary is too old", path];
+    assert_fails(&server.restart_setup().args(&[&audit]).run().await, &fragments);
+    assert_eq!(tree(), before);
+    let commands: [&[&str]; 5] = [
+        &["check", path],
+        &["salvage", path, &backup],
+        &["restore", &backup, "--data-dir", path],
+        &["cluster", "force-new", path],
+        &["token", "recover", path],
+    ];
+    for command in commands {
+        assert_fails(&Cli::new(command).run().await, &fragments);
+        assert_eq!(tree(), before, "{command:?}");
+    }
+
+    std::fs::rename(data.join("wal"), data.join("journal")).unwrap();
     std::fs::write(&format, text).unwrap();
     server.restart().await;
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use bbq_client::proto::{Grant, Permission};
 use bbq_client::{Client, Error, Transport};
 use bbq_harness::{Cli, Server, Setup, eventually};
+use bbq_os::files;
 
 /// Creates an admin token and returns its id and secret.
 async fn create_admin(server: &Server, name: &str) -> (String, String) {
@@ -119,6 +120,43 @@ async fn a_restore_brings_back_a_revoked_token_only_if_asked_to_and_says_so() {
     let restored = Setup::at(&kept).start().await;
     assert_eq!(names(&restored).await, ["admin", "admin", "leaked"]);
     assert!(is_accepted(&restored, &secret).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revoked_tokens_do_not_return_from_their_files_after_a_restore() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let secrets = ["a", "b"].map(|digit| format!("bbq_{}_{}", digit.repeat(12), digit.repeat(43)));
+    for (name, secret) in ["admin", "app"].into_iter().zip(&secrets) {
+        files::replace(&path(name), secret.as_bytes(), files::PRIVATE_MODE).unwrap();
+    }
+    let setup = |name: &str| {
+        Setup::at(&path(name))
+            .env("BBQ_AUTH__ADMIN_TOKEN_FILE", text(&path("admin")))
+            .env("BBQ_AUTH__APP_TOKEN_FILE", text(&path("app")))
+    };
+    let server = setup("original").start().await;
+    let (_, successor) = create_admin(&server, "successor").await;
+    let profile = server.profile_path();
+    let text_of_profile = std::fs::read_to_string(&profile).unwrap().replace(&secrets[0], &successor);
+    files::replace(&profile, text_of_profile.as_bytes(), files::PRIVATE_MODE).unwrap();
+    for secret in &secrets {
+        client_with(&server, &successor).revoke_token(&secret[4..16]).await.unwrap();
+    }
+    let file = path("backup");
+    server.run(&["backup", text(&file)]).await.ok();
+
+    // A directory that exists is filled, and not replaced.
+    std::fs::create_dir(path("existing")).unwrap();
+    let restores: [(&str, &[&str]); 3] = [("new", &[]), ("existing", &[]), ("kept", &["--keep-tokens"])];
+    for (name, flags) in restores {
+        Cli::new(&["restore", text(&file), "--data-dir", text(&path(name))]).args(flags).run().await.ok();
+        let restored = setup(name).start().await;
+        assert!(is_accepted(&restored, &restored.profile().token.unwrap()).await, "{name}");
+        for secret in &secrets {
+            assert!(!is_accepted(&restored, secret).await, "{name}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

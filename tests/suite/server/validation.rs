@@ -1,7 +1,7 @@
 //! Request validation: an invalid field is rejected by name, and no field is silently ignored.
 
 use bbq_client::proto::{self, publish_request::Target};
-use bbq_harness::raw::{Raw, assert_invalid_field, expect_status};
+use bbq_harness::raw::{Raw, assert_invalid_field, assert_unknown_field, expect_status};
 use bbq_harness::{Server, within};
 use prost_types::Duration;
 use tonic::Code;
@@ -30,9 +30,6 @@ async fn an_invalid_setting_is_rejected_by_name() {
     let two_months = Some(Duration { seconds: 60 * 86_400, nanos: 0 });
     let backoff = proto::RetryBackoff { initial: negative, multiplier: 2.0, max: None };
     for (field, settings) in [
-        ("ordering", Settings { ordering: 99, ..Default::default() }),
-        ("delivery", Settings { delivery: 99, ..Default::default() }),
-        ("durability", Settings { durability: 99, ..Default::default() }),
         ("lease_duration", Settings { lease_duration: Some(Duration::default()), ..Default::default() }),
         ("max_attempts", Settings { max_attempts: Some(3), delivery: 2, ..Default::default() }),
         ("retry_backoff.initial", Settings { retry_backoff: Some(backoff), ..Default::default() }),
@@ -44,7 +41,6 @@ async fn an_invalid_setting_is_rejected_by_name() {
         ("delay", Settings { delay: two_days, time_to_live: two_days, ..Default::default() }),
         ("processing_timeout", Settings { processing_timeout: two_months, ..Default::default() }),
         ("overflow", Settings { overflow: proto::Overflow::DropOldest.into(), ..Default::default() }),
-        ("overflow", Settings { overflow: 99, ..Default::default() }),
         ("deduplication_window", Settings { deduplication_window: two_days, ..Default::default() }),
     ] {
         let request = proto::CreateQueueRequest {
@@ -56,6 +52,51 @@ async fn an_invalid_setting_is_rejected_by_name() {
     }
     let missing = raw.admin.get_queue(proto::GetQueueRequest { name: "new".to_owned() }).await;
     assert_eq!(expect_status(missing).0, Code::NotFound);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_only_a_newer_server_could_know_is_rejected_by_name() {
+    use proto::QueueSettings as Settings;
+    let (_server, mut raw) = server_with_queue().await;
+    for (field, settings) in [
+        ("ordering", Settings { ordering: 99, ..Default::default() }),
+        ("delivery", Settings { delivery: 99, ..Default::default() }),
+        ("durability", Settings { durability: 99, ..Default::default() }),
+        ("overflow", Settings { overflow: 99, ..Default::default() }),
+    ] {
+        let request = proto::CreateQueueRequest {
+            name: "new".to_owned(),
+            settings: Some(settings),
+            ..Default::default()
+        };
+        let dry_run = proto::CreateQueueRequest { validate_only: true, ..request.clone() };
+        for request in [dry_run, request] {
+            assert_unknown_field(raw.admin.create_queue(request).await, &format!("settings.{field}"));
+        }
+    }
+    for paths in [vec!["paused".to_owned(), "colour".to_owned()], vec!["retry_backoff.max".to_owned()]] {
+        let update_mask = Some(prost_types::FieldMask { paths });
+        let request = proto::UpdateQueueRequest { name: "q".to_owned(), update_mask, ..Default::default() };
+        assert_unknown_field(raw.admin.update_queue(request).await, "update_mask");
+    }
+    let selector = Some(proto::MessageSelector { state: 99, ..Default::default() });
+    let request = proto::PeekMessagesRequest { queue: "q".to_owned(), selector, ..Default::default() };
+    assert_unknown_field(raw.admin.peek_messages(request).await, "selector.state");
+
+    let publish = proto::PublishRequest {
+        target: Some(Target::Queue("q".to_owned())),
+        messages: vec![proto::Message::default(), proto::Message { if_exists: 99, ..Default::default() }],
+        ..Default::default()
+    };
+    assert_unknown_field(raw.queues.publish(publish.clone()).await, "messages[1].if_exists");
+    let transaction = proto::TransactRequest { publishes: vec![publish.clone()], ..Default::default() };
+    assert_eq!(expect_status(raw.queues.transact(transaction).await).1, "UNKNOWN_FIELD");
+    assert_eq!(ready(&mut raw).await, 0);
+
+    let independent = proto::PublishRequest { independent: true, ..publish };
+    let results = raw.queues.publish(independent).await.unwrap().into_inner().results;
+    assert_eq!(results[1].error.as_ref().unwrap().reason, "UNKNOWN_FIELD");
+    assert_eq!(ready(&mut raw).await, 1);
 }
 
 /// One invalid message fails the whole call.
@@ -197,13 +238,6 @@ async fn an_invalid_admin_field_is_rejected_by_name() {
     assert_invalid_field(admin.list_queues(request).await, "page_token");
     let queue = || "q".to_owned();
     for (field, request) in [
-        (
-            "selector.state",
-            proto::PeekMessagesRequest {
-                selector: Some(proto::MessageSelector { state: 99, ..Default::default() }),
-                ..Default::default()
-            },
-        ),
         ("page_size", proto::PeekMessagesRequest { page_size: 1001, ..Default::default() }),
         ("page_token", proto::PeekMessagesRequest { page_token: "x".to_owned(), ..Default::default() }),
     ] {
@@ -212,14 +246,8 @@ async fn an_invalid_admin_field_is_rejected_by_name() {
             field,
         );
     }
-    for paths in
-        [Vec::new(), vec!["paused".to_owned(), "colour".to_owned()], vec!["retry_backoff.max".to_owned()]]
-    {
-        let update_mask = Some(prost_types::FieldMask { paths });
-        let request =
-            proto::UpdateQueueRequest { name: queue(), settings: None, update_mask, ..Default::default() };
-        assert_invalid_field(admin.update_queue(request).await, "update_mask");
-    }
+    let request = proto::UpdateQueueRequest { name: queue(), ..Default::default() };
+    assert_invalid_field(admin.update_queue(request).await, "update_mask");
     for (field, request) in [
         (
             "selector.source_queue",

@@ -35,11 +35,15 @@ JobState = Literal[
     "expired",
     "dropped",
     "replaced",
+    "unknown",
 ]
-"""The state of a message with an id. "succeeded" and the values after it are final."""
-DropReason = Literal["purged", "deleted", "moved", "overflow"]
-"""Why a message is "dropped"."""
-CancelResult = Literal["cancelled", "requested", "too_late"]
+"""The state of a message with an id. "succeeded" and the values after it are final.
+
+"unknown" is a state that a newer server has added.
+"""
+DropReason = Literal["purged", "deleted", "moved", "overflow", "unknown"]
+"""Why a message is "dropped". "unknown" is a reason that a newer server has added."""
+CancelResult = Literal["cancelled", "requested", "too_late", "unknown"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +101,7 @@ class Cancellation:
     Attributes:
         result: "cancelled" if the message will not be delivered. "requested" if it is running: its worker is
             asked to stop, and it can still succeed. "too_late" if it had finished in another way.
+            "unknown" is a result that a newer server has added.
         status: The message's status after the call.
     """
 
@@ -158,8 +163,10 @@ def _is_finished(wire: proto.MessageStatus) -> bool:
 
 
 def _name(enum: Any, number: int) -> str:
-    """An enum value in lower case, without its prefix. One of a newer server is "unspecified"."""
-    name: str = enum.Name(number if number in enum.values() else 0)
+    """An enum value in lower case, without its prefix. One of a newer server is "unknown"."""
+    if number not in enum.values():
+        return "unknown"
+    name: str = enum.Name(number)
     return name.removeprefix(enum.Name(0).removesuffix("UNSPECIFIED")).lower()
 
 

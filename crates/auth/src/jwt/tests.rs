@@ -133,6 +133,16 @@ fn a_cached_jwt_ends_on_expiry_or_key_removal() {
 }
 
 #[test]
+fn a_jwt_that_a_wrong_clock_expired_opens_streams_again() {
+    let issuer = JwtIssuer::at("1", 0);
+    let jwts = trusting(&issuer.jwks());
+    let jwt = issuer.sign(&json!({ "exp": 100 }));
+    jwts.authenticate(&jwt, at(0)).unwrap();
+    jwts.abort_expired(at(1_000_000));
+    assert!(!jwts.authenticate(&jwt, at(3)).unwrap().has_expired());
+}
+
+#[test]
 fn the_cache_is_bounded_and_keeps_jwts_in_use() {
     let issuer = JwtIssuer::at("1", 0);
     let jwts = trusting(&issuer.jwks());

@@ -6,8 +6,8 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -19,6 +19,13 @@ use subtle::ConstantTimeEq as _;
 use super::access_key::{AccessKey, ID_CHARACTERS};
 use crate::identity::{Grant, Identity};
 
+/// The longest warning before a token expires.
+const WARNING_MAX: Duration = Duration::from_secs(14 * 24 * 3600);
+/// A token with at most this lifetime is meant to run out.
+const SHORT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+/// For how long after a call a rotated token counts as still in use.
+const RECENT_USE: Duration = Duration::from_secs(300);
+
 pub(super) type TokensById = BTreeMap<String, Arc<TokenEntry>>;
 
 #[derive(Clone, Debug)]
@@ -26,8 +33,9 @@ pub(super) struct TokenEntry {
     /// The token as it is in the replicated state.
     pub(super) token: Token,
     pub(super) hash: Option<SecretHash>,
-    pub(super) identity: Arc<Identity>,
-    /// The last use in seconds since the Unix epoch; 0 if the token has not been used since startup.
+    /// The identity that the token's open streams watch.
+    identity: Arc<Mutex<Arc<Identity>>>,
+    /// The last use in seconds since the Unix epoch; 0 if this node has seen none after the saved one.
     last_use: Arc<AtomicU64>,
 }
 
@@ -40,12 +48,35 @@ pub(super) struct TokenLookup {
 
 impl TokenEntry {
     pub(super) fn new(token: Token, hash: Option<SecretHash>) -> Self {
-        let identity = Arc::new(Identity::new(token.id.clone(), token.name.clone(), token.grants.clone()));
+        let identity = Arc::new(Mutex::new(new_identity(&token)));
         Self { token, hash, identity, last_use: Arc::default() }
+    }
+
+    /// The identity for a new call. An expiry ends only the calls that were open then, because the token is
+    /// valid again if the clock was wrong. A revocation is final.
+    pub(super) fn identity(&self) -> Arc<Identity> {
+        let mut identity = self.lock_identity();
+        if identity.has_expired() {
+            *identity = new_identity(&self.token);
+        }
+        Arc::clone(&identity)
+    }
+
+    /// Aborts the open streams, because the token has expired.
+    pub(super) fn expire(&self) {
+        self.lock_identity().expire();
+    }
+
+    fn lock_identity(&self) -> MutexGuard<'_, Arc<Identity>> {
+        self.identity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Replaces the token's metadata but keeps its identity, which open streams watch for revocation.
     pub(super) fn with_token(&self, token: Token) -> Arc<Self> {
+        // This node's last use has been saved, or another leader has saved a later one.
+        if token.last_used_at != self.token.last_used_at && token.last_used_at >= self.unsaved_use() {
+            self.last_use.store(0, Ordering::Relaxed);
+        }
         Arc::new(Self { token, ..self.clone() })
     }
 
@@ -53,10 +84,24 @@ impl TokenEntry {
         self.token.expires_at.is_none_or(|expires_at| now < expires_at)
     }
 
+    /// Whether the token expires soon, and somebody has to act before that.
+    pub(super) fn is_expiring(&self, now: SystemTime) -> bool {
+        let Some(expires_at) = self.token.expires_at.filter(|_| self.is_valid(now)) else { return false };
+        let remaining = expires_at.duration_since(now).unwrap_or_default();
+        if self.token.replaced_by.is_some() {
+            // Only a client that has not switched to the replacement is at risk.
+            let last_use = self.unsaved_use().or(self.token.last_used_at).unwrap_or(UNIX_EPOCH);
+            let is_in_use = now.duration_since(last_use).is_ok_and(|idle| idle < RECENT_USE);
+            return is_in_use && remaining < WARNING_MAX;
+        }
+        let lifetime = expires_at.duration_since(self.token.created_at).unwrap_or_default();
+        lifetime > SHORT_LIFETIME && remaining < WARNING_MAX.min(lifetime / 4)
+    }
+
     /// Whether this is a valid admin token with a secret. A token for client certificates does not count,
     /// because there may be no client with a matching certificate.
     pub(super) fn is_usable_admin(&self, now: SystemTime) -> bool {
-        self.identity.is_admin()
+        self.lock_identity().is_admin()
             && self.hash.is_some()
             && self.token.access_key.is_none()
             && self.is_valid(now)
@@ -64,15 +109,23 @@ impl TokenEntry {
 
     pub(super) fn record_use(&self, now: SystemTime) -> Arc<Identity> {
         self.last_use.store(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(), Ordering::Relaxed);
-        Arc::clone(&self.identity)
+        self.identity()
     }
 
     /// Returns the token with an up-to-date `last_used_at`, even if that time has not been saved yet.
     pub(super) fn token_with_last_use(&self) -> Token {
-        let seconds = self.last_use.load(Ordering::Relaxed);
-        let unsaved = (seconds > 0).then(|| UNIX_EPOCH + Duration::from_secs(seconds));
-        Token { last_used_at: self.token.last_used_at.max(unsaved), ..self.token.clone() }
+        // The maximum of the two would keep a time from a clock that was ahead.
+        Token { last_used_at: self.unsaved_use().or(self.token.last_used_at), ..self.token.clone() }
     }
+
+    fn unsaved_use(&self) -> Option<SystemTime> {
+        let seconds = self.last_use.load(Ordering::Relaxed);
+        (seconds > 0).then(|| UNIX_EPOCH + Duration::from_secs(seconds))
+    }
+}
+
+fn new_identity(token: &Token) -> Arc<Identity> {
+    Arc::new(Identity::new(token.id.clone(), token.name.clone(), token.grants.clone()))
 }
 
 impl TokenLookup {

@@ -81,7 +81,7 @@ impl TokenTable {
         let tokens = TokenLookup::new(tokens);
         *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens;
         *old_rows = rows;
-        old_tokens.values().for_each(|deleted| deleted.identity.revoke());
+        old_tokens.values().for_each(|deleted| deleted.identity().revoke());
     }
 
     /// Keeps the table up to date until the channel closes.
@@ -125,7 +125,7 @@ impl TokenTable {
         let entry = Arc::clone(self.read().by_id.get(&access_key::token_id_of(access_key_id)?)?);
         let key = entry.token.access_key.as_ref()?;
         (entry.hash.as_ref()?.verify(access_key_id) && entry.is_valid(now)).then(|| SigningKey {
-            identity: Arc::clone(&entry.identity),
+            identity: entry.identity(),
             namespace: key.namespace.clone(),
             secret: Secret(key.secret(access_key_id)),
         })
@@ -157,6 +157,17 @@ impl TokenTable {
         let (token, secret) = &plan.result;
         plan.changes.push(row::put(token, Some(&SecretHash::of(&secret.0))));
         Ok(plan)
+    }
+
+    /// Plans a token that never expires, even in a full table. Evicts nothing.
+    pub fn plan_create_beyond_limit(
+        &self,
+        name: &str,
+        grants: Vec<Grant>,
+        now: SystemTime,
+    ) -> Result<Plan<(Token, Secret)>, CreateError> {
+        let (_, secret) = entry::generate(|id| self.contains(id));
+        Self::default().plan_import(&secret, name, grants, now)
     }
 
     /// Plans a token that never expires, with a secret that the operator has chosen.
@@ -274,11 +285,13 @@ impl TokenTable {
 
     /// Aborts the streams of expired tokens. Must be called periodically.
     pub fn abort_expired(&self, now: SystemTime) {
-        self.read()
-            .by_id
-            .values()
-            .filter(|entry| !entry.is_valid(now))
-            .for_each(|entry| entry.identity.expire());
+        self.read().by_id.values().filter(|entry| !entry.is_valid(now)).for_each(|entry| entry.expire());
+    }
+
+    /// How many tokens expire soon, and either have no replacement or are still in use.
+    #[must_use]
+    pub fn count_expiring(&self, now: SystemTime) -> u32 {
+        self.read().by_id.values().map(|entry| u32::from(entry.is_expiring(now))).sum()
     }
 
     /// Returns all tokens ordered by ID, including expired ones.

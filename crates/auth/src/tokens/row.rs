@@ -9,8 +9,8 @@
 //! `certificate` instead of `sha256`. One with an access key has `access_key`, with `namespace` and `salt`, and
 //! its `sha256` is that of the access key ID. The store's checksums cover the row, so it has none of its own.
 //!
-//! An unknown field makes a row invalid, because it might restrict the token. A new field therefore needs a
-//! new `bbq_store::FORMAT`.
+//! An unknown field makes a row invalid, because it might restrict the token. A new field is therefore omitted
+//! while it is unset, and setting it needs a new [`ClusterVersion`](bbq_types::ClusterVersion).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

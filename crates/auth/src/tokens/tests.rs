@@ -215,6 +215,41 @@ fn a_rotated_token_lasts_through_the_overlap_on_every_node() {
 }
 
 #[test]
+fn a_token_that_a_wrong_clock_expired_opens_streams_again() {
+    let fixture = Fixture::new();
+    let minute = Some(Duration::from_secs(60));
+    let (token, secret) = fixture.create("a", grant(Permission::Consume, ""), minute, at(0)).unwrap();
+    let open_stream = || {
+        let stream = fixture.table.authenticate(secret.expose(), at(1)).unwrap();
+        assert!(stream.abort_signal.reason().is_none());
+        stream
+    };
+    for _ in 0..2 {
+        let stream = open_stream();
+        fixture.table.abort_expired(at(1_000_000));
+        assert!(stream.has_expired());
+    }
+    let stream = open_stream();
+    fixture.revoke(&token.id, at(2)).unwrap();
+    assert!(stream.abort_signal.token().is_cancelled());
+}
+
+#[test]
+fn the_next_use_replaces_a_last_use_in_the_future_on_every_node() {
+    let former_leader = Fixture::new();
+    let leader = Fixture::new();
+    let (_, secret) = former_leader.create("a", grant(Permission::Consume, ""), None, at(0)).unwrap();
+    former_leader.table.authenticate(secret.expose(), at(1)).unwrap();
+    leader.set_rows(former_leader.rows());
+    for now in [at(1_000_000), at(5)] {
+        leader.table.authenticate(secret.expose(), now).unwrap();
+        leader.table.commit(leader.table.plan_save_last_use(&leader.table.ids_with_unsaved_use()));
+        former_leader.set_rows(leader.rows());
+        assert_eq!(former_leader.table.list()[0].last_used_at, Some(now));
+    }
+}
+
+#[test]
 fn rotation_caps_the_lifetime_except_for_the_last_admin() {
     let fixture = Fixture::new();
     let make = || fixture.create("a", grant(Permission::Admin, ""), None, at(0)).unwrap().0.id;
@@ -341,6 +376,8 @@ fn a_full_table_evicts_expired_tokens_and_no_others() {
     assert!(matches!(fixture.create("new", grants(), None, at(59)), Err(CreateError::TooMany)));
     fixture.rotate(&brief.id, Duration::ZERO, None, at(60)).unwrap();
     assert_eq!((fixture.rows().iter().count(), fixture.rows().get(&brief.id)), (TOKENS_MAX, None));
+    let plan = fixture.table.plan_create_beyond_limit("admin", grants(), at(1000)).unwrap();
+    assert_eq!(plan.changes.len(), 1, "a recovered admin token needs no room, and evicts nothing");
 }
 
 #[test]
@@ -366,4 +403,25 @@ fn an_access_key_signs_until_it_expires_and_is_nothing_else() {
     assert!(table.authenticate(key_id, at(0)).is_none());
     let (bearer, _) = table.commit(table.plan_create("b", grants, None, at(0)).unwrap());
     assert!(table.authenticate_signer(&SignedBy(bearer.id.into()), at(0)).is_none());
+}
+
+#[test]
+fn a_token_counts_as_expiring_until_its_clients_use_the_replacement() {
+    const DAY: u64 = 24 * 3600;
+    let fixture = Fixture::new();
+    let create = |days: u64| {
+        let lifetime = Some(Duration::from_secs(days * DAY));
+        fixture.create("mail", grant(Permission::Publish, "*"), lifetime, at(0)).unwrap()
+    };
+    let expiring = |seconds: u64| fixture.table.count_expiring(at(seconds));
+    create(1);
+    assert_eq!(expiring(DAY - 1), 0, "a short-lived token is meant to run out");
+    create(8);
+    assert_eq!([5 * DAY, 7 * DAY, 8 * DAY].map(expiring), [0, 1, 0]);
+    let (token, secret) = create(100);
+    assert_eq!([85 * DAY, 87 * DAY].map(expiring), [0, 1]);
+
+    fixture.rotate(&token.id, Duration::from_secs(DAY), None, at(87 * DAY)).unwrap();
+    assert!(fixture.table.authenticate(&secret.0, at(87 * DAY)).is_some());
+    assert_eq!([87 * DAY + 1, 87 * DAY + 600].map(expiring), [1, 0]);
 }

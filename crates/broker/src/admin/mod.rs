@@ -18,9 +18,9 @@ use crate::jobs;
 use bbq_engine::{CreateCheck, Depth, Outcome, Queue, TOMBSTONE_BYTES, Updated, queue_bytes};
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, Command, DeliveryStatus, FoundIds, IdClaim, Labels, MessageRef, MoveEntry, MoveKind,
-    MoveTarget, QueueId, QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence, SettingsField,
-    SubQueue, Timestamp,
+    Attributes, ClusterVersion, Command, DeliveryStatus, FoundIds, IdClaim, Labels, MessageRef, MoveEntry,
+    MoveKind, MoveTarget, QueueId, QueueName, QueueRecord, QueueSettings, RowChange, RowKey, Sequence,
+    SettingsField, SubQueue, Timestamp,
 };
 use std::collections::BTreeSet;
 
@@ -45,6 +45,7 @@ pub(crate) fn create(
     NewQueue { settings, labels, grant_prefix }: NewQueue,
     mode: RunMode,
 ) -> Result<QueueView, BrokerError> {
+    check_version(&settings, state.engine().version())?;
     let quota_namespace = quota_namespace_for(state.engine(), &name, grant_prefix);
     match state.engine().check_create(&name, &settings) {
         CreateCheck::Free => {}
@@ -88,6 +89,16 @@ pub(crate) fn create(
             set_quota_namespace(state, batch, id, record.quota_namespace);
             state.queue_by_name(&name).map(|queue| state.queue_view(queue))
         }
+    }
+}
+
+/// Checks that every binary that runs at the `current` version understands `settings`.
+fn check_version(settings: &QueueSettings, current: ClusterVersion) -> Result<(), BrokerError> {
+    match settings.newest_field() {
+        Some(field) if field.since() > current => {
+            Err(BrokerError::VersionTooLow { feature: field.name(), required: field.since(), current })
+        }
+        Some(_) | None => Ok(()),
     }
 }
 
@@ -135,6 +146,7 @@ pub(crate) fn update(
     let previous = queue.settings().clone();
     let settings = patch.apply_to(&previous);
     settings.check().map_err(BrokerError::Settings)?;
+    check_version(&settings, state.engine().version())?;
     let labels = queue.record().labels.changed(&patch.labels).map_err(BrokerError::Labels)?;
     let has_new_labels = labels != queue.record().labels;
     match state.engine().check_update(queue, &settings) {
@@ -334,5 +346,32 @@ pub(crate) fn promote_messages(
     match state.apply(batch, Command::Promote { queue, sequences }) {
         Outcome::Requeued { messages } => Ok(messages),
         _ => Err(BrokerError::NoQueue(name.clone())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setting_is_refused_below_its_cluster_version_unless_it_is_unset() {
+        let required = SettingsField::Paused.since();
+        let current = ClusterVersion(required.0 - 1);
+        let paused = QueueSettings { paused: true, ..QueueSettings::default() };
+        let refusal = BrokerError::VersionTooLow { feature: "paused", required, current };
+        assert_eq!(check_version(&paused, current), Err(refusal));
+        assert_eq!(check_version(&paused, required), Ok(()));
+        assert_eq!(check_version(&QueueSettings::default(), current), Ok(()));
+    }
+
+    #[test]
+    fn this_binary_supports_the_version_of_every_setting() {
+        assert!(SettingsField::ALL.iter().all(|field| field.since().is_supported()));
+    }
+
+    /// The engine creates that queue by itself, without a check.
+    #[test]
+    fn a_default_dead_letter_queue_needs_only_the_baseline() {
+        assert_eq!(QueueSettings::for_dead_letters().required_version(), ClusterVersion::BASELINE);
     }
 }

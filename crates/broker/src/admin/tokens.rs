@@ -11,7 +11,7 @@ use crate::error::BrokerError;
 use crate::state::State;
 use crate::types::Reply;
 
-/// Applies `changes`. The returned response first publishes the new rows, so the caller finds them there.
+/// Like [`force`], but refuses to add tokens at their memory limit.
 pub(crate) fn change(
     state: &mut State,
     batch: &mut Batch,
@@ -24,6 +24,16 @@ pub(crate) fn change(
     if state.engine().rows_memory_bytes(RowKind::Token) >= limit && changes.iter().all(is_new) {
         return prepare_response(reply, Err(BrokerError::TooManyTokens { limit }));
     }
+    force(state, batch, changes, reply)
+}
+
+/// Applies `changes`. The returned response first publishes the new rows, so the caller finds them there.
+pub(crate) fn force(
+    state: &mut State,
+    batch: &mut Batch,
+    changes: Vec<RowChange>,
+    reply: Reply<()>,
+) -> Outgoing {
     state.apply(batch, Command::ChangeRows(changes));
     let committed = state.replica().committed_tokens().clone();
     let rows = state.engine().rows(RowKind::Token).clone();

@@ -56,6 +56,8 @@ pub(crate) struct CronIndex {
     warnings: WarningLimiter,
     /// The latest wall time that the schedules have seen since they were last checked against the clock.
     latest: WallTime,
+    /// Until this time the wall clock is unsettled, so no schedule fires or changes.
+    rests_until: Timestamp,
 }
 
 #[derive(Debug)]
@@ -67,6 +69,10 @@ struct IndexEntry {
 }
 
 impl CronIndex {
+    pub(crate) fn rest_until(&mut self, at: Timestamp) {
+        self.rests_until = at;
+    }
+
     fn remove(&mut self, name: &ScheduleName) {
         let Some(entry) = self.entries.remove(name) else { return };
         self.blocked_count -= u64::from(entry.has_problem);
@@ -172,11 +178,14 @@ pub(crate) fn next_deadline(index: &CronIndex, state: &State) -> Option<Timestam
     let EngineRecord { now, clock_offset, .. } = state.engine().record();
     let at = Timestamp(at.0.saturating_add_signed(clock_offset.0.saturating_neg()));
     let is_clock_set = clock_offset.wall(now).0 >= EARLIEST_PLAUSIBLE_MS;
-    (is_clock_set && matches!(state.store().pressure(), Pressure::None)).then_some(at)
+    (is_clock_set && matches!(state.store().pressure(), Pressure::None)).then_some(at.max(index.rests_until))
 }
 
 /// Handles some of the schedules that are due, earliest first.
 pub(crate) fn fire_due(index: &mut CronIndex, state: &mut State, batch: &mut Batch) {
+    if batch.now < index.rests_until {
+        return;
+    }
     let now = wall_now(state, batch);
     index.follow_clock(now);
     let mut times = 0;
@@ -209,7 +218,13 @@ pub(crate) fn resume(
     name: &ScheduleName,
     found: &FoundIds,
 ) -> u64 {
-    find(state, name).map_or(0, |schedule| visit(index, state, batch, name, schedule, found))
+    let Some(schedule) = find(state, name) else { return 0 };
+    if batch.now < index.rests_until {
+        // The clock was stepped during the lookup. The schedule is visited as soon as it has settled.
+        index.insert(name, &schedule, Some(WallTime(0)));
+        return 0;
+    }
+    visit(index, state, batch, name, schedule, found)
 }
 
 /// The message that a schedule would publish now, if it still publishes to `queue`.
@@ -246,10 +261,8 @@ fn visit(
         }
     };
     if due > now {
-        // Nothing is due yet. If even the first time after `horizon` precedes `due`, the clock was set back
-        // too far to wait for it.
-        let horizon = WallTime(now.0.saturating_add(CLOCK_STEP_BACK_MAX));
-        if timetable.next_after(horizon).is_some_and(|latest| due > latest) {
+        // Nothing is due yet, perhaps because the clock was set back.
+        if is_too_far_ahead(&timetable, due, now) {
             if index.warnings.allows(batch.now, "clock", name.as_str()) {
                 let was = timetable.format_local(due);
                 tracing::warn!(schedule = %name, was, "the clock was set back, so a schedule goes on from the new time");
@@ -260,9 +273,11 @@ fn visit(
         save(index, state, batch, name, &schedule, schedule.next_run);
         return 0;
     }
-    // The clock was behind when `due` was chosen, and has been corrected.
+    // The clock was behind when `due` was chosen, and has been corrected. If the replaced time is still far
+    // ahead, it came from a wrong clock itself, and this is an ordinary outage.
     let has_jumped = now.0 - due.0 > CLOCK_STEP_BACK_MAX;
-    let replaced_run = schedule.replaced_run.take().filter(|_| has_jumped);
+    let replaced_run =
+        schedule.replaced_run.take().filter(|&run| has_jumped && !is_too_far_ahead(&timetable, run, now));
     if replaced_run.is_some() || due.0 < EARLIEST_PLAUSIBLE_MS {
         schedule.next_run = replaced_run.or_else(|| timetable.next_after(now));
         save(index, state, batch, name, &schedule, Some(now));
@@ -307,6 +322,12 @@ fn visit(
     schedule.next_run = next_run;
     save(index, state, batch, name, &schedule, next_run);
     skipped
+}
+
+/// Whether `run` was chosen by a clock that was more than [`CLOCK_STEP_BACK_MAX`] ahead of `now`.
+fn is_too_far_ahead(timetable: &Timetable, run: WallTime, now: WallTime) -> bool {
+    let horizon = WallTime(now.0.saturating_add(CLOCK_STEP_BACK_MAX));
+    timetable.next_after(horizon).is_some_and(|latest| run > latest)
 }
 
 /// Makes the unfinished run ready if it waits for a retry. A backoff can grow far beyond the schedule's period.
@@ -432,6 +453,8 @@ pub(crate) fn put(
         (None, Some(_)) => return Err(BrokerError::NoSchedule(name)),
         // A creation finds the name taken, or an update has lost a race with another one.
         (current, replaces) if current != replaces => return Err(BrokerError::ScheduleExists(name)),
+        // The clock was stepped while the call waited in the inbox.
+        _ if batch.now < index.rests_until => return Err(BrokerError::StoreBehind),
         _ => {}
     }
     // A schedule whose queue is gone can still be paused.

@@ -1,6 +1,9 @@
 //! A schedule, and the row in which the replicated state holds it.
 //!
 //! A row is the protobuf encoding of [`Row`]. Times are in milliseconds since the Unix epoch.
+//!
+//! Setting a new field needs a new [`ClusterVersion`](bbq_types::ClusterVersion), because an older leader would ignore
+//! the field, and drop it when the schedule fires.
 
 use bbq_types::{Content, Millis, QueueName, WallTime};
 use bytes::Bytes;

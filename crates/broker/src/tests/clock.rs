@@ -39,6 +39,15 @@ impl TestClock {
 }
 
 impl Rig {
+    /// Lets the broker see a clock step, and then lets the step last until the clock has settled.
+    async fn accept_clock_step(&self, queue: &QueueName) {
+        self.depth(queue).await;
+        tokio::time::pause();
+        tokio::time::advance(crate::clock::STEP_DELAY).await;
+        tokio::time::resume();
+        self.depth(queue).await;
+    }
+
     async fn create_for_an_hour(&self) -> QueueName {
         self.create(QueueSettings { time_to_live: Millis(HOUR_MS), ..QueueSettings::default() }).await
     }
@@ -137,6 +146,7 @@ async fn a_schedule_waits_out_a_small_step_back_and_follows_a_large_one() {
             rig = clock.start(dir.path());
         }
         clock.set(ahead(hours)).await;
+        rig.accept_clock_step(&queue).await;
         let next_run = rig.handle.schedule(name.clone()).await.unwrap().next_run.unwrap().0;
         assert!((ahead(expected)..ahead(expected + 2)).contains(&next_run), "at {hours} h: {next_run}");
     }
@@ -166,9 +176,59 @@ async fn a_clock_that_was_behind_and_is_corrected_fires_no_schedule() {
             rig = clock.start(dir.path());
         }
         clock.set(TODAY_MS).await;
-        rig.depth(&queue).await;
+        rig.accept_clock_step(&queue).await;
         let schedule = rig.handle.schedule(name).await.unwrap();
         assert_eq!((schedule.fired, schedule.next_run), (0, next_run), "after a boot at {wrong_ms}");
         rig.stop().await;
     }
+}
+
+#[tokio::test]
+async fn a_schedule_makes_up_for_an_outage_after_a_clock_that_was_ahead() {
+    let dir = DataDirectory::new();
+    let clock = TestClock::to(TODAY_MS + 2000 * HOUR_MS);
+    let mut rig = clock.start(dir.path());
+    let queue = rig.create(QueueSettings::default()).await;
+    let name: bbq_types::ScheduleName = "hourly".parse().unwrap();
+    let spec = schedule_spec("@hourly", &queue);
+    rig.handle.put_schedule(name.clone(), spec, String::new(), None, RunMode::Real).await.unwrap();
+    for (hours, fired) in [(0, 0), (5, 1)] {
+        rig.stop().await;
+        clock.set(TODAY_MS + hours * HOUR_MS).await;
+        rig = clock.start(dir.path());
+        rig.depth(&queue).await;
+        assert_eq!(rig.handle.schedule(name.clone()).await.unwrap().fired, fired);
+    }
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_restart_right_after_a_clock_step_expires_nothing() {
+    let dir = DataDirectory::new();
+    let clock = TestClock::to(TODAY_MS);
+    let rig = clock.start(dir.path());
+    let queue = rig.create_for_an_hour().await;
+    rig.publish(&queue, &["a"]).await;
+    clock.set(TODAY_MS + 5 * HOUR_MS).await;
+    rig.stop().await;
+    let rig = clock.start(dir.path());
+    assert_eq!(rig.first(&queue, TODAY_MS + 5 * HOUR_MS).await.as_deref(), Some("a"));
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_schedule_fires_only_once_the_clock_has_settled() {
+    let dir = DataDirectory::new();
+    let clock = TestClock::to(TODAY_MS);
+    let rig = clock.start(dir.path());
+    let queue = rig.create(QueueSettings::default()).await;
+    let name: bbq_types::ScheduleName = "hourly".parse().unwrap();
+    let spec = schedule_spec("@hourly", &queue);
+    rig.handle.put_schedule(name.clone(), spec, String::new(), None, RunMode::Real).await.unwrap();
+    clock.set(TODAY_MS + 5 * HOUR_MS).await;
+    let fired = rig.handle.schedule(name.clone()).await.unwrap().fired;
+    assert!(fired == 0 || rig.handle.clock().is_settled());
+    rig.accept_clock_step(&queue).await;
+    assert_eq!(rig.handle.schedule(name).await.unwrap().fired, 1);
+    rig.stop().await;
 }

@@ -536,3 +536,50 @@ async fn a_driver_that_is_always_ready_does_not_starve_the_checkpoint_timer() {
     assert!(metrics.changed().await);
     assert!(statuses.pop().unwrap().try_recv().is_err(), "the timer has waited for all commands");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_has_the_newest_version_and_the_leader_knows_every_offer() {
+    let newest = bbq_types::ClusterVersion::NEWEST;
+    let mut cluster = Cluster::new(3);
+    cluster.create_queue().await;
+    cluster.until_status(|status| status.nodes.iter().all(|node| node.report.offer == Some(newest))).await;
+    for id in 1..=3 {
+        let upgrade = cluster.status(id).await.upgrade;
+        assert_eq!((upgrade.version, upgrade.pending), (newest, None));
+    }
+    cluster.stop().await;
+}
+
+/// On a slow link, heartbeats overtake the entries.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_node_that_gets_only_heartbeats_has_not_caught_up() {
+    let mut cluster = Cluster::new(3);
+    let (leader, handle) = cluster.leader().await;
+    let lagging = leader % 3 + 1;
+    let index = usize::try_from(lagging).unwrap() - 1;
+    cluster.wait_until_caught_up().await;
+    cluster.kill(lagging).await;
+    let queue: QueueName = "jobs".parse().unwrap();
+    handle.create(queue, QueueSettings::default()).await.unwrap();
+
+    // The node starts on a copy of the network, so that the others reach it only through `link`.
+    let network = Arc::clone(&cluster.senders);
+    cluster.senders = Arc::new(Mutex::new(network.lock().unwrap().clone()));
+    cluster.start(lagging, Some(ClusterConfig::default()));
+    let inbox = cluster.senders.lock().unwrap()[index].clone().unwrap();
+    let sync_state = cluster.members[index].as_ref().unwrap().node.sync_state.clone();
+    let (sender, mut link) = mpsc::channel(1000);
+    network.lock().unwrap()[index] = Some(sender);
+    let mut heartbeats = 0;
+    while heartbeats < 12 {
+        assert_eq!(*sync_state.borrow(), SyncState::CatchingUp);
+        let message = link.recv().await.unwrap();
+        if !message.is_append() {
+            inbox.send(message).await.unwrap();
+            heartbeats += 1;
+        }
+    }
+    network.lock().unwrap()[index] = Some(inbox);
+    cluster.wait_until_caught_up().await;
+    cluster.stop().await;
+}

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! item      layout
-//! header  | magic "BBQBACK\0" | FORMAT u32 | created at u64 (ms) | term u64 | index u64 |
+//! header  | magic "BBQBACK\0" | version u32 | created at u64 (ms) | term u64 | index u64 |
 //!         | cluster id u64 | crc u32 |
 //! block   | length u32 | crc u32 | block number u32 | kind u8 | payload |
 //! kind 1  | tree name | key | value | key | value | ...      each with a varint length prefix
@@ -16,10 +16,10 @@
 
 use std::io::{self, Read};
 
-use bbq_types::{LogId, WallTime};
+use bbq_types::{ClusterVersion, LogId, WallTime};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::encoding::{FORMAT, Input, Malformed, put_bytes, to_u64, to_usize};
+use crate::encoding::{Input, Malformed, put_bytes, to_u64, to_usize};
 
 const MAGIC: [u8; 8] = *b"BBQBACK\0";
 pub(super) const HEADER_BYTES: usize = 48;
@@ -37,6 +37,8 @@ const TRAILER_KIND: u8 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BackupHeader {
+    /// The cluster version of the state, whichever binary writes it.
+    pub(crate) version: ClusterVersion,
     pub(crate) created_at: WallTime,
     pub(crate) applied: LogId,
     /// 0 for a standalone server.
@@ -64,7 +66,7 @@ pub(super) struct BlockBuilder {
 pub(super) enum DecodeError {
     /// The magic number is missing.
     NotABackup,
-    UnsupportedFormat(u32),
+    UnsupportedFormat(ClusterVersion),
     /// The file is truncated or corrupt.
     Damaged {
         offset: u64,
@@ -278,7 +280,7 @@ fn checksum(block: &[u8]) -> u32 {
 fn encode_header(header: BackupHeader) -> [u8; HEADER_BYTES] {
     let mut bytes = [0; HEADER_BYTES];
     bytes[..8].copy_from_slice(&MAGIC);
-    bytes[8..12].copy_from_slice(&FORMAT.to_be_bytes());
+    bytes[8..12].copy_from_slice(&header.version.0.to_be_bytes());
     let numbers = [header.created_at.0, header.applied.term, header.applied.index, header.cluster_id];
     bytes[12..44].copy_from_slice(&numbers.map(u64::to_be_bytes).concat());
     let crc = crc32fast::hash(&bytes[..44]);
@@ -289,15 +291,18 @@ fn encode_header(header: BackupHeader) -> [u8; HEADER_BYTES] {
 fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<BackupHeader, DecodeError> {
     let mut input = Input::new(&bytes[8..]);
     let damaged = |_| DecodeError::Damaged { offset: 0, reason: "the header is truncated" };
-    let version = input.u32().map_err(damaged)?;
+    let version = ClusterVersion(input.u32().map_err(damaged)?);
     let mut read_u64 = || input.u64().map_err(damaged);
     let created_at = WallTime(read_u64()?);
     let applied = LogId { term: read_u64()?, index: read_u64()? };
-    let header = BackupHeader { created_at, applied, cluster_id: read_u64()? };
+    let header = BackupHeader { version, created_at, applied, cluster_id: read_u64()? };
+    let matches_checksum =
+        |&version: &ClusterVersion| bytes[44..] == encode_header(BackupHeader { version, ..header })[44..];
+    let mut supported = (ClusterVersion::BASELINE.0..=ClusterVersion::NEWEST.0).map(ClusterVersion);
     // Another version may have another layout, unless the checksum shows that only the version is damaged.
-    match (version == FORMAT, bytes[44..] == encode_header(header)[44..]) {
-        (true, true) => Ok(header),
-        (false, false) => Err(DecodeError::UnsupportedFormat(version)),
+    match supported.find(matches_checksum) {
+        Some(written) if written == version => Ok(header),
+        None if !version.is_supported() => Err(DecodeError::UnsupportedFormat(version)),
         _ => Err(DecodeError::Damaged { offset: 0, reason: "header checksum mismatch" }),
     }
 }
@@ -307,6 +312,7 @@ mod tests {
     use super::*;
 
     const HEADER: BackupHeader = BackupHeader {
+        version: ClusterVersion::BASELINE,
         created_at: WallTime(0x0102),
         applied: LogId { term: 1, index: 0x0304 },
         cluster_id: 0x0506,
@@ -340,7 +346,7 @@ mod tests {
     fn file_matches_golden_bytes_and_round_trips() {
         let (file, _) = sample();
         let header = [
-            b"BBQBACK\0\0\0\0\x11".to_vec(),
+            b"BBQBACK\0\0\0\0\x12".to_vec(),
             vec![0, 0, 0, 0, 0, 0, 1, 2],
             vec![0, 0, 0, 0, 0, 0, 0, 1],
             vec![0, 0, 0, 0, 0, 0, 3, 4],
@@ -360,7 +366,7 @@ mod tests {
     }
 
     /// The checksum of the whole sample.
-    const GOLDEN_CRC: &str = "71a0750a";
+    const GOLDEN_CRC: &str = "9798a1da";
 
     #[test]
     fn truncation_is_reported_with_its_offset() {
@@ -412,12 +418,9 @@ mod tests {
 
     #[test]
     fn unsupported_version_is_reported() {
-        for other in [FORMAT - 1, FORMAT + 1].map(|version| u8::try_from(version).unwrap()) {
-            let mut file = encode_header(HEADER);
-            file[11] = other;
-            let crc = crc32fast::hash(&file[..44]);
-            file[44..].copy_from_slice(&crc.to_be_bytes());
-            assert!(matches!(read(&file), Err(DecodeError::UnsupportedFormat(v)) if v == u32::from(other)));
+        for version in [ClusterVersion::BASELINE.0 - 1, ClusterVersion::NEWEST.0 + 1].map(ClusterVersion) {
+            let file = encode_header(BackupHeader { version, ..HEADER });
+            assert!(matches!(read(&file), Err(DecodeError::UnsupportedFormat(found)) if found == version));
         }
         assert!(matches!(
             read(b"PK\x03\x04 and so on, and so on, and so on, and so on"),

@@ -10,7 +10,7 @@ use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bbq_types::{LogId, Sequence, SubQueue, SubQueueId, WallTime};
+use bbq_types::{ClusterVersion, LogId, Sequence, SubQueue, SubQueueId, WallTime};
 
 use super::file::{BLOCK_HEADER_BYTES, BackupHeader, Block, BlockBuilder, Decoder, Encoder, HEADER_BYTES};
 use super::restore::{advance_epoch, insert_block};
@@ -100,8 +100,12 @@ fn count_messages(state: Arc<StateDb>) -> Result<usize, ReadError> {
 /// Re-encodes the rows of `bytes` as a backup file with valid checksums.
 pub(crate) fn repair_checksums(bytes: &[u8], level: RepairLevel) -> Vec<u8> {
     let mut encoder = Encoder::default();
-    let mut file =
-        encoder.header(BackupHeader { created_at: WallTime(0), applied: LogId::default(), cluster_id: 0 });
+    let mut file = encoder.header(BackupHeader {
+        version: ClusterVersion::NEWEST,
+        created_at: WallTime(0),
+        applied: LogId::default(),
+        cluster_id: 0,
+    });
     let mut rest = bytes.get(HEADER_BYTES..).unwrap_or_default();
     while let Some(length) = rest.first_chunk().map(|length| u32::from_be_bytes(*length)) {
         let end = usize::try_from(length).unwrap_or(usize::MAX).saturating_add(8);
@@ -121,6 +125,80 @@ pub(crate) fn repair_checksums(bytes: &[u8], level: RepairLevel) -> Vec<u8> {
     }
     file.extend(encoder.trailer());
     file
+}
+
+/// Passes the tree, key and value of each row to `alter`, and returns a backup of the changed values whose checksums
+/// and header all match. `None` if `file` is not a valid backup.
+#[cfg(feature = "fuzzing")]
+pub fn alter_backup(file: &[u8], mut alter: impl FnMut(&str, &[u8], &mut Vec<u8>)) -> Option<Vec<u8>> {
+    use crate::encoding::rows::{STATE_KEY, decode_state};
+
+    const SUMMED_TREES: [&str; 10] = [
+        "queues",
+        "topics",
+        "bindings",
+        "producers",
+        "opaque_rows",
+        "records",
+        "acquired",
+        "page_records",
+        "paged",
+        "paged_in",
+    ];
+    let mut decoder = Decoder::new(file).ok()?;
+    let mut header = decoder.header;
+    let mut deltas = checksums::Checksums::default();
+    let mut altered_rows = Vec::new();
+    while let Some(Block { tree, rows }) = decoder.next().ok()? {
+        for (key, old) in rows {
+            let mut value = old.clone();
+            alter(&tree, &key, &mut value);
+            if value != old {
+                // The value may begin with a checksum of its own.
+                value = repair_value(&tree, &key, value);
+            }
+            if SUMMED_TREES.contains(&tree.as_str()) {
+                // A row of `meta` has a checksum over this tree.
+                deltas.record_row_change(&tree, &key, Some(&old), Some(&value));
+            } else if tree == "meta" && key == STATE_KEY {
+                // The header repeats the last applied entry.
+                header.applied = decode_state(&value).map_or(header.applied, |(applied, _)| applied);
+            }
+            altered_rows.push((tree.clone(), key, value));
+        }
+    }
+    let mut encoder = Encoder::default();
+    let mut altered = encoder.header(header);
+    for (tree, key, mut value) in altered_rows {
+        if tree == "meta" {
+            // The deltas are complete only now.
+            deltas.add_to_row(&key, &mut value);
+        }
+        let mut block = BlockBuilder::new(&tree);
+        block.push(&key, &value);
+        altered.extend(encoder.block(&block));
+    }
+    altered.extend(encoder.trailer());
+    Some(altered)
+}
+
+/// Like [`alter_backup`], for the last applied entry and the engine's record.
+#[cfg(feature = "fuzzing")]
+pub fn alter_backup_state(
+    file: &[u8],
+    alter: fn(&mut LogId, &mut bbq_types::EngineRecord),
+) -> Option<Vec<u8>> {
+    use crate::encoding::rows::{STATE_KEY, decode_state, encode_state};
+
+    alter_backup(file, |tree, key, value| {
+        if tree == "meta"
+            && key == STATE_KEY
+            && let Ok((mut applied, mut engine)) = decode_state(value)
+        {
+            alter(&mut applied, &mut engine);
+            *value = encode_state(applied, engine);
+        }
+    })
 }
 
 /// Recomputes the leading checksum of a value, in the trees whose values have one.

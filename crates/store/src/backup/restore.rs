@@ -6,7 +6,8 @@
 //! A restore locks its temporary directory, so that another does not remove it as a leftover.
 //!
 //! A restore leaves out the access tokens unless it is asked to keep them, because those that were revoked
-//! after the backup would be valid again.
+//! after the backup would be valid again. It marks the directory, so that the server does not mistake it for a
+//! new installation and import its first tokens again.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader, Read};
@@ -14,16 +15,17 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bbq_types::{Epoch, LogId, RowKind, WallTime};
+use bbq_types::{ClusterVersion, Epoch, LogId, RowKind, UnsupportedVersion, WallTime};
 use sled::transaction::TransactionError;
 
-use super::file::{Block, DecodeError, Decoder};
+use super::file::{BackupHeader, Block, DecodeError, Decoder};
 use crate::directory::{self, Directory};
+use crate::encoding::opaque_row;
 use crate::encoding::rows::{self, ChunkKey, PageKey};
-use crate::encoding::{FORMAT, opaque_row};
 use crate::env::disk::{Disk, OsEnv};
 use crate::env::{Env, tree};
-use crate::error::{Context as _, OpenError, ReadError};
+use crate::error::{Context as _, OpenError, ReadError, catch_panic_message};
+use crate::format::FormatFile;
 use crate::journal::raft_state::init_raft_state;
 use crate::options::StoreOptions;
 use crate::state::blob_writer::BlobWriter;
@@ -45,6 +47,26 @@ pub fn epochs_to_skip() -> u32 {
 /// The subdirectory in which a restore into an existing directory is built.
 const RESTORING: &str = ".restoring";
 
+/// The empty file that marks a data directory as made by a restore.
+const RESTORED: &str = "RESTORED";
+
+/// Whether the data directory `root` was made by a restore. Blocking.
+///
+/// # Errors
+/// If the directory cannot be read.
+pub fn is_restored(root: &Path) -> Result<bool, OpenError> {
+    let marker = root.join(RESTORED);
+    marker.try_exists().context("stat", &marker)
+}
+
+/// The choices of [`restore_with`].
+pub struct RestorePolicy<'a> {
+    /// Whether to keep the access tokens, including those that were revoked after the backup.
+    pub keeps_tokens: bool,
+    /// Examines the complete directory before it is moved into place. An error or a panic refuses the backup.
+    pub verify: &'a dyn Fn(&Path) -> Result<(), String>,
+}
+
 /// The purpose of loading a backup file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
@@ -57,6 +79,8 @@ enum Purpose {
 /// A summary of a backup's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackupInfo {
+    /// The cluster version of the state in the backup.
+    pub version: ClusterVersion,
     /// The last entry applied to the state in the backup.
     pub applied: LogId,
     pub created_at: WallTime,
@@ -74,17 +98,19 @@ const STATE_BYTES_MIN: u64 = 32 << 20;
 pub enum RestoreError {
     #[error("{} is not a bbq backup; pass a file written by `bbq backup`", .file.display())]
     NotABackup { file: PathBuf },
-    #[error(
-        "{} is a backup in format {found}, but this build supports only format {FORMAT}; use the \
-            version of bbq that wrote it",
-        .file.display()
-    )]
-    UnsupportedFormat { file: PathBuf, found: u32 },
+    #[error("{} is a backup in format {found}; {}", .file.display(), UnsupportedVersion(*.found))]
+    UnsupportedFormat { file: PathBuf, found: ClusterVersion },
     #[error(
         "{} is damaged at byte {offset}: {reason}. Nothing was restored; use another backup",
         .file.display()
     )]
     Damaged { file: PathBuf, offset: u64, reason: String },
+    #[error(
+        "a server cannot start from {}: {reason}. Nothing was restored; unless this machine lacks memory or \
+            disk space, use another backup",
+        .file.display()
+    )]
+    CannotStart { file: PathBuf, reason: String },
     #[error(
         "{} is not empty (it contains {found:?}); restore into a new or empty directory",
         .directory.display()
@@ -127,29 +153,23 @@ pub fn restore(
     options: &StoreOptions,
     mut progress: impl FnMut(u64, u64),
 ) -> Result<BackupInfo, RestoreError> {
-    restore_for(Purpose::Restore, file, directory, options, &mut progress)
+    let policy = RestorePolicy { keeps_tokens: false, verify: &|_| Ok(()) };
+    restore_with(&policy, file, directory, options, &mut progress)
 }
 
-/// Like [`restore`], but keeps the access tokens, including those that were revoked after the backup.
+/// Like [`restore`], which verifies only checksums, but follows `policy`.
 ///
 /// # Errors
 /// See [`RestoreError`].
-pub fn restore_keeping_tokens(
-    file: &Path,
-    directory: &Path,
-    options: &StoreOptions,
-    mut progress: impl FnMut(u64, u64),
-) -> Result<BackupInfo, RestoreError> {
-    restore_for(Purpose::RestoreKeepingTokens, file, directory, options, &mut progress)
-}
-
-fn restore_for(
-    purpose: Purpose,
+pub fn restore_with(
+    policy: &RestorePolicy<'_>,
     file: &Path,
     directory: &Path,
     options: &StoreOptions,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<BackupInfo, RestoreError> {
+    // Refuse an unsupported format before anything is created or removed.
+    read_header(file)?;
     let is_in_place = directory.is_dir();
     let temporary = if is_in_place { directory.join(RESTORING) } else { temporary_path(directory) };
     if temporary.is_dir() {
@@ -163,7 +183,7 @@ fn restore_for(
     directory::create(&OsEnv, parent(&temporary))?;
     fs::DirBuilder::new().mode(0o700).create(&temporary).context("create directory", &temporary)?;
     let _lock = lock_temporary(&temporary)?;
-    let build_result = build_directory(purpose, file, &temporary, options, progress);
+    let build_result = build_and_verify(policy, file, &temporary, options, progress);
     let result = build_result.and_then(|info| {
         if is_in_place {
             move_contents(&temporary, directory)?;
@@ -204,7 +224,7 @@ fn move_contents(temporary: &Path, directory: &Path) -> Result<(), OpenError> {
     if directory.join("FORMAT").exists() {
         return Err(io::Error::from(io::ErrorKind::AlreadyExists)).context("restore to", directory);
     }
-    let mut names = directory::STAGED_DIRECTORIES.into_iter().chain(["FORMAT"]);
+    let mut names = directory::STAGED_DIRECTORIES.into_iter().chain([RESTORED, "FORMAT"]);
     names.try_for_each(|name| {
         directory::rename(&OsEnv, directory, &temporary.join(name), &directory.join(name))
     })
@@ -214,6 +234,10 @@ fn move_contents(temporary: &Path, directory: &Path) -> Result<(), OpenError> {
 fn remove_moved_contents(directory: &Path) -> Result<(), OpenError> {
     if !directory.join(RESTORING).join("FORMAT").exists() || directory.join("FORMAT").exists() {
         return Ok(());
+    }
+    if is_restored(directory)? {
+        let marker = directory.join(RESTORED);
+        fs::remove_file(&marker).context("remove", &marker)?;
     }
     let paths = directory::STAGED_DIRECTORIES.map(|name| directory.join(name));
     let mut moved = paths.iter().filter(|path| path.is_dir());
@@ -258,15 +282,22 @@ pub fn stage_snapshot(
 
 /// Replaces the journal and state of a closed store with the snapshot staged by [`stage_snapshot`], and saves
 /// `cluster_config`. The node's vote is preserved if it can be read, so that it cannot vote twice in a term.
-/// Its term is at least the snapshot's. Blocking.
+/// Its term is at least the snapshot's. `version` is the snapshot's [`BackupInfo::version`]. Blocking.
 ///
 /// # Errors
 /// See [`OpenError`]. The next open either completes or discards an interrupted installation.
-pub fn install_snapshot(root: &Path, cluster_config: &[u8]) -> Result<(), OpenError> {
+pub fn install_snapshot(
+    root: &Path,
+    version: ClusterVersion,
+    cluster_config: &[u8],
+) -> Result<(), OpenError> {
     let disk: Arc<dyn Disk> = Arc::new(OsEnv);
     let _lock = directory::lock(&*disk, root)?;
     let [journal, ..] = directory::staging_paths(root);
     init_raft_state(&disk, (&root.join("journal"), &journal), cluster_config)?;
+    // Up to here an older binary may open the directory: it discards what is staged.
+    let format = FormatFile::read(root)?.ok_or_else(|| directory::missing(root.join("FORMAT")))?;
+    format.raise(&*disk, version)?;
     directory::install_staged(&*disk, root)
 }
 
@@ -281,9 +312,13 @@ pub fn verify(file: &Path, mut progress: impl FnMut(u64, u64)) -> Result<BackupI
 /// # Errors
 /// If the header cannot be read, or is not that of a supported backup.
 pub fn backup_cluster_id(path: &Path) -> Result<Option<u64>, RestoreError> {
+    Ok(Some(read_header(path)?.cluster_id).filter(|&id| id != 0))
+}
+
+fn read_header(path: &Path) -> Result<BackupHeader, RestoreError> {
     let file = File::open(path).context("open", path)?;
     let decoder = Decoder::new(file).map_err(|error| restore_error(path, error))?;
-    Ok(Some(decoder.header.cluster_id).filter(|&id| id != 0))
+    Ok(decoder.header)
 }
 
 /// A backup that is being read.
@@ -310,6 +345,7 @@ impl<R: Read> Source<'_, R> {
         let header = decoder.header;
         let rows = decoder.row_count;
         Ok(BackupInfo {
+            version: header.version,
             applied: header.applied,
             created_at: header.created_at,
             rows,
@@ -347,6 +383,28 @@ fn restore_error(path: &Path, error: DecodeError) -> RestoreError {
     }
 }
 
+/// The rows of a backup may hold anything, so a panic refuses the backup like any other error.
+fn build_and_verify(
+    policy: &RestorePolicy<'_>,
+    file: &Path,
+    temporary: &Path,
+    options: &StoreOptions,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<BackupInfo, RestoreError> {
+    let purpose = if policy.keeps_tokens { Purpose::RestoreKeepingTokens } else { Purpose::Restore };
+    let cannot_start = |reason: String| RestoreError::CannotStart { file: file.to_owned(), reason };
+    let inconsistent = |panic: String| {
+        cannot_start(format!("its state is inconsistent ({})", panic.trim_start_matches("panicked ")))
+    };
+    let built = catch_panic_message(|| build_directory(purpose, file, temporary, options, progress));
+    let info = built.map_err(inconsistent)??;
+    catch_panic_message(|| (policy.verify)(temporary)).map_err(inconsistent)?.map_err(cannot_start)?;
+    let marker = temporary.join(RESTORED);
+    File::create(&marker).and_then(|file| file.sync_all()).context("create", &marker)?;
+    directory::sync(&OsEnv, temporary)?;
+    Ok(info)
+}
+
 fn build_directory(
     purpose: Purpose,
     file: &Path,
@@ -356,13 +414,13 @@ fn build_directory(
 ) -> Result<BackupInfo, RestoreError> {
     let directory = Directory::open(Arc::new(OsEnv), temporary, options.sled_segment_bytes)?;
     let journal = directory.journal();
+    let format = directory.format.clone();
     let state = StateDb::open(directory, options)?;
     let info = with_file(file, progress, |source| load_backup(&state, temporary, source, purpose, options))?;
     let skipped = advance_epoch(&state, epochs_to_skip() - EPOCH_SKIP).and_then(|_| state.persist());
     skipped.map_err(|error| RestoreError::Write { directory: temporary.to_owned(), error })?;
+    format.raise(&OsEnv, info.version)?;
     journal::recovery::create_after(&OsEnv, &journal, info.applied, options.segment_bytes)?;
-    drop(state);
-    directory::sync(&OsEnv, temporary)?;
     Ok(info)
 }
 
@@ -427,6 +485,13 @@ fn load_backup(
                 info.applied
             ),
         });
+    }
+    let (_, engine) = state.applied().map_err(write_error)?;
+    // The directory gets the header's version as its format, which must cover the state.
+    if let Some(version) = engine.version.filter(|version| !version.is_supported() || *version > info.version)
+    {
+        let reason = format!("the header has version {}, but the rows have version {version}", info.version);
+        return Err(RestoreError::Damaged { file: file.to_owned(), offset: 0, reason });
     }
     state.persist().map_err(write_error)?;
     Ok(info)

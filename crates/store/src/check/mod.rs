@@ -18,6 +18,7 @@ pub use self::report::{Finding, Findings, Report};
 use crate::directory::{self, Directory};
 use crate::env::disk::OsEnv;
 use crate::error::{Context, OpenError, ReadError, catch_panic};
+use crate::format::check_format_version;
 use crate::journal;
 use crate::journal::free::is_free_segment;
 use crate::journal::inspect::JournalScan;
@@ -68,6 +69,8 @@ pub fn check_and_replay(
     if let Some(problem) = data_directory_problem(path) {
         return Err(OpenError::NotADataDirectory { path: path.to_owned(), problem });
     }
+    // A later format may have other subdirectories.
+    check_format_version(path)?;
     let mut report = Report::default();
     for subdirectory in ["journal", "state"] {
         // A crash during a compaction or an installation can leave it under another name. Opening recovers it.

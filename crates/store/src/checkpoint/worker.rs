@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bbq_types::{PageId, QueueId, QueueRecord, SubQueue, SubQueueId};
+use bbq_types::{ClusterVersion, PageId, QueueId, QueueRecord, SubQueue, SubQueueId};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Instant;
@@ -233,10 +233,11 @@ impl CheckpointWorker {
     /// continues.
     fn start_backup(&mut self, request: BackupRequest) -> Result<(), CheckpointError> {
         let BackupRequest { data_pin, journal_pin, created_at, cluster_id, messages_bytes, reply } = request;
-        let (applied, _) = self.state.applied()?;
+        let (applied, engine) = self.state.applied()?;
         self.pins.add(&data_pin, journal_pin.as_ref(), applied.index);
         let damage = &self.shared.damage;
-        let header = BackupHeader { created_at, applied, cluster_id };
+        let version = engine.version.unwrap_or(ClusterVersion::BASELINE);
+        let header = BackupHeader { version, created_at, applied, cluster_id };
         let chunk_bytes =
             messages_bytes + self.id_usages.values().map(|usage| usage.outcome_bytes).sum::<u64>();
         let begin = || Backup::begin(&self.state, damage.clone(), header, chunk_bytes, data_pin);

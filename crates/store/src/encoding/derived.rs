@@ -1,8 +1,8 @@
 //! Encodes and decodes the types that derive `Serialize` and `Deserialize`, in the postcard wire format
 //! (<https://postcard.jamesmunns.com/wire-format>).
 //!
-//! The format has no field names or numbers: the order of fields and variants is the layout. Changing such a
-//! type therefore fails a golden-bytes test, and needs a new [`crate::FORMAT`].
+//! The order of fields and variants is the layout, so a released struct never changes, and an enum only gains
+//! variants at its end. Records with field numbers can gain fields; see `docs/internals/format.md`.
 
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};

@@ -19,10 +19,6 @@ pub(crate) mod topic;
 
 use std::ops::Range;
 
-/// The only format of data directories and backups that this build reads and writes. Raise it with every change
-/// to a byte layout, including a change to a type with a derived codec, such as `Command` or `QueueSettings`.
-pub const FORMAT: u32 = 17;
-
 /// A decoding error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]

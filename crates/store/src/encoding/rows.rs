@@ -241,10 +241,24 @@ mod tests {
             sessions_until: Timestamp(7),
             retained_bytes_max: Some(8),
             outcome_bytes_max: Some(10),
+            version: Some(bbq_types::ClusterVersion(18)),
             next_page: PageId(9),
         };
         let bytes = encode_state(applied, engine);
-        assert_eq!(bytes, [1, 0x83, 4, 4, 9, 5, 6, 3, 7, 1, 8, 1, 10]);
+        let golden: &[&[u8]] = &[
+            &[1, 0x83, 4],   // applied
+            &[30],           // length
+            &[10, 1, 4],     // next_queue
+            &[18, 1, 9],     // next_page
+            &[26, 1, 5],     // epoch
+            &[34, 1, 6],     // now
+            &[42, 1, 3],     // clock_offset
+            &[50, 1, 7],     // sessions_until
+            &[58, 2, 1, 8],  // retained_bytes_max
+            &[66, 2, 1, 10], // outcome_bytes_max
+            &[74, 2, 1, 18], // version
+        ];
+        assert_eq!(bytes, golden.concat());
         assert_eq!(decode_state(&bytes), Ok((applied, engine)));
         (0..bytes.len()).for_each(|cut| assert!(decode_state(&bytes[..cut]).is_err()));
     }
@@ -264,7 +278,7 @@ mod tests {
         let record = QueueRecord {
             id: QueueId(7),
             name: "a/b".parse().unwrap(),
-            settings: QueueSettings::default(),
+            settings: QueueSettings { max_attempts: 21, ..derived::decode(&[0]).unwrap() },
             created_at: Timestamp(1),
             sub_queues,
             next_sequence: Sequence(3),
@@ -294,23 +308,43 @@ mod tests {
             heavy_keys,
             labels: Labels::default(),
         };
-        let golden: [&[u8]; 11] = [
-            b"\x03a/b",
-            &derived::encode(&record.settings), // see the golden bytes of `CreateQueue`
-            &[1, 2, 1, 4],                      // created at, priority 0
-            &[1, 0, 0].repeat(8),               // priorities 1 to 8
-            &[8, 0, 0, 6],                      // priority 9, high-water mark
-            &[3, 5, 0xac, 2, 1, 1, 1, 1],       // up to the origin
-            &[9, 0, 19, 20],                    // up to the next payload
-            &[2, 3, 100, 2, 2, 10, 1],          // delayed runs
-            &[1, 1, b'n', 10],                  // quota namespace, arrival time
-            &[11, 1, 12, 13, 18, 1, 14, 1, 15, 1, 16, 17], // circuit
-            &[1, 1, 2],                         // heavy keys
+        let golden: &[&[u8]] = &[
+            &[129, 1],                         // length
+            &[10, 4, 3, 97, 47, 98],           // name
+            &[18, 4, 3, 42, 1, 21],            // settings
+            &[26, 1, 1],                       // created_at
+            &[34, 31],                         // sub_queues
+            &[2, 1, 4],                        // priority 0
+            &[1, 0, 0].repeat(8),              // priorities 1 to 8
+            &[8, 0, 0, 6],                     // priority 9, high-water mark
+            &[42, 1, 3],                       // next_sequence
+            &[50, 1, 5],                       // ids_end
+            &[58, 2, 172, 2],                  // message_ttl_end
+            &[66, 3, 1, 1, 1],                 // dead_letter_log
+            &[74, 1, 1],                       // origin
+            &[82, 2, 9, 0],                    // outcomes_from
+            &[90, 1, 19],                      // deduplication_from
+            &[98, 1, 20],                      // next_payload
+            &[106, 7, 2, 3, 100, 2, 2, 10, 1], // delayed_runs
+            &[114, 3, 1, 1, 110],              // quota_namespace
+            &[122, 1, 10],                     // arrival_time
+            &[130, 1, 27],                     // circuit
+            &[26, 10, 1, 11, 18, 2, 1, 12, 26, 1, 13, 34, 1, 18],
+            &[42, 1, 1, 50, 1, 14, 58, 5, 1, 15, 1, 16, 17],
+            &[138, 1, 3, 1, 1, 2], // heavy_keys
         ];
         let bytes = encode_queue(&record);
         assert_eq!(bytes, golden.concat());
         assert_eq!(decode_queue(&[0, 0, 0, 7], &bytes), Ok(record));
         (0..bytes.len()).for_each(|cut| assert!(decode_queue(&[0, 0, 0, 7], &bytes[..cut]).is_err()));
+    }
+
+    #[test]
+    fn an_absent_setting_is_zero_whatever_its_default() {
+        let settings: QueueSettings = derived::decode(&[0]).unwrap();
+        assert_eq!((settings.max_attempts, settings.outcome_retention.0), (0, 0));
+        assert_eq!(settings.retry_backoff, None);
+        assert_eq!(derived::encode(&settings), [0]);
     }
 
     /// Both lists are full, with a million messages between their items, after 2^50 earlier messages.

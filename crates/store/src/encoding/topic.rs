@@ -72,7 +72,7 @@ mod tests {
         let encoded_key = binding_key(&key);
         let value = encode_binding(&binding);
         assert_eq!(encoded_key, [b't', 0, 0, 0, 0, 0, 0, 0, 1, 2]);
-        let golden = [0xac, 2, 3, b'a', b'.', b'*', 2, 1, b'a', 0, 1, b'k', 1, b'v'];
+        let golden = [20, 10, 2, 0xac, 2, 18, 4, 3, b'a', b'.', b'*', 26, 8, 2, 1, b'a', 0, 1, b'k', 1, b'v'];
         assert_eq!(value, golden);
         assert_eq!(decode_binding(&encoded_key, &value), Ok((key, binding)));
         (0..value.len()).for_each(|cut| assert!(decode_binding(&encoded_key, &value[..cut]).is_err()));

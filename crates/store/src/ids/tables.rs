@@ -214,13 +214,13 @@ mod tests {
             fairness_key: Some(10.into()),
         };
         let outcome = MessageOutcome {
-            kind: OutcomeKind::Acked,
+            kind: OutcomeKind::DeadLettered,
             at: Timestamp(6),
             attempts: 7,
             ran_for: Some(Millis(8)),
-            error: None,
+            error: Some("e".into()),
             error_position: Some(PayloadPosition(11)),
-            result: AckResult::None,
+            result: AckResult::Dropped,
             result_position: Some(PayloadPosition(12)),
             dead_letter: Some(Box::new(Location { queue: QueueId(13), holder })),
         };
@@ -234,9 +234,31 @@ mod tests {
             reclaimed_from: Some(Sequence(14)),
             outcome: Some(outcome),
         };
-        let rest =
-            [3, 4, 5, 0, 9, 1, 10, 1, 14, 1, 0, 6, 7, 1, 8, 0, 1, 11, 0, 1, 12, 1, 13, 4, 5, 0, 9, 1, 10];
-        assert_eq!(derived::encode(&record), [&[1; 16][..], b"\x01i\x01k", &[2; 8], &rest].concat());
+        let golden: &[&[u8]] = &[
+            &[94],     // length
+            &[10, 16], // hash
+            &[1; 16],
+            &[18, 2, 1, 105], // text
+            &[26, 2, 1, 107], // kind
+            &[34, 8],         // publisher
+            &[2; 8],
+            &[42, 1, 3],                        // published_at
+            &[50, 6, 4, 5, 0, 9, 1, 10],        // holder
+            &[58, 2, 1, 14],                    // reclaimed_from
+            &[66, 41],                          // outcome
+            &[1, 39],                           // Some, length
+            &[10, 1, 1],                        // outcome.kind
+            &[18, 1, 6],                        // outcome.at
+            &[26, 1, 7],                        // outcome.attempts
+            &[34, 2, 1, 8],                     // outcome.ran_for
+            &[42, 3, 1, 1, 101],                // outcome.error
+            &[50, 2, 1, 11],                    // outcome.error_position
+            &[58, 1, 2],                        // outcome.result
+            &[66, 2, 1, 12],                    // outcome.result_position
+            &[74, 8, 1, 13, 4, 5, 0, 9, 1, 10], // outcome.dead_letter
+        ];
+        assert_eq!(derived::encode(&record), golden.concat());
+        assert_eq!(derived::decode(&golden.concat()), Ok(record));
         assert_eq!(
             derived::encode(&LogEntry { outcome_bytes: 2, purged_until: Some(Sequence(3)) }),
             [2, 1, 3]
@@ -249,5 +271,37 @@ mod tests {
         };
         assert_eq!(derived::encode(&range), [9, 1, 4, 2, 5]);
         assert_eq!(purge_key(range.priority, range.sequences.end), 9 << 64 | 3);
+    }
+
+    #[test]
+    fn an_acked_job_takes_no_more_than_the_budget_charges() {
+        let now = Timestamp(2_000_000_000_000);
+        let holder = IdHolder {
+            sequence: Sequence(1 << 40),
+            size: 1 << 20,
+            sub_queue: SubQueue::default(),
+            stored_at: now,
+            fairness_key: Some(bbq_types::FairnessKey::MAX),
+        };
+        let outcome = MessageOutcome {
+            attempts: 1,
+            ran_for: Some(Millis(60_000)),
+            result: AckResult::Kept(bytes::Bytes::new()),
+            result_position: Some(PayloadPosition::first_at(now)),
+            ..MessageOutcome::new(OutcomeKind::Acked, None, now)
+        };
+        let record = IdRecord {
+            text: "i".to_owned(),
+            outcome: Some(outcome),
+            ..IdRecord::new(IdHash([1; 16]), holder)
+        };
+        let values = [
+            derived::encode(&record),
+            derived::encode(&HashEntry::of(&record)),
+            derived::encode(&LogEntry { outcome_bytes: 1000, purged_until: None }),
+        ];
+        // In its block, each value follows a key and a length.
+        let bytes: usize = values.iter().map(|value| size_of::<u128>() + 1 + value.len()).sum();
+        assert!(bytes as u64 <= bbq_types::OUTCOME_OVERHEAD_BYTES, "{bytes} bytes");
     }
 }

@@ -28,7 +28,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use bbq_types::LogId;
+use bbq_types::{ClusterVersion, LogId};
 use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -44,6 +44,7 @@ use crate::encoding::to_u64;
 use crate::env::disk::Disk;
 use crate::error::OpenError;
 use crate::event::{NotifyOn, StoreEvent};
+use crate::format::FormatFile;
 
 /// The handle for appending entries and tracking their durability. Only `read` and `replay` block.
 ///
@@ -57,6 +58,8 @@ pub struct Journal {
     first: u64,
     pub(crate) progress: Progress,
     pub(crate) free: FreeSegments,
+    /// `FORMAT` as it will be once the thread has caught up. `None` in a custom environment.
+    pub(crate) format: Option<FormatFile>,
     last: LogId,
     written: u64,
     durable: u64,
@@ -143,6 +146,16 @@ impl Journal {
         let bytes = to_u64(segment::RECORD_HEADER_BYTES + payload.len());
         self.send_command(WriterCommand::Append(writer::Append { id, payload, notify_on }));
         bytes
+    }
+
+    /// Has the directory's format raised to at least `version`, durably, before any later entry is written. If
+    /// that fails, so does the journal. A truncation does not undo it.
+    pub fn raise_format(&mut self, version: ClusterVersion) {
+        if let Some(format) = self.format.as_mut().filter(|format| format.version < version) {
+            let command = WriterCommand::RaiseFormat(Box::new(format.clone()), version);
+            format.version = version;
+            self.send_command(command);
+        }
     }
 
     /// Removes all entries after `last`. If any were applied, the caller must [roll

@@ -100,7 +100,7 @@ pub(crate) fn open(
         durable: last.index,
         truncations_completed: 0,
         mark,
-        has_mark_failed: false,
+        failed_file: None,
         progress: progress.clone(),
         events,
     };
@@ -116,6 +116,7 @@ pub(crate) fn open(
         first: scan.first,
         progress,
         free,
+        format: None,
         last,
         written: last.index,
         durable: last.index,

@@ -9,7 +9,7 @@ use std::io::{self, BufReader, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use bbq_types::{Command, LogId, Timestamp};
+use bbq_types::{Command, LogId, Timestamp, UnsupportedVersion};
 use bytes::Bytes;
 
 use super::scan::Segment;
@@ -46,11 +46,16 @@ impl ReplayEntry {
     /// Decodes an entry read from the journal or received from another node.
     ///
     /// # Errors
-    /// `InvalidData` if the entry is malformed or uses an unknown command.
+    /// `InvalidData` if the entry is malformed or uses an unknown command. An error that wraps
+    /// [`UnsupportedVersion`] if it raises the cluster version beyond this binary's.
     pub fn decode(id: LogId, payload: &Bytes) -> io::Result<Self> {
         let is_config = entry::is_config(payload);
-        let decoded = entry::decode(payload).map(|(now, commands)| Self { id, now, commands, is_config });
-        decoded.map_err(|malformed| io::Error::new(io::ErrorKind::InvalidData, malformed.to_string()))
+        let (now, commands) = entry::decode(payload)
+            .map_err(|malformed| io::Error::new(io::ErrorKind::InvalidData, malformed.to_string()))?;
+        if let Some(version) = entry::unsupported_raise(&commands) {
+            return Err(io::Error::other(UnsupportedVersion(version)));
+        }
+        Ok(Self { id, now, commands, is_config })
     }
 }
 

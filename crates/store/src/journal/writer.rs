@@ -9,7 +9,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bbq_types::LogId;
+use bbq_types::{ClusterVersion, LogId};
 use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Instant;
@@ -25,6 +25,7 @@ use crate::env::disk::{Disk, DiskFile, SequentialWriter};
 use crate::env::{Threads, yield_point};
 use crate::error::with_advice;
 use crate::event::{NotifyOn, StoreEvent};
+use crate::format::FormatFile;
 use crate::mirrored::remove_if_exists;
 use crate::space::segment_size;
 
@@ -36,6 +37,7 @@ pub(super) enum WriterCommand {
     /// Remove all entries after this one.
     Truncate(LogId),
     Mark(MarkUpdate),
+    RaiseFormat(Box<FormatFile>, ClusterVersion),
 }
 
 pub(super) struct Append {
@@ -64,8 +66,8 @@ pub(super) struct Writer {
     pub(super) truncations_completed: u64,
     /// `None` while the journal is standalone.
     pub(super) mark: Option<MarkFile>,
-    /// Whether the error that stops the thread concerns the mark rather than the segment.
-    pub(super) has_mark_failed: bool,
+    /// The file whose error stops the thread, unless that is the segment.
+    pub(super) failed_file: Option<PathBuf>,
     pub(super) progress: Progress,
     pub(super) events: UnboundedSender<StoreEvent>,
 }
@@ -76,11 +78,7 @@ impl Writer {
         let _guard = PanicGuard { progress: self.progress.clone(), events: self.events.clone() };
         if let Err(error) = self.work(&mut commands).await {
             self.progress.fail();
-            let path = if self.has_mark_failed {
-                self.directory.join(MARK_FILE)
-            } else {
-                self.header.name.path(&self.directory)
-            };
+            let path = self.failed_file.take().unwrap_or_else(|| self.header.name.path(&self.directory));
             let error = with_advice(format!("journal: could not write {}: {error}", path.display()));
             _ = self.events.send(StoreEvent::Failed { error });
         }
@@ -96,6 +94,11 @@ impl Writer {
                 WriterCommand::Append(first) => next = self.write_batch(first, commands).await?,
                 WriterCommand::Truncate(last) => self.truncate(last).await?,
                 WriterCommand::Mark(update) => self.update_mark(update)?,
+                WriterCommand::RaiseFormat(format, version) => {
+                    let path = format.path();
+                    let raised = format.raise(&*self.disk, version).map_err(io::Error::other);
+                    raised.inspect_err(|_| self.failed_file = Some(path))?;
+                }
             }
         }
         self.with_mark(MarkFile::sync)
@@ -120,7 +123,10 @@ impl Writer {
 
     /// Runs `action` if the journal has a mark.
     fn with_mark(&mut self, action: impl FnOnce(&mut MarkFile) -> io::Result<()>) -> io::Result<()> {
-        self.mark.as_mut().map_or(Ok(()), action).inspect_err(|_| self.has_mark_failed = true)
+        self.mark
+            .as_mut()
+            .map_or(Ok(()), action)
+            .inspect_err(|_| self.failed_file = Some(self.directory.join(MARK_FILE)))
     }
 
     /// Writes the journal's progress to the mark. Everything that was written must be durable.
@@ -142,7 +148,7 @@ impl Writer {
     fn update_mark(&mut self, update: MarkUpdate) -> io::Result<()> {
         if self.mark.is_none() && matches!(update, MarkUpdate::ConfigWritten(_)) {
             let file = MarkFile::open(&*self.disk, &self.directory, Mark::default());
-            self.mark = Some(file.inspect_err(|_| self.has_mark_failed = true)?);
+            self.mark = Some(file.inspect_err(|_| self.failed_file = Some(self.directory.join(MARK_FILE)))?);
         }
         self.advance_mark()?;
         self.with_mark(|file| match update {

@@ -8,7 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::pacer::{ScrubError, evict};
-use crate::error::Context as _;
+use crate::error::OpenError;
+use crate::format::FormatFile;
 use crate::mirrored::{BadCopy, MirroredFile};
 
 /// No larger file is read to find out whether it is a mirrored file.
@@ -17,14 +18,14 @@ const MIRRORED_BYTES_MAX: u64 = 16 << 20;
 pub(super) struct SmallFiles {
     root: PathBuf,
     journal: PathBuf,
-    /// The contents of `FORMAT` when the store was opened.
-    format: Option<Vec<u8>>,
+    /// `FORMAT`, as it was last read.
+    format: Option<FormatFile>,
     mirrored: BTreeSet<PathBuf>,
 }
 
 impl SmallFiles {
     pub(super) fn new(root: &Path, journal: &Path) -> Self {
-        let format = fs::read(root.join("FORMAT")).ok();
+        let format = FormatFile::read(root).ok().flatten();
         let mut files =
             Self { root: root.to_owned(), journal: journal.to_owned(), format, mirrored: BTreeSet::new() };
         files.find_mirrored();
@@ -51,10 +52,19 @@ impl SmallFiles {
     pub(super) fn verify(&mut self) -> Result<(), ScrubError> {
         let path = self.root.join("FORMAT");
         evict(&path);
-        let format = fs::read(&path).context("read", &path)?;
-        if self.format.as_ref().is_some_and(|expected| *expected != format) {
-            return Err(ScrubError::damaged(&path, 0, "it has changed since the start"));
+        let changed = || ScrubError::damaged(&path, 0, "it has changed since the start");
+        let format = match FormatFile::read(&self.root) {
+            // This process holds the lock, so no other release has written it.
+            Err(OpenError::UnsupportedFormat { .. }) => return Err(changed()),
+            read => read?.ok_or_else(|| ScrubError::damaged(&path, 0, "the file is missing"))?,
+        };
+        // The only change while the store is open is a rise of the version.
+        if let Some(previous) = &self.format
+            && (format.version < previous.version || format.sled_segment_bytes != previous.sled_segment_bytes)
+        {
+            return Err(changed());
         }
+        self.format = Some(format);
         self.find_mirrored();
         self.mirrored.iter().try_for_each(|path| verify_mirrored(path))
     }

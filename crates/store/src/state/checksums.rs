@@ -65,6 +65,16 @@ impl Checksums {
         }
     }
 
+    /// Adds these deltas to the `value` of a row of `meta`, if that row is a checksum.
+    #[cfg(feature = "fuzzing")]
+    pub(crate) fn add_to_row(&self, key: &[u8], value: &mut Vec<u8>) {
+        let of_queue = self.records.iter().find(|(queue, _)| per_queue_key(**queue) == key);
+        let delta = if key == SUM_KEY { Some(self.metadata) } else { of_queue.map(|(_, delta)| *delta) };
+        if let Some(delta) = delta {
+            *value = decode_checksum(value).wrapping_add(delta).to_be_bytes().to_vec();
+        }
+    }
+
     /// Adds these deltas to the rows of `meta`, in the transaction that changes the covered rows.
     pub(crate) fn write(&self, meta: &TransactionalTree<'_>) -> TransactionResult {
         let stored_plus = |key: &[u8], delta: u64| -> TransactionResult<u64> {

@@ -134,7 +134,7 @@ fn try_copy(
     let size_before = disk_usage(state)?;
     // Unknown free space counts as zero.
     let free = directory.free_bytes().unwrap_or(0);
-    let two_segments = 2 * directory.sled_segment_bytes;
+    let two_segments = 2 * directory.format.sled_segment_bytes;
     // On a nearly full disk, compaction may be the only way to free space, so it may delete the spare file
     // and use that space.
     let (threshold, spare) = if is_disk_low(free, options) {
@@ -244,7 +244,7 @@ fn copy_and_verify(
     // Give up if the copy saves less than a quarter. Small rows can cost sled more than estimated.
     // Large ones can too, so the copy also leaves half of the reserve to the journal.
     let affordable_bytes = directory.free_bytes().unwrap_or(0).saturating_sub(options.reserve_bytes / 2);
-    let max_bytes = (size_before / 4 * 3).min(affordable_bytes.max(2 * directory.sled_segment_bytes));
+    let max_bytes = (size_before / 4 * 3).min(affordable_bytes.max(2 * directory.format.sled_segment_bytes));
     let convert_error =
         |error: ReadError| OpenError::State { directory: next_path.to_owned(), reason: error.to_string() };
     directory::create(&*directory.disk, next_path)?;

@@ -55,7 +55,7 @@ impl Database {
         options: &StoreOptions,
     ) -> Result<Self, OpenError> {
         let disk = Arc::clone(&directory.disk);
-        let segment_bytes = usize::try_from(directory.sled_segment_bytes).unwrap_or(usize::MAX);
+        let segment_bytes = usize::try_from(directory.format.sled_segment_bytes).unwrap_or(usize::MAX);
         let config = sled::Config::new()
             .path(&path)
             .cache_capacity(options.sled_cache_bytes)

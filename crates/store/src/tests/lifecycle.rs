@@ -3,7 +3,8 @@
 use std::fs;
 
 use bbq_types::{
-    Change, Command, Content, EngineRecord, Publication, QueueId, Sequence, SubQueue, Timestamp,
+    Change, ClusterVersion, Command, Content, EngineRecord, Publication, QueueId, Sequence, SubQueue,
+    Timestamp,
 };
 use bytes::Bytes;
 
@@ -34,7 +35,7 @@ fn an_empty_directory_becomes_a_store() {
         assert_eq!(opened.snapshot, Snapshot::default());
         assert_eq!(opened.replay.count(), 0);
         drop(opened.store);
-        assert!(fs::read_to_string(path.join("FORMAT")).unwrap().starts_with("bbq format 17 "));
+        assert!(fs::read_to_string(path.join("FORMAT")).unwrap().starts_with("bbq format 18 "));
         fs::remove_dir_all(&path).unwrap();
     }
 }
@@ -71,7 +72,7 @@ fn foreign_directory_or_unsupported_format_is_rejected() {
     fs::write(path.join("holiday.jpg"), b"x").unwrap();
     let Err(OpenError::ForeignDirectory { found, .. }) = open(path, &options()) else { panic!("opened") };
     assert_eq!(found, "holiday.jpg");
-    for other in [1, crate::FORMAT - 1, crate::FORMAT + 1] {
+    for other in [1, ClusterVersion::BASELINE.0 - 1, ClusterVersion::NEWEST.0 + 1].map(ClusterVersion) {
         fs::write(path.join("FORMAT"), format!("bbq format {other} shards 3\n")).unwrap();
         let Err(OpenError::UnsupportedFormat { found, .. }) = open(path, &options()) else {
             panic!("opened")
@@ -83,7 +84,10 @@ fn foreign_directory_or_unsupported_format_is_rejected() {
         format!("bbq format 99 crc32 {:08x}\n", crc32fast::hash(b"bbq format 99")),
     )
     .unwrap();
-    assert!(matches!(open(path, &options()), Err(OpenError::UnsupportedFormat { found: 99, .. })));
+    assert!(matches!(
+        open(path, &options()),
+        Err(OpenError::UnsupportedFormat { found: ClusterVersion(99), .. })
+    ));
     fs::write(path.join("FORMAT"), "something\n").unwrap();
     let Err(OpenError::Corrupt { .. }) = open(path, &options()) else { panic!("opened") };
     assert!(!path.join("state").exists(), "nothing was created");

@@ -15,6 +15,7 @@ mod removal;
 mod repair;
 mod replicated;
 mod scrub;
+mod versions;
 
 /// Returns `full` in `make test-full`, and otherwise `small`.
 ///

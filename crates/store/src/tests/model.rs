@@ -145,6 +145,7 @@ impl Model {
             | Command::Prune { .. }
             | Command::LimitRetainedResults { .. }
             | Command::SetClock { .. }
+            | Command::RaiseVersion(_)
             | Command::ChangeRows(_)
             | Command::Topic(_) => {}
         }

@@ -411,7 +411,7 @@ fn interrupted_conversion_to_a_cluster_is_not_damage() {
 fn install(harness: &mut Harness, file: &Path, path: &Path) -> Result<Opened, OpenError> {
     backup::read(backup::begin(harness), file, || {});
     stage_snapshot(path, std::fs::File::open(file).unwrap(), &options()).unwrap();
-    install_snapshot(path, b"config")?;
+    install_snapshot(path, bbq_types::ClusterVersion::BASELINE, b"config")?;
     open(path, &options())
 }
 

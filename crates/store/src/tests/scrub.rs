@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use bbq_types::{QueueId, Sequence};
+use bbq_types::{ClusterVersion, QueueId, Sequence};
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::lifecycle::create;
@@ -178,4 +178,17 @@ fn unfinished_backup_does_not_keep_the_directory_locked() {
     drop(harness);
     open(directory.path(), &options()).unwrap();
     assert!(!backup.next_bytes().unwrap_err().is_damage());
+}
+
+#[test]
+fn a_raised_format_is_not_damage_but_a_flipped_bit_in_it_is() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut harness = Harness::open(directory.path(), 0);
+    let mut scrubber = harness.store.scrubber(directory.path());
+    harness.journal.raise_format(ClusterVersion::NEWEST);
+    harness.push(&[create()]);
+    harness.checkpoint();
+    assert_eq!(pass(&mut scrubber), [""; 0]);
+    flip_bit(&directory.path().join("FORMAT"), 11);
+    assert_finds(&mut scrubber, "FORMAT");
 }

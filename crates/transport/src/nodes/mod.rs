@@ -3,9 +3,9 @@
 //!
 //! | ALPN | open to | carries |
 //! |---|---|---|
-//! | `bbq-peer/9` | members | frames: Raft messages or a snapshot |
-//! | `bbq-call/9` | members | HTTP/2: forwarded calls |
-//! | `bbq-query/9` | any key | one small frame and its reply: a join, a survey of the peers, or a request for the member list |
+//! | `bbq-peer/14` | members | frames: Raft messages or a snapshot |
+//! | `bbq-call/14` | members | HTTP/2: forwarded calls |
+//! | `bbq-query/14` | any key | one small frame and its reply: a join, a survey of the peers, or a request for the member list |
 //!
 //! A frame is a big-endian `u32` length and that many bytes. On the first two protocols, the accepting node
 //! first sends one byte: 1 if the peer's key belongs to a member, and 0 before it closes the connection.
@@ -41,11 +41,11 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsConnector, TlsStream};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 use tonic::body::Body;
 
-/// Appends the version of the protocol between nodes. Nodes of different versions refuse to connect, so raise it
-/// with every incompatible change to what they exchange, which includes the store's entries and snapshots.
+/// Appends the version of the protocol between nodes. Nodes without a common one refuse to connect, so it does not
+/// follow the cluster version. A release that needs another must also speak this one, or no rolling upgrade works.
 macro_rules! alpn {
     ($name:literal) => {
-        concat!($name, "/13").as_bytes()
+        concat!($name, "/14").as_bytes()
     };
 }
 

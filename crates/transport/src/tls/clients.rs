@@ -14,7 +14,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -22,6 +22,9 @@ use super::error::IdentityError;
 use super::pem::{self, provider};
 use super::x509;
 use crate::peer::PeerInfo;
+
+/// How often a connection compares its certificate's expiry with the wall clock.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Whether clients must present a certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +60,8 @@ pub(super) struct ReloadingClientVerifier {
 struct TrustStore {
     contents: (Vec<CertificateDer<'static>>, Vec<CertificateRevocationListDer<'static>>),
     verifier: Arc<dyn ClientCertVerifier>,
+    ca_expiry: Option<u64>,
+    crl_expiry: Option<u64>,
 }
 
 impl TrustStore {
@@ -85,7 +90,9 @@ impl TrustStore {
         .allow_unknown_revocation_status()
         .build()
         .map_err(|error| IdentityError::unusable(config.crl.as_ref().unwrap_or(&config.ca), &error))?;
-        Ok(Self { contents: (ca_certificates, crls), verifier })
+        let ca_expiry = x509::first_expiry(&ca_certificates);
+        let crl_expiry = x509::first_crl_expiry(&crls);
+        Ok(Self { contents: (ca_certificates, crls), verifier, ca_expiry, crl_expiry })
     }
 }
 
@@ -116,12 +123,11 @@ impl ReloadingClientVerifier {
     ) -> Option<AbortOnDropHandle<()>> {
         let (leaf, intermediates) = chain.split_first()?;
         peer.certificate = Some(x509::client_names(leaf));
-        // `notAfter` is inclusive, hence the extra second.
-        let seconds_until_expiry = |certificate: &CertificateDer<'_>| {
-            x509::expires_at(certificate)?.saturating_add(1).checked_sub(UnixTime::now().as_secs())
-        };
+        let now = UnixTime::now().as_secs();
         // Ignore intermediates that have already expired: they cannot have been part of the verified path.
-        let remaining = chain.iter().filter_map(seconds_until_expiry).min();
+        let not_after = chain.iter().filter_map(|it| x509::expires_at(it)).filter(|&at| at + 1 >= now).min();
+        // `notAfter` is inclusive, hence the extra second.
+        let remaining = not_after.map(|at| at + 1 - now);
         let expiry =
             remaining.and_then(|remaining| Instant::now().checked_add(Duration::from_secs(remaining)));
         peer.expires_at = peer.expires_at.into_iter().chain(expiry).min();
@@ -135,15 +141,37 @@ impl ReloadingClientVerifier {
             let rejects_certificate = |trust_store: &TrustStore| {
                 trust_store.verifier.verify_client_cert(&leaf, &intermediates, UnixTime::now()).is_err()
             };
-            if trust_updates.wait_for(rejects_certificate).await.is_ok() {
+            let is_rejected = tokio::select! {
+                update = trust_updates.wait_for(rejects_certificate) => update.is_ok(),
+                () = until_long_expired(not_after.unwrap_or(u64::MAX), UnixTime::now) => true,
+            };
+            if is_rejected {
                 tracing::info!(?address, "closing a connection: its client certificate is no longer trusted");
                 evict.cancel();
             }
         })))
     }
 
+    pub(super) fn ca_expiry(&self) -> Option<u64> {
+        self.current.borrow().ca_expiry
+    }
+
+    pub(super) fn crl_expiry(&self) -> Option<u64> {
+        self.current.borrow().crl_expiry
+    }
+
     fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
         Arc::clone(&self.current.borrow().verifier)
+    }
+}
+
+/// Resolves when two checks in a row find `clock` past `not_after`; a single reading may be wrong. A connection
+/// lasts that long if the clock was behind at its handshake, which made its graceful shutdown too late.
+async fn until_long_expired(not_after: u64, clock: impl Fn() -> UnixTime) {
+    let mut expired_checks = 0;
+    while expired_checks < 2 {
+        sleep(EXPIRY_CHECK_INTERVAL).await;
+        expired_checks = if clock().as_secs() > not_after { expired_checks + 1 } else { 0 };
     }
 }
 
@@ -188,5 +216,20 @@ impl ClientCertVerifier for ReloadingClientVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.verifier().supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_lasting_expiry_closes_a_connection() {
+        let readings = RefCell::new([1, 900, 2, 900, 100, 101, 102].into_iter());
+        let clock = || UnixTime::since_unix_epoch(Duration::from_secs(readings.borrow_mut().next().unwrap()));
+        until_long_expired(100, clock).await;
+        assert_eq!(readings.into_inner().next(), None);
     }
 }

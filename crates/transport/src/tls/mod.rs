@@ -92,10 +92,30 @@ impl ServerIdentity {
         self.resolver.current().is_some()
     }
 
-    /// The expiry time of the certificate that is presented to clients, in seconds since the Unix epoch.
+    /// The earliest expiry in the chain that is presented to clients, in seconds since the Unix epoch.
     #[must_use]
     pub fn expires_at(&self) -> Option<u64> {
-        x509::expires_at(self.resolver.current()?.cert.first()?)
+        x509::first_expiry(&self.resolver.current()?.cert)
+    }
+
+    /// The expiry of the CA of `generated`; `None` if another certificate is presented. During a rotation the
+    /// previous CA counts too, because some clients may trust only that.
+    #[must_use]
+    pub fn ca_expires_at(&self, generated: &GeneratedCertificate) -> Option<u64> {
+        let authority = generated.authority().filter(|_| Arc::ptr_eq(&self.resolver, &generated.resolver))?;
+        x509::first_expiry(authority.roots())
+    }
+
+    /// The earliest expiry among the CAs for client certificates.
+    #[must_use]
+    pub fn client_ca_expires_at(&self) -> Option<u64> {
+        self.clients.as_ref()?.ca_expiry()
+    }
+
+    /// When the first revocation list in use is due to be replaced. It stays in use after that.
+    #[must_use]
+    pub fn client_crl_expires_at(&self) -> Option<u64> {
+        self.clients.as_ref()?.crl_expiry()
     }
 
     /// The TLS configuration for QUIC: TLS 1.3 only, ALPN `h3`.

@@ -296,6 +296,16 @@ fn a_certificate_is_renewed_before_it_expires_and_keeps_its_names() {
 }
 
 #[test]
+fn a_certificate_stays_trusted_after_a_refresh_with_a_wrong_clock() {
+    let directory = tempfile::tempdir().unwrap();
+    let generated = standalone(directory.path());
+    for seconds in [2 * UnixTime::now().as_secs(), 0] {
+        generated.refresh(UnixTime::since_unix_epoch(Duration::from_secs(seconds))).unwrap();
+        assert!(is_trusted(&generated, &generated.authority().unwrap()), "at {seconds}");
+    }
+}
+
+#[test]
 fn an_authority_reads_a_key_in_sec1() {
     let authority = Authority::generate().unwrap();
     let pkcs8 = rustls::pki_types::PrivatePkcs8KeyDer::from_pem_slice(authority.to_pem().as_bytes()).unwrap();

@@ -2,6 +2,7 @@
 //!
 //! Validating the chain of a peer is left to rustls.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use bbq_types::CertificateNames;
@@ -13,6 +14,23 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer as _, GeneralName,
 pub(super) fn expires_at(certificate: &[u8]) -> Option<u64> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     parsed.validity().not_after.timestamp().try_into().ok()
+}
+
+/// The earliest `notAfter` of `certificates`.
+pub(super) fn first_expiry<'a>(
+    certificates: impl IntoIterator<Item = &'a CertificateDer<'static>>,
+) -> Option<u64> {
+    certificates.into_iter().filter_map(|certificate| expires_at(certificate)).min()
+}
+
+/// The earliest `nextUpdate` among the first revocation list of each CA, which is the one that is used.
+pub(super) fn first_crl_expiry(crls: &[CertificateRevocationListDer<'_>]) -> Option<u64> {
+    let mut by_issuer = BTreeMap::new();
+    for (_, crl) in crls.iter().filter_map(|crl| CertificateRevocationList::from_der(crl).ok()) {
+        let next_update = crl.next_update().map(|time| time.timestamp());
+        by_issuer.entry(crl.issuer().to_string()).or_insert(next_update);
+    }
+    by_issuer.into_values().flatten().min()?.try_into().ok()
 }
 
 /// The URI and DNS subject alternative names. The common name is ignored, because CAs seldom restrict it.

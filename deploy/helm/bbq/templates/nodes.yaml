@@ -9,7 +9,7 @@ spec:
   replicas: {{ $nodes }}
   # With ordered startup, the first pod would wait for a majority that never starts.
   podManagementPolicy: Parallel
-  # Time for a restarted node to catch up before the next one stops.
+  # A ready node has caught up. This is time for clients to return to it before the next one stops.
   minReadySeconds: 10
   selector:
     matchLabels:

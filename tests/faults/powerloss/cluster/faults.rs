@@ -20,8 +20,8 @@ use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::machines::{Lookups, Machines};
-use super::probe::Probe;
 use crate::powerloss::fault::{Call, Fault, FileKind};
+use crate::probe::Probe;
 
 /// More than a leader caches of its log.
 const CATCH_UP_MEBIBYTES: usize = 80;

@@ -74,9 +74,7 @@ impl Site {
     fn setup(&self, index: usize) -> Setup {
         let root = self.root(index);
         std::fs::create_dir_all(&root).expect("a new directory");
-        let other = std::env::var_os("BBQ_CLUSTER_OTHER").filter(|_| index == 2).map(PathBuf::from);
         let setup = Setup::at(&root.join("data"))
-            .binary(other)
             .operations_listen(bbq_harness::ports::non_ephemeral_address())
             .env("LD_PRELOAD", self.library.to_str().expect("a path in UTF-8"))
             .env("WALL_CLOCK_OFFSET", root.with_extension("offset").to_str().expect("a path in UTF-8"))

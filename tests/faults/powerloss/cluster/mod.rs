@@ -7,12 +7,10 @@
 //! - `BBQ_CLUSTER_SEED`: repeats a run, as far as timing allows. Its three lowest bits select five nodes, a
 //!   retained journal, and host names.
 //! - `BBQ_CLUSTER_FAULTS`: only these faults, such as `HungDisk,LostTail`.
-//! - `BBQ_CLUSTER_OTHER`: a binary of another version for the third node.
 
 mod faults;
 mod machines;
 mod namespaces;
-mod probe;
 mod register;
 mod second_fault;
 
@@ -29,7 +27,6 @@ use bbq_harness::workload::{self, Remote, Workload};
 use bbq_harness::{env_number, scaled};
 use faults::{ClusterFault, Round};
 use machines::{Isolation, Machines};
-use probe::Probe;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -37,6 +34,7 @@ use register::Register;
 use second_fault::SecondFault;
 use tokio::time::{Instant, sleep};
 
+use crate::probe::Probe;
 use crate::rig;
 
 /// Faults between two history checks. Bounded because the history is kept in memory.

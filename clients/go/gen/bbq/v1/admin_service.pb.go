@@ -242,18 +242,22 @@ type SkipReason int32
 const (
 	// Never sent.
 	SkipReason_SKIP_REASON_UNSPECIFIED SkipReason = 0
-	// A consumer holds it, or it left the queue during the call.
+	// A consumer holds the message, or it left the queue during the call.
 	SkipReason_SKIP_REASON_LEASED SkipReason = 1
-	// It is neither scheduled nor retrying, so there is no delay to end.
+	// The message is neither scheduled nor retrying, so there is no delay to end.
 	SkipReason_SKIP_REASON_NOT_DELAYED SkipReason = 2
 	// A newer or unfinished message has the same `id`.
 	SkipReason_SKIP_REASON_ID_CONFLICT SkipReason = 3
-	// It is no dead letter, and the request has no `target_queue`.
+	// The message is no dead letter, and the request has no `target_queue`.
 	SkipReason_SKIP_REASON_NO_SOURCE SkipReason = 4
-	// Its source queue has been deleted, and the request has no `target_queue`.
+	// The message's source queue has been deleted, and the request has no `target_queue`.
 	SkipReason_SKIP_REASON_SOURCE_DELETED SkipReason = 5
-	// Disk damage has destroyed its body.
+	// Disk damage has destroyed the message's body.
 	SkipReason_SKIP_REASON_DISK_DAMAGE SkipReason = 6
+	// The message is scheduled, and the destination's `time_to_live` would end before its delay.
+	SkipReason_SKIP_REASON_WOULD_EXPIRE SkipReason = 7
+	// The queue's `delay` ends in publish order, and earlier scheduled messages are not selected.
+	SkipReason_SKIP_REASON_QUEUE_DELAY SkipReason = 8
 )
 
 // Enum value maps for SkipReason.
@@ -266,6 +270,8 @@ var (
 		4: "SKIP_REASON_NO_SOURCE",
 		5: "SKIP_REASON_SOURCE_DELETED",
 		6: "SKIP_REASON_DISK_DAMAGE",
+		7: "SKIP_REASON_WOULD_EXPIRE",
+		8: "SKIP_REASON_QUEUE_DELAY",
 	}
 	SkipReason_value = map[string]int32{
 		"SKIP_REASON_UNSPECIFIED":    0,
@@ -275,6 +281,8 @@ var (
 		"SKIP_REASON_NO_SOURCE":      4,
 		"SKIP_REASON_SOURCE_DELETED": 5,
 		"SKIP_REASON_DISK_DAMAGE":    6,
+		"SKIP_REASON_WOULD_EXPIRE":   7,
+		"SKIP_REASON_QUEUE_DELAY":    8,
 	}
 )
 
@@ -1618,7 +1626,7 @@ func (x *PeekedMessage) GetReadyAt() *timestamppb.Timestamp {
 	return nil
 }
 
-// Where a dead letter came from, and why.
+// The origin of a dead letter, and the reason why it died.
 type DeadLetter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue in which the message died.
@@ -2709,7 +2717,7 @@ func (x *FailedMessage) GetKind() string {
 
 type ExplainDeliveryRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What to explain. Required.
+	// The queue or topic to explain. Required.
 	//
 	// Types that are valid to be assigned to Target:
 	//
@@ -3158,7 +3166,7 @@ type RedriveMessagesRequest struct {
 	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// The destination: another queue in the same namespace. Empty means each message's source queue.
 	TargetQueue string `protobuf:"bytes,4,opt,name=target_queue,json=targetQueue,proto3" json:"target_queue,omitempty"`
-	// The maximum number of messages that this call moves. 0 leaves that to the server.
+	// The maximum number of messages that this call moves or promotes. 0 leaves that to the server.
 	MaxMessages   uint64 `protobuf:"varint,5,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3332,9 +3340,9 @@ func (x *RedriveMessagesResponse) GetAdvice() string {
 // The selected messages that a call left unchanged for one reason.
 type SkippedMessages struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Why they were skipped.
+	// The reason why the messages were skipped.
 	Reason SkipReason `protobuf:"varint,1,opt,name=reason,proto3,enum=bbq.v1.SkipReason" json:"reason,omitempty"`
-	// Their number.
+	// The number of messages.
 	Count         uint64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4101,9 +4109,9 @@ type Schedule struct {
 	// The number of times for which it has published nothing, because they were missed or the last run was
 	// unfinished. At most 100 are counted for one outage.
 	Skipped uint64 `protobuf:"varint,8,opt,name=skipped,proto3" json:"skipped,omitempty"`
-	// When it last skipped a time. Unset if it never has.
+	// When the schedule last skipped a time. Unset if it never has.
 	LastSkippedAt *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=last_skipped_at,json=lastSkippedAt,proto3" json:"last_skipped_at,omitempty"`
-	// Why the schedule cannot publish, and what to do about it. Empty if nothing is wrong.
+	// The reason why the schedule cannot publish, and the remedy. Empty if nothing is wrong.
 	Problem       string `protobuf:"bytes,10,opt,name=problem,proto3" json:"problem,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -6563,7 +6571,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x19BLOCKED_REASON_LOOK_AHEAD\x10\x15\x12#\n" +
 	"\x1fBLOCKED_REASON_WORKER_THROTTLED\x10\x16\x12\x1b\n" +
 	"\x17BLOCKED_REASON_CRASHING\x10\x17\x12\x1a\n" +
-	"\x16BLOCKED_REASON_DROPPED\x10\x18*\xd3\x01\n" +
+	"\x16BLOCKED_REASON_DROPPED\x10\x18*\x8e\x02\n" +
 	"\n" +
 	"SkipReason\x12\x1b\n" +
 	"\x17SKIP_REASON_UNSPECIFIED\x10\x00\x12\x16\n" +
@@ -6572,7 +6580,9 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x17SKIP_REASON_ID_CONFLICT\x10\x03\x12\x19\n" +
 	"\x15SKIP_REASON_NO_SOURCE\x10\x04\x12\x1e\n" +
 	"\x1aSKIP_REASON_SOURCE_DELETED\x10\x05\x12\x1b\n" +
-	"\x17SKIP_REASON_DISK_DAMAGE\x10\x06*b\n" +
+	"\x17SKIP_REASON_DISK_DAMAGE\x10\x06\x12\x1c\n" +
+	"\x18SKIP_REASON_WOULD_EXPIRE\x10\a\x12\x1b\n" +
+	"\x17SKIP_REASON_QUEUE_DELAY\x10\b*b\n" +
 	"\fMissedPolicy\x12\x1d\n" +
 	"\x19MISSED_POLICY_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17MISSED_POLICY_FIRE_ONCE\x10\x01\x12\x16\n" +

@@ -125,8 +125,16 @@ type GetClusterResponse struct {
 	DiskStalled bool `protobuf:"varint,3,opt,name=disk_stalled,json=diskStalled,proto3" json:"disk_stalled,omitempty"`
 	// True between the two steps of RotateCa.
 	CaRotationInProgress bool `protobuf:"varint,4,opt,name=ca_rotation_in_progress,json=caRotationInProgress,proto3" json:"ca_rotation_in_progress,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// The cluster version, which selects the features and the stored format. It rises some time after all nodes
+	// were upgraded, and never falls. A standalone server has one too.
+	ClusterVersion uint32 `protobuf:"varint,5,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
+	// The `max_cluster_version` of the leader, or of the standalone server.
+	MaxClusterVersion uint32 `protobuf:"varint,6,opt,name=max_cluster_version,json=maxClusterVersion,proto3" json:"max_cluster_version,omitempty"`
+	// When the cluster version will rise, or what holds it back, as text for people. Empty if no node is known to
+	// support a higher version.
+	PendingUpgrade string `protobuf:"bytes,7,opt,name=pending_upgrade,json=pendingUpgrade,proto3" json:"pending_upgrade,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *GetClusterResponse) Reset() {
@@ -187,6 +195,27 @@ func (x *GetClusterResponse) GetCaRotationInProgress() bool {
 	return false
 }
 
+func (x *GetClusterResponse) GetClusterVersion() uint32 {
+	if x != nil {
+		return x.ClusterVersion
+	}
+	return 0
+}
+
+func (x *GetClusterResponse) GetMaxClusterVersion() uint32 {
+	if x != nil {
+		return x.MaxClusterVersion
+	}
+	return 0
+}
+
+func (x *GetClusterResponse) GetPendingUpgrade() string {
+	if x != nil {
+		return x.PendingUpgrade
+	}
+	return ""
+}
+
 // A member of the cluster.
 type ClusterNode struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -217,9 +246,12 @@ type ClusterNode struct {
 	MemoryLow bool `protobuf:"varint,12,opt,name=memory_low,json=memoryLow,proto3" json:"memory_low,omitempty"`
 	// True if the node is one of several, and runs without the setting `cluster.peers`. After losing its data
 	// directory, it could not rejoin.
-	PeersUnset    bool `protobuf:"varint,13,opt,name=peers_unset,json=peersUnset,proto3" json:"peers_unset,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	PeersUnset bool `protobuf:"varint,13,opt,name=peers_unset,json=peersUnset,proto3" json:"peers_unset,omitempty"`
+	// The highest cluster version that the node's binary and its setting `cluster.max_version` allow, as it last
+	// reported. 0 if the leader has not heard from the node.
+	MaxClusterVersion uint32 `protobuf:"varint,14,opt,name=max_cluster_version,json=maxClusterVersion,proto3" json:"max_cluster_version,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ClusterNode) Reset() {
@@ -341,6 +373,13 @@ func (x *ClusterNode) GetPeersUnset() bool {
 		return x.PeersUnset
 	}
 	return false
+}
+
+func (x *ClusterNode) GetMaxClusterVersion() uint32 {
+	if x != nil {
+		return x.MaxClusterVersion
+	}
+	return 0
 }
 
 type TransferLeaderRequest struct {
@@ -600,12 +639,15 @@ var File_bbq_v1_cluster_service_proto protoreflect.FileDescriptor
 const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\n" +
 	"\x1cbbq/v1/cluster_service.proto\x12\x06bbq.v1\x1a\x1egoogle/protobuf/duration.proto\"\x13\n" +
-	"\x11GetClusterRequest\"\xbc\x01\n" +
+	"\x11GetClusterRequest\"\xbe\x02\n" +
 	"\x12GetClusterResponse\x12)\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x13.bbq.v1.ClusterNodeR\x05nodes\x12!\n" +
 	"\fcommit_index\x18\x02 \x01(\x04R\vcommitIndex\x12!\n" +
 	"\fdisk_stalled\x18\x03 \x01(\bR\vdiskStalled\x125\n" +
-	"\x17ca_rotation_in_progress\x18\x04 \x01(\bR\x14caRotationInProgress\"\xbb\x03\n" +
+	"\x17ca_rotation_in_progress\x18\x04 \x01(\bR\x14caRotationInProgress\x12'\n" +
+	"\x0fcluster_version\x18\x05 \x01(\rR\x0eclusterVersion\x12.\n" +
+	"\x13max_cluster_version\x18\x06 \x01(\rR\x11maxClusterVersion\x12'\n" +
+	"\x0fpending_upgrade\x18\a \x01(\tR\x0ependingUpgrade\"\xeb\x03\n" +
 	"\vClusterNode\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12$\n" +
@@ -624,7 +666,8 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\n" +
 	"memory_low\x18\f \x01(\bR\tmemoryLow\x12\x1f\n" +
 	"\vpeers_unset\x18\r \x01(\bR\n" +
-	"peersUnset\"0\n" +
+	"peersUnset\x12.\n" +
+	"\x13max_cluster_version\x18\x0e \x01(\rR\x11maxClusterVersion\"0\n" +
 	"\x15TransferLeaderRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x18\n" +
 	"\x16TransferLeaderResponse\",\n" +

@@ -79,7 +79,7 @@ func (IfExists) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_message_proto_rawDescGZIP(), []int{0}
 }
 
-// Where a message with an ID is in its life cycle. SUCCEEDED and all later states are final.
+// The state of a message with an ID. SUCCEEDED and all later states are final.
 type JobState int32
 
 const (
@@ -165,7 +165,7 @@ func (JobState) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_message_proto_rawDescGZIP(), []int{1}
 }
 
-// Why a message is DROPPED.
+// The reason why a message is DROPPED.
 type DropReason int32
 
 const (
@@ -226,7 +226,7 @@ func (DropReason) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_message_proto_rawDescGZIP(), []int{2}
 }
 
-// Why a receipt had no effect.
+// The reason why a receipt had no effect.
 type ReceiptFailureReason int32
 
 const (
@@ -333,7 +333,7 @@ type Message struct {
 	// same time, except as dead letters, whose IDs have no effect in their dead-letter queue. An ID can be used again
 	// once its message has finished.
 	Id string `protobuf:"bytes,9,opt,name=id,proto3" json:"id,omitempty"`
-	// What happens if an unfinished message of the queue has the same `id`. Requires `id`. Default: KEEP.
+	// The action to take if an unfinished message of the queue has the same `id`. Requires `id`. Default: KEEP.
 	IfExists IfExists `protobuf:"varint,10,opt,name=if_exists,json=ifExists,proto3,enum=bbq.v1.IfExists" json:"if_exists,omitempty"`
 	// When the message becomes ready, on the server's clock: at most 10 years ahead. A time in the past means no
 	// delay. Cannot be combined with `delay`, and otherwise follows its rules.
@@ -478,7 +478,7 @@ type MessageStatus struct {
 	FinishedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
 	// The number of attempts so far, including a running one.
 	Attempts uint32 `protobuf:"varint,8,opt,name=attempts,proto3" json:"attempts,omitempty"`
-	// Why the latest failed attempt failed, or why the message is dead. Empty if no attempt has failed.
+	// The reason why the latest failed attempt failed, or why the message is dead. Empty if no attempt has failed.
 	LastError string `protobuf:"bytes,9,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
 	// The latest progress that the running attempt has reported. A restart or a change of leader clears it.
 	Progress []byte `protobuf:"bytes,10,opt,name=progress,proto3" json:"progress,omitempty"`
@@ -489,7 +489,7 @@ type MessageStatus struct {
 	ResultDropped bool `protobuf:"varint,12,opt,name=result_dropped,json=resultDropped,proto3" json:"result_dropped,omitempty"`
 	// True if the message is RUNNING, and its consumer has been asked to stop.
 	CancelRequested bool `protobuf:"varint,13,opt,name=cancel_requested,json=cancelRequested,proto3" json:"cancel_requested,omitempty"`
-	// Why the message is DROPPED. Unset in every other state.
+	// The reason why the message is DROPPED. Unset in every other state.
 	DropReason DropReason `protobuf:"varint,14,opt,name=drop_reason,json=dropReason,proto3,enum=bbq.v1.DropReason" json:"drop_reason,omitempty"`
 	// Changes whenever another field does. Never 0. See `GetMessageRequest.version`.
 	Version uint64 `protobuf:"fixed64,15,opt,name=version,proto3" json:"version,omitempty"`
@@ -778,7 +778,7 @@ type ReceiptFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The receipt as sent.
 	Receipt string `protobuf:"bytes,1,opt,name=receipt,proto3" json:"receipt,omitempty"`
-	// Why it had no effect.
+	// The reason why the receipt had no effect.
 	Reason        ReceiptFailureReason `protobuf:"varint,2,opt,name=reason,proto3,enum=bbq.v1.ReceiptFailureReason" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -515,7 +515,7 @@ type QueueSettings struct {
 	Ordering Ordering `protobuf:"varint,1,opt,name=ordering,proto3,enum=bbq.v1.Ordering" json:"ordering,omitempty"`
 	// The delivery guarantee. Default: AT_LEAST_ONCE.
 	Delivery DeliveryMode `protobuf:"varint,2,opt,name=delivery,proto3,enum=bbq.v1.DeliveryMode" json:"delivery,omitempty"`
-	// When a publish is confirmed. Default: SYNCED.
+	// The point at which a publish is confirmed. Default: SYNCED.
 	Durability Durability `protobuf:"varint,3,opt,name=durability,proto3,enum=bbq.v1.Durability" json:"durability,omitempty"`
 	// How long the server waits for a consumer that it does not hear from (visibility timeout): 1 s to 12 h.
 	// Unset means 30 s for sessions and Receive. A stream without a session then keeps its leases while it is open, up

@@ -80,7 +80,7 @@ func (WorkerState) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{0}
 }
 
-// What a nack does with its messages.
+// The action that a nack applies to its messages.
 type NackAction int32
 
 const (
@@ -143,7 +143,7 @@ func (NackAction) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{1}
 }
 
-// What CancelMessage has done.
+// The effect of a CancelMessage call.
 type CancelResult int32
 
 const (
@@ -471,7 +471,7 @@ func (x *PublishResult) GetError() *PublishError {
 	return nil
 }
 
-// Why one message was refused: the error that a publish of it alone would have had.
+// The reason why one message was refused: the error that a publish of it alone would have had.
 type PublishError struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of the gRPC status code, such as 8 for RESOURCE_EXHAUSTED.
@@ -635,8 +635,8 @@ type SubscribeRequest struct {
 	// keeps these leases, even expired ones, unless their messages were leased again. The session's other
 	// messages are requeued immediately, without counting an attempt.
 	Receipts []string `protobuf:"bytes,8,rep,name=receipts,proto3" json:"receipts,omitempty"`
-	// How many messages the server may send beyond `max_in_flight` while the consumer settles quickly. It sends
-	// enough to cover the round trip and about 15 ms of work, and only when no other consumer has room within
+	// The number of messages that the server may send beyond `max_in_flight` while the consumer settles quickly. It
+	// sends enough to cover the round trip and about 15 ms of work, and only when no other consumer has room within
 	// its `max_in_flight`. See also `SubscribeResponse.recall`. The sum is cut to `limits.in_flight_messages`. 0
 	// means none.
 	MaxPrefetch uint32 `protobuf:"varint,9,opt,name=max_prefetch,json=maxPrefetch,proto3" json:"max_prefetch,omitempty"`
@@ -747,7 +747,7 @@ func (x *SubscribeRequest) GetStatus() *WorkerStatus {
 	return nil
 }
 
-// How much a worker can take from one queue.
+// The capacity of a worker for one queue.
 type WorkerStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Required.
@@ -1079,7 +1079,7 @@ type HeartbeatResponse struct {
 	// How long the renewed leases last, and those of later deliveries. Measure it from the sending of the request.
 	// Set if the request had a `renewal`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,2,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
-	// When to send the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s.
+	// The time until the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s.
 	// Set if the request had a `renewal`.
 	RenewAfter *durationpb.Duration `protobuf:"bytes,3,opt,name=renew_after,json=renewAfter,proto3" json:"renew_after,omitempty"`
 	// Those receipts of the `renewal` whose messages are to be cancelled; see `SubscribeResponse.cancelled`.
@@ -1401,10 +1401,10 @@ type NackRequest struct {
 	// The delay before the next delivery, clamped to the range from 0 to 30 days. Unset means the queue's
 	// `retry_backoff`, or 1 s with SNOOZE. Must not be positive with DEAD_LETTER or UNSTARTED.
 	Delay *durationpb.Duration `protobuf:"bytes,3,opt,name=delay,proto3" json:"delay,omitempty"`
-	// What happens to the messages. A number that the server does not know means RETRY, so that a newer client's
+	// The action to apply to the messages. A number that the server does not know means RETRY, so that a newer client's
 	// nack is not refused.
 	Action NackAction `protobuf:"varint,4,opt,name=action,proto3,enum=bbq.v1.NackAction" json:"action,omitempty"`
-	// Why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. It is shown as the
+	// The reason why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. It is shown as the
 	// message's last failure, and stored with a dead letter. Ignored with SNOOZE and UNSTARTED.
 	Reason        string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2001,7 +2001,7 @@ func (x *CancelMessageRequest) GetId() string {
 
 type CancelMessageResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What the call has done.
+	// The effect of the call.
 	Result CancelResult `protobuf:"varint,1,opt,name=result,proto3,enum=bbq.v1.CancelResult" json:"result,omitempty"`
 	// The state of the newest message with the ID, after the call.
 	Status        *MessageStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`

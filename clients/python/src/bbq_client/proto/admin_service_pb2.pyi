@@ -58,6 +58,8 @@ class SkipReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SKIP_REASON_NO_SOURCE: _ClassVar[SkipReason]
     SKIP_REASON_SOURCE_DELETED: _ClassVar[SkipReason]
     SKIP_REASON_DISK_DAMAGE: _ClassVar[SkipReason]
+    SKIP_REASON_WOULD_EXPIRE: _ClassVar[SkipReason]
+    SKIP_REASON_QUEUE_DELAY: _ClassVar[SkipReason]
 
 class MissedPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -111,6 +113,8 @@ SKIP_REASON_ID_CONFLICT: SkipReason
 SKIP_REASON_NO_SOURCE: SkipReason
 SKIP_REASON_SOURCE_DELETED: SkipReason
 SKIP_REASON_DISK_DAMAGE: SkipReason
+SKIP_REASON_WOULD_EXPIRE: SkipReason
+SKIP_REASON_QUEUE_DELAY: SkipReason
 MISSED_POLICY_UNSPECIFIED: MissedPolicy
 MISSED_POLICY_FIRE_ONCE: MissedPolicy
 MISSED_POLICY_SKIP: MissedPolicy

@@ -23,19 +23,25 @@ class GetClusterRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class GetClusterResponse(_message.Message):
-    __slots__ = ("nodes", "commit_index", "disk_stalled", "ca_rotation_in_progress")
+    __slots__ = ("nodes", "commit_index", "disk_stalled", "ca_rotation_in_progress", "cluster_version", "max_cluster_version", "pending_upgrade")
     NODES_FIELD_NUMBER: _ClassVar[int]
     COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
     DISK_STALLED_FIELD_NUMBER: _ClassVar[int]
     CA_ROTATION_IN_PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    MAX_CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    PENDING_UPGRADE_FIELD_NUMBER: _ClassVar[int]
     nodes: _containers.RepeatedCompositeFieldContainer[ClusterNode]
     commit_index: int
     disk_stalled: bool
     ca_rotation_in_progress: bool
-    def __init__(self, nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., commit_index: _Optional[int] = ..., disk_stalled: bool = ..., ca_rotation_in_progress: bool = ...) -> None: ...
+    cluster_version: int
+    max_cluster_version: int
+    pending_upgrade: str
+    def __init__(self, nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., commit_index: _Optional[int] = ..., disk_stalled: bool = ..., ca_rotation_in_progress: bool = ..., cluster_version: _Optional[int] = ..., max_cluster_version: _Optional[int] = ..., pending_upgrade: _Optional[str] = ...) -> None: ...
 
 class ClusterNode(_message.Message):
-    __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version", "clock_offset", "memory_low", "peers_unset")
+    __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version", "clock_offset", "memory_low", "peers_unset", "max_cluster_version")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
@@ -49,6 +55,7 @@ class ClusterNode(_message.Message):
     CLOCK_OFFSET_FIELD_NUMBER: _ClassVar[int]
     MEMORY_LOW_FIELD_NUMBER: _ClassVar[int]
     PEERS_UNSET_FIELD_NUMBER: _ClassVar[int]
+    MAX_CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     id: int
     address: str
     role: NodeRole
@@ -62,7 +69,8 @@ class ClusterNode(_message.Message):
     clock_offset: _duration_pb2.Duration
     memory_low: bool
     peers_unset: bool
-    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: bool = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: bool = ..., disk_stalled: bool = ..., catching_up: bool = ..., version: _Optional[str] = ..., clock_offset: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., memory_low: bool = ..., peers_unset: bool = ...) -> None: ...
+    max_cluster_version: int
+    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: bool = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: bool = ..., disk_stalled: bool = ..., catching_up: bool = ..., version: _Optional[str] = ..., clock_offset: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., memory_low: bool = ..., peers_unset: bool = ..., max_cluster_version: _Optional[int] = ...) -> None: ...
 
 class TransferLeaderRequest(_message.Message):
     __slots__ = ("node_id",)

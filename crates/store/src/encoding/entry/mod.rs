@@ -8,7 +8,7 @@
 //! 2 (membership) and 5 (certificate authority) are cluster configuration entries. The
 //! Raft driver encodes those, and here they decode as entries without commands.
 
-use bbq_types::{Command, Content, RowChange, Timestamp};
+use bbq_types::{ClusterVersion, Command, Content, RowChange, Timestamp};
 use bytes::Bytes;
 
 use super::{Input, Malformed, derived, page};
@@ -111,7 +111,14 @@ pub fn is_config(payload: &[u8]) -> bool {
     payload.first().is_some_and(|kind| CONFIG_KINDS.contains(kind))
 }
 
-/// Decodes an entry. The commands do not refer to `payload`.
+/// The version to which the last of `commands` raises the cluster, if this binary is too old for it.
+pub(crate) fn unsupported_raise(commands: &[Command]) -> Option<ClusterVersion> {
+    let Some(&Command::RaiseVersion(version)) = commands.last() else { return None };
+    (version > ClusterVersion::NEWEST).then_some(version)
+}
+
+/// Decodes an entry, but nothing after an [`unsupported_raise`], where unknown commands may follow. The commands
+/// do not refer to `payload`.
 pub(crate) fn decode(payload: &Bytes) -> Result<(Timestamp, Vec<Command>), Malformed> {
     let mut input = Input::new(payload);
     let kind = input.u8()?;
@@ -124,7 +131,7 @@ pub(crate) fn decode(payload: &Bytes) -> Result<(Timestamp, Vec<Command>), Malfo
     let now = Timestamp(input.u64()?);
     let mut commands = Vec::new();
     let mut remaining = input.into_rest();
-    while !remaining.is_empty() {
+    while !remaining.is_empty() && unsupported_raise(&commands).is_none() {
         let (command, rest) = derived::decode_prefix(remaining)?;
         validate(&command)?;
         commands.push(command);

@@ -56,11 +56,11 @@ fn queue_commands() -> Vec<Golden> {
         overflow: Overflow::DropOldest,
         deduplication_window: Millis(12),
         single_active_consumer: true,
-        paused: false,
+        paused: true,
         description: "hi".into(),
         processing_timeout: Millis(16),
         delay: Millis(17),
-        discard_dead_letters: false,
+        discard_dead_letters: true,
         dead_letter_expired: true,
         rate_limit: Some(RateLimit { messages: 20, period: Millis(21), burst: 22 }),
         max_in_flight_per_key: 23.try_into().ok(),
@@ -71,10 +71,33 @@ fn queue_commands() -> Vec<Golden> {
         }),
         outcome_retention: Millis(27),
     };
-    let encoded_settings: &[u8] = &[
-        2, 1, 1, 1, 4, 5, 1, 60, 61, 62, 1, 1, b'd', 8, 9, 10, 1, 12, 1, 0, 2, b'h', b'i', 16, 17, 0, 1, 1,
-        20, 21, 22, 1, 23, 1, 24, 25, 26, 27,
+    let fields: &[&[u8]] = &[
+        &[113],                                               // length
+        &[10, 1, 2],                                          // ordering
+        &[18, 1, 1],                                          // delivery
+        &[26, 1, 1],                                          // durability
+        &[34, 2, 1, 4],                                       // lease_duration
+        &[42, 1, 5],                                          // max_attempts
+        &[50, 11, 1, 9, 10, 1, 60, 18, 1, 61, 26, 1, 62],     // retry_backoff
+        &[58, 3, 1, 1, 100],                                  // dead_letter_queue
+        &[66, 1, 8],                                          // time_to_live
+        &[74, 1, 9],                                          // max_messages
+        &[82, 1, 10],                                         // max_bytes
+        &[90, 1, 1],                                          // overflow
+        &[98, 1, 12],                                         // deduplication_window
+        &[106, 1, 1],                                         // single_active_consumer
+        &[114, 1, 1],                                         // paused
+        &[122, 3, 2, 104, 105],                               // description
+        &[130, 1, 1, 16],                                     // processing_timeout
+        &[138, 1, 1, 17],                                     // delay
+        &[146, 1, 1, 1],                                      // discard_dead_letters
+        &[154, 1, 1, 1],                                      // dead_letter_expired
+        &[162, 1, 11, 1, 9, 10, 1, 20, 18, 1, 21, 26, 1, 22], // rate_limit
+        &[170, 1, 2, 1, 23],                                  // max_in_flight_per_key
+        &[178, 1, 11, 1, 9, 10, 1, 24, 18, 1, 25, 26, 1, 26], // circuit_breaker
+        &[186, 1, 1, 27],                                     // outcome_retention
     ];
+    let encoded_settings: &[u8] = &fields.concat();
     vec![
         (
             Command::CreateQueue { name: "a/b".parse().unwrap(), settings: settings.clone() },
@@ -276,15 +299,16 @@ fn other_commands() -> Vec<Golden> {
         (Command::Topic(TopicCommand::Delete(topic())), vec![22, 1, 1, b't']),
         (
             Command::Topic(TopicCommand::Bind(topic(), binding.clone())),
-            vec![22, 2, 1, b't', 7, 1, b'#', 1, 1, b'k', 1, b'v'],
+            vec![22, 2, 1, b't', 14, 10, 1, 7, 18, 2, 1, b'#', 26, 5, 1, 1, b'k', 1, b'v'],
         ),
         (
             Command::Topic(TopicCommand::Unbind(topic(), binding)),
-            vec![22, 3, 1, b't', 7, 1, b'#', 1, 1, b'k', 1, b'v'],
+            vec![22, 3, 1, b't', 14, 10, 1, 7, 18, 2, 1, b'#', 26, 5, 1, 1, b'k', 1, b'v'],
         ),
         (Command::ChangeRows(rows), vec![23, 2, 0, 1, b'a', 1, 3, b'r', b'o', b'w', 2, 1, b'7', 0]),
         (Command::LimitRetainedResults { bytes: 300 }, vec![24, 0xac, 2]),
         (Command::SetClock { offset: ClockOffset(-2) }, vec![25, 3]),
+        (Command::RaiseVersion(bbq_types::ClusterVersion(18)), vec![38, 18]),
         (Command::FireTimers { limit: 100 }, vec![26, 100]),
     ]
 }

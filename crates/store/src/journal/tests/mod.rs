@@ -552,7 +552,7 @@ fn a_failed_write_is_final() {
         durable: 0,
         truncations_completed: 0,
         mark: None,
-        has_mark_failed: false,
+        failed_file: None,
         progress: progress.clone(),
         events,
     };

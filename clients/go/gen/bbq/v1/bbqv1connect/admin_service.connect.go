@@ -168,7 +168,7 @@ type AdminServiceClient interface {
 	// notified through `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
 	// Makes the selected messages ready now, if they are scheduled or retrying. The queue's `delay`
-	// ends in publish order: ending it for one message ends it for all earlier ones too.
+	// ends in publish order: a message is skipped unless the earlier ones that it holds back are selected too.
 	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
 	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`,
 	// unless they are leased. A message keeps the rest of its own delay unless the target is ordered. A full target
@@ -853,7 +853,7 @@ type AdminServiceHandler interface {
 	// notified through `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
 	// Makes the selected messages ready now, if they are scheduled or retrying. The queue's `delay`
-	// ends in publish order: ending it for one message ends it for all earlier ones too.
+	// ends in publish order: a message is skipped unless the earlier ones that it holds back are selected too.
 	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
 	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`,
 	// unless they are leased. A message keeps the rest of its own delay unless the target is ordered. A full target

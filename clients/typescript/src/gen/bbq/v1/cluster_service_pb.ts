@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/cluster_service.proto.
  */
 export const file_bbq_v1_cluster_service: GenFile = /*@__PURE__*/
-  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3QihQEKEkdldENsdXN0ZXJSZXNwb25zZRIiCgVub2RlcxgBIAMoCzITLmJicS52MS5DbHVzdGVyTm9kZRIUCgxjb21taXRfaW5kZXgYAiABKAQSFAoMZGlza19zdGFsbGVkGAMgASgIEh8KF2NhX3JvdGF0aW9uX2luX3Byb2dyZXNzGAQgASgIIrMCCgtDbHVzdGVyTm9kZRIKCgJpZBgBIAEoBBIPCgdhZGRyZXNzGAIgASgJEh4KBHJvbGUYAyABKA4yEC5iYnEudjEuTm9kZVJvbGUSEQoJcmVhY2hhYmxlGAQgASgIEhMKC21hdGNoX2luZGV4GAUgASgEEhcKD2Rpc2tfZnJlZV9ieXRlcxgGIAEoBBIQCghkaXNrX2xvdxgHIAEoCBIUCgxkaXNrX3N0YWxsZWQYCCABKAgSEwoLY2F0Y2hpbmdfdXAYCSABKAgSDwoHdmVyc2lvbhgKIAEoCRIvCgxjbG9ja19vZmZzZXQYCyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SEgoKbWVtb3J5X2xvdxgMIAEoCBITCgtwZWVyc191bnNldBgNIAEoCCIoChVUcmFuc2ZlckxlYWRlclJlcXVlc3QSDwoHbm9kZV9pZBgBIAEoBCIYChZUcmFuc2ZlckxlYWRlclJlc3BvbnNlIiQKEVJlbW92ZU5vZGVSZXF1ZXN0Eg8KB25vZGVfaWQYASABKAQiFAoSUmVtb3ZlTm9kZVJlc3BvbnNlIiEKD1JvdGF0ZUNhUmVxdWVzdBIOCgZmaW5pc2gYASABKAgiHgoQUm90YXRlQ2FSZXNwb25zZRIKCgJjYRgBIAEoCSpqCghOb2RlUm9sZRIZChVOT0RFX1JPTEVfVU5TUEVDSUZJRUQQABIUChBOT0RFX1JPTEVfTEVBREVSEAESFgoSTk9ERV9ST0xFX0ZPTExPV0VSEAISFQoRTk9ERV9ST0xFX0xFQVJORVIQAzKvAgoOQ2x1c3RlclNlcnZpY2USSAoKR2V0Q2x1c3RlchIZLmJicS52MS5HZXRDbHVzdGVyUmVxdWVzdBoaLmJicS52MS5HZXRDbHVzdGVyUmVzcG9uc2UiA5ACARJPCg5UcmFuc2ZlckxlYWRlchIdLmJicS52MS5UcmFuc2ZlckxlYWRlclJlcXVlc3QaHi5iYnEudjEuVHJhbnNmZXJMZWFkZXJSZXNwb25zZRJDCgpSZW1vdmVOb2RlEhkuYmJxLnYxLlJlbW92ZU5vZGVSZXF1ZXN0GhouYmJxLnYxLlJlbW92ZU5vZGVSZXNwb25zZRI9CghSb3RhdGVDYRIXLmJicS52MS5Sb3RhdGVDYVJlcXVlc3QaGC5iYnEudjEuUm90YXRlQ2FSZXNwb25zZUJFCgZiYnEudjFCE0NsdXN0ZXJTZXJ2aWNlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_google_protobuf_duration]);
+  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3Qi1AEKEkdldENsdXN0ZXJSZXNwb25zZRIiCgVub2RlcxgBIAMoCzITLmJicS52MS5DbHVzdGVyTm9kZRIUCgxjb21taXRfaW5kZXgYAiABKAQSFAoMZGlza19zdGFsbGVkGAMgASgIEh8KF2NhX3JvdGF0aW9uX2luX3Byb2dyZXNzGAQgASgIEhcKD2NsdXN0ZXJfdmVyc2lvbhgFIAEoDRIbChNtYXhfY2x1c3Rlcl92ZXJzaW9uGAYgASgNEhcKD3BlbmRpbmdfdXBncmFkZRgHIAEoCSLQAgoLQ2x1c3Rlck5vZGUSCgoCaWQYASABKAQSDwoHYWRkcmVzcxgCIAEoCRIeCgRyb2xlGAMgASgOMhAuYmJxLnYxLk5vZGVSb2xlEhEKCXJlYWNoYWJsZRgEIAEoCBITCgttYXRjaF9pbmRleBgFIAEoBBIXCg9kaXNrX2ZyZWVfYnl0ZXMYBiABKAQSEAoIZGlza19sb3cYByABKAgSFAoMZGlza19zdGFsbGVkGAggASgIEhMKC2NhdGNoaW5nX3VwGAkgASgIEg8KB3ZlcnNpb24YCiABKAkSLwoMY2xvY2tfb2Zmc2V0GAsgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhIKCm1lbW9yeV9sb3cYDCABKAgSEwoLcGVlcnNfdW5zZXQYDSABKAgSGwoTbWF4X2NsdXN0ZXJfdmVyc2lvbhgOIAEoDSIoChVUcmFuc2ZlckxlYWRlclJlcXVlc3QSDwoHbm9kZV9pZBgBIAEoBCIYChZUcmFuc2ZlckxlYWRlclJlc3BvbnNlIiQKEVJlbW92ZU5vZGVSZXF1ZXN0Eg8KB25vZGVfaWQYASABKAQiFAoSUmVtb3ZlTm9kZVJlc3BvbnNlIiEKD1JvdGF0ZUNhUmVxdWVzdBIOCgZmaW5pc2gYASABKAgiHgoQUm90YXRlQ2FSZXNwb25zZRIKCgJjYRgBIAEoCSpqCghOb2RlUm9sZRIZChVOT0RFX1JPTEVfVU5TUEVDSUZJRUQQABIUChBOT0RFX1JPTEVfTEVBREVSEAESFgoSTk9ERV9ST0xFX0ZPTExPV0VSEAISFQoRTk9ERV9ST0xFX0xFQVJORVIQAzKvAgoOQ2x1c3RlclNlcnZpY2USSAoKR2V0Q2x1c3RlchIZLmJicS52MS5HZXRDbHVzdGVyUmVxdWVzdBoaLmJicS52MS5HZXRDbHVzdGVyUmVzcG9uc2UiA5ACARJPCg5UcmFuc2ZlckxlYWRlchIdLmJicS52MS5UcmFuc2ZlckxlYWRlclJlcXVlc3QaHi5iYnEudjEuVHJhbnNmZXJMZWFkZXJSZXNwb25zZRJDCgpSZW1vdmVOb2RlEhkuYmJxLnYxLlJlbW92ZU5vZGVSZXF1ZXN0GhouYmJxLnYxLlJlbW92ZU5vZGVSZXNwb25zZRI9CghSb3RhdGVDYRIXLmJicS52MS5Sb3RhdGVDYVJlcXVlc3QaGC5iYnEudjEuUm90YXRlQ2FSZXNwb25zZUJFCgZiYnEudjFCE0NsdXN0ZXJTZXJ2aWNlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxYgZwcm90bzM", [file_google_protobuf_duration]);
 
 /**
  * @generated from message bbq.v1.GetClusterRequest
@@ -58,6 +58,29 @@ export type GetClusterResponse = Message<"bbq.v1.GetClusterResponse"> & {
    * @generated from field: bool ca_rotation_in_progress = 4;
    */
   caRotationInProgress: boolean;
+
+  /**
+   * The cluster version, which selects the features and the stored format. It rises some time after all nodes
+   * were upgraded, and never falls. A standalone server has one too.
+   *
+   * @generated from field: uint32 cluster_version = 5;
+   */
+  clusterVersion: number;
+
+  /**
+   * The `max_cluster_version` of the leader, or of the standalone server.
+   *
+   * @generated from field: uint32 max_cluster_version = 6;
+   */
+  maxClusterVersion: number;
+
+  /**
+   * When the cluster version will rise, or what holds it back, as text for people. Empty if no node is known to
+   * support a higher version.
+   *
+   * @generated from field: string pending_upgrade = 7;
+   */
+  pendingUpgrade: string;
 };
 
 /**
@@ -165,6 +188,14 @@ export type ClusterNode = Message<"bbq.v1.ClusterNode"> & {
    * @generated from field: bool peers_unset = 13;
    */
   peersUnset: boolean;
+
+  /**
+   * The highest cluster version that the node's binary and its setting `cluster.max_version` allow, as it last
+   * reported. 0 if the leader has not heard from the node.
+   *
+   * @generated from field: uint32 max_cluster_version = 14;
+   */
+  maxClusterVersion: number;
 };
 
 /**

@@ -100,7 +100,7 @@ export type Message = Message$1<"bbq.v1.Message"> & {
   id: string;
 
   /**
-   * What happens if an unfinished message of the queue has the same `id`. Requires `id`. Default: KEEP.
+   * The action to take if an unfinished message of the queue has the same `id`. Requires `id`. Default: KEEP.
    *
    * @generated from field: bbq.v1.IfExists if_exists = 10;
    */
@@ -193,7 +193,7 @@ export type MessageStatus = Message$1<"bbq.v1.MessageStatus"> & {
   attempts: number;
 
   /**
-   * Why the latest failed attempt failed, or why the message is dead. Empty if no attempt has failed.
+   * The reason why the latest failed attempt failed, or why the message is dead. Empty if no attempt has failed.
    *
    * @generated from field: string last_error = 9;
    */
@@ -229,7 +229,7 @@ export type MessageStatus = Message$1<"bbq.v1.MessageStatus"> & {
   cancelRequested: boolean;
 
   /**
-   * Why the message is DROPPED. Unset in every other state.
+   * The reason why the message is DROPPED. Unset in every other state.
    *
    * @generated from field: bbq.v1.DropReason drop_reason = 14;
    */
@@ -360,7 +360,7 @@ export type ReceiptFailure = Message$1<"bbq.v1.ReceiptFailure"> & {
   receipt: string;
 
   /**
-   * Why it had no effect.
+   * The reason why the receipt had no effect.
    *
    * @generated from field: bbq.v1.ReceiptFailureReason reason = 2;
    */
@@ -412,7 +412,7 @@ export const IfExistsSchema: GenEnum<IfExists> = /*@__PURE__*/
   enumDesc(file_bbq_v1_message, 0);
 
 /**
- * Where a message with an ID is in its life cycle. SUCCEEDED and all later states are final.
+ * The state of a message with an ID. SUCCEEDED and all later states are final.
  *
  * @generated from enum bbq.v1.JobState
  */
@@ -503,7 +503,7 @@ export const JobStateSchema: GenEnum<JobState> = /*@__PURE__*/
   enumDesc(file_bbq_v1_message, 1);
 
 /**
- * Why a message is DROPPED.
+ * The reason why a message is DROPPED.
  *
  * @generated from enum bbq.v1.DropReason
  */
@@ -551,7 +551,7 @@ export const DropReasonSchema: GenEnum<DropReason> = /*@__PURE__*/
   enumDesc(file_bbq_v1_message, 2);
 
 /**
- * Why a receipt had no effect.
+ * The reason why a receipt had no effect.
  *
  * @generated from enum bbq.v1.ReceiptFailureReason
  */

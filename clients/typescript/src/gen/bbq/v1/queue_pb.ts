@@ -151,7 +151,7 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   delivery: DeliveryMode;
 
   /**
-   * When a publish is confirmed. Default: SYNCED.
+   * The point at which a publish is confirmed. Default: SYNCED.
    *
    * @generated from field: bbq.v1.Durability durability = 3;
    */

@@ -167,7 +167,7 @@ export const PublishResultSchema: GenMessage<PublishResult> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue_service, 2);
 
 /**
- * Why one message was refused: the error that a publish of it alone would have had.
+ * The reason why one message was refused: the error that a publish of it alone would have had.
  *
  * @generated from message bbq.v1.PublishError
  */
@@ -315,8 +315,8 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
   receipts: string[];
 
   /**
-   * How many messages the server may send beyond `max_in_flight` while the consumer settles quickly. It sends
-   * enough to cover the round trip and about 15 ms of work, and only when no other consumer has room within
+   * The number of messages that the server may send beyond `max_in_flight` while the consumer settles quickly. It
+   * sends enough to cover the round trip and about 15 ms of work, and only when no other consumer has room within
    * its `max_in_flight`. See also `SubscribeResponse.recall`. The sum is cut to `limits.in_flight_messages`. 0
    * means none.
    *
@@ -341,7 +341,7 @@ export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*
   messageDesc(file_bbq_v1_queue_service, 5);
 
 /**
- * How much a worker can take from one queue.
+ * The capacity of a worker for one queue.
  *
  * @generated from message bbq.v1.WorkerStatus
  */
@@ -554,7 +554,7 @@ export type HeartbeatResponse = Message<"bbq.v1.HeartbeatResponse"> & {
   leaseDuration?: Duration | undefined;
 
   /**
-   * When to send the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s.
+   * The time until the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s.
    * Set if the request had a `renewal`.
    *
    * @generated from field: google.protobuf.Duration renew_after = 3;
@@ -731,7 +731,7 @@ export type NackRequest = Message<"bbq.v1.NackRequest"> & {
   delay?: Duration | undefined;
 
   /**
-   * What happens to the messages. A number that the server does not know means RETRY, so that a newer client's
+   * The action to apply to the messages. A number that the server does not know means RETRY, so that a newer client's
    * nack is not refused.
    *
    * @generated from field: bbq.v1.NackAction action = 4;
@@ -739,7 +739,7 @@ export type NackRequest = Message<"bbq.v1.NackRequest"> & {
   action: NackAction;
 
   /**
-   * Why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. It is shown as the
+   * The reason why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. It is shown as the
    * message's last failure, and stored with a dead letter. Ignored with SNOOZE and UNSTARTED.
    *
    * @generated from field: string reason = 5;
@@ -1040,7 +1040,7 @@ export const CancelMessageRequestSchema: GenMessage<CancelMessageRequest> = /*@_
  */
 export type CancelMessageResponse = Message<"bbq.v1.CancelMessageResponse"> & {
   /**
-   * What the call has done.
+   * The effect of the call.
    *
    * @generated from field: bbq.v1.CancelResult result = 1;
    */
@@ -1104,7 +1104,7 @@ export const WorkerStateSchema: GenEnum<WorkerState> = /*@__PURE__*/
   enumDesc(file_bbq_v1_queue_service, 0);
 
 /**
- * What a nack does with its messages.
+ * The action that a nack applies to its messages.
  *
  * @generated from enum bbq.v1.NackAction
  */
@@ -1154,7 +1154,7 @@ export const NackActionSchema: GenEnum<NackAction> = /*@__PURE__*/
   enumDesc(file_bbq_v1_queue_service, 1);
 
 /**
- * What CancelMessage has done.
+ * The effect of a CancelMessage call.
  *
  * @generated from enum bbq.v1.CancelResult
  */

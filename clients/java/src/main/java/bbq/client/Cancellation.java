@@ -1,7 +1,6 @@
 package bbq.client;
 
 import bbq.v1.CancelMessageResponse;
-import io.grpc.Status;
 
 /**
  * The answer of {@link Client#cancelMessage}.
@@ -17,7 +16,9 @@ public record Cancellation(Result result, MessageStatus status) {
     /** The message is running. Its consumer is asked to stop, and it is not retried. It can still succeed. */
     REQUESTED,
     /** The message had already finished in another way. */
-    TOO_LATE
+    TOO_LATE,
+    /** A result that a newer server has added. The status says where the message is. */
+    UNKNOWN
   }
 
   static Cancellation of(CancelMessageResponse wire) {
@@ -25,8 +26,7 @@ public record Cancellation(Result result, MessageStatus status) {
       case CANCEL_RESULT_CANCELLED -> Result.CANCELLED;
       case CANCEL_RESULT_REQUESTED -> Result.REQUESTED;
       case CANCEL_RESULT_TOO_LATE -> Result.TOO_LATE;
-      case CANCEL_RESULT_UNSPECIFIED, UNRECOGNIZED -> throw new CallException(
-          Status.Code.INTERNAL, "the server's response has the unknown result " + wire.getResultValue());
+      case CANCEL_RESULT_UNSPECIFIED, UNRECOGNIZED -> Result.UNKNOWN;
     };
     return new Cancellation(result, new MessageStatus(wire.getStatus()));
   }

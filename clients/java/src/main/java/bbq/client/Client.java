@@ -214,10 +214,9 @@ public final class Client implements AutoCloseable {
 
   /** Replaces a schedule's whole spec. Fails with {@code SCHEDULE_NOT_FOUND} if there is none. */
   public Schedule updateSchedule(String name, ScheduleSpec spec) {
-    FieldMask.Builder all = FieldMask.newBuilder();
-    bbq.v1.ScheduleSpec.getDescriptor().getFields().forEach(field -> all.addPaths(field.getName()));
+    FieldMask mask = spec.updateMask();
     UpdateScheduleRequest request =
-        UpdateScheduleRequest.newBuilder().setName(name).setSpec(spec.wire()).setUpdateMask(all).build();
+        UpdateScheduleRequest.newBuilder().setName(name).setSpec(spec.wire()).setUpdateMask(mask).build();
     return admin(calls -> calls.updateSchedule(request)).getSchedule();
   }
 

@@ -1,6 +1,7 @@
 package bbq.client;
 
 import bbq.v1.MissedPolicy;
+import com.google.protobuf.FieldMask;
 import java.time.Duration;
 
 /**
@@ -9,6 +10,9 @@ import java.time.Duration;
  * <p>Immutable: each setter returns a copy. A null argument throws {@link NullPointerException}.
  */
 public final class ScheduleSpec {
+  /** The highest field number that every server knows. It never changes. */
+  private static final int LAST_BASELINE_FIELD = 7;
+
   private final bbq.v1.ScheduleSpec wire;
 
   private ScheduleSpec(bbq.v1.ScheduleSpec.Builder wire) {
@@ -56,5 +60,16 @@ public final class ScheduleSpec {
 
   bbq.v1.ScheduleSpec wire() {
     return wire;
+  }
+
+  /** Names the fields to replace. A newer one is named only if it is set, or older servers would refuse. */
+  FieldMask updateMask() {
+    FieldMask.Builder mask = FieldMask.newBuilder();
+    for (var field : bbq.v1.ScheduleSpec.getDescriptor().getFields()) {
+      if (field.getNumber() <= LAST_BASELINE_FIELD || wire.getAllFields().containsKey(field)) {
+        mask.addPaths(field.getName());
+      }
+    }
+    return mask.build();
   }
 }

@@ -72,6 +72,12 @@ class JobsTest {
   }
 
   @Test
+  void theCancelResultOfANewerServerIsUnknown() {
+    var response = bbq.v1.CancelMessageResponse.newBuilder().setResultValue(99).build();
+    assertEquals(Result.UNKNOWN, Cancellation.of(response).result());
+  }
+
+  @Test
   void theKindOutlivesTheMessageWhichCanBeInspectedUntilItsAck() {
     client.publish(queue, Message.of("body").id("a").kind("mail"));
     Message message = client.inspectMessage(queue, "a").message().orElseThrow();
