@@ -1,7 +1,7 @@
 """BBQ beside the job queues of Node.js, Python and Go, as applications use them.
 
 `make bench-applications` builds the programs and runs this. Without flags it measures the rows and columns of the
-README's table once, in about 12 minutes. It exits with 1 if a run failed or a mix missed its goal; the page is written
+README's table once, in about 13 minutes. It exits with 1 if a run failed or a mix missed its goal; the page is written
 anyway, and says so.
 """
 
@@ -50,7 +50,8 @@ def parse_flags():
     if flags.rounds < 1 or flags.seconds <= 0:
         parser.error("--rounds and --seconds must be positive")
     if flags.mixed:
-        rows = [row for row in ROWS if row.is_bbq]
+        # The mixes measure prefetching, which a generated client does not do.
+        rows = [row for row in ROWS if row.is_bbq and row.system != "bbq-generated"]
     else:
         rows = [row for row in ROWS if row.is_bbq or row.settings == "tuned" or flags.peer_defaults]
     for selector in flags.only:

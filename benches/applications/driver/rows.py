@@ -52,6 +52,12 @@ ROWS = [
         (50_000, 45_000),
     ),
     Row(
+        "python", "bbq-generated", "defaults", "bbq", "BBQ, generated client",
+        "grpcio's stubs with default fields: one call for each publish and each ack, a thread and a stream for each slot; "
+        "HTTP/2 with TLS",
+        (2_000, 2_000),
+    ),
+    Row(
         "python", "dramatiq", "tuned", "redis", "Dramatiq, tuned",
         "`dramatiq_queue_prefetch=1000`, `dramatiq_worker_timeout=100`, no middleware but `Retries`",
         (4_000, 4_000),

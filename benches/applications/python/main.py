@@ -10,6 +10,7 @@ from workload import Publishing, RoundTrips, Times
 
 MODULES = {
     "bbq-asyncio": "with_bbq_asyncio",
+    "bbq-generated": "with_bbq_generated",
     "bbq-threads": "with_bbq_threads",
     "celery": "with_celery",
     "dramatiq": "with_dramatiq",
