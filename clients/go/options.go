@@ -45,6 +45,7 @@ const inFlightDefault = 100
 // MaxInFlight is the most messages leased from one queue, up to 10,000. The default, 0, means 100 for
 // [Client.Subscribe]. For [Client.Work] it means the [Concurrency] and a prefetch of up to 1,000, which the
 // server sizes by how long the jobs take. Any other value is a hard limit, and turns the prefetch off.
+// [QueueMaxInFlight] limits all consumers together.
 type MaxInFlight uint32
 
 // MaxInFlightBytes is the most bytes leased at once: 16 MiB by default. One message is always allowed.

@@ -94,6 +94,9 @@ type CircuitBreaker struct {
 }
 
 type (
+	// QueueMaxInFlight is the most leased messages across all consumers, whereas [MaxInFlight] limits one
+	// consumer. The default, 0, means no limit. An [AtMostOnce] queue cannot have one.
+	QueueMaxInFlight uint32
 	// MaxInFlightPerKey is the most leased messages with the same [Message.FairnessKey], in an [Unordered],
 	// [AtLeastOnce] queue. Messages without a key are not limited.
 	MaxInFlightPerKey uint32
@@ -244,6 +247,11 @@ func (c CircuitBreaker) set(settings *bbqv1.QueueSettings) string {
 			MaxOpen:          duration(cmp.Or(c.MaxOpen, time.Hour))}
 	}
 	return "circuit_breaker"
+}
+
+func (m QueueMaxInFlight) set(settings *bbqv1.QueueSettings) string {
+	settings.MaxInFlight = uint32(m)
+	return "max_in_flight"
 }
 
 func (m MaxInFlightPerKey) set(settings *bbqv1.QueueSettings) string {

@@ -128,6 +128,7 @@ func TestASettingNamesItsField(t *testing.T) {
 		MaxMessages(1), MaxBytes(1), DeduplicationWindow(1), SingleActiveConsumer(true), Paused(true),
 		Description("x"), ProcessingTimeout(1), Delay(1), DiscardDeadLetters(true), DeadLetterExpired(true),
 		RateLimit{Messages: 1}, MaxInFlightPerKey(1), CircuitBreaker{Failures: 1}, OutcomeRetention(1),
+		QueueMaxInFlight(1),
 	}
 	fields := new(bbqv1.QueueSettings).ProtoReflect().Descriptor().Fields()
 	if len(all) != fields.Len() {

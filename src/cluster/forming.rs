@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 
 use super::handle::CONF_CHANGE_TIMEOUT;
 use super::membership::Membership;
-use super::open::NodeContext;
+use super::open::{NodeContext, upgrade_settings};
 use super::query::{PeerReply, PeerRequest, Query};
 use super::secret::{Direction, Keys, Secret};
 use super::trust::MemberList;
@@ -42,8 +42,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// How a server goes on after [`form`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Formed {
-    /// It starts on its own data, if it has any, and creates the cluster.
-    Founder,
+    /// It starts on its own data, if it has any, and creates the cluster. The value is the other peers' lowest offer.
+    Founder(ClusterVersion),
     /// It has been admitted, and has stored its identity.
     Member,
 }
@@ -51,13 +51,20 @@ pub enum Formed {
 /// The next step of a server without a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
-    Found,
+    /// Founds the cluster. The value is the other peers' lowest offer.
+    Found(ClusterVersion),
     /// Asks these peers for admission.
     Join(Vec<String>),
     /// Waits, for this reason.
     Wait(String),
     /// Exits, because the operator has to decide.
     Fail(String),
+}
+
+/// How the wait for a cluster has ended.
+enum Decision {
+    Found(ClusterVersion),
+    Admitted { cluster: u64, members: MemberList },
 }
 
 /// A peer's address, with its reply or the reason why there is none.
@@ -79,9 +86,9 @@ pub async fn form(context: &NodeContext, listener: &TcpListener) -> anyhow::Resu
     let own = PeerReply { has_data: bbq_store::has_data(directory), ..PeerReply::new(&config.cluster) };
     let candidate = Arc::new(Candidate { settings: config.cluster.clone(), identity, own });
     let (cluster, members) = tokio::select! {
-        admitted = candidate.until_decided() => match admitted? {
-            Some(admitted) => admitted,
-            None => return Ok(Formed::Founder),
+        decision = candidate.until_decided() => match decision? {
+            Decision::Admitted { cluster, members } => (cluster, members),
+            Decision::Found(offer) => return Ok(Formed::Founder(offer)),
         },
         error = nodes::serve_queries(listener, Arc::clone(&candidate) as Arc<dyn NodeHandler>) => return Err(error.into()),
     };
@@ -180,7 +187,8 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
     } else if founder != address {
         format!("{founder} is about to found the cluster")
     } else {
-        return Step::Found;
+        let offers = replies().map(|(_, reply)| ClusterVersion(reply.offer).max(ClusterVersion::BASELINE));
+        return Step::Found(offers.min().unwrap_or(ClusterVersion::NEWEST));
     })
 }
 
@@ -217,8 +225,8 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Returns the cluster that has admitted this server, or `None` if this server is the founder.
-    async fn until_decided(&self) -> anyhow::Result<Option<(u64, MemberList)>> {
+    /// Asks the peers until a cluster has admitted this server, or this server is the founder.
+    async fn until_decided(&self) -> anyhow::Result<Decision> {
         let Membership { address, key, .. } = &self.identity;
         let dialer = Dialer::new(key.clone(), Resolver::default());
         let others: Vec<_> = self.settings.peers.iter().filter(|&peer| peer != address).cloned().collect();
@@ -226,7 +234,7 @@ impl Candidate {
         loop {
             let reason =
                 match decide(address, &self.own, &self.ask_all(&dialer, &others, Purpose::Survey).await) {
-                    Step::Found => return Ok(None),
+                    Step::Found(offer) => return Ok(Decision::Found(offer)),
                     Step::Fail(problem) => bail!(problem),
                     Step::Wait(reason) => reason,
                     // Only the leader can admit this server, and any of the members may be the leader.
@@ -234,7 +242,7 @@ impl Candidate {
                         let replies = self.ask_all(&dialer, &members, Purpose::Join).await;
                         for (_, reply) in &replies {
                             if let Ok(PeerReply { cluster, members: Some(list), .. }) = reply {
-                                return Ok(Some((*cluster, list.clone())));
+                                return Ok(Decision::Admitted { cluster: *cluster, members: list.clone() });
                             }
                         }
                         describe_refusals(&replies, &self.settings.peers)
@@ -300,7 +308,9 @@ impl NodeHandler for Candidate {
             let secret = Secret::load(&self.settings).await.ok()?;
             let keys = Keys { asking: remote.public_key, answering: self.identity.key.public_key() };
             secret.open::<PeerRequest>(Direction::Request, &keys, &sealed).ok()?;
-            Some(secret.seal(Direction::Reply, &keys, &self.own).encode_to_vec().into())
+            // `cluster.max_version` may have been reloaded during the wait.
+            let reply = PeerReply { offer: upgrade_settings(&self.settings).offer().0, ..self.own.clone() };
+            Some(secret.seal(Direction::Reply, &keys, &reply).encode_to_vec().into())
         })
     }
 }
@@ -336,8 +346,8 @@ mod tests {
         let step = |address, own: &PeerReply, other: Result<PeerReply, String>| {
             decide(address, own, &[("2:1".into(), other), ("other:1".into(), Ok(empty.clone()))])
         };
-        assert_eq!(step("0:1", &empty, Ok(empty.clone())), Step::Found);
-        assert_eq!(step("1:1", &with_data, Ok(empty.clone())), Step::Found);
+        assert_eq!(step("0:1", &empty, Ok(empty.clone())), Step::Found(ClusterVersion::BASELINE));
+        assert_eq!(step("1:1", &with_data, Ok(empty.clone())), Step::Found(ClusterVersion::BASELINE));
         for (address, own, other) in [
             ("1:1", &empty, Ok(empty.clone())),
             ("0:1", &empty, Err("it is down".into())),
@@ -351,6 +361,16 @@ mod tests {
         let member = Ok(PeerReply { cluster: 7, ..empty.clone() });
         assert_eq!(step("0:1", &empty, member.clone()), Step::Join(vec!["2:1".into()]));
         assert!(matches!(step("0:1", &with_data, member), Step::Fail(_)));
+    }
+
+    #[test]
+    fn the_founder_takes_the_lowest_offer_and_a_missing_one_is_the_baseline() {
+        let own = PeerReply::new(&settings(3));
+        for (offers, lowest) in [([21, 20], ClusterVersion(20)), ([0, 20], ClusterVersion::BASELINE)] {
+            let survey =
+                offers.map(|offer| (format!("peer:{offer}"), Ok(PeerReply { offer, ..own.clone() })));
+            assert_eq!(decide("0:1", &own, &survey), Step::Found(lowest));
+        }
     }
 
     #[test]
@@ -407,7 +427,7 @@ mod tests {
                     let survey: Vec<_> =
                         survey.into_iter().map(|(it, said)| (format!("{it}:1"), said)).collect();
                     match decide(&settings.peers[index], &reply(&peers[index]), &survey) {
-                        Step::Found => {
+                        Step::Found(_) => {
                             founded += 1;
                             peers[index].cluster = founded;
                         }

@@ -59,6 +59,7 @@ pub struct Cluster {
     /// The value of the `bbq-nodes` response header.
     pub(super) nodes_header: watch::Sender<Option<HeaderValue>>,
     pub(super) is_disk_stalled: watch::Sender<bool>,
+    pub(super) is_forming: watch::Sender<bool>,
     pub(super) initial_sync: watch::Sender<SyncState>,
     /// The running node. Replaced when a snapshot is installed.
     node: Mutex<Option<NodeHandle>>,
@@ -87,6 +88,7 @@ impl Cluster {
             route: watch::Sender::new(Route::NoLeader),
             nodes_header: watch::Sender::default(),
             is_disk_stalled: watch::Sender::default(),
+            is_forming: watch::Sender::default(),
             initial_sync: watch::Sender::new(SyncState::CatchingUp),
             node: Mutex::default(),
             stopping: CancellationToken::new(),
@@ -135,6 +137,12 @@ impl Cluster {
     #[must_use]
     pub fn is_disk_stalled(&self) -> watch::Receiver<bool> {
         self.is_disk_stalled.subscribe()
+    }
+
+    /// Subscribes to whether the leader refuses calls until more peers have joined, as far as this node can tell.
+    #[must_use]
+    pub fn is_forming(&self) -> watch::Receiver<bool> {
+        self.is_forming.subscribe()
     }
 
     /// Subscribes to this node's progress since its start or last repair. Once it is `CaughtUp`, it stays so.

@@ -53,7 +53,7 @@ pub(super) struct Members {
     saved: Mutex<Option<Membership>>,
     resolver: Resolver,
     /// Whether each other member runs without `cluster.peers`, according to its latest query.
-    peers_unset: Mutex<HashMap<u64, bool>>,
+    peers_unset: watch::Sender<HashMap<u64, bool>>,
     ask_now: Notify,
     /// Signalled (by cancelling it) when connections need not wait for the first round any longer.
     has_asked: CancellationToken,
@@ -72,7 +72,7 @@ impl Members {
             trust: watch::Sender::default(),
             saved: Mutex::default(),
             resolver: Resolver::default(),
-            peers_unset: Mutex::default(),
+            peers_unset: watch::Sender::default(),
             ask_now: Notify::new(),
             has_asked: CancellationToken::new(),
             log,
@@ -319,10 +319,11 @@ impl Members {
             self.update(|trust| trust.on_located(&remote.public_key, &query.address));
         }
         if let Some(member) = self.peers().iter().find(|peer| peer.public_key == remote.public_key) {
-            self.peers_unset
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(member.id, query.peers_unset);
+            self.peers_unset.send_modify(|unset| _ = unset.insert(member.id, query.peers_unset));
+            // The member may just have started. To be ready, it may need to know that this node waits for no peers.
+            if self.listed.is_empty() && !query.peers_unset {
+                self.ask_soon();
+            }
         }
     }
 
@@ -331,7 +332,12 @@ impl Members {
         if self.read(|trust| trust.membership().node) == Some(id) {
             return self.listed.is_empty();
         }
-        self.peers_unset.lock().unwrap_or_else(PoisonError::into_inner).get(&id) == Some(&true)
+        self.peers_unset.borrow().get(&id) == Some(&true)
+    }
+
+    /// Subscribes to changes of [`Self::has_peers_unset`].
+    pub(super) fn watch_peers_unset(&self) -> watch::Receiver<HashMap<u64, bool>> {
+        self.peers_unset.subscribe()
     }
 
     /// Starts a round of asking the members for their lists.

@@ -12,12 +12,12 @@ use bbq_broker::{NodeError, NodeHandle, NodeTask};
 use bbq_raft::{ClusterConfig, Mailbox, RaftOptions, ReplicationLimits};
 use bbq_store::OpenError;
 use bbq_transport::tls::GeneratedFiles;
-use bbq_types::Epoch;
+use bbq_types::{ClusterVersion, Epoch};
 use bytes::Bytes;
 
 use super::membership::Membership;
 use super::peers::{PeerConnections, PeerTransport};
-use crate::config::Config;
+use crate::config::{ClusterSection, Config};
 
 /// How long to wait for the previous node in this process to release the data directory's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,6 +30,8 @@ pub type StartedNode = (NodeTask, NodeHandle);
 pub struct NodeContext {
     pub config: Arc<Config>,
     pub listen: SocketAddr,
+    /// The lowest offer among the listed peers, if this process founds their cluster.
+    pub founding_offer: Option<ClusterVersion>,
 }
 
 impl NodeContext {
@@ -83,6 +85,15 @@ pub(super) fn raft_options(membership: &Membership, ca: Bytes) -> RaftOptions {
     RaftOptions { id: membership.node, initial_config: ClusterConfig { ca, ..config }, seed: rand::random() }
 }
 
+pub(super) fn upgrade_settings(settings: &ClusterSection) -> bbq_raft::UpgradeSettings {
+    bbq_raft::UpgradeSettings {
+        max_version: settings.live_max_version.clone(),
+        delay: bbq_types::Millis(settings.version_delay_ms).into(),
+        founding_offer: None,
+        min_members: if settings.peers.is_empty() { 0 } else { (settings.peers.len() / 2 + 1).max(3) },
+    }
+}
+
 /// Opens the store and recovers the node. Without a `membership`, the node is standalone.
 pub(super) async fn open(
     context: &NodeContext,
@@ -90,6 +101,8 @@ pub(super) async fn open(
     membership: Option<Membership>,
 ) -> anyhow::Result<StartedNode> {
     let config = Arc::clone(&context.config);
+    // If a crash has left a member without its first entry, the peers' offers are no longer known.
+    let founding_offer = context.founding_offer.or(membership.as_ref().map(|_| ClusterVersion::BASELINE));
     let transport = PeerTransport { peers: Arc::clone(peers), limits: ReplicationLimits::new(config.budget) };
     let mailbox = Mailbox { transport: Arc::new(transport), inbound: peers.create_inbox() };
     let opened = tokio::task::spawn_blocking(move || {
@@ -105,10 +118,7 @@ pub(super) async fn open(
             skipped_epochs: if begins_history { bbq_store::epochs_to_skip() } else { 0 },
             quotas: config.live_quotas.namespaces.clone(),
             outcome_bytes: config.live_quotas.outcome_bytes.clone(),
-            upgrade: bbq_raft::UpgradeSettings {
-                max_version: config.cluster.live_max_version.clone(),
-                delay: bbq_types::Millis(config.cluster.version_delay_ms).into(),
-            },
+            upgrade: bbq_raft::UpgradeSettings { founding_offer, ..upgrade_settings(&config.cluster) },
             ..config.broker.clone()
         };
         anyhow::Ok(NodeTask::start(opened, settings, options, mailbox)?)

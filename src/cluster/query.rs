@@ -65,6 +65,9 @@ pub(super) struct PeerReply {
     /// The cluster version, if this server leads; otherwise 0.
     #[prost(uint32, tag = "8")]
     pub(super) cluster_version: u32,
+    /// The highest cluster version that this server allows, if it has no cluster. 0 counts as the baseline.
+    #[prost(uint32, tag = "9")]
+    pub(super) offer: u32,
 }
 
 impl PeerReply {

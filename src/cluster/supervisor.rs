@@ -161,6 +161,7 @@ impl Cluster {
         sync_state: watch::Receiver<SyncState>,
     ) {
         tokio::join!(
+            self.watch_forming(leadership.clone(), config.clone()),
             self.watch_leadership(leadership, config.clone()),
             self.keep_addresses_current(),
             self.watch_config(config.clone()),
@@ -213,6 +214,30 @@ impl Cluster {
                 formed = until_formed, if is_forming => formed,
             };
             // The node has stopped.
+            if changed.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Applies the leader's rule for serving, on the assumption that it lists as many peers as this node, or none.
+    async fn watch_forming(
+        &self,
+        mut leadership: watch::Receiver<Leadership>,
+        mut config: watch::Receiver<ClusterConfig>,
+    ) {
+        let members = &self.peers.members;
+        let mut peers_unset = members.watch_peers_unset();
+        loop {
+            // A single server that grows keeps serving.
+            let leader_has_no_list = matches!(*leadership.borrow_and_update(), Leadership::Remote(id) if members.has_peers_unset(id));
+            let has_formed = forming::may_serve(&self.context.config.cluster, &config.borrow_and_update());
+            self.is_forming.send_replace(!has_formed && !leader_has_no_list);
+            let changed = tokio::select! {
+                changed = leadership.changed() => changed,
+                changed = config.changed() => changed,
+                changed = peers_unset.changed() => changed,
+            };
             if changed.is_err() {
                 return;
             }

@@ -122,7 +122,7 @@ pub struct Tls {
     /// A PEM file with the private key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<PathBuf>,
-    /// A PEM file with a CA's certificate and its key, which a new server or cluster uses instead of
+    /// A PEM file with a CA's self-signed certificate and its key, which a new server or cluster uses instead of
     /// generating a CA. It has no effect later.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,

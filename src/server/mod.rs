@@ -150,7 +150,8 @@ pub async fn run(
     let metrics_sources = MetricsSources { recorded: metrics, per_queue };
     let operations = start_operations_listener(&config, metrics_sources, &readiness, &mut tasks).await?;
 
-    let context = NodeContext { config: Arc::new(config.clone()), listen: grpc_address };
+    let mut context =
+        NodeContext { config: Arc::new(config.clone()), listen: grpc_address, founding_offer: None };
     let peers = PeerConnections::new(&config, audit.clone());
     let joining = async {
         context.check_listed()?;
@@ -166,6 +167,9 @@ pub async fn run(
         readiness.set(Phase::Forming);
         let formed = cluster::form(&context, &sockets.tcp).await?;
         readiness.set(Phase::Starting);
+        if let Formed::Founder(offer) = formed {
+            context.founding_offer = Some(offer);
+        }
         anyhow::Ok(formed == Formed::Member)
     };
     let is_member = tokio::select! {

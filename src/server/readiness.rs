@@ -1,7 +1,7 @@
 //! Decides when the node is ready, for `/readyz`, gRPC health checks and systemd.
 //!
-//! A node is ready if its disk works, and it leads, or knows the leader and has caught up since its start. A
-//! rolling restart may then stop the next node.
+//! A node is ready if the cluster has formed, its disk works, and it leads, or knows the leader and has caught up
+//! since its start. A rolling restart may then stop the next node.
 //!
 //! Invariant: neither elections nor replication wait for readiness, so a cold start cannot deadlock.
 
@@ -23,6 +23,7 @@ pub(super) fn track(cluster: &Cluster, readiness: Readiness) -> impl Future<Outp
     let mut inputs = Inputs {
         route: cluster.route(),
         is_disk_stalled: cluster.is_disk_stalled(),
+        is_forming: cluster.is_forming(),
         initial_sync: cluster.initial_sync(),
     };
     readiness.set_unless_stopping(inputs.phase());
@@ -31,6 +32,7 @@ pub(super) fn track(cluster: &Cluster, readiness: Readiness) -> impl Future<Outp
             tokio::select! {
                 Ok(()) = inputs.route.changed() => {}
                 Ok(()) = inputs.is_disk_stalled.changed() => {}
+                Ok(()) = inputs.is_forming.changed() => {}
                 Ok(()) = inputs.initial_sync.changed() => {}
                 else => return pending().await,
             }
@@ -43,6 +45,7 @@ pub(super) fn track(cluster: &Cluster, readiness: Readiness) -> impl Future<Outp
 struct Inputs {
     route: watch::Receiver<Route>,
     is_disk_stalled: watch::Receiver<bool>,
+    is_forming: watch::Receiver<bool>,
     initial_sync: watch::Receiver<SyncState>,
 }
 
@@ -53,7 +56,10 @@ impl Inputs {
             _ if *self.is_disk_stalled.borrow() => Phase::DiskStalled,
             Route::Forming => Phase::Forming,
             Route::NoLeader | Route::Deposed => Phase::Leaderless,
-            Route::Forward(_) => follower_phase(*self.initial_sync.borrow()),
+            Route::Forward(_) => match follower_phase(*self.initial_sync.borrow()) {
+                Phase::Ready if *self.is_forming.borrow() => Phase::Forming,
+                phase => phase,
+            },
             Route::Local(_) => Phase::Ready,
         }
     }

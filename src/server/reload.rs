@@ -140,7 +140,10 @@ impl ConfigReloader {
 fn record_outcome(outcome: Result<(), String>) {
     metrics::gauge!("bbq_config_last_reload_successful").set(f64::from(u8::from(outcome.is_ok())));
     if let Err(error) = outcome {
-        tracing::error!(error, "quotas not reloaded; the old ones stay in use until the file is valid");
+        tracing::error!(
+            error,
+            "configuration not reloaded; the old settings stay in use until the file is valid"
+        );
     }
 }
 

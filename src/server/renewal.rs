@@ -3,7 +3,7 @@
 //! The server maintains its generated certificate itself. Configured files are polled, because tools such as
 //! cert-manager replace them without sending a signal.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -14,7 +14,7 @@ use bbq_raft::ClusterConfig;
 use bbq_transport::tls::{GeneratedCertificate, IdentityError, ServerIdentity};
 use rustls::pki_types::UnixTime;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::first_start::verify_tls_files;
 use crate::cluster::follow_authority;
@@ -24,6 +24,26 @@ use crate::config::Tls;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the generated files are checked for damage and expiry.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// For how long the wall clock must have been past a date before that causes a renewal or an error.
+const CLOCK_SETTLE_TIME: Duration = Duration::from_secs(10);
+
+/// Hides brief forward jumps of the wall clock.
+#[derive(Default)]
+struct SettledClock {
+    readings: VecDeque<(Instant, UnixTime)>,
+}
+
+impl SettledClock {
+    /// Records `now`, and returns the lowest of the readings that span the last [`CLOCK_SETTLE_TIME`]. The first
+    /// reading counts at once.
+    fn observe(&mut self, now: UnixTime) -> UnixTime {
+        self.readings.push_back((Instant::now(), now));
+        while self.readings.get(1).is_some_and(|(read_at, _)| read_at.elapsed() >= CLOCK_SETTLE_TIME) {
+            self.readings.pop_front();
+        }
+        self.readings.iter().map(|&(_, time)| time).min_by_key(UnixTime::as_secs).unwrap_or(now)
+    }
+}
 
 /// A file's inode, status change time (seconds, nanoseconds) and size, or `None` if it cannot be read. The
 /// stamp changes whenever the file is written or replaced, or gets another owner or mode.
@@ -63,9 +83,12 @@ pub(super) async fn watch_files(tls: Tls, mut previous_stamps: Vec<FileStamp>, i
 /// returns.
 pub(super) async fn maintain_generated(certificate: Arc<GeneratedCertificate>) {
     let mut last_error = None;
+    let mut clock = SettledClock::default();
+    clock.observe(UnixTime::now());
     loop {
-        _ = timeout(REFRESH_INTERVAL, certificate.until_authority_changes()).await;
-        let error = refresh(&certificate).await.err().map(|error| error.to_string());
+        let has_new_ca = timeout(REFRESH_INTERVAL, certificate.until_authority_changes()).await.is_ok();
+        let now = if has_new_ca { UnixTime::now() } else { clock.observe(UnixTime::now()) };
+        let error = refresh(&certificate, now).await.err().map(|error| error.to_string());
         if error.is_some() && error != last_error {
             tracing::error!(error, "cannot update the generated certificate files; retrying");
         }
@@ -77,12 +100,12 @@ pub(super) async fn maintain_generated(certificate: Arc<GeneratedCertificate>) {
 /// reports a failure.
 pub(super) async fn derive_from(config: &ClusterConfig, certificate: &Arc<GeneratedCertificate>) {
     follow_authority(certificate, config);
-    _ = refresh(certificate).await;
+    _ = refresh(certificate, UnixTime::now()).await;
 }
 
-async fn refresh(certificate: &Arc<GeneratedCertificate>) -> Result<(), IdentityError> {
+async fn refresh(certificate: &Arc<GeneratedCertificate>, now: UnixTime) -> Result<(), IdentityError> {
     let certificate = Arc::clone(certificate);
-    spawn_blocking(move || certificate.refresh(UnixTime::now())).await.unwrap_or(Ok(()))
+    spawn_blocking(move || certificate.refresh(now)).await.unwrap_or(Ok(()))
 }
 
 pub(super) fn reload(tls: &Tls, identity: &ServerIdentity) {
@@ -103,7 +126,9 @@ pub(super) fn reload(tls: &Tls, identity: &ServerIdentity) {
 /// returns.
 pub(super) async fn watch_expiry(generated: Arc<GeneratedCertificate>, identity: ServerIdentity) {
     let mut logged = BTreeSet::new();
+    let mut clock = SettledClock::default();
     loop {
+        let now = clock.observe(UnixTime::now());
         for (kind, expires_at, problem) in [
             (
                 "server",
@@ -131,12 +156,27 @@ pub(super) async fn watch_expiry(generated: Arc<GeneratedCertificate>, identity:
             let Some(expires_at) = expires_at else { continue };
             metrics::gauge!("bbq_certificate_expiry_timestamp_seconds", "kind" => kind)
                 .set(Duration::from_secs(expires_at).as_secs_f64());
-            if expires_at >= UnixTime::now().as_secs() {
+            if expires_at >= now.as_secs() {
                 logged.remove(kind);
             } else if logged.insert(kind) {
                 tracing::error!("{problem}");
             }
         }
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_jump_of_the_clock_counts_only_once_it_has_lasted() {
+        let mut clock = SettledClock::default();
+        for (reading, settled) in [(1, 1), (900, 1), (2, 1), (900, 2), (901, 2), (902, 900)] {
+            let now = UnixTime::since_unix_epoch(Duration::from_secs(reading));
+            assert_eq!(clock.observe(now).as_secs(), settled);
+            tokio::time::advance(CLOCK_SETTLE_TIME / 2).await;
+        }
     }
 }

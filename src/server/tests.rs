@@ -44,7 +44,8 @@ impl Rig {
         let shared =
             super::Tokens::new(Arc::clone(&authenticator), handle.clone(), std::time::Duration::ZERO);
         let services = Services::new(handle.clone(), config.limits.clone(), shared);
-        let home = NodeContext { config: Arc::new(config.clone()), listen: config.listen };
+        let home =
+            NodeContext { config: Arc::new(config.clone()), listen: config.listen, founding_offer: None };
         let hooks = Hooks {
             build_stack: Box::new(|_, _| unreachable!("the test never starts the cluster")),
             on_addresses: Box::new(|_| ()),

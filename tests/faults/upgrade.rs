@@ -32,6 +32,9 @@ const SETTINGS: [&str; 6] = [
 ];
 /// The queue whose messages push older entries out of the nodes' caches and journals.
 const FILLER: &str = "filler";
+/// The queue with a `max_in_flight`, and the cluster version that this setting needs.
+const LIMITED: &str = "limited";
+const LIMITED_SINCE: u32 = 19;
 
 /// A binary, and the highest cluster version that it supports.
 struct Release {
@@ -167,6 +170,21 @@ impl LoadedCluster {
         assert_eq!(self.cluster.status().await.cluster_version, version);
     }
 
+    /// Creates [`LIMITED`], and asserts that this succeeds exactly if the cluster's `version` allows it.
+    async fn try_max_in_flight(&self, version: u32) {
+        let client = self.cluster.admin();
+        let settings = QueueSettings { max_in_flight: 2, ..QueueSettings::default() };
+        let created = client.create_queue(LIMITED, settings).await;
+        if version >= LIMITED_SINCE {
+            created.unwrap();
+            return;
+        }
+        // The reason depends on the leader's binary.
+        let error = created.unwrap_err();
+        assert!(matches!(error.reason(), Some("UNKNOWN_FIELD" | "CLUSTER_VERSION_TOO_LOW")), "{error}");
+        client.get_queue(LIMITED).await.unwrap_err();
+    }
+
     /// Asserts that `release` refuses the directory of a stopped node, and changes nothing in it.
     async fn assert_too_old(&self, index: usize, release: &Release) {
         let before = contents(&self.cluster.data(index));
@@ -224,6 +242,7 @@ mod slow {
         eprintln!("the first new node gets a snapshot from an old one");
         nodes.kill(0).await;
         nodes.resume_from_snapshot(0, &new).await;
+        nodes.try_max_in_flight(old.version).await;
         nodes.stop(1).await;
         nodes.resume(1, &new).await;
         eprintln!("the last old node gets a snapshot from a new one");
@@ -253,6 +272,7 @@ mod slow {
         for release in [&old, &new] {
             nodes.kill(2).await;
             nodes.resume(2, release).await;
+            nodes.try_max_in_flight(old.version).await;
         }
         nodes.until_version(old.version).await;
 
@@ -261,6 +281,7 @@ mod slow {
         nodes.stop(0).await;
         nodes.resume(0, &new).await;
         nodes.until_version(new.version).await;
+        nodes.try_max_in_flight(new.version).await;
         // The metric can change before the entry is on the node's disk.
         nodes.probe.until_confirmed().await;
         nodes.cluster.until_settled().await;
@@ -271,6 +292,8 @@ mod slow {
                 nodes.assert_too_old(index, &old).await;
             }
             nodes.resume(index, &new).await;
+            let limited = nodes.cluster.admin().get_queue(LIMITED).await.unwrap();
+            assert_eq!(limited.settings.unwrap().max_in_flight, 2);
         }
 
         nodes.finish().await;

@@ -17,7 +17,7 @@ from conftest import ROOT, Shell
 from launcher import eventually
 
 STORED = Path(__file__).resolve().with_name("stored")
-# The cluster version of the first release.
+# The oldest supported cluster version.
 BASELINE = 18
 # It runs twice: one namespace ends up in a checkpoint, and the other only in the journal.
 # The default consumer name would put the host name into the archive.
@@ -82,6 +82,7 @@ def assert_complete(shell):
             assert error in shell.run(f"bbq peek {name}/{queue} --failures")
         [queue] = shell.json(f"bbq queue show {name}/jobs")
         assert (queue["labels"], queue["settings"]["max_in_flight_per_key"]) == ({"team": "shop"}, 2)
+        assert queue["settings"].get("max_in_flight") == (5 if cluster_version(shell) >= 19 else None)
         assert "Europe/Berlin" in shell.run(f"bbq schedule show {name}/yearly")
         assert name in shell.run("bbq token list")
         assert "42" in shell.json(f"bbq message show {name}/exports finished")[0]["result"]
@@ -132,6 +133,8 @@ def test_every_node_of_a_released_cluster_has_the_whole_state(shell, archive):
 
 def fill(shell, name):
     shell.run(f"n={name}\n{FILL}")
+    if cluster_version(shell) >= 19:
+        shell.run(f"bbq queue update {name}/jobs --max-in-flight 5")
     eventually("the dead-letter queue", lambda: f"{name}/jobs.dead" in shell.run("bbq queue list"))
 
 

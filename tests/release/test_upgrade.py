@@ -34,6 +34,16 @@ def assert_backlog(shell):
         assert [job["body"] for job in shell.json(f"'{client}' peek backlog")] == ["before"]
 
 
+def assert_max_in_flight_needs_version_19(shell, version):
+    update = "bbq queue update backlog --max-in-flight 2"
+    if version >= 19:
+        shell.run(update)
+    else:
+        shell.run(f"! {update}")
+    [queue] = shell.json("bbq queue show backlog")
+    assert queue["settings"].get("max_in_flight") == (2 if version >= 19 else None)
+
+
 def test_a_rolling_upgrade_fails_no_call_and_loses_no_message(shell):
     old, new = newest_version(PREVIOUS), newest_version()
     cluster = Cluster(shell, FLAGS)
@@ -41,6 +51,7 @@ def test_a_rolling_upgrade_fails_no_call_and_loses_no_message(shell):
     application = start_application(shell, "node-1")
     for node in NODES:
         assert cluster_version(shell) == old
+        assert_max_in_flight_needs_version_19(shell, old)
         cluster.stop(node)
         cluster.start(node, BINARY)
         cluster.wait_until_healthy()
@@ -49,6 +60,7 @@ def test_a_rolling_upgrade_fails_no_call_and_loses_no_message(shell):
             cluster.make_leader(leader)
             application.goes_on()
     eventually("the cluster version to rise", lambda: cluster_version(shell) == new)
+    assert_max_in_flight_needs_version_19(shell, new)
     application.handled_each_message_once()
     assert_backlog(shell)
     cluster.stop_and_check()
@@ -66,6 +78,7 @@ def test_a_standalone_server_can_go_back_until_its_version_rises_and_then_by_a_b
         server = shell.serve(f"'{binary}' serve {FLAGS} --set cluster.max_version={max_version}", port=port)
         application.goes_on()
         eventually(f"cluster version {expected}", lambda: cluster_version(shell) == expected)
+        assert_max_in_flight_needs_version_19(shell, expected)
     application.handled_each_message_once()
     assert_backlog(shell)
     shell.run("bbq backup after-upgrade.backup")

@@ -56,6 +56,7 @@ const REMEDIES = {
   BLOCKED_REASON_DROPPED: "settings",
   BLOCKED_REASON_RATE_LIMIT: "settings",
   BLOCKED_REASON_KEY_LIMIT: "settings",
+  BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT: "settings",
   BLOCKED_REASON_FULL: "settings",
 };
 

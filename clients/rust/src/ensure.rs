@@ -96,6 +96,9 @@ settings! {
     /// Limits the rate of deliveries across all consumers; `None`, the default, for no limit. Messages wait
     /// in the queue and use no attempts.
     rate_limit(limit: impl Into<Option<RateLimit>>) = limit.into();
+    /// The maximum number of leased messages across all consumers; 0, the default, for no limit. Not for
+    /// AT_MOST_ONCE queues.
+    max_in_flight(messages: u32) = messages;
     /// The maximum number of leased messages with the same fairness key; 0, the default, for no limit. Only
     /// for UNORDERED, AT_LEAST_ONCE queues.
     max_in_flight_per_key(messages: u32) = messages;

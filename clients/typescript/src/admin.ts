@@ -107,6 +107,8 @@ export interface QueueSettings {
   deadLetterExpired?: boolean | null;
   /** At most `messages` deliveries per `periodMs` (default 1 s), `burst` at once (1). Default: no limit. */
   rateLimit?: { messages: number; periodMs?: number; burst?: number } | null;
+  /** The maximum number of leased messages across all consumers. Default, and 0: no limit. */
+  maxInFlight?: number | null;
   /** The maximum number of leased messages with the same `fairnessKey`. Default, and 0: no limit. */
   maxInFlightPerKey?: number | null;
   /**
@@ -152,6 +154,7 @@ const SETTINGS: { [Name in keyof QueueSettings]-?: (value: NonNullable<QueueSett
   rateLimit: ({ messages, periodMs = 1_000, burst }) => ({
     rateLimit: { messages, period: duration(periodMs), burst: burst || 1 },
   }),
+  maxInFlight: (value) => ({ maxInFlight: value }),
   maxInFlightPerKey: (value) => ({ maxInFlightPerKey: value }),
   circuitBreaker: ({ failures, maxProbeIntervalMs: probeMs = 1_000, maxOpenMs = 3_600_000 }) => ({
     circuitBreaker: { failures, maxProbeInterval: duration(probeMs), maxOpen: duration(maxOpenMs) },

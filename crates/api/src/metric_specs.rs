@@ -99,6 +99,7 @@ sections! {
         Gauge bbq_queue_waiting_keys(queue)
             "Fairness keys with a lane of their own, which not every waiting key gets. A key counts once for each priority.";
         Gauge bbq_queue_rate_limit(queue) "The rate limit, in messages per second. Absent without one.";
+        Gauge bbq_queue_max_in_flight(queue) "The limit on `bbq_queue_leased`. Absent without one.";
         Gauge bbq_queue_circuit_open(queue)
             "1 while the circuit is open or half-open. Absent without a circuit breaker.";
         Counter bbq_queue_circuit_openings_total(queue)

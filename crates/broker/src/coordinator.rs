@@ -105,7 +105,7 @@ impl Coordinator {
     pub(crate) fn start_epoch(&mut self, batch: &mut Batch) {
         if self.state.engine().record().version.is_none() {
             // A new installation has no earlier release to go back to, so it need not wait.
-            let version = self.state.settings().upgrade.offer();
+            let version = self.state.settings().upgrade.first_version();
             self.state.apply(batch, Command::RaiseVersion(version));
         }
         let grace = Millis(self.state.settings().session_grace_ms);

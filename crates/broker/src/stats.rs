@@ -300,6 +300,7 @@ pub(super) struct QueueRow {
     limit_used_ratio: Option<f64>,
     /// In messages per second.
     rate_limit: Option<f64>,
+    max_in_flight: Option<f64>,
     head: Option<HeadFingerprint>,
 }
 
@@ -321,7 +322,7 @@ struct HeadTime {
 /// A metric, as (name, function that computes the value).
 type Metric = (&'static str, fn(&QueueRow) -> Option<f64>);
 
-const METRICS: [Metric; 20] = [
+const METRICS: [Metric; 21] = [
     ("bbq_queue_ready", |row| to_sample(row.stats.depth.ready)),
     ("bbq_queue_scheduled", |row| to_sample(row.stats.depth.scheduled)),
     ("bbq_queue_retrying", |row| to_sample(row.stats.depth.retrying)),
@@ -339,6 +340,7 @@ const METRICS: [Metric; 20] = [
     ("bbq_queue_failed_total", |row| to_sample(row.stats.activity.failed)),
     ("bbq_queue_waiting_keys", |row| to_sample(row.stats.waiting_keys)),
     ("bbq_queue_rate_limit", |row| row.rate_limit),
+    ("bbq_queue_max_in_flight", |row| row.max_in_flight),
     ("bbq_queue_circuit_open", |row| to_sample(row.stats.circuit?.circuit.open.is_some().into())),
     ("bbq_queue_circuit_openings_total", |row| {
         row.stats.circuit.and(to_sample(row.stats.activity.circuit_openings))
@@ -496,6 +498,7 @@ pub(super) fn publish_metrics(state: &State, schedules: (u64, u64), sender: &Que
             .settings()
             .rate_limit
             .map(|limit| f64::from(limit.messages) / Duration::from(limit.period).as_secs_f64()),
+        max_in_flight: queue.settings().max_in_flight.map(|limit| f64::from(limit.get())),
         head: head_fingerprint(queue),
     });
     let topics = engine.topics_from("").take(state.settings().queues_in_metrics);

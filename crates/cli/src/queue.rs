@@ -494,6 +494,7 @@ mod tests {
             discard_dead_letters: true,
             dead_letter_expired: true,
             rate_limit: Some(proto::RateLimit { messages: 10, period: duration(90), burst: 3 }),
+            max_in_flight: 8,
             max_in_flight_per_key: 2,
             circuit_breaker: Some(proto::CircuitBreaker {
                 failures: 5,

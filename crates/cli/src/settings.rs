@@ -115,6 +115,11 @@ pub(super) struct SettingsArgs {
         allow_negative_numbers = true)]
     #[serde(deserialize_with = "field::burst")]
     burst: Option<u32>,
+    /// The maximum number of leased messages across all consumers; 0 for no limit [default: no limit]
+    #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(0..=u32::MAX.into()),
+        allow_negative_numbers = true)]
+    #[serde(deserialize_with = "field::count")]
+    max_in_flight: Option<u32>,
     /// The maximum number of leased messages with the same fairness key; 0 for no limit [default: no limit]
     #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(0..=u32::MAX.into()),
         allow_negative_numbers = true)]
@@ -242,6 +247,7 @@ impl SettingsArgs {
             outcome_retention,
             rate,
             burst,
+            max_in_flight,
             max_in_flight_per_key,
             circuit_breaker,
             max_probe_interval,
@@ -277,6 +283,7 @@ impl SettingsArgs {
                 circuit_breaker.is_some() || max_probe_interval.is_some() || max_open.is_some(),
             ),
             ("outcome_retention", outcome_retention.is_some()),
+            ("max_in_flight", max_in_flight.is_some()),
         ];
         given.into_iter().filter(|&(_, given)| given).map(|(name, _)| name.to_owned()).collect()
     }
@@ -337,6 +344,7 @@ impl TryFrom<SettingsArgs> for proto::QueueSettings {
             discard_dead_letters: settings.discard_dead_letters.unwrap_or_default(),
             dead_letter_expired: settings.dead_letter_expired.unwrap_or_default(),
             rate_limit,
+            max_in_flight: settings.max_in_flight.unwrap_or_default(),
             max_in_flight_per_key: settings.max_in_flight_per_key.unwrap_or_default(),
             circuit_breaker,
         })
@@ -493,6 +501,7 @@ pub(super) fn settings_json(settings: &proto::QueueSettings) -> Map<String, Valu
         ("max_in_flight_per_key", count(settings.max_in_flight_per_key.into())),
         ("circuit_breaker", circuit_breaker.into()),
         ("outcome_retention", format_proto_duration(settings.outcome_retention).into()),
+        ("max_in_flight", count(settings.max_in_flight.into())),
     ])
 }
 

@@ -67,7 +67,8 @@ pub struct Subscribe {
     /// of printing it
     #[arg(long, requires = "exec")]
     result: bool,
-    /// The maximum number of messages leased at once [default: 100; with --exec, the value of --parallel]
+    /// The maximum number of messages leased to this consumer at once; `bbq queue update --max-in-flight`
+    /// limits all consumers together [default: 100; with --exec, the value of --parallel]
     #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(1..=u32::MAX.into()),
         allow_negative_numbers = true)]
     max_in_flight: Option<u32>,

@@ -202,7 +202,7 @@ impl Engine {
     }
 
     /// Replaces a message's lapsed lease by `lease`, and refunds what the lapse has cost the message. Fails
-    /// if the queue's ordering or its single active consumer has moved on, or the key's limit is used up.
+    /// if the queue's ordering or its single active consumer has moved on, or a limit on leases is used up.
     pub(super) fn restore_lease(
         &mut self,
         id: QueueId,
@@ -217,6 +217,10 @@ impl Engine {
         let was_replaced = queue.settings().single_active_consumer && self.lease_owners.has_rival(id, &lease);
         if was_replaced || !queue.may_restore(sequence, &lease) {
             // Another consumer has become the active one, or the lease would break the queue's order.
+            return Err(ReceiptFailure::Expired);
+        }
+        if queue.is_at_in_flight_limit() {
+            // Another message has taken the place of this one.
             return Err(ReceiptFailure::Expired);
         }
         let (epoch, lease_owner) = owner_key(&lease);

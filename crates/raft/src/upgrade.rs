@@ -20,9 +20,19 @@ pub struct UpgradeSettings {
     pub max_version: Reloadable<u32>,
     /// From `cluster.version_delay_ms`.
     pub delay: Duration,
+    /// The lowest offer among the peers of a cluster that this node founds.
+    pub founding_offer: Option<ClusterVersion>,
+    /// With fewer members, the cluster is still forming. A rise could then lock out a peer that it needs.
+    pub min_members: usize,
 }
 
 impl UpgradeSettings {
+    /// The version at which a new installation starts.
+    #[must_use]
+    pub fn first_version(&self) -> ClusterVersion {
+        self.offer().min(self.founding_offer.unwrap_or(ClusterVersion::NEWEST))
+    }
+
     /// The highest version to which this node lets the cluster rise. The cluster may already be above it.
     #[must_use]
     pub fn offer(&self) -> ClusterVersion {
@@ -65,6 +75,8 @@ enum Hold {
     Disk(Option<u64>),
     #[error("the members or the leader are changing")]
     Change,
+    #[error("the cluster is forming; start the other nodes in cluster.peers")]
+    Forming,
 }
 
 fn name(id: Option<u64>) -> String {
@@ -120,14 +132,15 @@ impl Upgrade {
             metrics::gauge!("bbq_cluster_version").set(f64::from(current.0));
             metrics::gauge!("bbq_cluster_max_version").set(f64::from(offer.0));
         }
-        if let Some(node) = node {
+        let (member_count, agreement) = if let Some(node) = node {
             node.set_offer(offer);
-            self.observe(agreement_of_members(node, current));
+            (members(node).count(), agreement_of_members(node, current))
         } else {
             let can_write = !matches!(replica.store.disk_space(), DiskSpace::Low { .. });
             let version = common_offer(current, [Member { id: None, offer: Some(offer), can_write }]);
-            self.observe(version.map(|version| Agreement { version, term: 0, config_index: 0 }));
-        }
+            (1, version.map(|version| Agreement { version, term: 0, config_index: 0 }))
+        };
+        self.observe(if member_count < self.settings.min_members { Err(Hold::Forming) } else { agreement });
     }
 
     fn observe(&mut self, agreement: Result<Agreement, Hold>) {
@@ -164,7 +177,7 @@ impl Upgrade {
             Ok(Agreement { version, .. }) => {
                 let left = Millis::seconds(self.settings.delay.saturating_sub(self.waited).as_secs().max(1));
                 format!(
-                    "rises to {version} in {left}, which cannot be undone; cluster.max_version holds it back"
+                    "rises to {version} in {left}, which cannot be undone; to prevent that, set cluster.max_version"
                 )
             }
             Err(hold) => format!("held back, because {hold}"),

@@ -126,6 +126,8 @@ macro_rules! each_setting {
             22 circuit_breaker CircuitBreaker: Option<CircuitBreaker> = None;
             /// How long the outcome of a message with an id is kept, up to `OUTCOME_RETENTION_MAX`.
             23 outcome_retention OutcomeRetention: Millis = Millis::seconds(3 * 24 * 60 * 60);
+            /// The most leased messages across all consumers.
+            24 max_in_flight MaxInFlight since 19: Option<NonZeroU32> = None;
         }
     };
 }
@@ -211,6 +213,12 @@ pub enum SettingsError {
          BY_KEY queue already delivers one message of each key at a time"
     )]
     KeyLimitNotSupported,
+    /// `max_in_flight` is set on an at-most-once queue.
+    #[error(
+        "an AT_MOST_ONCE queue does not know which of its jobs are still running; leave the queue's \
+         max_in_flight unset and limit each consumer, or use an AT_LEAST_ONCE queue"
+    )]
+    InFlightLimitNotSupported,
     /// A FIFO queue has a circuit breaker.
     #[error(
         "a FIFO queue cannot try other messages to tell an outage from a bad message; leave it unset, and set \
@@ -278,12 +286,6 @@ impl QueueSettings {
         self.processing_deadline(granted_at).map_or(deadline, |limit| deadline.min(limit))
     }
 
-    /// Whether a rate limit, a limit per key or a circuit breaker is set.
-    #[must_use]
-    pub fn has_flow_control(&self) -> bool {
-        self.rate_limit.is_some() || self.max_in_flight_per_key.is_some() || self.circuit_breaker.is_some()
-    }
-
     #[must_use]
     pub fn limits(&self) -> Limits {
         Limits { messages: self.max_messages, bytes: self.max_bytes, overflow: self.overflow }
@@ -343,6 +345,9 @@ impl QueueSettings {
         }
         if self.max_in_flight_per_key.is_some() && (at_most_once || self.ordering != Ordering::Unordered) {
             return Err(SettingsError::KeyLimitNotSupported);
+        }
+        if at_most_once && self.max_in_flight.is_some() {
+            return Err(SettingsError::InFlightLimitNotSupported);
         }
         if self.discard_dead_letters && self.dead_letter_queue.is_some() {
             return Err(SettingsError::Discards(SettingsField::DeadLetterQueue));

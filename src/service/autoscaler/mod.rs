@@ -83,6 +83,14 @@ impl Services {
         Ok(ready + view.depth.leased)
     }
 
+    /// The most workers that the queue's `max_in_flight` can keep busy. Each may run only one job at a time.
+    async fn workers_max(&self, queue: &QueueName) -> Result<u64, Status> {
+        let view = self.broker.show(queue.clone()).await?;
+        let Some(limit) = view.record.settings.max_in_flight else { return Ok(u64::MAX) };
+        // After the limit was lowered, the jobs above it still need their workers.
+        Ok(view.depth.leased.max(limit.get().into()))
+    }
+
     /// The age of the oldest message that waits for a consumer, in seconds. 0 if there is none, or if the
     /// queue is paused, because more workers would receive nothing.
     async fn oldest_age_seconds(&self, queue: &QueueName) -> Result<u64, Status> {
@@ -160,11 +168,13 @@ impl ExternalScaler for Services {
     ) -> Result<Response<GetMetricsResponse>, Status> {
         let GetMetricsRequest { scaled_object_ref, metric_name } = request.into_inner();
         let trigger = self.authorize_trigger(scaled_object_ref).await?;
-        let value = if metric_name == AGE_METRIC {
-            trigger.services.oldest_age_seconds(&trigger.queue).await?
+        let Trigger { services, queue, .. } = &trigger;
+        let (value, per_worker) = if metric_name == AGE_METRIC {
+            (services.oldest_age_seconds(queue).await?, trigger.seconds_per_worker.unwrap_or(u32::MAX))
         } else {
-            trigger.services.backlog(&trigger.queue).await?
+            (services.backlog(queue).await?, trigger.messages_per_worker)
         };
+        let value = value.min(services.workers_max(queue).await?.saturating_mul(per_worker.into()));
         let value = MetricValue {
             metric_name,
             metric_value: i64::try_from(value).unwrap_or(i64::MAX),

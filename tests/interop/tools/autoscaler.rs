@@ -72,6 +72,21 @@ async fn the_scaler_counts_ready_and_leased_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_queue_asks_for_no_more_workers_than_its_max_in_flight() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    client.ensure_queue("jobs").max_in_flight(2).await.unwrap();
+    for _ in 0..7 {
+        client.publish("jobs", "m").await.unwrap();
+    }
+    let secret = server.run(&["token", "create", "scaler", "--grant", "consume:jobs"]).await.ok();
+    let metadata = json!({ "queue": "jobs", "token": secret.trim(), "messagesPerWorker": "3" });
+    let request = json!({ "scaledObjectRef": { "scalerMetadata": metadata }, "metricName": "messages" });
+    let measured = call_scaler(&server, "GetMetrics", &request).await.unwrap();
+    assert_eq!(measured[0]["metricValues"][0]["metricValue"], "6");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_paused_queue_asks_for_no_workers() {
     let server = Server::start().await;
     let client = server.client().await;

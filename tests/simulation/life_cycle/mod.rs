@@ -208,6 +208,19 @@ fn a_late_call_does_not_exceed_the_limit_of_its_key() {
     assert!(has_late_call);
 }
 
+#[test]
+fn max_in_flight_is_used_in_full_and_never_exceeded() {
+    let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
+    let runs = env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(6, ROUNDS)).div_ceil(2);
+    let mut log = Log::default();
+    for seed in first..first + runs {
+        assert!(log.run(&plan_of(seed).with_max_in_flight(&mut SmallRng::seed_from_u64(seed)), seed));
+    }
+    if runs >= ROUNDS / 2 {
+        assert_eq!(log.tally.missing(&["held by max_in_flight", "late calls at max_in_flight"]), None);
+    }
+}
+
 /// The queues of random plans are too short to show this.
 #[test]
 fn a_heavy_key_does_not_delay_the_others() {

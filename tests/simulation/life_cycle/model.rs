@@ -374,7 +374,9 @@ impl Model {
 
     /// How many messages a consumer may hold.
     fn credit(&self, holder: &Holder) -> usize {
-        let must_start_at_once = self.settings.processing_timeout.0 > 0 || self.rate.is_some();
+        let must_start_at_once = self.settings.processing_timeout.0 > 0
+            || self.rate.is_some()
+            || self.settings.max_in_flight.is_some();
         holder.concurrency.filter(|_| must_start_at_once).unwrap_or(holder.credit)
     }
 
@@ -386,6 +388,10 @@ impl Model {
             *leases.entry(key).or_insert(0) += 1;
         }
         move |entry| entry.fairness_key.and_then(|key| leases.get(&key)).is_some_and(|&count| count >= limit)
+    }
+
+    fn is_at_max_in_flight(&self) -> bool {
+        self.settings.max_in_flight.is_some_and(|limit| self.leases().count() >= limit.get() as usize)
     }
 
     fn is_at_rate_limit(&self, now: u64) -> bool {
@@ -760,7 +766,7 @@ impl Model {
     }
 
     /// Returns the message's lease, after restoring it if necessary. The server must refuse that if the
-    /// fairness key is at its limit. It may if another message of the ordering group, or another single
+    /// queue or the key is at its limit. It may if another message of the ordering group, or another single
     /// active consumer, is in the way.
     fn hold(&mut self, sequence: u64, answer: Answer, log: &mut Log) -> Result<Lease, ReceiptFailure> {
         let entry = &self.entries[&sequence];
@@ -771,6 +777,10 @@ impl Model {
             entry.lapsed.ok_or(ReceiptFailure::Expired)?;
         if self.key_limit()(entry) {
             log.count("late calls at a key's limit");
+            return Err(ReceiptFailure::Expired);
+        }
+        if self.is_at_max_in_flight() {
+            log.count("late calls at max_in_flight");
             return Err(ReceiptFailure::Expired);
         }
         let may_refuse = self.peers(sequence).any(|(other, entry)| other < sequence || entry.lease.is_some())
@@ -886,10 +896,11 @@ impl Model {
         leased
     }
 
-    /// Checks that the limit per key, the rate limit and the circuit breaker allow a delivery, and enters it.
+    /// Checks that the limits on leases, the rate limit and the circuit breaker allow a delivery, and enters it.
     fn check_flow_control(&mut self, sequence: u64, which: &str, log: &mut Log) {
         let entry = &self.entries[&sequence];
         let now = log.now;
+        assert!(!self.is_at_max_in_flight(), "{which} exceeds the max_in_flight of its queue");
         assert!(!self.key_limit()(entry), "{which} exceeds the limit of key {:?}", entry.fairness_key);
         if let Some(rate) = &mut self.rate {
             rate.deliver(which, log);
@@ -966,6 +977,9 @@ impl Model {
             let may_take =
                 |holder: &&&Holder| !entry.is_suspect() || !self.held_by(holder).any(Entry::is_suspect);
             let Some(idle) = free.iter().find(may_take) else { continue };
+            if self.is_at_max_in_flight() {
+                return log.count("held by max_in_flight");
+            }
             if self.is_at_rate_limit(now) {
                 return log.count("held by the rate limit");
             }

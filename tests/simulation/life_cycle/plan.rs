@@ -179,6 +179,16 @@ impl Plan {
         Self { ids, replace_gap: rng.random_ratio(1, 3).then_some(700), ..self }
     }
 
+    /// Gives a small `max_in_flight` to each queue that can have one.
+    pub fn with_max_in_flight(mut self, rng: &mut SmallRng) -> Self {
+        for QueuePlan { settings, .. } in &mut self.queues {
+            if settings.delivery == DeliveryMode::AtLeastOnce {
+                settings.max_in_flight = NonZeroU32::new(rng.random_range(1..=3));
+            }
+        }
+        self
+    }
+
     /// Lowers some of the server's limits so far that a few messages reach them.
     fn with_tiny_limits(mut self, rng: &mut SmallRng) -> Self {
         let Self { broker, store, .. } = &mut self;
@@ -439,6 +449,8 @@ pub fn draw_setting(rng: &mut SmallRng, queue: &str, field: SettingsField, setti
         SettingsField::MaxInFlightPerKey | SettingsField::CircuitBreaker => {}
         // `Plan::with_ids` draws it.
         SettingsField::OutcomeRetention => {}
+        // `Plan::with_max_in_flight` draws it.
+        SettingsField::MaxInFlight => {}
         SettingsField::DeadLetterExpired => {
             settings.dead_letter_expired = !settings.discard_dead_letters && rng.random_ratio(1, 3);
         }

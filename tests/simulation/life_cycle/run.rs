@@ -733,8 +733,9 @@ impl Run<'_> {
         let queue = worker.options.queue;
         let settings = &self.ledgers[queue].queue.settings;
         let lease_duration = worker.lease_duration(settings);
-        // A worker that thaws just after its leases have expired finds their keys' places taken.
-        let holds_places = settings.max_in_flight_per_key.is_some() && !worker.tasks.is_empty();
+        // A worker that thaws just after its leases have expired finds their places taken.
+        let limits_leases = settings.max_in_flight_per_key.is_some() || settings.max_in_flight.is_some();
+        let holds_places = limits_leases && !worker.tasks.is_empty();
         if holds_places && lease_duration < 10_000 && self.rng.random_bool(0.5) {
             let until = now + lease_duration;
             worker.frozen_until = Some(until);
@@ -762,6 +763,9 @@ impl Run<'_> {
             15 if self.rng.random() => self.ledgers[queue].purge(handle, self.log).await,
             16 => self.set_paused(handle, queue, true).await,
             20 | 21 => self.change_one_message(handle, queue).await,
+            17 | 18 if self.plan.queues[queue].settings.max_in_flight.is_some() => {
+                self.update_max_in_flight(handle, queue).await;
+            }
             22 | 23 => self.update_flow_control(handle, queue).await,
             24 | 25 => {
                 self.outages[queue] = now + self.rng.random_range(1000..8000);
@@ -793,6 +797,17 @@ impl Run<'_> {
         self.log.note("updates", format_args!("{}, paused: {paused}", model.name));
         let patch = Patch::new(vec![SettingsField::Paused], model.settings.clone());
         handle.update(model.name.clone(), patch).await.unwrap();
+    }
+
+    /// Raises, lowers or removes the queue's `max_in_flight`.
+    async fn update_max_in_flight(&mut self, handle: &Handle, queue: usize) {
+        let model = &mut self.ledgers[queue].queue;
+        let max_in_flight = self.rng.random_range(0..=3_u32).try_into().ok();
+        let settings = QueueSettings { max_in_flight, ..model.settings.clone() };
+        self.log.note("updates", format_args!("{}, max_in_flight: {max_in_flight:?}", model.name));
+        let patch = Patch::new(vec![SettingsField::MaxInFlight], settings.clone());
+        handle.update(model.name.clone(), patch).await.unwrap();
+        model.update(settings, self.log.now);
     }
 
     /// Draws the rate limit, the limit per key or the circuit breaker anew.

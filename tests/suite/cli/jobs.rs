@@ -25,6 +25,16 @@ pub(super) async fn fail(server: &Server, reason: &str, flags: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn max_in_flight_is_set_and_removed_but_not_for_at_most_once() {
+    let server = Server::start().await;
+    let error = run(&server, "queue create q --delivery at-most-once --max-in-flight 2").await.error_line();
+    assert!(error.contains("which of its jobs are still running"), "{error}");
+    run(&server, "queue create q --max-in-flight 2").await.ok();
+    assert_eq!(json(&server, "queue show q").await["settings"]["max_in_flight"], 2);
+    assert!(json(&server, "queue update q --max-in-flight 0").await["settings"]["max_in_flight"].is_null());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn updating_a_part_of_a_rate_limit_or_a_circuit_breaker_keeps_the_rest() {
     let server = Server::start().await;
     let error = run(&server, "queue create q --burst 3").await.error_line();

@@ -10,6 +10,7 @@ use bbq_harness::raw::Raw;
 use bbq_harness::waiting::eventually;
 use bbq_harness::{Cli, Server, Setup};
 use bbq_os::files::{self, PRIVATE_MODE};
+use bbq_types::ClusterVersion;
 use tempfile::TempDir;
 
 const ADMIN_TOKEN: &str = "bbq_0123456789ab_0123456789012345678901234567890123456789012";
@@ -164,6 +165,35 @@ async fn peers_form_one_cluster_and_readmit_an_emptied_founder() {
     assert_eq!(plan.until_formed(4).await.nodes.len(), 3);
     assert_eq!(plan.receive_one().await.body(), "confirmed");
     founder.run(&["queue", "show", "q"]).await.ok();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_starts_at_the_lowest_offer_of_its_peers() {
+    let plan = Plan::new();
+    // Without a delay, the version would also rise before the last peer has joined.
+    let _others = [0, 1].map(|index| plan.peer(index).env("BBQ_CLUSTER__VERSION_DELAY_MS", "1").launch());
+    let _held = plan.peer(2).env("BBQ_CLUSTER__MAX_VERSION", &ClusterVersion::BASELINE.to_string()).launch();
+    assert_eq!(plan.until_formed(3).await.cluster_version, ClusterVersion::BASELINE.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_is_ready_only_while_its_leader_serves() {
+    let plan = Plan::new();
+    plan.standalone(0).start().await.stop().await;
+    let mut first = plan.without_peers(0).start().await;
+    let second = plan.peer(1).start().await;
+    let until_second_says = async |text: &str| {
+        eventually(text, async || (second.get("/readyz").await.1 == text).then_some(())).await;
+    };
+    until_second_says("ready\n").await;
+
+    first.stop().await;
+    let first = plan.peer(0).start().await;
+    first.process.stderr.contains("the cluster is forming").await;
+    until_second_says("waiting for its peers\n").await;
+
+    let _third = plan.peer(2).launch();
+    until_second_says("ready\n").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,6 +6,7 @@ mod flow_control;
 mod forming;
 mod membership;
 mod quotas;
+mod readiness;
 mod scrub;
 mod tokens;
 mod trust;

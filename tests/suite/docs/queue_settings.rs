@@ -25,7 +25,13 @@ fn each_client_and_the_web_page_name_every_setting() {
     let letters = |text: &str| text.to_lowercase().replace('_', "");
     for file in LISTS {
         let text = letters(&page(file));
-        let missing: Vec<_> = names.iter().filter(|name| !text.contains(&letters(name))).collect();
+        let count = |name: &str| text.matches(&letters(name)).count();
+        // A mention of max_in_flight_per_key is not one of max_in_flight.
+        let is_named = |name: &str| {
+            let longer = names.iter().copied().filter(|&other| other != name && other.contains(name));
+            count(name) > longer.map(count).sum::<usize>()
+        };
+        let missing: Vec<_> = names.iter().copied().filter(|&name| !is_named(name)).collect();
         assert!(missing.is_empty(), "{file} lacks {missing:?}");
     }
 }

@@ -209,6 +209,14 @@ async fn explain_names_the_setting_that_holds_a_job_back() {
         scene.expect(sequence, Reason::KeyLimit, &["max_in_flight_per_key"]).await;
     }
 
+    let mut scene = Scene::new(&server, "in-flight", "--max-in-flight 1 --lease-duration 1h").await;
+    scene.publish("a b").await;
+    scene.start_job("worker-1").await;
+    scene.connect("worker-2").await;
+    for sequence in [0, 2] {
+        scene.expect(sequence, Reason::QueueInFlightLimit, &["queue's max_in_flight is 1", "worker-1"]).await;
+    }
+
     let mut scene = Scene::new(&server, "priority", "--lease-duration 1h").await;
     scene.publish("low").await;
     scene.publish("--priority 5 a b").await;

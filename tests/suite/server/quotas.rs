@@ -213,6 +213,7 @@ async fn quotas_follow_the_configuration_file_unless_it_is_invalid_or_gone() {
     swap_config(directory.path(), "quotas.namespaces.shop.mesages = 100");
     server.signal(Signal::HUP);
     server.process.stderr.contains("did you mean").await;
+    server.process.stderr.contains("configuration not reloaded").await;
     std::fs::remove_file(&file).unwrap();
     server.signal(Signal::HUP);
     server.process.stderr.contains("the configuration file is gone").await;

@@ -392,6 +392,7 @@ impl Explainer<'_> {
         let blocked = match self.blocked {
             // A worker that polls is not a consumer between its calls, and a new one would meet the same limit.
             Blocked::NoConsumer if state.accounts().capacity(id).leases == 0 => Blocked::LeaseMemory,
+            Blocked::NoConsumer if queue.is_at_in_flight_limit() => Blocked::InFlightLimit,
             Blocked::NoConsumer if self.needs_look_ahead() => Blocked::LookAhead,
             Blocked::NoConsumer if target.is_none() && queue.are_all_keys_at_limit() => Blocked::KeyLimit,
             Blocked::NoConsumer => queue.throttle(self.now).map_or(Blocked::NoConsumer, Blocked::Throttled),
@@ -408,6 +409,7 @@ impl Explainer<'_> {
                 .or_else(|| self.rate_limit())
                 .unwrap_or_else(|| self.unblocked(target)),
             Blocked::KeyLimit => self.key_limit(target).unwrap_or_else(|| self.unblocked(target)),
+            Blocked::InFlightLimit => self.in_flight_limit(target).unwrap_or_else(|| self.unblocked(target)),
             Blocked::LeaseMemory => self.lease_memory(target),
             Blocked::LookAhead => self.look_ahead(target),
             Blocked::Checkpoint => Explanation::new(
@@ -589,6 +591,26 @@ impl Explainer<'_> {
             self.name()
         );
         Some(Explanation::new(Reason::KeyLimit, text, advice))
+    }
+
+    fn in_flight_limit(&self, target: Option<ExplainTarget>) -> Option<Explanation> {
+        let name = self.name();
+        let limit = self.queue.settings().max_in_flight?;
+        let text = format!(
+            "{} waits because queue {name} has {} in flight across all workers, and the queue's \
+             max_in_flight is {limit}.",
+            subject(target),
+            pluralize(self.queue.depth().leased, "message"),
+        );
+        let advice = format!(
+            "`bbq leases {name}` shows who holds them, and until when. If those jobs are healthy, raise the \
+             limit: `bbq queue update {name} --max-in-flight COUNT`. More workers will not help."
+        );
+        let mut explained = Explanation::new(Reason::QueueInFlightLimit, text, advice);
+        if let Some((sequence, lease)) = oldest_lease(self.queue) {
+            explained.add_text(&format!("Message {sequence} is {}.", self.describe_lease(lease)));
+        }
+        Some(explained)
     }
 
     fn lease_memory(&self, target: Option<ExplainTarget>) -> Explanation {

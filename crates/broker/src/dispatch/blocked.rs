@@ -30,6 +30,8 @@ pub(crate) enum Blocked {
     WorkersThrottled(LeaseOwnerId, Timestamp),
     /// The rate limit or the circuit breaker allows no lease now.
     Throttled(Throttle),
+    /// The queue is at its `max_in_flight`.
+    InFlightLimit,
     /// The queue's namespace has used up its memory for leases.
     LeaseMemory,
     /// The memtable has no room for leases.
@@ -56,6 +58,7 @@ impl Blocked {
             | Self::NoCredit
             | Self::WorkersThrottled(..)
             | Self::Throttled(_)
+            | Self::InFlightLimit
             | Self::Budget => None,
         }
     }

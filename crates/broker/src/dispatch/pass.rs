@@ -245,6 +245,8 @@ impl<'a> Pass<'a> {
             Blocked::Throttled(throttle)
         } else if queue.eligibility() != Eligibility::Anyone {
             Blocked::Order
+        } else if queue.is_at_in_flight_limit() {
+            Blocked::InFlightLimit
         } else if let Some((consumer, until)) = self.ring.only_throttled() {
             Blocked::WorkersThrottled(consumer, until)
         } else {

@@ -14,7 +14,8 @@
 //! - **Suspects.** In all its queues, a worker holds at most one message that is suspected of crashing workers,
 //!   beside its other messages. If it crashes, that message is charged.
 //! - **Processing timeouts** run from the delivery. In a queue that has one, a consumer gets no message that
-//!   it cannot start at once. The same holds under a rate limit, which counts deliveries and is meant for starts.
+//!   it cannot start at once. The same holds under a rate limit, which counts deliveries and is meant for starts,
+//!   and under the queue's `max_in_flight`, which is meant for running jobs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -89,13 +90,12 @@ impl ConsumerRing {
 
     /// Follows the queue's settings, which can change while consumers are connected.
     pub fn follow_settings(&mut self, queue: &Queue) {
-        self.has_single_active = queue.settings().single_active_consumer;
-        let start =
-            if queue.settings().processing_timeout > Millis(0) || queue.settings().rate_limit.is_some() {
-                Start::OnArrival
-            } else {
-                Start::Anytime
-            };
+        let settings = queue.settings();
+        self.has_single_active = settings.single_active_consumer;
+        let starts_on_arrival = settings.processing_timeout > Millis(0)
+            || settings.rate_limit.is_some()
+            || settings.max_in_flight.is_some();
+        let start = if starts_on_arrival { Start::OnArrival } else { Start::Anytime };
         if std::mem::replace(&mut self.start, start) == start {
             return;
         }

@@ -19,7 +19,7 @@ pub struct ConsumerSelector<'a> {
     candidates: Option<EligibleConsumers>,
     /// Whether the consumer that gets one message must also get the following ones.
     is_fifo: bool,
-    /// How many more messages the rate limit and the circuit breaker allow.
+    /// How many more messages the queue's `max_in_flight`, the rate limit and the circuit breaker allow.
     allowance: u64,
 }
 

@@ -59,7 +59,8 @@ impl NewConsumer {
 pub(super) enum Start {
     #[default]
     Anytime,
-    /// A processing timeout runs from the delivery, and a rate limit counts deliveries.
+    /// A processing timeout runs from the delivery, and a rate limit counts deliveries. Under a queue's
+    /// `max_in_flight`, a message that waits in one worker would keep an idle worker from starting another.
     OnArrival,
 }
 

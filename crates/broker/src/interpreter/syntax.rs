@@ -194,6 +194,7 @@ pub fn apply_settings(settings: &mut QueueSettings, words: &[&str]) {
                 }
                 Some(("timeout", timeout)) => settings.processing_timeout = parse_duration(timeout),
                 Some(("delay", delay)) => settings.delay = parse_duration(delay),
+                Some(("in-flight", leases)) => settings.max_in_flight = NonZeroU32::new(number(leases)),
                 Some(("per-key", leases)) => settings.max_in_flight_per_key = NonZeroU32::new(number(leases)),
                 Some(("backoff", terms)) => settings.retry_backoff = backoff(terms),
                 Some(_) => panic!("not a setting: {other}"),

@@ -13,6 +13,7 @@ mod independent;
 mod jobs;
 mod leases;
 mod limits;
+mod max_in_flight;
 mod ordering;
 mod plain_streams;
 mod publish;

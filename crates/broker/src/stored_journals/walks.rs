@@ -53,6 +53,7 @@ fn random_settings(rng: &mut StdRng) -> QueueSettings {
             processing_timeout: Millis::seconds(pick(rng, &[0, 0, 0, 90])),
             single_active_consumer: rng.random_bool(0.15),
             rate_limit: rng.random_bool(0.2).then_some(RateLimit { messages: 3, period: LEASE, burst: 2 }),
+            max_in_flight: NonZeroU32::new(pick(rng, &[0, 0, 0, 0, 1, 2])),
             max_in_flight_per_key: NonZeroU32::new(pick(rng, &[0, 0, 0, 0, 1, 2])),
             circuit_breaker: rng.random_bool(0.3).then_some(breaker),
             ..defaults

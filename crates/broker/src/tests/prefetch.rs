@@ -80,6 +80,13 @@ async fn only_fast_jobs_without_a_processing_timeout_are_prefetched() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_queue_with_max_in_flight_is_not_prefetched() {
+    let _clock = hold_clock();
+    let settings = QueueSettings { max_in_flight: 10.try_into().ok(), ..QueueSettings::default() };
+    run_rounds(DataDirectory::new().path(), settings, 5, &[2; 6]).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_frozen_worker_costs_its_prefetched_messages_no_attempt_and_gets_no_more() {
     let _clock = hold_clock();
     let dir = DataDirectory::new();

@@ -1,4 +1,4 @@
-//! Applies a queue's rate limit and circuit breaker to its leases. The rules themselves are those of
+//! Applies a queue's `max_in_flight`, rate limit and circuit breaker to its leases. The last two follow the rules of
 //! [`RateLimit`](bbq_types::RateLimit) and [`Circuit`].
 
 use bbq_types::{
@@ -58,17 +58,30 @@ impl Queue {
         (now < times_out_at).then_some(at.min(times_out_at))
     }
 
-    /// The number of leases that the rate limit and the circuit breaker allow at `now`.
+    /// How many more leases `max_in_flight` allows. After it was lowered, the queue may be above it.
+    fn in_flight_allowance(&self) -> u64 {
+        let Some(limit) = self.settings().max_in_flight else { return u64::MAX };
+        u64::from(limit.get()).saturating_sub(self.depth().leased)
+    }
+
+    /// Whether `max_in_flight` allows no further lease.
+    #[must_use]
+    pub fn is_at_in_flight_limit(&self) -> bool {
+        self.in_flight_allowance() == 0
+    }
+
+    /// The number of leases that `max_in_flight`, the rate limit and the circuit breaker allow at `now`.
     #[must_use]
     pub fn lease_allowance(&self, now: Timestamp) -> u64 {
         let by_rate = self
             .settings()
             .rate_limit
             .map_or(u64::MAX, |limit| limit.allowance(self.record.arrival_time, now));
-        by_rate.min(self.next_probe_at(now).map_or(u64::MAX, |at| u64::from(at <= now)))
+        let by_circuit = self.next_probe_at(now).map_or(u64::MAX, |at| u64::from(at <= now));
+        by_rate.min(by_circuit).min(self.in_flight_allowance())
     }
 
-    /// `None` if [`Self::lease_allowance`] is above zero.
+    /// `None` if the rate limit and the circuit breaker allow a lease.
     #[must_use]
     pub fn throttle(&self, now: Timestamp) -> Option<Throttle> {
         let by_rate = self.settings().rate_limit.map(|limit| limit.next_allowed_at(self.record.arrival_time));

@@ -13,6 +13,9 @@
 //! Each CRC-32 covers the rest of its header or block. Blocks are numbered from 0. The trailer is the last
 //! block. It holds the row count, the size and the XXH3-64 hash of everything before it, so truncation is
 //! detected even at a block boundary.
+//!
+//! Invariant: this layout, its two kinds and `PAYLOAD_BYTES_MAX` are the same in every version, so that an older
+//! `bbq backup` can verify the file. A version changes only the trees, keys and values.
 
 use std::io::{self, Read};
 
@@ -177,7 +180,17 @@ impl Block {
 }
 
 impl<R: Read> Decoder<R> {
-    pub(super) fn new(mut reader: R) -> Result<Self, DecodeError> {
+    /// Opens a backup whose rows this binary can interpret.
+    pub(super) fn new(reader: R) -> Result<Self, DecodeError> {
+        let decoder = Self::for_verification(reader)?;
+        if !decoder.header.version.is_supported() {
+            return Err(DecodeError::UnsupportedFormat(decoder.header.version));
+        }
+        Ok(decoder)
+    }
+
+    /// Also opens a backup of a later version, whose rows must not be interpreted.
+    pub(super) fn for_verification(mut reader: R) -> Result<Self, DecodeError> {
         let mut bytes = Vec::new();
         reader.by_ref().take(to_u64(HEADER_BYTES)).read_to_end(&mut bytes).map_err(DecodeError::Io)?;
         if !bytes.starts_with(&MAGIC) {
@@ -296,15 +309,10 @@ fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<BackupHeader, DecodeError
     let created_at = WallTime(read_u64()?);
     let applied = LogId { term: read_u64()?, index: read_u64()? };
     let header = BackupHeader { version, created_at, applied, cluster_id: read_u64()? };
-    let matches_checksum =
-        |&version: &ClusterVersion| bytes[44..] == encode_header(BackupHeader { version, ..header })[44..];
-    let mut supported = (ClusterVersion::BASELINE.0..=ClusterVersion::NEWEST.0).map(ClusterVersion);
-    // Another version may have another layout, unless the checksum shows that only the version is damaged.
-    match supported.find(matches_checksum) {
-        Some(written) if written == version => Ok(header),
-        None if !version.is_supported() => Err(DecodeError::UnsupportedFormat(version)),
-        _ => Err(DecodeError::Damaged { offset: 0, reason: "header checksum mismatch" }),
+    if *bytes != encode_header(header) {
+        return Err(DecodeError::Damaged { offset: 0, reason: "header checksum mismatch" });
     }
+    Ok(header)
 }
 
 #[cfg(test)]

@@ -301,9 +301,9 @@ pub fn install_snapshot(
     directory::install_staged(&*disk, root)
 }
 
-/// Verifies all checksums of a backup file and returns its summary. Blocking.
+/// Verifies all checksums of a backup file and returns its summary, even if it is too new to restore. Blocking.
 pub fn verify(file: &Path, mut progress: impl FnMut(u64, u64)) -> Result<BackupInfo, RestoreError> {
-    with_file(file, &mut progress, |source| source.read_blocks(|_| Ok(())))
+    with_file(file, &mut progress, |source| source.read_blocks_with(Decoder::for_verification, |_| Ok(())))
 }
 
 /// The id of the cluster that a backup was taken from, or `None` for a standalone server. Reads only the
@@ -334,10 +334,18 @@ impl<R: Read> Source<'_, R> {
     /// Passes each block to `take`. The blocks are only known to be valid if this returns `Ok`.
     fn read_blocks(
         self,
+        take: impl FnMut(Block) -> Result<(), RestoreError>,
+    ) -> Result<BackupInfo, RestoreError> {
+        self.read_blocks_with(Decoder::new, take)
+    }
+
+    fn read_blocks_with(
+        self,
+        open: impl FnOnce(BufReader<R>) -> Result<Decoder<BufReader<R>>, DecodeError>,
         mut take: impl FnMut(Block) -> Result<(), RestoreError>,
     ) -> Result<BackupInfo, RestoreError> {
         let to_error = |error| restore_error(self.name, error);
-        let mut decoder = Decoder::new(BufReader::with_capacity(1 << 20, self.reader)).map_err(to_error)?;
+        let mut decoder = open(BufReader::with_capacity(1 << 20, self.reader)).map_err(to_error)?;
         while let Some(block) = decoder.next().map_err(to_error)? {
             (self.on_block)(decoder.offset())?;
             take(block)?;

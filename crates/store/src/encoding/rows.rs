@@ -340,6 +340,16 @@ mod tests {
     }
 
     #[test]
+    fn max_in_flight_has_its_golden_bytes() {
+        let zero: QueueSettings = derived::decode(&[0]).unwrap();
+        let settings = QueueSettings { max_in_flight: 28.try_into().ok(), ..zero };
+        let golden = [5, 194, 1, 2, 1, 28];
+        assert_eq!(derived::encode(&settings), golden);
+        let decoded: QueueSettings = derived::decode(&golden).unwrap();
+        assert_eq!(decoded, settings);
+    }
+
+    #[test]
     fn an_absent_setting_is_zero_whatever_its_default() {
         let settings: QueueSettings = derived::decode(&[0]).unwrap();
         assert_eq!((settings.max_attempts, settings.outcome_retention.0), (0, 0));

@@ -11,7 +11,7 @@ use super::faults::wait_until_idle;
 use super::lifecycle::create;
 use super::model::{Harness, options};
 use crate::env::{FaultyDisk, Operation};
-use crate::{RestoreError, install_snapshot, open_with_disk, restore, set_aside, stage_snapshot};
+use crate::{RestoreError, install_snapshot, open_with_disk, restore, set_aside, stage_snapshot, verify};
 
 const TOO_NEW: ClusterVersion = ClusterVersion(ClusterVersion::NEWEST.0 + 1);
 
@@ -95,4 +95,16 @@ fn a_backup_that_is_too_new_creates_nothing() {
     assert!(matches!(error, RestoreError::UnsupportedFormat { found: TOO_NEW, .. }), "{error}");
     assert!(error.to_string().contains("too old"), "{error}");
     assert!(!parent.exists());
+}
+
+#[test]
+fn a_backup_that_is_too_new_can_be_verified() {
+    let home = tempfile::tempdir().unwrap();
+    back_up(home.path(), TOO_NEW);
+    let file = home.path().join("backup");
+    assert_eq!(verify(&file, |_, _| {}).unwrap().version, TOO_NEW);
+
+    let bytes = fs::read(&file).unwrap();
+    fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
+    assert!(matches!(verify(&file, |_, _| {}), Err(RestoreError::Damaged { .. })));
 }

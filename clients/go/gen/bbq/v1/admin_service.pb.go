@@ -149,6 +149,8 @@ const (
 	BlockedReason_BLOCKED_REASON_CRASHING BlockedReason = 23
 	// The queue is empty because its messages have just expired, or were dropped or discarded.
 	BlockedReason_BLOCKED_REASON_DROPPED BlockedReason = 24
+	// The queue has as many leased messages as `QueueSettings.max_in_flight` allows.
+	BlockedReason_BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT BlockedReason = 25
 )
 
 // Enum value maps for BlockedReason.
@@ -179,33 +181,35 @@ var (
 		22: "BLOCKED_REASON_WORKER_THROTTLED",
 		23: "BLOCKED_REASON_CRASHING",
 		24: "BLOCKED_REASON_DROPPED",
+		25: "BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT",
 	}
 	BlockedReason_value = map[string]int32{
-		"BLOCKED_REASON_UNSPECIFIED":         0,
-		"BLOCKED_REASON_NONE":                1,
-		"BLOCKED_REASON_EMPTY":               2,
-		"BLOCKED_REASON_GONE":                3,
-		"BLOCKED_REASON_PAUSED":              4,
-		"BLOCKED_REASON_NO_CONSUMER":         5,
-		"BLOCKED_REASON_BUSY":                6,
-		"BLOCKED_REASON_LEASED":              7,
-		"BLOCKED_REASON_SCHEDULED":           8,
-		"BLOCKED_REASON_RETRYING":            9,
-		"BLOCKED_REASON_ORDER":               10,
-		"BLOCKED_REASON_DEAD_LETTER_PENDING": 11,
-		"BLOCKED_REASON_LIMIT":               12,
-		"BLOCKED_REASON_RATE_LIMIT":          13,
-		"BLOCKED_REASON_KEY_LIMIT":           14,
-		"BLOCKED_REASON_CIRCUIT_OPEN":        15,
-		"BLOCKED_REASON_DEAD_LETTERED":       16,
-		"BLOCKED_REASON_FULL":                17,
-		"BLOCKED_REASON_PRIORITY":            18,
-		"BLOCKED_REASON_UNROUTABLE":          19,
-		"BLOCKED_REASON_FAILING":             20,
-		"BLOCKED_REASON_LOOK_AHEAD":          21,
-		"BLOCKED_REASON_WORKER_THROTTLED":    22,
-		"BLOCKED_REASON_CRASHING":            23,
-		"BLOCKED_REASON_DROPPED":             24,
+		"BLOCKED_REASON_UNSPECIFIED":           0,
+		"BLOCKED_REASON_NONE":                  1,
+		"BLOCKED_REASON_EMPTY":                 2,
+		"BLOCKED_REASON_GONE":                  3,
+		"BLOCKED_REASON_PAUSED":                4,
+		"BLOCKED_REASON_NO_CONSUMER":           5,
+		"BLOCKED_REASON_BUSY":                  6,
+		"BLOCKED_REASON_LEASED":                7,
+		"BLOCKED_REASON_SCHEDULED":             8,
+		"BLOCKED_REASON_RETRYING":              9,
+		"BLOCKED_REASON_ORDER":                 10,
+		"BLOCKED_REASON_DEAD_LETTER_PENDING":   11,
+		"BLOCKED_REASON_LIMIT":                 12,
+		"BLOCKED_REASON_RATE_LIMIT":            13,
+		"BLOCKED_REASON_KEY_LIMIT":             14,
+		"BLOCKED_REASON_CIRCUIT_OPEN":          15,
+		"BLOCKED_REASON_DEAD_LETTERED":         16,
+		"BLOCKED_REASON_FULL":                  17,
+		"BLOCKED_REASON_PRIORITY":              18,
+		"BLOCKED_REASON_UNROUTABLE":            19,
+		"BLOCKED_REASON_FAILING":               20,
+		"BLOCKED_REASON_LOOK_AHEAD":            21,
+		"BLOCKED_REASON_WORKER_THROTTLED":      22,
+		"BLOCKED_REASON_CRASHING":              23,
+		"BLOCKED_REASON_DROPPED":               24,
+		"BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT": 25,
 	}
 )
 
@@ -6544,7 +6548,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x14MESSAGE_STATE_LEASED\x10\x03\x12\x19\n" +
 	"\x15MESSAGE_STATE_BLOCKED\x10\x04\x12\x16\n" +
 	"\x12MESSAGE_STATE_DEAD\x10\x05\x12\x1a\n" +
-	"\x16MESSAGE_STATE_RETRYING\x10\x06*\xef\x05\n" +
+	"\x16MESSAGE_STATE_RETRYING\x10\x06*\x99\x06\n" +
 	"\rBlockedReason\x12\x1e\n" +
 	"\x1aBLOCKED_REASON_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13BLOCKED_REASON_NONE\x10\x01\x12\x18\n" +
@@ -6571,7 +6575,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x19BLOCKED_REASON_LOOK_AHEAD\x10\x15\x12#\n" +
 	"\x1fBLOCKED_REASON_WORKER_THROTTLED\x10\x16\x12\x1b\n" +
 	"\x17BLOCKED_REASON_CRASHING\x10\x17\x12\x1a\n" +
-	"\x16BLOCKED_REASON_DROPPED\x10\x18*\x8e\x02\n" +
+	"\x16BLOCKED_REASON_DROPPED\x10\x18\x12(\n" +
+	"$BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT\x10\x19*\x8e\x02\n" +
 	"\n" +
 	"SkipReason\x12\x1b\n" +
 	"\x17SKIP_REASON_UNSPECIFIED\x10\x00\x12\x16\n" +

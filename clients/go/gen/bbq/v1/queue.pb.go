@@ -569,8 +569,11 @@ type QueueSettings struct {
 	// How long GetMessage knows the outcome of a finished message with an `id`: 1 s to 365 days. The oldest outcomes
 	// go earlier if they exceed the server's `quotas.outcome_bytes`, or their namespace's quota. Default: 3 days.
 	OutcomeRetention *durationpb.Duration `protobuf:"bytes,23,opt,name=outcome_retention,json=outcomeRetention,proto3" json:"outcome_retention,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The maximum number of leased messages across all consumers, whereas `SubscribeRequest.max_in_flight` limits one
+	// stream. Lowering it ends no lease. Not for AT_MOST_ONCE queues. Needs cluster version 19. 0 means no limit.
+	MaxInFlight   uint32 `protobuf:"varint,24,opt,name=max_in_flight,json=maxInFlight,proto3" json:"max_in_flight,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *QueueSettings) Reset() {
@@ -762,6 +765,13 @@ func (x *QueueSettings) GetOutcomeRetention() *durationpb.Duration {
 		return x.OutcomeRetention
 	}
 	return nil
+}
+
+func (x *QueueSettings) GetMaxInFlight() uint32 {
+	if x != nil {
+		return x.MaxInFlight
+	}
+	return 0
 }
 
 // A queue with its settings and statistics.
@@ -1026,7 +1036,7 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\x0eCircuitBreaker\x12\x1a\n" +
 	"\bfailures\x18\x01 \x01(\rR\bfailures\x12G\n" +
 	"\x12max_probe_interval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x10maxProbeInterval\x124\n" +
-	"\bmax_open\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\amaxOpen\"\xb8\t\n" +
+	"\bmax_open\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\amaxOpen\"\xdc\t\n" +
 	"\rQueueSettings\x12,\n" +
 	"\bordering\x18\x01 \x01(\x0e2\x10.bbq.v1.OrderingR\bordering\x120\n" +
 	"\bdelivery\x18\x02 \x01(\x0e2\x14.bbq.v1.DeliveryModeR\bdelivery\x122\n" +
@@ -1055,7 +1065,8 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"rate_limit\x18\x14 \x01(\v2\x11.bbq.v1.RateLimitR\trateLimit\x120\n" +
 	"\x15max_in_flight_per_key\x18\x15 \x01(\rR\x11maxInFlightPerKey\x12?\n" +
 	"\x0fcircuit_breaker\x18\x16 \x01(\v2\x16.bbq.v1.CircuitBreakerR\x0ecircuitBreaker\x12F\n" +
-	"\x11outcome_retention\x18\x17 \x01(\v2\x19.google.protobuf.DurationR\x10outcomeRetentionB\x0f\n" +
+	"\x11outcome_retention\x18\x17 \x01(\v2\x19.google.protobuf.DurationR\x10outcomeRetention\x12\"\n" +
+	"\rmax_in_flight\x18\x18 \x01(\rR\vmaxInFlightB\x0f\n" +
 	"\r_max_attempts\"\xd2\x02\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x121\n" +

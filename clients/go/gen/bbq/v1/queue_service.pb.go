@@ -604,7 +604,7 @@ type SubscribeRequest struct {
 	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`). 0
-	// means `concurrency`, or 1 if that is 0 too.
+	// means `concurrency`, or 1 if that is 0 too. `QueueSettings.max_in_flight` limits all consumers together.
 	MaxInFlight uint32 `protobuf:"varint,2,opt,name=max_in_flight,json=maxInFlight,proto3" json:"max_in_flight,omitempty"`
 	// The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB. 0 means 16 MiB. A
 	// single message is always allowed, whatever its size.
@@ -616,8 +616,8 @@ type SubscribeRequest struct {
 	ConsumerName string `protobuf:"bytes,5,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	// The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer
 	// receives the next message of the queue or key only after it has settled the previous one. In a queue with
-	// a `processing_timeout` or a `rate_limit`, it holds at most this many messages, so that each starts when it
-	// is delivered.
+	// a `processing_timeout`, a `rate_limit` or a `max_in_flight` of its own, it holds at most this many messages,
+	// so that each starts when it is delivered.
 	//
 	// 0 means that the consumer itself processes ordered messages sequentially.
 	Concurrency uint32 `protobuf:"varint,6,opt,name=concurrency,proto3" json:"concurrency,omitempty"`

@@ -48,6 +48,7 @@ class BlockedReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     BLOCKED_REASON_WORKER_THROTTLED: _ClassVar[BlockedReason]
     BLOCKED_REASON_CRASHING: _ClassVar[BlockedReason]
     BLOCKED_REASON_DROPPED: _ClassVar[BlockedReason]
+    BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT: _ClassVar[BlockedReason]
 
 class SkipReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -106,6 +107,7 @@ BLOCKED_REASON_LOOK_AHEAD: BlockedReason
 BLOCKED_REASON_WORKER_THROTTLED: BlockedReason
 BLOCKED_REASON_CRASHING: BlockedReason
 BLOCKED_REASON_DROPPED: BlockedReason
+BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT: BlockedReason
 SKIP_REASON_UNSPECIFIED: SkipReason
 SKIP_REASON_LEASED: SkipReason
 SKIP_REASON_NOT_DELAYED: SkipReason

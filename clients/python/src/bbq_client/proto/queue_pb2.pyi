@@ -90,7 +90,7 @@ class CircuitBreaker(_message.Message):
     def __init__(self, failures: _Optional[int] = ..., max_probe_interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_open: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class QueueSettings(_message.Message):
-    __slots__ = ("ordering", "delivery", "durability", "lease_duration", "max_attempts", "retry_backoff", "dead_letter_queue", "time_to_live", "max_messages", "max_bytes", "overflow", "deduplication_window", "single_active_consumer", "paused", "description", "processing_timeout", "delay", "discard_dead_letters", "dead_letter_expired", "rate_limit", "max_in_flight_per_key", "circuit_breaker", "outcome_retention")
+    __slots__ = ("ordering", "delivery", "durability", "lease_duration", "max_attempts", "retry_backoff", "dead_letter_queue", "time_to_live", "max_messages", "max_bytes", "overflow", "deduplication_window", "single_active_consumer", "paused", "description", "processing_timeout", "delay", "discard_dead_letters", "dead_letter_expired", "rate_limit", "max_in_flight_per_key", "circuit_breaker", "outcome_retention", "max_in_flight")
     ORDERING_FIELD_NUMBER: _ClassVar[int]
     DELIVERY_FIELD_NUMBER: _ClassVar[int]
     DURABILITY_FIELD_NUMBER: _ClassVar[int]
@@ -114,6 +114,7 @@ class QueueSettings(_message.Message):
     MAX_IN_FLIGHT_PER_KEY_FIELD_NUMBER: _ClassVar[int]
     CIRCUIT_BREAKER_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_RETENTION_FIELD_NUMBER: _ClassVar[int]
+    MAX_IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
     ordering: Ordering
     delivery: DeliveryMode
     durability: Durability
@@ -137,7 +138,8 @@ class QueueSettings(_message.Message):
     max_in_flight_per_key: int
     circuit_breaker: CircuitBreaker
     outcome_retention: _duration_pb2.Duration
-    def __init__(self, ordering: _Optional[_Union[Ordering, str]] = ..., delivery: _Optional[_Union[DeliveryMode, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., retry_backoff: _Optional[_Union[RetryBackoff, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_messages: _Optional[int] = ..., max_bytes: _Optional[int] = ..., overflow: _Optional[_Union[Overflow, str]] = ..., deduplication_window: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., single_active_consumer: bool = ..., paused: bool = ..., description: _Optional[str] = ..., processing_timeout: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., discard_dead_letters: bool = ..., dead_letter_expired: bool = ..., rate_limit: _Optional[_Union[RateLimit, _Mapping]] = ..., max_in_flight_per_key: _Optional[int] = ..., circuit_breaker: _Optional[_Union[CircuitBreaker, _Mapping]] = ..., outcome_retention: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    max_in_flight: int
+    def __init__(self, ordering: _Optional[_Union[Ordering, str]] = ..., delivery: _Optional[_Union[DeliveryMode, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., retry_backoff: _Optional[_Union[RetryBackoff, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_messages: _Optional[int] = ..., max_bytes: _Optional[int] = ..., overflow: _Optional[_Union[Overflow, str]] = ..., deduplication_window: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., single_active_consumer: bool = ..., paused: bool = ..., description: _Optional[str] = ..., processing_timeout: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., discard_dead_letters: bool = ..., dead_letter_expired: bool = ..., rate_limit: _Optional[_Union[RateLimit, _Mapping]] = ..., max_in_flight_per_key: _Optional[int] = ..., circuit_breaker: _Optional[_Union[CircuitBreaker, _Mapping]] = ..., outcome_retention: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_in_flight: _Optional[int] = ...) -> None: ...
 
 class Queue(_message.Message):
     __slots__ = ("name", "settings", "created_at", "stats", "labels", "is_dead_letter_queue")

@@ -261,6 +261,10 @@ async fn explain_names_the_limit_that_holds_back_a_polled_queue() {
     for (settings, expected) in [
         (QueueSettings { rate_limit: Some(limit), ..QueueSettings::default() }, BlockedReason::RateLimit),
         (QueueSettings { max_in_flight_per_key, ..QueueSettings::default() }, BlockedReason::KeyLimit),
+        (
+            QueueSettings { max_in_flight: NonZeroU32::new(1), ..QueueSettings::default() },
+            BlockedReason::QueueInFlightLimit,
+        ),
     ] {
         let test = Paging::new(THRESHOLD);
         let queue = test.rig.create(settings).await;

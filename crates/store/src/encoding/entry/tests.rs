@@ -70,6 +70,7 @@ fn queue_commands() -> Vec<Golden> {
             max_open: Millis(26),
         }),
         outcome_retention: Millis(27),
+        max_in_flight: None,
     };
     let fields: &[&[u8]] = &[
         &[113],                                               // length

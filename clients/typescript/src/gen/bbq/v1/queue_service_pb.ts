@@ -249,7 +249,7 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
 
   /**
    * The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`). 0
-   * means `concurrency`, or 1 if that is 0 too.
+   * means `concurrency`, or 1 if that is 0 too. `QueueSettings.max_in_flight` limits all consumers together.
    *
    * @generated from field: uint32 max_in_flight = 2;
    */
@@ -281,8 +281,8 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
   /**
    * The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer
    * receives the next message of the queue or key only after it has settled the previous one. In a queue with
-   * a `processing_timeout` or a `rate_limit`, it holds at most this many messages, so that each starts when it
-   * is delivered.
+   * a `processing_timeout`, a `rate_limit` or a `max_in_flight` of its own, it holds at most this many messages,
+   * so that each starts when it is delivered.
    *
    * 0 means that the consumer itself processes ordered messages sequentially.
    *

@@ -198,6 +198,14 @@ public final class QueueSettings {
   }
 
   /**
+   * The most leased messages across all consumers, in an AT_LEAST_ONCE queue; 0, the default, means no
+   * limit.
+   */
+  public QueueSettings maxInFlight(int messages) {
+    return with("max_in_flight", messages);
+  }
+
+  /**
    * The most leased messages with the same fairness key, in an UNORDERED, AT_LEAST_ONCE queue; 0, the
    * default, means no limit. Messages without a key are not limited.
    */

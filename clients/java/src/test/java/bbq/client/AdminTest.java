@@ -131,7 +131,7 @@ class AdminTest extends AdminServiceImplBase {
         .processingTimeout(time).delay(time).deadLetterQueue("x").discardDeadLetters(true)
         .deadLetterExpired(true).timeToLive(time).maxMessages(1).maxBytes(1).deduplicationWindow(time)
         .singleActiveConsumer(true).paused(true).description("x").rateLimit(1, time).maxInFlightPerKey(1)
-        .circuitBreaker(1).outcomeRetention(time);
+        .circuitBreaker(1).outcomeRetention(time).maxInFlight(1);
     assertEquals(bbq.v1.QueueSettings.getDescriptor().getFields().size(), all.wire().getAllFields().size());
   }
 
