@@ -40,7 +40,7 @@ enum CliCommand {
     /// Run a server
     Serve(serve::Serve),
     #[command(flatten)]
-    Client(ClientCommand),
+    Client(Box<ClientCommand>),
     /// Create, list, rotate and revoke bearer tokens
     #[command(subcommand)]
     Token(TokenCommand),

@@ -41,7 +41,7 @@ pub(super) fn track(cluster: &Cluster, readiness: Readiness) -> impl Future<Outp
     }
 }
 
-/// What the phase of a running node depends on.
+/// The signals that determine the phase of a running node.
 struct Inputs {
     route: watch::Receiver<Route>,
     is_disk_stalled: watch::Receiver<bool>,

@@ -19,7 +19,7 @@ const CONSUMER_CALLS: [&str; 6] = ["Subscribe", "Receive", "Ack", "Nack", "Exten
 /// Strict also in a read: an ignored condition selects the wrong messages, which the caller may then delete.
 const SELECTOR: &str = ".bbq.v1.MessageSelector";
 
-/// What happens to a field or an enum value that is not in the descriptors.
+/// The treatment of a field or an enum value that is not in the descriptors.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnUnknown {
     Ignore,

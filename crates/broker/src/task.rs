@@ -32,6 +32,8 @@ use super::stats::{QueueMetrics, QueueMetricsSender, StatsPublisher};
 use super::types::Waiting;
 use super::{gauges, stats};
 use crate::limits::FairSemaphore;
+#[cfg(test)]
+use crate::stored_journals::record::note_entry;
 
 /// How long a checkpoint may run before it is considered hung. Large checkpoints take seconds, or minutes on
 /// a contended disk.
@@ -423,7 +425,7 @@ impl Broker {
             let id = next_id
                 .ok_or_else(|| Stopped::Store("cannot append a log entry: Raft is not ready".into()))?;
             #[cfg(test)]
-            crate::stored_journals::record::note_entry(id, entry.payload());
+            note_entry(id, entry.payload());
             self.driver.append(replica, id, entry, notify_on)?;
         }
         // A response that comes with no new entry may be stale if this node has been deposed, so confirm

@@ -243,7 +243,7 @@ impl RaftNode {
             MessageType::MsgAppend => append = Some((message.index, message.log_term)),
             // A heartbeat of an earlier term is from a deposed leader.
             MessageType::MsgHeartbeat if message.term >= self.raft.raft.term => {
-                self.peers.on_heartbeat(report)
+                self.peers.on_heartbeat(report);
             }
             _ => {}
         }

@@ -53,7 +53,7 @@ pub struct UpgradeStatus {
     pub pending: Option<String>,
 }
 
-/// What the leader knows about a voter or a learner.
+/// The leader's view of a voter or a learner.
 #[derive(Clone, Copy, Debug)]
 struct Member {
     /// `None` for a standalone server.
@@ -64,7 +64,7 @@ struct Member {
     can_write: bool,
 }
 
-/// What holds the version back. The values are a [`Member::id`].
+/// The reason why the version does not rise. The values are a [`Member::id`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum Hold {
     #[error("{} allows no higher version; upgrade it, or raise or unset its cluster.max_version", name(*.0))]

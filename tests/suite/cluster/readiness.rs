@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-/// What a limited connection carries: minutes of heartbeats, but only a part of a large entry.
+/// The capacity of a limited connection: minutes of heartbeats, but only a part of a large entry.
 const LIMIT_BYTES: usize = 256 << 10;
 const READY: (u16, &str) = (200, "ready\n");
 const CATCHING_UP: (u16, &str) = (503, "catching up\n");

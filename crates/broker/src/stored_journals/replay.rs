@@ -63,10 +63,10 @@ impl Replay {
                 self.add(&("tracked", queue, StateList::from_iter([(*sequence, delivery_state)])));
             }
             Change::Settled { queue, sub_queue, sequence } => {
-                self.add(&("settled", queue, sub_queue, sequence))
+                self.add(&("settled", queue, sub_queue, sequence));
             }
             Change::Purged { queue, sub_queue, from, until } => {
-                self.add(&("purged", queue, sub_queue, from, until))
+                self.add(&("purged", queue, sub_queue, from, until));
             }
             Change::PagedOut { queue, page, entries } => {
                 let states = StateList::from_iter(entries.iter().map(|entry| (entry.sequence, &entry.state)));
