@@ -27,7 +27,7 @@ const BLOCKING_THREADS_MAX: usize = 16;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let mut cli = Cli::parse();
     if let Err(error) = cli.drop_privileges() {
         return report_error(&error);
     }

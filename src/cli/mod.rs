@@ -86,9 +86,9 @@ impl Cli {
     /// other thread starts.
     ///
     /// # Errors
-    /// If the switch fails, or if any user could have planted the directory of a restore.
-    pub fn drop_privileges(&self) -> Result<()> {
-        match &self.command {
+    /// If the switch fails, or if a restore has invalid settings or a directory that any user could have planted.
+    pub fn drop_privileges(&mut self) -> Result<()> {
+        match &mut self.command {
             CliCommand::Restore(command) => command.drop_privileges(),
             CliCommand::Check(check::Check { data_dir })
             | CliCommand::Salvage(salvage::Salvage { data_dir, .. })

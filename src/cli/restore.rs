@@ -9,7 +9,7 @@ use bbq_os::files::{self, Content, Origin};
 use bbq_store::{RestoreError, RestorePolicy, backup_cluster_id, restore_with};
 use clap::Args;
 
-use crate::config::{self, Override};
+use crate::config::{self, Config, ConfigError, Override};
 use crate::server::{self, DirectoryOwner};
 
 const SEPARATE_SYSTEM: &str = "the restored server is a separate system that delivers the backup's messages \
@@ -37,6 +37,9 @@ pub(super) struct Restore {
     /// Verify only the checksums, as a last resort; the restored server may fail to start
     #[arg(long)]
     skip_trial_start: bool,
+    /// The server's settings, if `drop_privileges` has loaded them.
+    #[arg(skip)]
+    loaded_config: Option<Box<Config>>,
 }
 
 impl Restore {
@@ -65,7 +68,17 @@ impl Restore {
 
     /// Switches to the owner of the data directory, or of the directory in which it will be created. Fails if
     /// any user could have planted that directory, and would get the backup's contents.
-    pub(super) fn drop_privileges(&self) -> Result<()> {
+    ///
+    /// Loads the settings first, because the owner may have no access to them or to the working directory.
+    pub(super) fn drop_privileges(&mut self) -> Result<()> {
+        self.loaded_config = match self.server_config() {
+            Ok(config) => Some(Box::new(config)),
+            // Trust depends on the user: root refuses the owner's ./bbq.toml. `run` checks it again as the owner.
+            Err(error) if matches!(error.downcast_ref::<ConfigError>(), Some(ConfigError::Untrusted(_))) => {
+                None
+            }
+            Err(error) => return Err(error),
+        };
         let existing = self.data_dir.ancestors().find(|path| path.symlink_metadata().is_ok());
         let existing = existing.unwrap_or(Path::new("."));
         files::verify(existing, Origin::Explicit, Content::Secret)?;
@@ -73,7 +86,7 @@ impl Restore {
     }
 
     /// The settings for the trial start. With `--memory`, a broken configuration does not prevent a restore.
-    fn server_config(&self) -> Result<config::Config> {
+    fn server_config(&self) -> Result<Config> {
         match &self.memory {
             Some(memory) => Ok(config::from_overrides(&[Override::flag("--memory", "memory", memory)])?),
             None => config::load(self.config.as_deref(), &[])
@@ -81,10 +94,13 @@ impl Restore {
         }
     }
 
-    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+    pub(super) async fn run(mut self, global: &GlobalArgs) -> Result<()> {
         bbq_store::check_format_version(&self.data_dir)?;
         let is_from_cluster = self.check_for_cluster()?;
-        let mut config = self.server_config()?;
+        let mut config = match self.loaded_config.take() {
+            Some(config) => *config,
+            None => self.server_config()?,
+        };
         let Self { file, data_dir, keep_tokens, skip_trial_start, .. } = self;
         // The trial copies and scans the empty journal. The server chooses its own segment size later.
         config.store.segment_bytes = 1 << 20;

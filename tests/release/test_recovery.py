@@ -50,6 +50,18 @@ def test_root_works_on_a_data_directory_as_its_owner(shell):
         shell.run(f"chmod 755 {parent}; cp -a bbq-data {parent}/data; bbq check {parent}/data")
         assert "Permission denied" in shell.run(f"ln -sf $PWD/bbq-data/FORMAT {parent}/data; ! bbq check {parent}/data 2>&1")
 
+        # A restore still works from a directory, or with settings, that only root can read.
+        shell.run(f"mkdir {parent}/home; cp backup {parent}/home; touch {parent}/home/bbq.toml")
+        shell.run(f"chown -R {NOBODY}:{NOBODY} {parent}/home; install -m 600 /dev/null {parent}/root.toml")
+        restore = f"bbq restore {parent}/home/backup --data-dir {parent}/home"
+        shell.run(f"{restore}/private-directory")
+        shell.run(f"{restore}/private-settings --config {parent}/root.toml")
+        # The owner's ./bbq.toml is trusted, and a third user's is not.
+        shell.run(f"(cd {parent}/home; {restore}/own-settings)")
+        shell.run(f"chown {NOBODY - 1} {parent}/home/bbq.toml")
+        assert "belongs to another user" in shell.run(f"(cd {parent}/home; ! {restore}/refused 2>&1)")
+        assert shell.run(f"find {parent}/home -user root -o -group root") == ""
+
 
 def test_messages_that_a_cluster_lost_are_rescued_from_the_node_that_kept_them(shell):
     cluster = Cluster(shell)
