@@ -82,10 +82,11 @@ fn key(number: usize) -> usize {
     (number << 3) | 2
 }
 
-/// An output for postcard that stays accessible between values.
-pub(crate) struct Buffer(Vec<u8>);
+/// Lets postcard write to the end of an existing buffer.
+#[derive(Debug)]
+pub struct Append<'a>(pub &'a mut Vec<u8>);
 
-impl Flavor for Buffer {
+impl Flavor for Append<'_> {
     type Output = ();
 
     #[inline]
@@ -107,23 +108,23 @@ impl Flavor for Buffer {
 
 /// Encodes all fields of a record into one buffer.
 pub(crate) struct RecordWriter {
-    serializer: Serializer<Buffer>,
+    bytes: Vec<u8>,
 }
 
 impl RecordWriter {
     pub(crate) fn new() -> Self {
-        Self { serializer: Serializer { output: Buffer(Vec::with_capacity(INITIAL_CAPACITY)) } }
+        Self { bytes: Vec::with_capacity(INITIAL_CAPACITY) }
     }
 
     /// Appends the value that `encode` writes, unless it is zero.
     pub(crate) fn field(
         &mut self,
         number: usize,
-        encode: impl FnOnce(&mut Serializer<Buffer>) -> postcard::Result<()>,
+        encode: impl FnOnce(&mut Serializer<Append<'_>>) -> postcard::Result<()>,
     ) -> postcard::Result<()> {
-        let start = self.as_bytes().len();
-        encode(&mut self.serializer)?;
-        let Buffer(bytes) = &mut self.serializer.output;
+        let start = self.bytes.len();
+        encode(&mut Serializer { output: Append(&mut self.bytes) })?;
+        let bytes = &mut self.bytes;
         if bytes[start..] == *ZERO {
             bytes.truncate(start);
             return Ok(());
@@ -138,7 +139,7 @@ impl RecordWriter {
     }
 
     pub(crate) fn as_bytes(&self) -> &[u8] {
-        &self.serializer.output.0
+        &self.bytes
     }
 }
 

@@ -4,33 +4,10 @@
 //! The order of fields and variants is the layout, so a released struct never changes, and an enum only gains
 //! variants at its end. Records with field numbers can gain fields; see `docs/internals/format.md`.
 
-use postcard::ser_flavors::Flavor;
+use bbq_types::Append;
 use serde::{Deserialize, Serialize};
 
 use super::Malformed;
-
-/// Lets postcard write to the end of an existing buffer.
-struct Append<'a>(&'a mut Vec<u8>);
-
-impl Flavor for Append<'_> {
-    type Output = ();
-
-    #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
-    }
-
-    #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
-}
 
 /// Appends the encoding of `value` to `out`.
 pub(super) fn append(out: &mut Vec<u8>, value: &impl Serialize) {
