@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use bbq_raft::ClusterConfig;
 use bbq_transport::nodes::{
     self, Admission, Dialer, FramedConnection, NodeHandler, NodeKey, RemoteNode, Resolver,
 };
@@ -114,12 +113,6 @@ fn initialize(config: &Config, membership: &Membership) -> anyhow::Result<()> {
     bbq_store::init_directory(&config.data_dir, &config.store)?;
     let _lock = bbq_store::lock_directory(&config.data_dir)?;
     membership.save(&config.data_dir)
-}
-
-/// Whether enough of the listed peers are in the cluster for it to serve clients.
-pub(super) fn may_serve(settings: &ClusterSection, config: &ClusterConfig) -> bool {
-    let is_replicated = config.voters.len() > 1 && config.voters_outgoing.len() != 1;
-    settings.peers.is_empty() || is_replicated && config.nodes.len() > settings.peers.len() / 2
 }
 
 /// Decides from what this server and all other listed peers have said.
@@ -323,6 +316,8 @@ mod tests {
     use rand::rngs::StdRng;
     use rand::{RngExt as _, SeedableRng as _};
 
+    use bbq_raft::ClusterConfig;
+
     use super::*;
 
     #[test]
@@ -440,7 +435,9 @@ mod tests {
                 }
                 let cluster = peers[index].cluster;
                 let nodes = (1..=size(&peers, cluster) as u64).map(|id| Node { id, ..Node::default() });
-                if cluster != 0 && may_serve(&settings, &ClusterConfig::new(cluster, nodes.collect())) {
+                if cluster != 0
+                    && ClusterConfig::new(cluster, nodes.collect()).has_formed(settings.peers.len())
+                {
                     served.insert(cluster);
                 }
             }

@@ -90,7 +90,7 @@ pub(super) fn upgrade_settings(settings: &ClusterSection) -> bbq_raft::UpgradeSe
         max_version: settings.live_max_version.clone(),
         delay: bbq_types::Millis(settings.version_delay_ms).into(),
         founding_offer: None,
-        min_members: if settings.peers.is_empty() { 0 } else { (settings.peers.len() / 2 + 1).max(3) },
+        listed_peers: settings.peers.len(),
     }
 }
 

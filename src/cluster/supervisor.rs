@@ -19,7 +19,7 @@ use super::open::StartedNode;
 use super::repair::{self, Cause, Repair, Startup};
 use super::rotation::follow_authority;
 use super::route::{FORMING_MESSAGE, Route};
-use super::{forming, router, snapshot, values};
+use super::{router, snapshot, values};
 use crate::service::ClusterError;
 
 /// The pause before a node that could not apply the leader's entry receives it again.
@@ -177,7 +177,7 @@ impl Cluster {
         mut leadership: watch::Receiver<Leadership>,
         mut config: watch::Receiver<ClusterConfig>,
     ) {
-        let may_serve = |config: &ClusterConfig| forming::may_serve(&self.context.config.cluster, config);
+        let may_serve = |config: &ClusterConfig| config.has_formed(self.context.config.cluster.peers.len());
         loop {
             let current = leadership.borrow_and_update().clone();
             if self.config().cluster_id != 0 {
@@ -231,7 +231,7 @@ impl Cluster {
         loop {
             // A single server that grows keeps serving.
             let leader_has_no_list = matches!(*leadership.borrow_and_update(), Leadership::Remote(id) if members.has_peers_unset(id));
-            let has_formed = forming::may_serve(&self.context.config.cluster, &config.borrow_and_update());
+            let has_formed = config.borrow_and_update().has_formed(self.context.config.cluster.peers.len());
             self.is_forming.send_replace(!has_formed && !leader_has_no_list);
             let changed = tokio::select! {
                 changed = leadership.changed() => changed,

@@ -127,6 +127,14 @@ impl ClusterConfig {
         Self { cluster_id, nodes, next_node_id, voters, ..Self::default() }
     }
 
+    /// Whether enough of the `listed_peers` of `cluster.peers` have joined for the cluster to serve clients. Always
+    /// true without a list.
+    #[must_use]
+    pub fn has_formed(&self, listed_peers: usize) -> bool {
+        let is_replicated = self.voters.len() > 1 && self.voters_outgoing.len() != 1;
+        listed_peers == 0 || is_replicated && self.nodes.len() > listed_peers / 2
+    }
+
     /// Whether the cluster is in joint consensus.
     #[must_use]
     pub fn is_joint(&self) -> bool {

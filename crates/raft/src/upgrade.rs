@@ -22,8 +22,8 @@ pub struct UpgradeSettings {
     pub delay: Duration,
     /// The lowest offer among the peers of a cluster that this node founds.
     pub founding_offer: Option<ClusterVersion>,
-    /// With fewer members, the cluster is still forming. A rise could then lock out a peer that it needs.
-    pub min_members: usize,
+    /// The length of `cluster.peers`. While the cluster is forming, a rise could lock out a peer that it needs.
+    pub listed_peers: usize,
 }
 
 impl UpgradeSettings {
@@ -132,15 +132,16 @@ impl Upgrade {
             metrics::gauge!("bbq_cluster_version").set(f64::from(current.0));
             metrics::gauge!("bbq_cluster_max_version").set(f64::from(offer.0));
         }
-        let (member_count, agreement) = if let Some(node) = node {
+        let listed_peers = self.settings.listed_peers;
+        let (has_formed, agreement) = if let Some(node) = node {
             node.set_offer(offer);
-            (members(node).count(), agreement_of_members(node, current))
+            (node.config().has_formed(listed_peers), agreement_of_members(node, current))
         } else {
             let can_write = !matches!(replica.store.disk_space(), DiskSpace::Low { .. });
             let version = common_offer(current, [Member { id: None, offer: Some(offer), can_write }]);
-            (1, version.map(|version| Agreement { version, term: 0, config_index: 0 }))
+            (listed_peers == 0, version.map(|version| Agreement { version, term: 0, config_index: 0 }))
         };
-        self.observe(if member_count < self.settings.min_members { Err(Hold::Forming) } else { agreement });
+        self.observe(if has_formed { agreement } else { Err(Hold::Forming) });
     }
 
     fn observe(&mut self, agreement: Result<Agreement, Hold>) {

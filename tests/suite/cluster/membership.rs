@@ -83,6 +83,26 @@ async fn a_learner_that_was_removed_while_down_exits() {
     assert!(output.stderr.contains("removed from its cluster"), "{}", output.stderr);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removing_a_dead_node_lets_the_cluster_version_rise() {
+    let mut cluster =
+        Cluster::start_with(3, &["cluster.max_version=1", "cluster.version_delay_ms=200"]).await;
+    for index in 0..2 {
+        cluster.stop(index).await;
+        cluster.configure(index, |setup| setup.args(&["--set", "cluster.max_version=0"]));
+        cluster.restart(index).await;
+        cluster.until_settled().await;
+    }
+    // This node lists all three in `cluster.peers`.
+    cluster.make_leader(1).await;
+    cluster.kill(2).await;
+    let is_held = |pending: &str| pending.contains("node 3 is unreachable");
+    cluster.until_status("the hold", |status| is_held(&status.pending_upgrade).then_some(())).await;
+    cluster.remove(2).await;
+    let newest = bbq_types::ClusterVersion::NEWEST.0;
+    cluster.until_status("the rise", |status| (status.cluster_version == newest).then_some(())).await;
+}
+
 /// A forwarded call has the rights of its own token, not those of the forwarding node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarding_grants_no_extra_rights() {
