@@ -109,8 +109,12 @@ impl Client {
             let attempt = receipt.attempt.0;
             self.trace(sequence << 8 | u64::from(attempt));
             self.clocks.record_reported(message.published_at.0);
-            let lease =
-                lease_expires_at.map(|until| LeaseInfo { receipt, epoch: receipt.epoch.0, until: until.0 });
+            let lease = lease_expires_at.map(|until| LeaseInfo {
+                receipt,
+                epoch: receipt.epoch.0,
+                until: until.0,
+                skew_ms: 0,
+            });
             Received { message: decode(&message.content), sequence, attempt, lease }
         };
         deliveries.into_iter().map(received).collect()

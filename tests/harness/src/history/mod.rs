@@ -253,6 +253,9 @@ pub enum Event {
     /// Until it stops, the server may reach its limit on tracked messages. It then only redelivers messages,
     /// whatever the priority of the new ones.
     TrackingLimited,
+    /// A delivery showed that the cluster's wall clock has been stepped. Its size is known only to the delay of a
+    /// message between nodes, so server times from before and after are not exactly comparable.
+    ClockStepped,
     /// Streams of at-most-once queues lease their messages, and return those that they have not taken.
     AtMostOnceLeased,
     /// The server has stopped, which ends all calls.

@@ -83,6 +83,7 @@ fn concerns(event: &Event, violation: &Violation, ids: &HashSet<Id>) -> bool {
         | Event::Down
         | Event::LeaderChanged
         | Event::TrackingLimited
+        | Event::ClockStepped
         | Event::AtMostOnceLeased
         | Event::BackingUp { .. }
         | Event::BackedUp { .. }

@@ -33,6 +33,8 @@ pub struct Workload {
     pub(super) deleted: Mutex<Vec<String>>,
     /// In a cluster, the highest epoch of any delivery: a client's only sign of a leader change.
     pub(super) epoch: Option<Mutex<u32>>,
+    /// The `LeaseInfo::skew_ms` of the last delivery.
+    pub(super) skew_ms: Mutex<i64>,
     queues: BTreeSet<Queue>,
     next_id: AtomicU64,
 }
@@ -47,6 +49,7 @@ impl Workload {
             unconfirmed: Mutex::default(),
             deleted: Mutex::default(),
             epoch: None,
+            skew_ms: Mutex::default(),
             queues: QUEUES.map(|(queue, _)| queue).into(),
             next_id: AtomicU64::new(0),
         }

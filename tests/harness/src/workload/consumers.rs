@@ -156,6 +156,12 @@ fn delivered<L: Link>(
             *known = epoch;
             actor.record(Event::LeaderChanged);
         }
+        // Held until the delivery is recorded, so that it is on the right side of the step.
+        let mut skew_ms = actor.workload.skew_ms.lock().unwrap();
+        if let Some(granted) = granted.as_ref().filter(|granted| granted.skew_ms != *skew_ms) {
+            *skew_ms = granted.skew_ms;
+            actor.record(Event::ClockStepped);
+        }
         let id = messages::id(&message);
         let content = messages::content(&message);
         let dead_letter = messages::dead_letter(&message);

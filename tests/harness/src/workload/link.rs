@@ -33,6 +33,8 @@ pub struct LeaseInfo<Receipt> {
     pub receipt: Receipt,
     pub epoch: u32,
     pub until: u64,
+    /// By how much the server's clock was ahead, in whole hours as milliseconds. `until` does not include it.
+    pub skew_ms: i64,
 }
 
 #[derive(Clone, Copy)]

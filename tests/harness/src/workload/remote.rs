@@ -89,9 +89,10 @@ impl Remote {
             return Received { message, sequence, attempt: delivery.attempt(), lease: None };
         };
         let bbq_types::Receipt { attempt, epoch, .. } = delivery.receipt().parse().unwrap();
-        let until = until.duration_since(std::time::UNIX_EPOCH).unwrap().as_millis().try_into().unwrap();
-        let until = without_whole_hours(until, self.now());
-        let lease = Some(LeaseInfo { receipt: delivery, epoch: epoch.0, until });
+        let shown: u64 = until.duration_since(std::time::UNIX_EPOCH).unwrap().as_millis().try_into().unwrap();
+        let until = without_whole_hours(shown, self.now());
+        let skew_ms = shown.cast_signed() - until.cast_signed();
+        let lease = Some(LeaseInfo { receipt: delivery, epoch: epoch.0, until, skew_ms });
         Received { message, sequence, attempt: attempt.0, lease }
     }
 

@@ -184,9 +184,11 @@ impl Checker {
         let call = self.calls.get(observed.call);
         let with_call =
             call.kind == CallKind::Stream && (call.ended.is_some() || later.epoch > observed.epoch);
+        let spans_clock_step = self.last_clock_step > Some(observed.index.min(later.index));
+        let slack = if spans_clock_step { CLOCK_SLACK } else { 0 };
         observed.nacked.is_some()
             || with_call
-            || observed.may_have_expired(later.granted)
+            || observed.may_have_expired(later.granted + slack)
             || self.may_be_revoked(lease, observed, later)
     }
 

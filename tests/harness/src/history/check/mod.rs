@@ -47,6 +47,8 @@ pub(super) struct Checker {
     durable_before: usize,
     /// See [`Event::TrackingLimited`].
     is_tracking_limited: bool,
+    /// The index of the last [`Event::ClockStepped`].
+    last_clock_step: Option<usize>,
     completeness: Completeness,
     features: Features,
     priorities: Priorities,
@@ -163,6 +165,7 @@ impl Checker {
             Event::LeaderChanged => self.calls.end_all(index),
             Event::AtMostOnceLeased => self.completeness.messages_may_return = true,
             Event::TrackingLimited => self.is_tracking_limited = true,
+            Event::ClockStepped => self.last_clock_step = Some(index),
             Event::Down => self.down(index),
             Event::PowerCut => {
                 self.down(index);

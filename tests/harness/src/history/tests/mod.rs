@@ -359,6 +359,20 @@ fn a_message_has_one_holder() {
 }
 
 #[test]
+fn only_a_clock_step_between_two_leases_makes_their_times_inexact() {
+    let hold =
+        |scenario: Scenario| scenario.published().opened(1, CallKind::Receive).delivered(1, 1).stream(2);
+    let early_by = |scenario: Scenario, ms| {
+        let until = 2 * MINUTE - ms;
+        scenario.deliver_with(|it| (it.call, it.lease, it.until) = (CallId(2), lease(1, 2), until)).acked(2)
+    };
+    let stepped = || hold(scenario()).event(Event::ClockStepped);
+    early_by(stepped(), 26).assert_valid();
+    early_by(stepped(), CLOCK_SLACK + 1).assert_only(Anomaly::OverlappingLeases);
+    early_by(hold(scenario().event(Event::ClockStepped)), 1).assert_only(Anomaly::OverlappingLeases);
+}
+
+#[test]
 fn a_restart_ends_the_leases_of_streams_and_no_others() {
     let after = |kind| {
         let held = scenario().published().opened(1, kind).delivered(1, 1).stream(2);
