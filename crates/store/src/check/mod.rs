@@ -120,14 +120,7 @@ pub fn check_and_replay(
             }
         }
     }
-    // A replay over a damaged checkpoint would only report consequences of that damage.
-    let snapshot = state.as_ref().filter(|_| report.damage.count == 0);
-    let snapshot = snapshot.and_then(|state| {
-        // This finds rows that are intact but contradict each other, such as a lease without its message.
-        let loaded = catch_panic(|| recovery::load_snapshot(state));
-        let file = state.path().join("db");
-        loaded.map_err(|error| report.add_damage(&file, "the checkpoint".to_owned(), error.to_string())).ok()
-    });
+    let snapshot = state.as_ref().and_then(|state| load_checkpoint(state, &mut report));
     check_journal(
         &journal,
         applied,
@@ -138,6 +131,19 @@ pub fn check_and_replay(
     // The total was an estimate, so move the progress to its end.
     progress.add(u64::MAX / 2);
     Ok(report)
+}
+
+/// Loads the checkpoint as a start does. That finds rows that are intact but contradict each other, such as a lease
+/// without its message.
+fn load_checkpoint(state: &StateDb, report: &mut Report) -> Option<Snapshot> {
+    if report.damage.count > 0 {
+        // Loading or replaying would only report consequences of that damage.
+        return None;
+    }
+    let file = state.path().join("db");
+    catch_panic(|| recovery::load_snapshot(state))
+        .map_err(|error| report.add_damage(&file, "the checkpoint".to_owned(), error.to_string()))
+        .ok()
 }
 
 /// Verifies the index of each blob file. The values were verified along with their rows.
@@ -161,12 +167,13 @@ fn check_blob_files(state: &StateDb, report: &mut Report) -> Result<(), ReadErro
     Ok(())
 }
 
-/// Checks only the rows of an open state database.
+/// Like [`check`] for an open state database, without its journal and the indexes of its blob files.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn check_rows(state: &StateDb) -> Result<Report, ReadError> {
     let mut report = Report::default();
     let mut progress = CheckProgress { read_bytes: 0, total_bytes: 0, callback: &mut |_, _| {} };
     rows::check(state, &state.path().join("db"), &mut report, &mut progress)?;
+    load_checkpoint(state, &mut report);
     Ok(report)
 }
 
