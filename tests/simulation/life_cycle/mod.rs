@@ -172,6 +172,10 @@ fn plan_of(seed: u64) -> Plan {
     if seed.is_multiple_of(3) { plan } else { plan.with_ids(rng) }
 }
 
+fn plan_with_max_in_flight(seed: u64) -> Plan {
+    plan_of(seed).with_max_in_flight(&mut SmallRng::seed_from_u64(seed))
+}
+
 #[test]
 fn no_job_is_lost_doubled_or_stuck() {
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
@@ -213,12 +217,20 @@ fn max_in_flight_is_used_in_full_and_never_exceeded() {
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
     let runs = env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(6, ROUNDS)).div_ceil(2);
     let mut log = Log::default();
-    for seed in first..first + runs {
-        assert!(log.run(&plan_of(seed).with_max_in_flight(&mut SmallRng::seed_from_u64(seed)), seed));
-    }
+    let failed: Vec<_> =
+        (first..first + runs).filter(|&seed| !log.run(&plan_with_max_in_flight(seed), seed)).collect();
+    assert!(failed.is_empty(), "{} of {runs} seeds failed: {failed:?}", failed.len());
     if runs >= ROUNDS / 2 {
         assert_eq!(log.tally.missing(&["held by max_in_flight", "late calls at max_in_flight"]), None);
     }
+}
+
+/// The next in line is still paused after an expired lease, so the queue waits for the end of that pause.
+#[test]
+fn a_single_active_consumer_that_ignores_a_cancel_loses_its_turn() {
+    let mut log = Log::default();
+    assert!(log.run(&plan_with_max_in_flight(52), 52));
+    assert_eq!(log.tally.missing(&["cancel deadlines reached"]), None);
 }
 
 /// The queues of random plans are too short to show this.

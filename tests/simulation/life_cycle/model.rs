@@ -294,7 +294,7 @@ pub struct Model {
     epoch: u32,
     /// Until then, the sessions of earlier epochs keep their leases.
     grace_end: u64,
-    /// When each holder last let a lease expire.
+    /// When each holder last let a lease expire or time out.
     expiries: BTreeMap<u64, u64>,
     streaks: BTreeMap<Worker, Streak>,
 }
@@ -519,7 +519,7 @@ impl Model {
         let ran_out = matches!(end, End::Expired | End::TimedOut);
         let later: Vec<_> =
             self.peers(sequence).map(|(other, _)| other).filter(|&it| it > sequence).collect();
-        if end == End::Expired {
+        if ran_out {
             self.expiries.insert(lease.holder.id, log.now);
         }
         if self.is_at_most_once() {
@@ -956,7 +956,7 @@ impl Model {
         };
         let mut free: Vec<_> = consumers.iter().filter(has_room).filter(|_| !self.settings.paused).collect();
         if self.settings.single_active_consumer {
-            // A consumer that let a lease expire has moved behind those that were connected at that time.
+            // A consumer that let a lease run out has moved behind those that were connected at that time.
             let is_behind = |other: &Holder, holder: &Holder| {
                 last_expiry(holder).is_none() && last_expiry(other).is_some_and(|at| at > holder.opened)
             };
