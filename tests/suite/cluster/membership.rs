@@ -87,6 +87,8 @@ async fn a_learner_that_was_removed_while_down_exits() {
 async fn removing_a_dead_node_lets_the_cluster_version_rise() {
     let mut cluster =
         Cluster::start_with(3, &["cluster.max_version=1", "cluster.version_delay_ms=200"]).await;
+    let peers = cluster.peers();
+    cluster.configure(1, |setup| setup.peers(&peers));
     for index in 0..2 {
         cluster.stop(index).await;
         cluster.configure(index, |setup| setup.args(&["--set", "cluster.max_version=0"]));
