@@ -151,8 +151,10 @@ impl Setup {
     /// Sets `cluster.peers` and the secret. A list of two gets a third node, which never starts.
     #[must_use]
     pub fn peers(self, addresses: &[String]) -> Self {
-        let absent = if addresses.len() == 2 { ",127.0.0.1:1" } else { "" };
-        self.with_secret().env("BBQ_CLUSTER__PEERS", &format!("[{}{absent}]", addresses.join(",")))
+        let absent = (addresses.len() == 2).then_some("127.0.0.1:1");
+        let peers: Vec<_> = addresses.iter().map(String::as_str).chain(absent).collect();
+        // An IPv6 address needs quotes, or its brackets would start another list.
+        self.with_secret().env("BBQ_CLUSTER__PEERS", &format!("{peers:?}"))
     }
 
     /// Joins `leader`, which runs alone and is [`Self::admitting`], as a learner. The server's own address must be
