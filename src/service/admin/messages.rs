@@ -12,7 +12,7 @@ use bbq_types::{DeliveryStatus, Sequence};
 use tonic::Status;
 
 use super::failures;
-use super::selection::{STEP_BYTES_MAX, STEP_MESSAGES_MAX, Selector, Step};
+use super::selection::{Cursor, STEP_BYTES_MAX, STEP_MESSAGES_MAX, Selector, Step};
 use crate::service::caller::Caller;
 use crate::service::proto::{self, SkipReason};
 use crate::service::status::InvalidField;
@@ -38,7 +38,7 @@ impl Services {
         // The broker filters by state. Any other field may reject most of what is read.
         let is_by_state = selector == Selector { state: selector.state, ..Selector::default() };
         let count = if is_by_state { page_size } else { PAGE_SIZE_MAX as usize };
-        let mut scan = self.scan(caller, queue, selector, &request.page_token).await?;
+        let mut scan = self.scan(caller, queue, selector, Cursor::parse(&request.page_token)?).await?;
         let mut response = proto::PeekMessagesResponse::default();
         while response.messages.is_empty()
             && let Some(step) = scan.step_within(&self, count, PAGE_BYTES_MAX).await?
@@ -65,7 +65,7 @@ impl Services {
         let (queue, selector) = self.authorize_selector(caller, &request.queue, request.selector)?;
         let examples_max = if selector.group_id.is_empty() { 3 } else { 50 };
         let selector = Selector { failed: true, ..selector };
-        let mut scan = self.scan(caller, queue, selector, &request.page_token).await?;
+        let mut scan = self.scan(caller, queue, selector, Cursor::parse(&request.page_token)?).await?;
         let failed_at = |example: &proto::FailedMessage| {
             let at = example.failure.as_ref().and_then(|failure| failure.failed_at);
             Reverse((at.map(|at| (at.seconds, at.nanos)), example.sequence))
@@ -112,7 +112,7 @@ impl Services {
                            (to delete all messages, use PurgeQueue or `bbq queue purge`)";
             return Err(InvalidField::new("selector", problem).into());
         }
-        let mut scan = self.scan(caller, queue, selector, &request.page_token).await?;
+        let mut scan = self.scan(caller, queue, selector, Cursor::parse(&request.page_token)?).await?;
         let mut deleted = 0;
         while deleted < CHANGES_MAX
             && let Some(step) = after_changes(deleted, scan.step(&self).await)?
@@ -137,7 +137,7 @@ impl Services {
             let problem = "only scheduled and retrying messages can be promoted; select one of those states";
             return Err(InvalidField::new("selector.state", problem).into());
         }
-        let mut scan = self.scan(caller, queue, selector, &request.page_token).await?;
+        let mut scan = self.scan(caller, queue, selector, Cursor::parse(&request.page_token)?).await?;
         let mut promoted = 0;
         let mut skipped = Vec::new();
         while promoted < CHANGES_MAX

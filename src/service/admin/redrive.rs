@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 
 use super::failures::Place;
 use super::messages::{CHANGES_MAX, count_skipped};
-use super::selection::{Scan, Step, source_of};
+use super::selection::{Cursor, Scan, Step, source_of};
 use crate::service::caller::{Caller, Permission};
 use crate::service::proto::{self, SkipReason};
 use crate::service::status::InvalidField;
@@ -60,6 +60,7 @@ impl Services {
             audit::labelled("target", &request.target_queue),
             limit.map(|max| format!("at most {max}")).unwrap_or_default(),
         ]);
+        let resumed = Cursor::parse(&request.page_token)?;
         let target = match request.target_queue.as_str() {
             "" => None,
             name => Some(validate::queue_name("target_queue", name)?),
@@ -76,7 +77,7 @@ impl Services {
         let redrive = Redrive {
             is_retry: selector.failed && target.is_none(),
             is_listed: !selector.sequences.is_empty(),
-            scan: self.scan(caller, queue.clone(), selector, &request.page_token).await?,
+            scan: self.scan(caller, queue.clone(), selector, resumed).await?,
             services: self,
             caller,
             target,

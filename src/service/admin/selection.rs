@@ -126,7 +126,7 @@ pub(super) fn source_of(peeked: &PeekedMessage, queue: &QueueName) -> Option<Que
 
 /// The content of a page token.
 #[derive(Clone, Copy)]
-struct Cursor {
+pub(super) struct Cursor {
     /// Where the next step starts. `None` once the scan is complete.
     position: Option<(Place, Sequence)>,
     /// The next sequence numbers of the two queues at the scan's first call.
@@ -136,7 +136,7 @@ struct Cursor {
 
 impl Cursor {
     /// Returns `None` for the empty token of a first call.
-    fn parse(token: &str) -> Result<Option<Self>, InvalidField> {
+    pub(super) fn parse(token: &str) -> Result<Option<Self>, InvalidField> {
         let invalid =
             || InvalidField::new("page_token", "must be the next_page_token of the previous page, or empty");
         let sequence = |text: &str| text.parse().map(Sequence).map_err(|_| invalid());
@@ -192,15 +192,14 @@ impl Services {
         Ok((queue, Selector::parse(selector, self.limits.batch_items)?))
     }
 
-    /// Starts a scan, or resumes it at `page_token`.
+    /// Starts a scan, or continues it at `resumed`.
     pub(super) async fn scan(
         &mut self,
         caller: &Caller,
         queue: QueueName,
         selector: Selector,
-        page_token: &str,
+        resumed: Option<Cursor>,
     ) -> Result<Scan, Status> {
-        let resumed = Cursor::parse(page_token)?;
         let QueueView { record, depth, .. } = self.broker.show(queue.clone()).await?;
         let is_source = selector.source.as_ref() == Some(&queue);
         let is_listed = !selector.sequences.is_empty();
