@@ -16,6 +16,8 @@ use super::world::{PlantedBugs, Stats, World};
 
 /// A planted bug must be caught within this many seeds.
 const BUG_ROUNDS: u64 = 100;
+/// The Raft seeds of `make test-full`. With fewer, the number of faults varies too much to be checked.
+const RAFT_ROUNDS: u64 = 16;
 
 fn rounds() -> u64 {
     env_number("BBQ_SIM_ROUNDS").unwrap_or(scaled(3, 40))
@@ -136,7 +138,7 @@ fn a_truncated_replica_has_the_state_of_the_remaining_entries() {
 #[test]
 fn raft_keeps_acknowledged_entries_under_faults() {
     let first = env_number("BBQ_SIM_SEED").unwrap_or(1);
-    let rounds = (rounds() / 8).max(1);
+    let rounds = env_number("BBQ_SIM_ROUNDS").map_or(scaled(1, RAFT_ROUNDS), |all| (all / 8).max(1));
     for size in scaled(vec![3], vec![3, 5]) {
         let mut sum = raft_cluster::Stats::default();
         for seed in first..first + rounds {
@@ -157,7 +159,7 @@ fn raft_keeps_acknowledged_entries_under_faults() {
         let enough = sum.acknowledged.min(sum.read) > 100 * rounds
             && sum.elections.min(sum.rebuilt).min(sum.paged_in) > 2 * rounds
             && sum.repaired > 0;
-        assert!(rounds < 5 || enough, "too little happened: {sum:?}");
+        assert!(rounds < RAFT_ROUNDS || enough, "too little happened: {sum:?}");
     }
 }
 

@@ -76,7 +76,6 @@ const EXPECTED: &[&str] = &[
     "held by the limit on leases",
     "held by the rate limit",
     "ids beside pages",
-    "inherited places compared",
     "kept",
     "keys beside pages",
     "keys served beside others",
@@ -187,6 +186,14 @@ fn no_job_is_lost_doubled_or_stuck() {
     if rounds >= 200 || first == 1 && rounds >= ROUNDS {
         assert_eq!(log.tally.missing(EXPECTED), None);
     }
+}
+
+/// Too few random plans get there for this to be among [`EXPECTED`].
+#[test]
+fn a_replacement_is_delivered_in_the_place_that_it_inherited() {
+    let mut log = Log::default();
+    assert!(log.run(&plan_of(100), 100));
+    assert_eq!(log.tally.missing(&["inherited places compared"]), None);
 }
 
 #[test]
