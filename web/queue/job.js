@@ -209,8 +209,8 @@ export class JobView {
         ${this.#canCancel ? html`<button type="button" @click=${() => this.#cancel()}>Cancel</button>` : nothing}
       </div>
       ${progress ? textBlock("Progress", preview(progress, Infinity)) : nothing} ${facts(status)}
-      ${this.#body?.template()}
-      ${lastError ? textBlock("Last error", reasonText(lastError)) : nothing} ${this.#result?.template()}
+      ${this.#body?.template(2)}
+      ${lastError ? textBlock("Last error", reasonText(lastError)) : nothing} ${this.#result?.template(2)}
       ${
         resultDropped
           ? html`<p class="warning">The result was not kept: it exceeded 16 KiB, or the disk was full.</p>`

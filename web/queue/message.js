@@ -210,12 +210,13 @@ export class Body {
     this.#format = this.#json ? "json" : this.#text === null ? "hex" : "text";
   }
 
-  template() {
+  /** `headingLevel` is the level of the body's heading in the outline of the view. */
+  template(headingLevel = 3) {
     const available = { json: this.#json !== null, text: this.#text !== null, hex: true };
     const length = this.#bytes.length;
     return html`
       <div class="heading">
-        <h3>${this.#name} <span class="hint">${size(length)}</span></h3>
+        <h3 aria-level=${headingLevel}>${this.#name} <span class="hint">${size(length)}</span></h3>
         <div class="choice" role="group" aria-label=${`Show the ${this.#name.toLowerCase()} as`}>
           ${Object.entries(FORMATS).map(
             ([format, name]) =>
