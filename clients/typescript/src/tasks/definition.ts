@@ -134,7 +134,11 @@ export class JobContext<Args extends unknown[] = unknown[]> {
   }
 }
 
-export const current = new AsyncLocalStorage<JobContext>();
+// The explicit type keeps node:async_hooks out of the declarations, which must compile without Node's types.
+export const current: {
+  getStore(): JobContext | undefined;
+  run<R, A extends unknown[]>(job: JobContext, callback: (...args: A) => R, ...args: A): R;
+} = new AsyncLocalStorage<JobContext>();
 
 /** Returns the job of the running task or hook. Throws FAILED_PRECONDITION elsewhere. */
 export function currentJob(): JobContext {
