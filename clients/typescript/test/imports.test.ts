@@ -1,9 +1,11 @@
-// The modules in src/ form layers: there is no import cycle, also not through `import type`.
+// What the modules in src/ may import, also through `import type`: no cycles, and no Node types in declarations.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { posix } from "node:path";
 import { test } from "node:test";
+import { fileURLToPath } from "node:url";
+import ts from "typescript";
 
 /** The modules that a module imports. Reads the sources, because the compiler drops type imports. */
 function importsOf(module: string): string[] {
@@ -21,4 +23,11 @@ test("there are no import cycles", () => {
   };
   for (const entry of ["index", "testing"]) visit(entry, []);
   assert(checked.has("stub"));
+});
+
+test("the declarations compile in a project without Node's types", () => {
+  const entries = ["index", "proto", "testing"].map((entry) => new URL(`../src/${entry}.d.ts`, import.meta.url));
+  const options = { strict: true, types: [], target: ts.ScriptTarget.ES2022, module: ts.ModuleKind.NodeNext };
+  const program = ts.createProgram(entries.map((url) => fileURLToPath(url)), options);
+  assert.equal(ts.formatDiagnostics(ts.getPreEmitDiagnostics(program), ts.createCompilerHost(options)), "");
 });
