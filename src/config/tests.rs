@@ -112,6 +112,12 @@ fn a_value_of_the_wrong_type_is_reported_without_the_names_of_rust_types() {
 }
 
 #[test]
+fn the_error_for_a_list_of_bare_ipv6_addresses_asks_for_quotes() {
+    let error = rejected("", &[("BBQ_CLUSTER__PEERS", "[[::1]:1,[::1]:2,[::1]:3]")], &[]);
+    assert!(error.starts_with("BBQ_CLUSTER__PEERS: ") && error.contains("quotes"), "{error}");
+}
+
+#[test]
 fn an_invalid_value_is_reported_with_its_source() {
     for (error, parts) in [
         (

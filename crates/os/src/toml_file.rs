@@ -73,7 +73,7 @@ fn describe_type(expected: &str) -> &str {
         "u64" | "usize" => "a whole number, 0 or more",
         "f32" | "f64" => "a number",
         "a boolean" => "true or false",
-        "a sequence" => "a list in [brackets]",
+        "a sequence" => r#"a list in [brackets], with each string in "quotes""#,
         "a map" => "a table",
         _ if expected.starts_with("a nonzero ") => "a whole number, 1 or more",
         _ if expected.starts_with("struct ") => "a table",
