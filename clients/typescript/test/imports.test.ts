@@ -1,4 +1,4 @@
-// What the modules in src/ may import, also through `import type`: no cycles, and no Node types in declarations.
+// The modules in src/ have no import cycle, also not through `import type`, and their declarations need no Node types.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
