@@ -116,7 +116,8 @@ export class Connection {
   ): Promise<MessageShape<O>> {
     const encoded = encode(method, request);
     const windowMs = repeatWindowMs(method);
-    const calledAt = now();
+    /** This call's latest NO_LEADER or DRAINING, which says more than a timeout after it. */
+    let refusal: BbqError | undefined;
     /** The start of the first attempt that may have had an effect. */
     let uncertainSince = Infinity;
     const id = needsAttemptHeader(method) ? randomUUID() : undefined;
@@ -132,10 +133,11 @@ export class Connection {
         const error = BbqError.from(reason);
         if (error.code === "NOT_FOUND" && DELETES.has(method) && uncertainSince < Infinity)
           return create(method.output);
+        if (isRefusal(error)) refusal = error;
         if (!error.unprocessed) uncertainSince = Math.min(uncertainSince, startedAt);
         const leftMs = Math.min(deadline, uncertainSince + windowMs) - now() - ATTEMPT_TIME_MIN_MS;
         if (!this.#shouldRepeat(error) || leftMs <= (error.retryAfterMs ?? 0)) {
-          const last = error.code === "DEADLINE_EXCEEDED" ? (this.refusalSince(calledAt) ?? error) : error;
+          const last = error.code === "DEADLINE_EXCEEDED" ? (refusal ?? error) : error;
           if (method.idempotency === Idempotency.NO_SIDE_EFFECTS) throw last;
           const outcome = last.with({ unprocessed: uncertainSince === Infinity });
           throw outcome.withOutcome(NUMBERED.has(method) ? "stored" : "changed");
@@ -278,9 +280,8 @@ export class Connection {
       return deadlineExceeded(status);
     if (status.metadata !== undefined) this.#channels.discover(status.metadata);
     if (error.awaitsCredential && this.#credentials.isBoundToConnection) this.#channels.abandon(channel);
-    const isRefusal = error.reason === "NO_LEADER" || error.reason === "DRAINING";
-    if (isRefusal) this.#refusal = { error, at: now() };
-    if (isRefusal || error.transport !== undefined) this.#channels.moveOn(channel);
+    if (isRefusal(error)) this.#refusal = { error, at: now() };
+    if (isRefusal(error) || error.transport !== undefined) this.#channels.moveOn(channel);
     return error;
   }
 
@@ -352,4 +353,8 @@ function same(bytes: Buffer): Buffer {
 
 function path({ parent, name }: DescMethod): string {
   return `/${parent.typeName}/${name}`;
+}
+
+function isRefusal({ reason }: BbqError): boolean {
+  return reason === "NO_LEADER" || reason === "DRAINING";
 }

@@ -6,18 +6,20 @@ import { constants } from "node:http2";
 import { type AddressInfo, createServer, type Socket } from "node:net";
 import { test } from "node:test";
 
+import { status as Code } from "@grpc/grpc-js";
+
 import { Client } from "../src/index.js";
 import { QueueService } from "../src/proto.js";
 import { FIRST, SECOND } from "./certificates.js";
 import {
   createQueue,
   loseAnswer,
-  noLeader,
   NOWHERE,
   page,
   peek,
   profile,
   Proxy,
+  refuse,
   server,
   setUp,
   TIMEOUT,
@@ -173,7 +175,7 @@ test("a call ends at its deadline, or when the client is closed", TIMEOUT, async
 
 test("a call that reaches its deadline after NO_LEADER reports that error", TIMEOUT, async (context) => {
   const { proxy, client, queue } = await setUp(context);
-  proxy.onCall = (call) => proxy.calls.length === 1 && noLeader(call);
+  proxy.onCall = (call) => proxy.calls.length === 1 && refuse(call, Code.UNAVAILABLE, "NO_LEADER");
   const publish = (ms: number) => client.withDeadline(ms).publish(queue, { body: "x", orderingKey: "k" });
   const whole = assert.rejects(publish(5_000), { reason: "NO_LEADER", unprocessed: false });
   const shared = assert.rejects(publish(4_000), { reason: "NO_LEADER", unprocessed: false });
@@ -181,6 +183,16 @@ test("a call that reaches its deadline after NO_LEADER reports that error", TIME
   const unsent = assert.rejects(publish(4_000), { reason: "NO_LEADER", unprocessed: true });
   await Promise.all([whole, shared, unsent]);
   await assert.rejects(publish(200), { code: "DEADLINE_EXCEEDED" });
+});
+
+test("the refusal of one call does not replace the answer to another", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context);
+  proxy.onCall = (call) => proxy.calls.length > 1 && refuse(call, Code.UNAVAILABLE, "NO_LEADER", 3600n);
+  const held = assert.rejects(client.publish(queue, "x"), { reason: "DEADLINE_EXCEEDED" });
+  await until(() => proxy.calls.length === 1);
+  await assert.rejects(client.listTopics(), { reason: "NO_LEADER" });
+  refuse(proxy.calls[0]!, Code.DEADLINE_EXCEEDED, "DEADLINE_EXCEEDED", 3600n);
+  await held;
 });
 
 test("a stream of AdminService runs until its signal aborts", TIMEOUT, async () => {

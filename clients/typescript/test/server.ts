@@ -165,15 +165,16 @@ export function page(status: number): (call: Call) => void {
   };
 }
 
-/** Answers a call as a node does that has no leader. */
-export function noLeader({ stream }: Call): void {
+/** Answers a call with an error of BBQ, which asks for a retry after `seconds`. */
+export function refuse({ stream }: Call, code: number, reason: string, seconds = 0n): void {
   const metadata = { applied: "no" };
-  const info = create(ErrorInfoSchema, { domain: "bbq.v1", reason: "NO_LEADER", metadata });
+  const info = create(ErrorInfoSchema, { domain: "bbq.v1", reason, metadata });
+  const retry = create(RetryInfoSchema, { retryDelay: { seconds } });
   const status = new BinaryWriter();
-  for (const detail of [anyPack(ErrorInfoSchema, info), anyPack(RetryInfoSchema, create(RetryInfoSchema))])
+  for (const detail of [anyPack(ErrorInfoSchema, info), anyPack(RetryInfoSchema, retry)])
     status.tag(3, WireType.LengthDelimited).bytes(toBinary(AnySchema, detail));
   const details = Buffer.from(status.finish()).toString("base64");
-  const trailers = { "grpc-status": 14, "grpc-status-details-bin": details };
+  const trailers = { "grpc-status": code, "grpc-status-details-bin": details };
   stream.respond({ "content-type": "application/grpc", ...trailers }, { endStream: true });
 }
 
