@@ -105,25 +105,21 @@ impl BlobFiles {
     pub(crate) fn correct(&self, key: &[u8], pointer: &Pointer) -> Option<Vec<u8>> {
         let file = self.read_around_bad_sectors(pointer.file)?;
         let start = to_usize(pointer.offset.into());
-        let range = start..start + usize::from(pointer.bytes);
-        let is_valid = |value: &[u8]| pointer.verify(key, value).is_ok();
-        let by_own_parity = || {
-            let redundancy = file
-                .get(to_usize(pointer.redundancy_offset.into())..)?
-                .get(..pointer.redundancy_bytes.into())?;
-            redundancy::correct(file.get(range.clone())?.to_vec(), redundancy, is_valid)
+        let redundancy_start = to_usize(pointer.redundancy_offset.into());
+        let location = redundancy::Location {
+            value: start..start + usize::from(pointer.bytes),
+            redundancy: redundancy_start..redundancy_start + usize::from(pointer.redundancy_bytes),
         };
-        // On a busy machine, a search that fails can outlast the timeout of the peer that has asked for the value.
-        // Its next request must not start the same search again.
+        // Peers ask again and again for a value that nobody has. The lock is held during the search, so that a
+        // request that arrives meanwhile does not repeat it either.
         let attempt = xxh3_64_with_seed(&file, pointer.offset.into());
-        let uncorrectable = || self.uncorrectable.lock().unwrap_or_else(PoisonError::into_inner);
-        if uncorrectable().contains(&attempt) {
+        let mut uncorrectable = self.uncorrectable.lock().unwrap_or_else(PoisonError::into_inner);
+        if uncorrectable.contains(&attempt) {
             return None;
         }
-        let corrected =
-            by_own_parity().or_else(|| redundancy::correct_by_stripe(&file, range.clone(), is_valid));
+        let corrected = redundancy::correct(&file, &location, |value| pointer.verify(key, value).is_ok());
         if corrected.is_none() {
-            uncorrectable().insert(attempt);
+            uncorrectable.insert(attempt);
         }
         corrected
     }

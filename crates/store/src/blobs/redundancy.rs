@@ -83,57 +83,107 @@ pub(crate) fn append(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     out.extend(chunk::with_checksum(&block::compress(&layout), first));
 }
 
-/// Takes the second copy of `value`, or corrects one damaged run in it with its own parity. Returns `None` if no
-/// correction makes it pass `is_valid`.
-pub(super) fn correct(
-    value: Vec<u8>,
-    redundancy: &[u8],
-    is_valid: impl Fn(&[u8]) -> bool,
-) -> Option<Vec<u8>> {
-    let (parity, copy) = redundancy.split_at_checked(parity_width(value.len()))?;
+/// Where a value and its redundancy are in their file.
+pub(super) struct Location {
+    pub(super) value: Range<usize>,
+    pub(super) redundancy: Range<usize>,
+}
+
+/// Corrects a value of `file` by its second copy, its own parity or the stripe. Returns `None` if no correction makes
+/// it pass `is_valid`.
+pub(super) fn correct(file: &[u8], location: &Location, is_valid: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+    let value = file.get(location.value.clone())?;
+    let (parity, copy) =
+        file.get(location.redundancy.clone())?.split_at_checked(parity_width(value.len()))?;
     if is_valid(copy) {
         return Some(copy.to_vec());
     }
-    let mut error = parity.to_vec();
-    add_rows(&mut error, 0, &value);
-    locate_error(value, &error, is_valid)
+    // A syndrome is the error in each column of a parity. In both, the value begins in column 0.
+    let mut own_syndrome = parity.to_vec();
+    add_rows(&mut own_syndrome, 0, value);
+    let mut stripe_syndrome = vec![0; (file.len() / 2).clamp(1, VALUE_BYTES_MAX)];
+    add_rows(&mut stripe_syndrome, 0, file);
+    let first_column = location.value.start % stripe_syndrome.len();
+    stripe_syndrome.rotate_left(first_column);
+
+    let stripe_agrees =
+        |end: usize| stripe_syndrome[end % stripe_syndrome.len()] == own_syndrome[end % own_syndrome.len()];
+    if let Some(corrected) = locate_error(value, &own_syndrome, stripe_agrees, &is_valid) {
+        return Some(corrected);
+    }
+    let parity_agrees = windows_that_clear(own_syndrome, &stripe_syndrome, location);
+    locate_error(value, &stripe_syndrome, |end| parity_agrees[end], &is_valid)
 }
 
-/// Corrects the value at `range` of a whole `file` with the file's stripe. Returns `None` if no correction makes it
-/// pass `is_valid`.
-pub(super) fn correct_by_stripe(
-    file: &[u8],
-    range: Range<usize>,
+/// A `syndrome` gives the error in each column, but not its row. So this slides a window of one row across the value,
+/// applies the error within it, and lets the value's 64-bit checksum decide.
+///
+/// A checksum at every position would hash a gigabyte, so it is taken only where a run can end. A run that is shorter
+/// than a row ends before an intact column. One that fills the row ends where `other_parity_agrees`.
+fn locate_error(
+    value: &[u8],
+    syndrome: &[u8],
+    other_parity_agrees: impl Fn(usize) -> bool,
     is_valid: impl Fn(&[u8]) -> bool,
 ) -> Option<Vec<u8>> {
-    let value = file.get(range.clone())?.to_vec();
-    let mut error = vec![0; (file.len() / 2).clamp(1, VALUE_BYTES_MAX)];
-    add_rows(&mut error, 0, file);
-    let first_column = range.start % error.len();
-    error.rotate_left(first_column);
-    locate_error(value, &error, is_valid)
-}
-
-/// Parity gives the `error` in each column, but not its row. So this slides a window of one row across the value,
-/// applies the error within it, and lets the value's 64-bit checksum decide. That takes up to 0.2 s.
-fn locate_error(mut value: Vec<u8>, error: &[u8], is_valid: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
-    let width = error.len();
+    let width = syndrome.len();
+    let mut value = value.to_vec();
+    let mut has_changed = false;
     // In each step, the window ends with the byte at `end`. A run may begin before the value, or end after it.
     for end in 0..value.len() + width {
-        let column_error = error[end % width];
+        let column_error = syndrome[end % width];
         if column_error == 0 {
             continue;
         }
         for position in [Some(end), end.checked_sub(width)].into_iter().flatten() {
             if let Some(byte) = value.get_mut(position) {
                 *byte ^= column_error;
+                has_changed = true;
             }
         }
-        if is_valid(&value) {
-            return Some(value);
+        let can_end_here = syndrome[(end + 1) % width] == 0 || other_parity_agrees(end);
+        if can_end_here && has_changed {
+            if is_valid(&value) {
+                return Some(value);
+            }
+            has_changed = false;
         }
     }
     None
+}
+
+/// For each end of the stripe's window, counted from the start of the value: whether the correction within that
+/// window leaves no error in `own_syndrome`. The window can also cover the value's parity.
+fn windows_that_clear(mut own_syndrome: Vec<u8>, stripe_syndrome: &[u8], location: &Location) -> Vec<bool> {
+    let width = stripe_syndrome.len();
+    let own_width = own_syndrome.len();
+    let value = &location.value;
+    let parity = location.redundancy.start..location.redundancy.start + own_width;
+    let mut bad_columns = own_syndrome.iter().filter(|&&error| error != 0).count();
+    let mut is_clear = Vec::with_capacity(value.len() + width);
+
+    // These are positions in the file. The window starts empty, and has its full width when it reaches the value.
+    let first = value.start.saturating_sub(width);
+    for end in first..value.end + width {
+        let column_error = stripe_syndrome[(end + width - value.start) % width];
+        let leaving = end.checked_sub(width).filter(|&position| position >= first);
+        for position in [Some(end), leaving].into_iter().flatten() {
+            let column = if value.contains(&position) {
+                (position - value.start) % own_width
+            } else if parity.contains(&position) {
+                position - parity.start
+            } else {
+                continue;
+            };
+            bad_columns -= usize::from(own_syndrome[column] != 0);
+            own_syndrome[column] ^= column_error;
+            bad_columns += usize::from(own_syndrome[column] != 0);
+        }
+        if end >= value.start {
+            is_clear.push(bad_columns == 0);
+        }
+    }
+    is_clear
 }
 
 /// The layout in the redundancy of a chunk that has `value_bytes`.
@@ -162,24 +212,54 @@ pub(super) fn lost_messages(layout: &[u8], first: Sequence) -> Result<Vec<Stored
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use bbq_types::QueueId;
     use bytes::Bytes;
+    use xxhash_rust::xxh3::xxh3_64_with_seed;
 
     use super::*;
     use crate::encoding::chunk::ChunkBuilder;
 
+    fn noise(length: usize, seed: u64) -> Vec<u8> {
+        (0..length).map(|index| xxh3_64_with_seed(&index.to_le_bytes(), seed).to_le_bytes()[0]).collect()
+    }
+
+    /// A file of `length` bytes and its stripe, which has the parity of `value` at `parity_start`.
+    fn file_with(length: usize, value: Range<usize>, parity_start: usize) -> (Vec<u8>, Location) {
+        let mut bytes = noise(length, 0);
+        let mut parity = Vec::new();
+        append(&mut parity, &[0; 15], &bytes[value.clone()]);
+        let redundancy = parity_start..parity_start + parity.len();
+        bytes[redundancy.clone()].copy_from_slice(&parity);
+        let (first, second) = bytes.split_at(777);
+        ([&bytes[..], &stripe(&[first, second])].concat(), Location { value, redundancy })
+    }
+
+    /// Changes every byte.
+    fn damage(bytes: &mut [u8]) {
+        let errors = noise(bytes.len(), 1);
+        for (byte, error) in bytes.iter_mut().zip(errors) {
+            *byte ^= error.max(1);
+        }
+    }
+
     #[test]
     fn parity_corrects_any_run_up_to_its_width_and_nothing_longer() {
-        let value: Vec<u8> = (0..1021_u32).map(|index| (index * index).to_le_bytes()[1]).collect();
-        let mut redundancy = Vec::new();
-        append(&mut redundancy, &[0; 15], &value);
-        assert_eq!(redundancy.len(), 16);
+        let (file, location) = file_with(1037, 0..1021, 1021);
+        assert_eq!(location.redundancy.len(), 16);
         for length in [1, 2, 15, 16, 17] {
-            for start in 0..=value.len() - length {
-                let mut damaged = value.clone();
-                (1..).zip(&mut damaged[start..start + length]).for_each(|(error, byte)| *byte ^= error);
-                let corrected = correct(damaged, &redundancy, |candidate| candidate == value);
-                assert_eq!(corrected.is_some(), length <= 16, "{length} bytes at {start}");
+            for start in 0..=1021 - length {
+                let mut damaged = file.clone();
+                damage(&mut damaged[start..start + length]);
+                // Damage on both sides of the run's columns keeps the stripe from correcting it.
+                damage(&mut damaged[1037..1037 + start]);
+                damage(&mut damaged[1037 + start + length..]);
+                let corrected = correct(&damaged, &location, |value| *value == file[..1021]);
+                let is_at_edge = start == 0 || start + length == 1021;
+                if length <= 16 || !is_at_edge {
+                    assert_eq!(corrected.is_some(), length <= 16, "{length} bytes at {start}");
+                }
             }
         }
     }
@@ -188,24 +268,36 @@ mod tests {
     fn the_stripe_corrects_every_value_that_one_run_of_its_width_has_hit() {
         assert_eq!(stripe(&[b"ab", b"c"]), b"abc");
         for length in [3000, VALUE_BYTES_MAX + 1, 100_001] {
-            let bytes: Vec<u8> = (0..length).map(|index| (index * index / 7).to_le_bytes()[0]).collect();
-            let (first, second) = bytes.split_at(777);
-            let file = [&bytes[..], &stripe(&[first, second])].concat();
-            let width = file.len() - length;
-            for start in [0, 1500, length - 1] {
-                for run in [1, 700, width] {
-                    let mut damaged = file.clone();
-                    damaged[start..start + run].fill(0);
-                    for range in [0..1000, 1000..2000, length - 1000..length] {
-                        let original = &bytes[range.clone()];
+            for (range, parity_start) in [(0..1000, 1600), (1000..2000, 40), (length - 1000..length, 1490)] {
+                let (file, location) = file_with(length, range.clone(), parity_start);
+                let width = file.len() - length;
+                let original = &file[range.clone()];
+                for start in [0, 1500, length - 1] {
+                    for run in [1, 700, width - 1, width] {
+                        let mut damaged = file.clone();
+                        damage(&mut damaged[start..start + run]);
                         if damaged[range.clone()] != *original {
-                            let corrected = correct_by_stripe(&damaged, range, |value| value == original);
+                            let corrected = correct(&damaged, &location, |value| value == original);
                             assert!(corrected.is_some(), "{run} bytes at {start} of {length}");
                         }
                     }
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_search_that_fails_takes_few_checksums() {
+        let (mut file, location) = file_with(100_000, 0..VALUE_BYTES_MAX, 50_000);
+        damage(&mut file[9000..9600]);
+        file[100_000..].fill(0x55);
+        let checksums = Cell::new(0);
+        let is_valid = |_: &[u8]| {
+            checksums.set(checksums.get() + 1);
+            false
+        };
+        assert_eq!(correct(&file, &location, is_valid), None);
+        assert!(checksums.get() < 1000, "{checksums:?}");
     }
 
     #[test]
