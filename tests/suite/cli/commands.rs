@@ -378,14 +378,12 @@ async fn a_long_queue_list_is_paginated() {
     let server = Server::start().await;
     let client = server.client().await;
     let names = (0..1100).map(|n| format!("many/q{n:04}")).collect::<Vec<_>>();
-    let mut creating = tokio::task::JoinSet::new();
-    for name in names.clone() {
-        let client = client.clone();
-        creating.spawn(async move {
-            client.create_queue(&name, bbq_client::proto::QueueSettings::default()).await
-        });
+    // In groups, so that no call waits behind all the others.
+    for group in names.chunks(50) {
+        let creating =
+            group.iter().map(|name| client.create_queue(name, bbq_client::proto::QueueSettings::default()));
+        futures_util::future::try_join_all(creating).await.unwrap();
     }
-    within("1,100 queues", creating.join_all()).await.into_iter().for_each(|created| drop(created.unwrap()));
     let listed = server.run(&["queue", "list", "--json"]).await.json();
     assert_eq!(listed.iter().map(|queue| queue["name"].as_str().unwrap()).collect::<Vec<_>>(), names);
     let mut token = String::new();
