@@ -72,7 +72,7 @@ OPTIMISED_TEST := BBQ_ACCEPTANCE=1 cargo test --locked --release --package bbq-f
 LONG_RUN := BBQ_BINARY=$(RELEASE_BINARY) $(OPTIMISED_TEST) --test faults -- --nocapture
 
 .PHONY: help demo docs lint check-advisories check-macos check-workflows generate journal test-faults test-interop test-full test-network test-deploy test-sqs \
-	test-release test-packages test-upgrade sim powerloss cluster-test soak hostile fuzz crash-test release packages released FORCE
+	test-release test-packages test-upgrade sim powerloss cluster-test soak hostile fuzz crash-test release packages released stored FORCE
 
 help:
 	@sed -n 's/^\([a-z%-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | sed 's/-%/-NAME/' | expand -t 19
@@ -144,7 +144,7 @@ endif
 
 test-full: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(ENVOY) ## `cargo test`, test-faults and test-interop at full size and with their slow tests; ONLY=clients:: for some
 	$(STEP) 'Debian packages' clients/examples/install
-	$(STEP) 'all but interop' env BBQ_ACCEPTANCE=1 $(TEST) $(PACKAGES) --exclude bbq-interop --no-fail-fast -- $(ONLY)
+	$(STEP) 'all but interop' env BBQ_ACCEPTANCE=1 $(TEST) $(PACKAGES) --exclude bbq-interop --no-fail-fast -- --skip upgrade::slow:: $(ONLY)
 	@# Each of these tests runs many servers and clients. Six at once starve each other past their deadlines.
 	$(STEP) 'interop' env BBQ_ACCEPTANCE=1 BBQ_CLIENTS=full BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) \
 		$(TEST) $(PACKAGES) --test interop -- --test-threads 2 --skip clients::network:: $(ONLY)
@@ -153,7 +153,7 @@ test-network: $(DEBUG_BINARY) ## Every client on a bad network, with the time go
 	BBQ_ACCEPTANCE=1 BBQ_NETWORK=$(SCENARIOS) $(if $(RTT),BBQ_NETWORK_RTT_MS=$(RTT)) \
 		$(TEST) $(PACKAGES) --test interop -- --nocapture clients::network::
 
-test-deploy: $(RELEASE_BINARY) $(ENVOY) $(HELM) $(VALIDATE) $(PROMTOOL) ## Run deploy/ on real Kubernetes, Consul, Envoy, Docker and systemd; ONLY=kubernetes for some; needs root, cgroup v1 and micromamba
+test-deploy: $(RELEASE_BINARY) $(ENVOY) $(HELM) $(VALIDATE) $(PROMTOOL) ## Run deploy/ on real Kubernetes, Consul, Envoy, Docker and systemd; ONLY=kubernetes for some; needs root, cgroup v1, micromamba and BBQ_PREVIOUS_BINARY
 	$(STEP) 'Python client' $(PREPARE) clients/python/conformance/prepare
 	@PATH="$(CURDIR)/target/clients/python/venv/bin:$(dir $(ENVOY)):$(dir $(HELM)):$(dir $(VALIDATE)):$(dir $(PROMTOOL)):$$PATH" \
 		PYTHONPATH=$(dir $(VALIDATE)).. deploy/check $(RELEASE_BINARY) $(ONLY)
@@ -213,9 +213,13 @@ packages: $(PORTABLE_BINARIES) ## Build the packages of the server, for x86-64 a
 	bash -c "clients/$$client/conformance/prepare && clients/$$client/package target/packages/$$client"; done
 	$(STEP) 'SBOM, checksums' tools/checksums
 
-released: $(BUF) ## Record the API of `make release`, and its data if its cluster version is new; later releases must support both
+released: $(BUF) ## Record the API that later releases must support; refuses one that breaks the recorded API
+	$(BUF) breaking proto --against proto/released.binpb
 	$(BUF) build proto --exclude-source-info -o proto/released.binpb
-	BBQ_BINARY=$(abspath $(or $(BINARY),target/packages/bbq)) target/clients/python/venv/bin/python -B tests/release/test_stored.py
+
+stored: $(DEBUG_BINARY) ## Record the data directories of the newest cluster version in tests/release/stored; never overwrites one
+	$(STEP) 'Python client' $(PREPARE) clients/python/conformance/prepare
+	BBQ_BINARY=$(DEBUG_BINARY) target/clients/python/venv/bin/python -B tests/release/test_stored.py
 
 # Files that the targets need
 

@@ -1,7 +1,5 @@
 //! Upgrades a cluster under load from the binary that `BBQ_PREVIOUS_BINARY` names, with kills, snapshots and
 //! rollbacks. Everything confirmed must stay true, and no publish may fail. `make test-upgrade` runs it.
-//!
-//! Without that variable, the binary under test plays both parts, and the cluster version stays the same.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -232,7 +230,12 @@ mod slow {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn an_upgrade_with_kills_snapshots_and_rollbacks_loses_nothing() {
         let previous = std::env::var_os("BBQ_PREVIOUS_BINARY").filter(|path| !path.is_empty());
-        let old = Release::of(previous.map_or_else(bbq_path, |path| bbq_harness::root().join(path))).await;
+        let previous = previous.expect("set BBQ_PREVIOUS_BINARY to the binary of the previous release");
+        let previous = bbq_harness::root().join(previous);
+        let is_same =
+            std::fs::read(&previous).expect("BBQ_PREVIOUS_BINARY") == std::fs::read(bbq_path()).unwrap();
+        assert!(!is_same, "BBQ_PREVIOUS_BINARY is the binary under test; name an older one");
+        let old = Release::of(previous).await;
         let new = Release::of(bbq_path()).await;
         eprintln!("from cluster version {} to {}", old.version, new.version);
         let mut nodes = LoadedCluster::start(&old).await;

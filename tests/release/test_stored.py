@@ -1,6 +1,6 @@
 """Every cluster version's data directories, standalone and of a cluster, and its backup must open, with all their state.
 
-`make released` runs this file as a program, which adds the archives of a new cluster version to stored/. It never
+`make stored` runs this file as a program, which adds the archives of a new cluster version to stored/. It never
 replaces one.
 """
 
@@ -99,7 +99,7 @@ def assert_usable(shell):
 def test_every_supported_version_has_its_archives():
     expected = {archive_name(version) for version in range(BASELINE, newest_version() + 1)}
     for directory in (STORED, STORED / "cluster"):
-        assert set(archives(directory)) == expected, "record a new version with `make released BINARY=target/debug/bbq`"
+        assert set(archives(directory)) == expected, "record a new version with `make stored`"
 
 
 @pytest.mark.parametrize("source", ["directory", "backup"])

@@ -1,11 +1,13 @@
-"""Upgrades a cluster and a standalone server under load from BBQ_PREVIOUS_BINARY, which defaults to the binary under test."""
+"""Upgrades a cluster and a standalone server under load from BBQ_PREVIOUS_BINARY."""
 
+import filecmp
 import os
 import signal
 import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
 from bbq_client import Client, Profile, proto
 from cluster import NODES, Cluster, cluster_version, newest_version
 from conftest import BINARY, ROOT, blocks
@@ -14,10 +16,16 @@ from launcher import TIMEOUT, eventually, free_port
 sys.path.append(str(ROOT / "deploy/tests"))
 from application import Application
 
-PREVIOUS = Path(os.environ.get("BBQ_PREVIOUS_BINARY") or BINARY).resolve()
+PREVIOUS = Path(os.environ.get("BBQ_PREVIOUS_BINARY", "")).resolve()
 # Workers keep their jobs even if a busy machine delays their reconnection.
 PATIENT = f"--set broker.session_grace_ms={TIMEOUT * 1000} --set broker.session_reconnect_ms={TIMEOUT * 1000}"
 FLAGS = f"{PATIENT} --set cluster.version_delay_ms=200"
+
+
+@pytest.fixture(autouse=True)
+def require_another_binary():
+    assert PREVIOUS.is_file(), "set BBQ_PREVIOUS_BINARY to the binary of the previous release"
+    assert not filecmp.cmp(PREVIOUS, BINARY, shallow=False), "BBQ_PREVIOUS_BINARY is the binary under test; name an older one"
 
 
 def start_application(shell, data):
