@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 use tokio_util::task::TaskTracker;
@@ -21,6 +22,8 @@ use super::unauthenticated::UnauthenticatedSlots;
 
 /// The delay before `accept` is retried after a resource error.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The most waiting connections that are still accepted when the drain begins.
+const BACKLOG_SERVED_MAX: usize = 128;
 
 /// A listening socket.
 pub(super) trait Listener {
@@ -89,6 +92,7 @@ pub(super) async fn run<L, F>(
     L: Listener,
     F: Future<Output = ()> + Send + 'static,
 {
+    let open_listener = drain.track_listener();
     let connections = TaskTracker::new();
     loop {
         let accepted = tokio::select! {
@@ -100,7 +104,13 @@ pub(super) async fn run<L, F>(
             drain.spawn(connections.track_future(serve(accepted)));
         }
     }
+    // Closing the listener resets the connections in the kernel's backlog, which their clients take for established.
+    for _ in 0..BACKLOG_SERVED_MAX {
+        let Some(Some(accepted)) = accept_within_limits(&listener, &limits).now_or_never() else { break };
+        drain.spawn(connections.track_future(serve(accepted)));
+    }
     drop(listener);
+    drop(open_listener);
     connections.close();
     connections.wait().await;
 }
@@ -144,7 +154,6 @@ fn is_connection_error(error: &io::Error) -> bool {
 mod tests {
     use std::pin::pin;
 
-    use futures_util::FutureExt as _;
     use rustix::io::Errno;
     use tokio::sync::{Mutex, mpsc};
     use tokio::time::Instant;
@@ -193,9 +202,15 @@ mod tests {
         assert!(server.as_mut().now_or_never().is_none());
         assert_eq!(drain.connections(), 1);
 
+        script.send(Ok(())).unwrap();
         drain.begin();
+        assert!(
+            drain.begun_or(None).now_or_never().is_none(),
+            "no client is sent away while the listener is open"
+        );
         assert!(server.as_mut().now_or_never().is_none(), "a connection is still open");
         assert!(script.is_closed());
+        assert_eq!(drain.connections(), 2, "the backlog is served");
         hang_up.cancel();
         server.await;
         drain.finished().await;

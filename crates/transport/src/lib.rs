@@ -58,12 +58,13 @@ mod unauthenticated;
 use std::sync::Arc;
 
 pub use bbq_limits::WindowPool;
-pub use drain::Drain;
+pub use drain::{Drain, FinishSignal};
 pub use grpc::is_grpc;
 pub use observer::{NoopObserver, TransportObserver};
 pub use peer::{PeerInfo, Transport};
 pub use slots::{ConnectionSlot, ConnectionSlots, WatchGuard};
 pub use socket::{BindError, BoundPair, bind_pair};
+pub use tcp_liveness::MayBeBusy;
 pub use tower::BoxError;
 
 /// The state that the gRPC listeners of a server share. Clones share all of it.

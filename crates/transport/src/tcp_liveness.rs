@@ -7,29 +7,93 @@
 //! link, the ping and its reply wait behind the data.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Once};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bbq_os::platform;
 use bbq_types::Disconnect;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::peer::PeerInfo;
 
 /// How many unsent bytes the kernel accepts (`TCP_NOTSENT_LOWAT`). By default it takes megabytes, and every
 /// ping and small response waits behind them.
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
+/// The most keepalive probes that Linux allows.
+const PROBES_MAX: u32 = 127;
+/// How often the host of a peer that answers no ping is checked.
+const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sets the options that keep small frames from waiting: no Nagle delay, and a short send queue.
 pub(super) fn configure(tcp: &TcpStream) -> io::Result<()> {
     platform::limit_unsent_bytes(tcp, UNSENT_BYTES_MAX);
     tcp.set_nodelay(true)
 }
+
+/// The host of a connection's peer, whose kernel answers even while the peer does not.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum PeerHost {
+    /// The peer is on a loopback address or a Unix socket.
+    Local,
+    Remote {
+        local: SocketAddr,
+        remote: SocketAddr,
+    },
+}
+
+impl PeerHost {
+    /// Has the kernel probe the host whenever the connection has been idle for `interval`.
+    pub(super) fn watch(tcp: &TcpStream, interval: Duration) -> io::Result<Self> {
+        let remote = tcp.peer_addr()?;
+        if remote.ip().to_canonical().is_loopback() {
+            return Ok(Self::Local);
+        }
+        // The kernel counts in seconds. It must not give up before `until_lost` does.
+        let interval = interval.max(Duration::from_secs(1));
+        let keepalive =
+            TcpKeepalive::new().with_time(interval).with_interval(interval).with_retries(PROBES_MAX);
+        SockRef::from(tcp).set_tcp_keepalive(&keepalive)?;
+        Ok(Self::Remote { local: tcp.local_addr()?, remote })
+    }
+
+    /// Resolves when the host has acknowledged nothing for `timeout`, or the system cannot tell.
+    ///
+    /// `TCP_USER_TIMEOUT` cannot do this. It also fires if the host answers, but has a full receive buffer.
+    pub(super) async fn until_lost(self, timeout: Duration) {
+        static WARNING: Once = Once::new();
+        let Self::Remote { local, remote } = self else { return std::future::pending().await };
+        loop {
+            match platform::tcp_info(local, remote) {
+                // A full buffer is probed only every two minutes, so silence counts only after a repeated question.
+                Ok(info) if info.since_last_ack >= timeout && (info.retransmits > 0 || info.probes > 1) => {
+                    return;
+                }
+                Ok(_) => sleep(HOST_CHECK_INTERVAL).await,
+                Err(error) => {
+                    return WARNING.call_once(|| {
+                        tracing::warn!(
+                            %error,
+                            "cannot tell a busy worker from a lost one; load the kernel module tcp_diag and allow \
+                             AF_NETLINK, or raise http2.keep_alive_timeout_ms above the longest job"
+                        );
+                    });
+                }
+            }
+        }
+    }
+}
+
+/// A response extension which says that the client may be too busy to answer pings, as a worker is whose job blocks
+/// its event loop. Its HTTP/2 connection then lasts for as long as its host acknowledges TCP.
+#[derive(Clone, Copy, Debug)]
+pub struct MayBeBusy;
 
 /// When the peer last sent bytes, or made room for more of ours. Clones share the time.
 #[derive(Clone, Debug)]

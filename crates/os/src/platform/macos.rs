@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::process::Command;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use rustix::process::Rlimit;
 
-use super::reports::{PortUnreachable, ProcessUsage};
+use super::reports::{PortUnreachable, ProcessUsage, TcpInfo};
 
 /// The soft limit on open files that macOS always grants, according to its setrlimit(2).
 const OPEN_MAX: u64 = 10_240;
@@ -29,6 +29,11 @@ pub fn read_icmp_error(_socket: &impl AsFd, _quoted: &mut [u8]) -> io::Result<Op
 /// Does nothing. The connection ends later, when TCP runs out of retransmissions or keepalive probes.
 pub fn set_tcp_user_timeout(_socket: &impl AsFd, _timeout: Duration) -> io::Result<()> {
     Ok(())
+}
+
+/// Always fails, so a client that answers no ping counts as lost even if its host is there.
+pub fn tcp_info(_local: SocketAddr, _remote: SocketAddr) -> io::Result<TcpInfo> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Does nothing. On a slow link, small frames wait behind a whole send buffer.

@@ -9,12 +9,14 @@
 
 mod reports;
 
-pub use reports::{PortUnreachable, ProcessUsage};
+pub use reports::{PortUnreachable, ProcessUsage, TcpInfo};
 
 cfg_select! {
     target_os = "linux" => {
         mod linux;
+        mod sock_diag;
         pub use linux::*;
+        pub use sock_diag::tcp_info;
     }
     target_os = "macos" => {
         mod macos;

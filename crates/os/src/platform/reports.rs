@@ -1,6 +1,7 @@
 //! The reports of the operating system, in a form that is the same on every platform.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 /// An ICMP "port unreachable" error about a datagram that a socket has sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,4 +22,14 @@ pub struct ProcessUsage {
     pub bytes_read: Option<u64>,
     /// The bytes that it has caused to be written to storage.
     pub bytes_written: Option<u64>,
+}
+
+/// How the peer's host answers on a TCP connection. The fields are from `struct tcp_info`; see tcp(7).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TcpInfo {
+    /// How often the oldest unacknowledged segment has been sent again.
+    pub retransmits: u8,
+    /// The keepalive and zero-window probes in a row that have no answer yet.
+    pub probes: u8,
+    pub since_last_ack: Duration,
 }

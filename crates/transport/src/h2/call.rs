@@ -14,6 +14,7 @@ use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -37,6 +38,7 @@ use crate::early_cancels::EarlyCancelLimiter;
 use crate::observer::{OpenStreamGuard, TransportObserver};
 use crate::peer::PeerInfo;
 use crate::slots::ConnectionSlot;
+use crate::tcp_liveness::MayBeBusy;
 use crate::{BoxError, grpc};
 
 /// How long the rest of a request is read and discarded after its response, and how long the text of an HTTP
@@ -54,6 +56,8 @@ pub(super) struct CallContext {
     pub(super) early_cancels: EarlyCancelLimiter,
     /// Cancelled when the client exceeds its rate of early cancels.
     pub(super) cancel_rate_exceeded: CancellationToken,
+    /// Whether any response has had [`MayBeBusy`].
+    pub(super) may_be_busy: AtomicBool,
 }
 
 /// Serves one call. Ends promptly when the client or the connection is gone.
@@ -91,6 +95,9 @@ pub(super) async fn run<S>(
     let (mut head, body) = response.into_parts();
     if let Some(alt_svc) = &context.alt_svc {
         head.headers.insert(ALT_SVC, alt_svc.clone());
+    }
+    if head.extensions.get::<MayBeBusy>().is_some() {
+        context.may_be_busy.store(true, Ordering::Relaxed);
     }
     let reset_signal = head.extensions.remove::<ResetSignal>();
     let is_complete = http_body::Body::is_end_stream(&body);

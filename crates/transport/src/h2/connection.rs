@@ -9,8 +9,9 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use bbq_api::reason::Reason::TlsRequired;
@@ -35,9 +36,9 @@ use super::call::{self, CallContext};
 use super::settings::H2Settings;
 use crate::early_cancels::EarlyCancelLimiter;
 use crate::observer::OpenConnectionGuard;
-use crate::peer::PeerInfo;
+use crate::peer::{PeerInfo, Transport};
 use crate::slots::ConnectionSlot;
-use crate::tcp_liveness::{SocketProgress, WatchedSocket};
+use crate::tcp_liveness::{PeerHost, SocketProgress, WatchedSocket};
 use crate::unauthenticated::{ReadGate, UnauthenticatedSocket};
 use crate::{BoxError, ListenerEnv};
 
@@ -57,6 +58,10 @@ const UNAUTHENTICATED_CALL_WAIT: Duration = Duration::from_secs(3);
 
 /// The stream limit for a connection from another node.
 const NODE_STREAMS_MAX: u32 = 1 << 17;
+
+/// How long a connection from another node is still served after the drain has begun. That node may not have learned
+/// of the new leader yet, and it cannot repeat a call that GOAWAY refuses. It closes the connection when it has.
+const NODE_DRAIN_DELAY: Duration = Duration::from_millis(500);
 
 /// How long to wait for call tasks to end after their connection has closed.
 const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -115,7 +120,7 @@ where
 {
     /// Serves a connection until it closes, is evicted, or has drained. It is drained at shutdown, at its
     /// maximum age, and at the deadline for unauthenticated connections.
-    pub(super) async fn run<IO>(self, io: IO, peer: PeerInfo, slot: ConnectionSlot)
+    pub(super) async fn run<IO>(self, io: IO, peer: PeerInfo, host: PeerHost, slot: ConnectionSlot)
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -146,6 +151,7 @@ where
                 Instant::now(),
             ),
             cancel_rate_exceeded: CancellationToken::new(),
+            may_be_busy: AtomicBool::new(false),
         });
         let calls = TaskTracker::new();
         let mut connection = Box::new(ServerConnection {
@@ -158,7 +164,7 @@ where
             unauthenticated_calls: Arc::new(Semaphore::new(UNAUTHENTICATED_CALLS_MAX)),
             is_refusing: false,
         });
-        let CallContext { peer, slot, cancel_rate_exceeded, .. } = &*context;
+        let CallContext { peer, slot, cancel_rate_exceeded, may_be_busy, .. } = &*context;
         let result = tokio::select! {
             biased;
             () = cancel_rate_exceeded.cancelled() => {
@@ -171,7 +177,7 @@ where
                 Ok(())
             }
             result = connection.serve(&settings, &env) => result,
-            () = until_silent(ping_pong, progress, &settings) => Err(Disconnect::Silent),
+            () = until_silent(ping_pong, progress, host, may_be_busy, &settings) => Err(Disconnect::Silent),
         };
         if let Err(disconnect) = result {
             peer.record_disconnect(disconnect);
@@ -207,15 +213,32 @@ fn builder(settings: &H2Settings) -> h2::server::Builder {
     builder
 }
 
-/// Pings the connection whenever it is idle, and resolves when the peer is silent.
-async fn until_silent(mut ping_pong: PingPong, progress: SocketProgress, settings: &H2Settings) {
+/// Pings the connection whenever it is idle, and resolves when the peer is silent. If it `may_be_busy`, its
+/// `host` must be silent too.
+async fn until_silent(
+    mut ping_pong: PingPong,
+    progress: SocketProgress,
+    host: PeerHost,
+    may_be_busy: &AtomicBool,
+    settings: &H2Settings,
+) {
+    let timeout = Duration::from_millis(settings.keep_alive_timeout_ms);
     loop {
         progress.absent_for(Duration::from_millis(settings.keep_alive_ms.max(1))).await;
+        // A ping fails only when the connection ends, which is reported elsewhere.
+        let mut pong = pin!(ping_pong.ping(Ping::opaque()));
         tokio::select! {
             biased;
-            // A ping fails only when the connection ends, which is reported elsewhere.
-            _ = ping_pong.ping(Ping::opaque()) => {}
-            () = progress.absent_for(Duration::from_millis(settings.keep_alive_timeout_ms)) => return,
+            _ = &mut pong => continue,
+            () = progress.absent_for(timeout) => {}
+        }
+        if !may_be_busy.load(Ordering::Relaxed) {
+            return;
+        }
+        tokio::select! {
+            biased;
+            _ = pong => {}
+            () = host.until_lost(timeout) => return,
         }
     }
 }
@@ -277,6 +300,11 @@ where
             () = env.drain.begun_or(context.peer.expires_at) => {}
             () = context.slot.overdue(Duration::from_millis(settings.authentication_timeout_ms)) => {}
             () = gather_writes(self.accept_all()) => return Ok(()),
+        }
+        if context.peer.transport == Transport::Node
+            && timeout(NODE_DRAIN_DELAY, self.accept_all()).await.is_ok()
+        {
+            return Ok(());
         }
         // Sends GOAWAY (RFC 9113 §6.8); calls in flight may finish.
         self.h2.graceful_shutdown();

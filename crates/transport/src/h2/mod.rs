@@ -6,7 +6,8 @@
 //! - A new connection holds one of `handshakes_max` slots until its first bytes are complete, and then one of
 //!   `unauthenticated_max` until it authenticates. Silent peers therefore cannot evict a client that has
 //!   spoken.
-//! - PING detects a vanished peer within `keep_alive_ms + keep_alive_timeout_ms` of its last progress.
+//! - PING detects a vanished peer within `keep_alive_ms + keep_alive_timeout_ms` of its last progress. For a peer
+//!   that [may be busy](crate::MayBeBusy), only TCP does, so a frozen process stays connected while its host answers.
 //! - A plaintext client on the TLS port never reaches the service. Each of its calls fails with an error that
 //!   says that TLS is required.
 //! - The serve futures return only after all their connections have ended.
@@ -21,6 +22,7 @@ use std::future::Future;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bbq_types::Owner;
 use connection::ListenerContext;
@@ -44,6 +46,7 @@ use crate::accept::{self, Accepted, ConnectionLimits, Listener};
 use crate::nodes::{self, Admission, Inbound, NodeHandler};
 use crate::peer::{PeerInfo, Transport};
 use crate::slots::{ConnectionSlot, ConnectionSlots};
+use crate::tcp_liveness::PeerHost;
 use crate::tls::ServerIdentity;
 use crate::unauthenticated::UnauthenticatedSlots;
 use crate::{BoxError, ListenerEnv};
@@ -92,6 +95,10 @@ async fn serve_tls_connection<S>(
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
+    // This fails only if the peer has already disconnected.
+    let Ok(host) = PeerHost::watch(&tcp, Duration::from_millis(context.settings.keep_alive_ms)) else {
+        return;
+    };
     let identity = acceptor.identity.clone();
     let address = newcomer.address;
     // Boxed, so that the connection does not keep the memory of its handshake.
@@ -99,7 +106,7 @@ async fn serve_tls_connection<S>(
     let negotiated = tokio::select! {
         negotiated = timeout(context.handshake_timeout(), negotiation) => negotiated,
         () = newcomer.slot.evicted() => return tracing::debug!(?address, "handshake evicted"),
-        () = context.env.drain.begun() => return,
+        () = context.env.drain.handshakes_overdue() => return,
     };
     let slot = newcomer.slot;
     match negotiated {
@@ -107,7 +114,7 @@ async fn serve_tls_connection<S>(
             let expires_at = context.env.drain.connection_expiry();
             let mut peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2) };
             let _certificate_watch = identity.watch_client_certificate(&chain, &mut peer, &slot);
-            Box::pin(context.run(tls, peer, slot)).await;
+            Box::pin(context.run(tls, peer, host, slot)).await;
         }
         Ok(Ok(Negotiated::NodeGrpc(tls, Admission { revoked, .. }))) => {
             let peer = PeerInfo::new(address, Transport::Node);
@@ -118,7 +125,7 @@ async fn serve_tls_connection<S>(
             }));
             // The node has proved a member's key, so no other connection may take its slot.
             if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
-                Box::pin(context.with_node_limits().run(tls, peer, slot)).await;
+                Box::pin(context.with_node_limits().run(tls, peer, host, slot)).await;
             }
         }
         Ok(Ok(Negotiated::NodeFrames(serve_frames))) => {
@@ -135,7 +142,7 @@ async fn serve_tls_connection<S>(
         Ok(Ok(Negotiated::Plain(tcp))) => {
             let expires_at = context.env.drain.connection_expiry();
             let peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2c) };
-            Box::pin(context.rejecting_plaintext().run(tcp, peer, slot)).await;
+            Box::pin(context.rejecting_plaintext().run(tcp, peer, host, slot)).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, ?address, "TLS handshake failed"),
         Err(_) => tracing::debug!(?address, "TLS handshake timed out"),
@@ -161,10 +168,10 @@ where
         let preface_result = tokio::select! {
             result = timeout(context.handshake_timeout(), newcomer.read_preface(stream)) => result,
             () = newcomer.slot.evicted() => return,
-            () = context.env.drain.begun() => return,
+            () = context.env.drain.handshakes_overdue() => return,
         };
         if let Ok(Ok(stream)) = preface_result {
-            context.run(stream, peer, newcomer.slot).await;
+            context.run(stream, peer, PeerHost::Local, newcomer.slot).await;
         }
     })
 }

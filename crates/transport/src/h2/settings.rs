@@ -31,8 +31,9 @@ pub struct H2Settings {
     pub handshake_timeout_ms: u64,
     /// How often an idle connection is pinged. Raising it delays the detection of a silent client.
     pub keep_alive_ms: u64,
-    /// How long to wait for a ping's reply while no data moves. After that, a stream without a session loses
-    /// its messages, and a session keeps them until their leases expire. Raising it delays the former.
+    /// How long to wait for a ping's reply while no data moves. A worker without a session may be busy, so its host
+    /// only has to acknowledge TCP in this time. After that, it loses its messages, whereas a session keeps them until
+    /// their leases expire. Raising it delays the detection of a lost host.
     pub keep_alive_timeout_ms: u64,
     /// The receive window of a stream. Each stream may use this much memory.
     #[serde(skip)]

@@ -33,9 +33,10 @@ use crate::peer::Transport;
 /// How many more streams the first GOAWAY allows, to cover requests already in transit.
 const GRACE_STREAMS: u64 = 1 << 20;
 
-/// After each GOAWAY, the server waits for one round trip plus this margin. The value is QUIC's default
-/// `max_ack_delay`.
-const GRACE_MARGIN: Duration = Duration::from_millis(25);
+/// After each step of a drain, the server waits for one round trip plus this margin, unless the client closes the
+/// connection. Nothing confirms that a client has acted on a frame, and on a busy host that takes much longer than
+/// QUIC's acknowledgement.
+const GRACE_MARGIN: Duration = Duration::from_millis(400);
 /// The longest wait after a GOAWAY, and the longest wait for the last responses to be acknowledged.
 const GRACE_MAX: Duration = Duration::from_secs(1);
 
@@ -169,25 +170,26 @@ where
     async fn drain(&mut self, drain_timeout: Duration) {
         let deadline = Instant::now() + drain_timeout;
         let grace = (self.context.connection.rtt() + GRACE_MARGIN).min(GRACE_MAX).min(drain_timeout);
-        if self.next_stream_id > 0 {
-            if self.send_goaway(self.next_stream_id + 4 * GRACE_STREAMS).await.is_none() {
-                return;
-            }
-            tokio::select! {
-                () = sleep(grace) => {}
-                () = self.accept_all() => return,
-            }
+        if self.send_goaway(self.next_stream_id + 4 * GRACE_STREAMS).await.is_none() {
+            return;
+        }
+        tokio::select! {
+            () = sleep(grace) => {}
+            () = self.accept_all() => return,
         }
         if self.send_goaway(self.next_stream_id).await.is_none() {
             return;
         }
         let calls = self.context.calls.clone();
         calls.close();
-        // Wait at least `grace`, so that the GOAWAY arrives before the connection closes. Otherwise the
-        // client could not tell that a late request was not processed.
-        let calls_finished = async move { tokio::join!(calls.wait(), sleep(grace)) };
+        // The client must read the last response and the GOAWAY before the connection closes. quic-go discards what
+        // it has not read by then, and a client could not tell that a late request was not processed.
+        let calls_finished = async move {
+            calls.wait().await;
+            sleep(grace).await;
+        };
         tokio::select! {
-            ((), ()) = calls_finished => {}
+            () = calls_finished => {}
             () = self.accept_all() => {}
             () = sleep_until(deadline) => {}
         }

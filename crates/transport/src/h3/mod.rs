@@ -181,7 +181,7 @@ async fn handshake_and_serve<S>(
     let connection = tokio::select! {
         connected = timeout(handshake_timeout, connecting) => connected,
         () = slot.evicted() => return tracing::debug!("QUIC handshake evicted: too many connections"),
-        () = server.env.drain.begun() => return,
+        () = server.env.drain.handshakes_overdue() => return,
     };
     drop(handshake);
     let connection = match connection {

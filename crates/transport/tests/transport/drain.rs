@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use std::time::Duration;
-
 use bbq_transport::h2::H2Settings;
 use bbq_transport::h3::H3Settings;
 
@@ -87,7 +85,9 @@ async fn an_idle_connection_gets_goaway_and_is_closed() {
     let raw = Raw::connect(&server).await;
     crate::support::eventually("it is open", || server.counts.open_connections() == 1).await;
     server.drain.begin();
-    assert_eq!(goaways(&raw.connection, 1).await, [0], "nothing was processed");
+    let ids = goaways(&raw.connection, 2).await;
+    assert!(ids[0] > 0, "the first request of a new connection may be in transit");
+    assert_eq!(ids[1], 0, "nothing was processed");
     assert_eq!(raw.closed().await, NO_ERROR);
     within("the end", server.served).await.unwrap();
 }
@@ -132,8 +132,6 @@ async fn the_last_response_arrives_in_full_before_the_close() {
     until(&mut events, &called("/t/WaitLong")).await;
     server.drain.begin();
     goaways(&raw.connection, 2).await;
-    // Wait out the GOAWAY grace period, so that only the missing acknowledgement keeps the connection open.
-    tokio::time::sleep(Duration::from_millis(200)).await;
     server.probe.gate.add_permits(1);
     until(&mut events, &Event::BodyDropped("/t/WaitLong".to_owned())).await;
     let response = response_frames(&mut waiting).await;
