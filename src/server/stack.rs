@@ -11,7 +11,7 @@ use bbq_auth::Authenticator;
 use bbq_auth::identity::Identity;
 use bbq_telemetry::audit::AuditLog;
 use bbq_telemetry::traces::Spans;
-use bbq_transport::PeerInfo;
+use bbq_transport::{FinishSignal, PeerInfo};
 use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
@@ -135,6 +135,7 @@ fn attach_caller(mut request: Request<Body>, attempts: &Attempts) -> Request<Bod
             audit: audit::enter_handler(extensions),
             namespace,
             attempts: attempts.clone(),
+            finish: FinishSignal::of(extensions),
         };
         extensions.insert(caller);
     }

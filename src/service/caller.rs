@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bbq_api::status;
 use bbq_auth::identity::{Grant, Identity, QueuePattern};
 use bbq_broker::{BrokerError, Routed};
-use bbq_transport::PeerInfo;
+use bbq_transport::{FinishSignal, PeerInfo};
 pub(super) use bbq_types::Permission;
 use bbq_types::{QueueName, QueueOrigin, TopicName};
 use http::HeaderValue;
@@ -31,6 +31,8 @@ pub struct Caller {
     /// The request's [`NAMESPACE_HEADER`], by which a proxy may have chosen this cluster.
     pub namespace: Option<HeaderValue>,
     pub attempts: Attempts,
+    /// Asks a stream or a long poll to finish early.
+    pub finish: FinishSignal,
 }
 
 /// The header in which a client repeats the namespace of its request. Empty means the default namespace.

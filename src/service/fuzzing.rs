@@ -221,6 +221,7 @@ async fn call_service(services: Services, identity: Identity, call: &str, reques
     body.put_slice(request);
     let caller = Caller {
         namespace: None,
+        finish: bbq_transport::FinishSignal::default(),
         attempts: super::Attempts::default(),
         identity: Arc::new(identity),
         peer: PeerInfo::new(None, Transport::H3),

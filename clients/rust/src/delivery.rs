@@ -268,6 +268,7 @@ impl Delivery {
             receipts: vec![self.handle.receipt.clone()],
             results: by_receipt(&self.handle.receipt, &self.handle.reported().result),
             any_attempt: false,
+            leave: false,
         };
         let (Target::Queue(destination) | Target::Topic(destination)) = &target;
         let mut messages = vec![proto::Message::from(message)];

@@ -101,6 +101,7 @@ impl Nack {
             delay: self.delay.map(|delay| proto_duration(delay.min(DELAY_MAX))),
             action: self.action().into(),
             reason: self.reason[..self.reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
+            leave: false,
         }
     }
 }
@@ -118,6 +119,7 @@ impl Rpc {
                 receipts: to_owned_strings(receipts),
                 results: HashMap::new(),
                 any_attempt: false,
+                leave: false,
             };
             let response = call!(self, queue_service, ack, request).await?;
             failed.extend(response.failures.into_iter().map(FailedReceipt::from));

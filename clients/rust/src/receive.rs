@@ -135,8 +135,13 @@ impl Direct {
         let failures = match &pending.disposition {
             Disposition::Ack => {
                 let results = by_receipt(&pending.receipt, &pending.ack_result);
-                let request =
-                    proto::AckRequest { queue: self.queue.clone(), receipts, results, any_attempt: false };
+                let request = proto::AckRequest {
+                    queue: self.queue.clone(),
+                    receipts,
+                    results,
+                    any_attempt: false,
+                    leave: false,
+                };
                 call!(self.client.rpc, queue_service, ack, request).await?.failures
             }
             Disposition::Nack(nack) => {

@@ -132,6 +132,12 @@ pub fn max_connection_age() -> Status {
     )
 }
 
+/// Ends a stream that a stopping node has forwarded.
+pub fn forwarder_stopping() -> Status {
+    Reason::LeaderChanged
+        .status("the node that forwards this stream is shutting down; open it again on another")
+}
+
 /// Recognizes the OUT_OF_RANGE error with which tonic rejects a request above `limit` bytes.
 #[must_use]
 pub fn is_oversize(code: Code, message: &str, limit: usize) -> bool {

@@ -14,7 +14,7 @@ use bbq_types::{ClockOffset, ClusterVersion, Command, FoundIds, Millis, Timestam
 
 use super::admin::explain::{Explainer, explain_missing, explain_route};
 use super::admin::{peek, tokens, topics};
-use super::batch::{Batch, CHUNK_MESSAGES, Stage, prepare_response};
+use super::batch::{Batch, Stage, prepare_response};
 use super::cron::CronIndex;
 use super::dispatch::Dispatcher;
 use super::dispatch::heartbeat;
@@ -112,7 +112,8 @@ impl Coordinator {
         if let skipped @ 1.. = self.state.settings().skipped_epochs {
             self.state.apply(batch, Command::SkipEpochs(skipped));
         }
-        self.state.apply(batch, Command::StartEpoch { limit: CHUNK_MESSAGES, grace });
+        self.state.apply(batch, Command::StartEpoch { limit: 0, grace });
+        self.streams.grant_grace_chunk(&mut self.state, batch);
         let queues: Vec<_> = self.state.engine().queues().map(|queue| queue.record().id).collect();
         queues.into_iter().for_each(|id| self.state.wake_queue(id));
         self.pager.start(&self.state);
@@ -156,15 +157,22 @@ impl Coordinator {
     /// When [`fire_timers`](Self::fire_timers) next has work to do.
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
         let state = &self.state;
+        let mut lease_deadlines = [None, None];
+        if self.may_expire_leases() {
+            lease_deadlines = [leases::next_deadline(state), self.streams.next_deadline(state)];
+        }
         let deadlines = [
-            leases::next_deadline(state),
-            self.streams.next_deadline(state),
             self.pager.next_deadline(state),
             self.held_acks.next_deadline(state),
             state.waits().next_deadline(),
             cron::next_deadline(&self.cron, state),
         ];
-        deadlines.into_iter().flatten().min()
+        deadlines.into_iter().chain(lease_deadlines).flatten().min()
+    }
+
+    /// No lease expires before it has got its grace, or while a handover holds back its ack or renewal.
+    fn may_expire_leases(&self) -> bool {
+        !self.streams.is_granting_grace() && !self.dispatcher.is_suspended()
     }
 
     /// The number of schedules, and of those that cannot publish.
@@ -179,13 +187,16 @@ impl Coordinator {
         batch: &mut Batch,
         has_waiters: &dyn Fn() -> bool,
     ) -> Result<(), Stopped> {
+        let may_expire_leases = self.may_expire_leases();
         let state = &mut self.state;
-        heartbeat::recall_waiting(state, batch);
-        if self.streams.protect_undelivered(state, batch) {
-            leases::fire_timers(state, batch, has_waiters);
+        if may_expire_leases {
+            heartbeat::recall_waiting(state, batch);
+            if self.streams.protect_undelivered(state, batch) {
+                leases::fire_timers(state, batch, has_waiters);
+            }
+            self.streams.admit_waiters(state, batch.now);
+            streams::release_old_sessions(state, batch);
         }
-        self.streams.admit_waiters(state, batch.now);
-        streams::release_old_sessions(state, batch);
         state.waits_mut().fire_timers(batch.now);
         self.pager.page_in(state, batch, self.dispatcher.body_cache())?;
         self.expiry.run(state, batch)?;
@@ -309,6 +320,17 @@ impl Coordinator {
             }
             Request::Settle { queue, receipts, settlement, reply } => {
                 prepare_response(reply, leases::settle(state, batch, &queue, &receipts, settlement))
+            }
+            Request::Leave { queue, receipts, reply } => {
+                prepare_response(reply, streams::leave(state, batch, &queue, &receipts))
+            }
+            Request::SuspendLeases { reply } => {
+                self.dispatcher.suspend();
+                prepare_response(reply, Ok(()))
+            }
+            Request::ResumeLeases { reply } => {
+                self.dispatcher.resume(state);
+                prepare_response(reply, Ok(()))
             }
             Request::Heartbeat { queue, heartbeat: beat, reply } => {
                 prepare_response(reply, heartbeat::apply(state, batch, &queue, &beat))
@@ -505,10 +527,10 @@ impl Coordinator {
             if self.streams.release_next_chunk(state, batch) {
                 continue;
             }
-            if self.purges.has_work() {
+            if self.streams.is_granting_grace() {
+                self.streams.grant_grace_chunk(state, batch);
+            } else if self.purges.has_work() {
                 self.purges.run_chunk(state, batch)?;
-            } else if state.engine().has_old_streams() {
-                state.apply(batch, Command::ReleaseOldStreams { limit: CHUNK_MESSAGES, sessions: false });
             } else {
                 self.streams.notify_drained(batch);
             }
@@ -520,7 +542,7 @@ impl Coordinator {
     fn has_chunked_work(&self) -> bool {
         let Self { state, streams, purges, .. } = self;
         !state.store().is_checkpoint_lagging()
-            && (!streams.is_idle() || purges.has_work() || state.engine().has_old_streams())
+            && (!streams.is_idle() || purges.has_work() || streams.is_granting_grace())
     }
 
     /// Whether the next step is likely to take milliseconds.

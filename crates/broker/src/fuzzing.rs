@@ -153,6 +153,13 @@ impl Listener {
                 assert!((1..=self.bounds.items).contains(&receipts.len()));
                 check_settlement(&receipts, &kind);
             }
+            Request::Leave { queue, receipts, .. } => {
+                self.check_queue(&queue);
+                assert!((1..=self.bounds.items).contains(&receipts.len()));
+            }
+            Request::SuspendLeases { .. } | Request::ResumeLeases { .. } => {
+                unreachable!("no RPC sends these")
+            }
             Request::Heartbeat { queue, heartbeat, .. } => {
                 self.check_queue(&queue);
                 heartbeat.settlements.iter().for_each(|(kind, receipts)| check_settlement(receipts, kind));

@@ -142,6 +142,12 @@ requests! {
     Settle => pub fn settle(
         queue: QueueName, receipts: Vec<Result<Receipt, ReceiptFailure>>, settlement: Settlement
     ) -> Vec<FailedReceipt>;
+    /// Ends the deliveries to the streams that hold `receipts`. Each ends once it holds nothing. Safe to retry.
+    Leave => pub fn leave(queue: QueueName, receipts: Vec<Result<Receipt, ReceiptFailure>>) -> ();
+    /// Prepares a handover: no lease begins or expires from now on. Returns once all earlier deliveries are committed.
+    SuspendLeases => pub fn suspend_leases() -> ();
+    /// Undoes [`suspend_leases`](Self::suspend_leases) after a handover has failed.
+    ResumeLeases => pub fn resume_leases() -> ();
     /// Applies a worker's heartbeat. Safe to retry.
     Heartbeat => pub fn heartbeat(queue: QueueName, heartbeat: Heartbeat) -> HeartbeatResult;
 
@@ -480,8 +486,7 @@ impl Handle {
         self.shared.queue_metrics.clone()
     }
 
-    /// Closes all consumers and refuses new ones. Returns once their messages have been requeued, except
-    /// those that wait for a session to resume.
+    /// Closes all consumers and refuses new ones. Returns once their leases have got the grace.
     pub async fn drain(&self) {
         let (done, drained) = oneshot::channel();
         // A broker that has stopped has nothing to drain.

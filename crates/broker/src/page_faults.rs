@@ -177,7 +177,9 @@ impl Names {
         let among = Among::All;
         match request {
             Request::Conditional(_, request) => self.add_request(state, request),
-            Request::Settle { queue, receipts, .. } => self.add_receipts(state, queue, receipts),
+            Request::Settle { queue, receipts, .. } | Request::Leave { queue, receipts, .. } => {
+                self.add_receipts(state, queue, receipts);
+            }
             Request::Heartbeat { queue, heartbeat, .. } => {
                 heartbeat
                     .settlements

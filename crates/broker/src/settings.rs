@@ -74,8 +74,9 @@ pub struct BrokerSettings {
     /// loads up to a page. Default: 32.
     #[serde(skip)]
     pub concurrent_peeks: u64,
-    /// How long a session keeps its leases after the server closes its stream, in milliseconds; 0 requeues
-    /// them immediately. A larger value delays redelivery if the consumer never returns. Default: 15,000.
+    /// How long a consumer, with or without a session, keeps its leases after the server has ended its stream, in
+    /// milliseconds; 0 requeues them immediately. Raising it lets longer jobs of plain streams outlast a restart, and
+    /// delays the messages of a worker that has died meanwhile. Default: 15,000.
     pub session_grace_ms: u64,
     /// How long a session keeps its leases after its stream was cancelled or its connection closed, in
     /// milliseconds. After that the consumer is taken to have crashed. A larger value tolerates slower

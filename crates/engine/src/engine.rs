@@ -137,13 +137,6 @@ impl Engine {
         self.queues.len()
     }
 
-    /// Whether sessionless streams from before a restart or leader change still hold leases; see
-    /// [`Command::ReleaseOldStreams`].
-    #[must_use]
-    pub fn has_old_streams(&self) -> bool {
-        self.lease_owners.any_old_stream(self.record.epoch, false).is_some()
-    }
-
     /// Takes the memory of the large queues that were deleted since the last call.
     pub fn take_garbage(&mut self) -> Vec<Garbage> {
         std::mem::take(&mut self.garbage)

@@ -36,7 +36,7 @@ type QueueOwnerKey = (QueueId, OwnerKind, Epoch, LeaseOwnerId);
 enum OwnerKind {
     /// A `Receive` call. Its leases last until their deadline.
     Receive,
-    /// A stream without a session. Its leases end when the stream ends.
+    /// A stream without a session. Its leases end with the stream, or after a grace if the server has ended that.
     Stream,
     /// A stream with a session. Its leases end a grace period after the stream, unless the consumer resumes.
     Session(SessionId),
@@ -163,6 +163,19 @@ impl LeaseOwners {
     pub(super) fn any_old_stream(&self, epoch: Epoch, with_session: bool) -> Option<OwnerKey> {
         let leases = if with_session { &self.sessions } else { &self.streams };
         leases.first_key_value().map(|(&key, _)| key).filter(|&(stream_epoch, ..)| stream_epoch < epoch)
+    }
+
+    /// The leases of plain streams from before `epoch`, in ascending order from `first` on.
+    pub(super) fn old_plain_leases(
+        &self,
+        epoch: Epoch,
+        (first_owner, first_sequence): (OwnerKey, Sequence),
+    ) -> impl Iterator<Item = (OwnerKey, Sequence)> {
+        let owners = self.streams.range(first_owner..).take_while(move |(owner, _)| owner.0 < epoch);
+        owners.flat_map(move |(&owner, sequences)| {
+            let from = if owner == first_owner { first_sequence } else { Sequence(0) };
+            sequences.range(from..).map(move |&sequence| (owner, sequence))
+        })
     }
 
     /// Removes a stream whose queue was deleted.

@@ -1,16 +1,16 @@
 //! Releasing, detaching and resuming the leases of a stream that ends.
 //!
-//! Without a session, the stream owns its leases and they are *released* at once. With one, they are
-//! *detached*: they keep running, at most for a short wait, and a new stream of the session can *resume*
+//! If a consumer without a session ends its stream, its leases are *released* at once. Otherwise they are
+//! *detached*: they keep running, at most for a short wait, and a new stream of the same session can *resume*
 //! them. Streams also end with their epoch (at a restart or leader change), and then no attempt counts.
 //!
 //! Invariant: after a session resumes, only its new stream holds the session's leases. Receipts stay valid.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_types::{
-    Epoch, Lease, LeaseOwnerId, LeaseRef, LeaseTerms, Millis, OnExpiry, QueueId, ReceiptFailure, Sequence,
-    SessionId, StreamEnd,
+    Epoch, Lease, LeaseOwner, LeaseOwnerId, LeaseRef, LeaseTerms, Millis, OnExpiry, QueueId, ReceiptFailure,
+    Sequence, SessionId, StreamEnd,
 };
 
 use crate::engine::Engine;
@@ -20,7 +20,47 @@ use crate::outcome::{Effects, Outcome, Resumed};
 use crate::queue::Queue;
 use crate::requeue::RequeueCause;
 
+/// A position among the leases of earlier epochs' plain streams; see [`Engine::old_plain_leases`].
+#[derive(Clone, Copy, Debug)]
+pub struct LeaseCursor(OwnerKey, Sequence);
+
+impl LeaseCursor {
+    /// The position before all leases.
+    pub const START: Self = Self((Epoch(0), LeaseOwnerId(0), QueueId(0)), Sequence(0));
+}
+
 impl Engine {
+    /// Lists up to `limit` leases that plain streams of earlier epochs hold, by queue. Also returns where the next
+    /// page begins, unless this one is the last.
+    #[must_use]
+    pub fn old_plain_leases(
+        &self,
+        LeaseCursor(owner, sequence): LeaseCursor,
+        limit: usize,
+    ) -> (BTreeMap<QueueId, Vec<LeaseRef>>, Option<LeaseCursor>) {
+        let mut leases = self.lease_owners.old_plain_leases(self.record.epoch, (owner, sequence));
+        let mut page = BTreeMap::<_, Vec<_>>::new();
+        for ((.., queue), sequence) in leases.by_ref().take(limit) {
+            // The owners of a deleted queue are removed lazily.
+            if let Some(state) = self.delivery_state(queue, sequence) {
+                let lease_ref = LeaseRef { sequence, attempt: state.attempt, epoch: state.epoch };
+                page.entry(queue).or_default().push(lease_ref);
+            }
+        }
+        (page, leases.next().map(|(owner, sequence)| LeaseCursor(owner, sequence)))
+    }
+
+    /// The stream of the current epoch that holds the lease of `lease_ref`, or held it until it expired.
+    #[must_use]
+    pub fn stream_of_lease(&self, queue: QueueId, lease_ref: LeaseRef) -> Option<LeaseOwnerId> {
+        self.check_lease_ref(queue, lease_ref).ok()?;
+        let lease = latest_lease(self.delivery_state(queue, lease_ref.sequence)?)?;
+        match lease.lease_owner {
+            LeaseOwner::Stream(stream) if lease.epoch == self.record.epoch => Some(stream),
+            LeaseOwner::Stream(_) | LeaseOwner::Receive(_) => None,
+        }
+    }
+
     /// Whether sessions of earlier epochs still hold leases.
     #[must_use]
     pub fn has_old_sessions(&self) -> bool {

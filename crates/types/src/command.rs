@@ -137,7 +137,7 @@ pub enum Command {
     /// Begins a new epoch after a restart or a leader change, and releases the leases of the old epoch's
     /// streams. Leases from `Receive` calls and sessions are kept.
     StartEpoch {
-        /// The maximum number of leases to release. [`Command::ReleaseOldStreams`] releases the rest.
+        /// The maximum number of leases to release. The broker logs 0, and gives them a grace with [`Command::Extend`].
         limit: u32,
         /// How long session leases are kept from expiring, so that their consumers can resume.
         grace: Millis,
@@ -263,7 +263,7 @@ pub enum Command {
         /// The maximum number of leases to release.
         limit: u32,
     },
-    /// Records that the stream of a session has ended. Its leases stay, so that the session can resume them.
+    /// Records that a stream has ended. Its leases stay, so that its consumer can settle or resume them.
     Detach {
         queue: QueueId,
         lease_owner: LeaseOwnerId,

@@ -8,7 +8,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-/// How a stream ended. It decides how long the stream's session keeps its leases.
+/// How a stream ended. It decides how long its leases last. Without a session, they outlast only `Server`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disconnect {
     /// The stream was cancelled or its connection closed. The consumer is dead or is reconnecting, so the

@@ -67,7 +67,7 @@ impl WorkerId {
 /// The stream or call that a lease is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LeaseOwner {
-    /// A `Subscribe` stream. The lease ends at its deadline or, without a session, when the stream closes.
+    /// A `Subscribe` stream. The lease ends at its deadline or, without a session, when its consumer closes it.
     Stream(LeaseOwnerId),
     /// A `Receive` call. The lease outlives the call and lasts until its deadline.
     Receive(LeaseOwnerId),
@@ -112,7 +112,7 @@ impl Lease {
     }
 }
 
-/// The consequence of a lease reaching its deadline. It changes when the stream of a session ends.
+/// The consequence of a lease reaching its deadline. It changes when the lease is detached from its stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum OnExpiry {
     /// The consumer let the lease run out, so the attempt counts.

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use bbq_broker::{FailedReceipt, Settlement};
+use bbq_broker::{FailedReceipt, Receipts, Settlement};
 use bbq_types::{
     LEASE_MAX, LEASE_MIN, Millis, PROGRESS_BYTES_MAX, RETRY_DELAY_MAX, Receipt, ReceiptFailure as Failure,
     Retry,
@@ -25,7 +25,7 @@ impl Services {
         caller: &Caller,
         request: AckRequest,
     ) -> Result<Vec<ReceiptFailure>, Status> {
-        let AckRequest { queue, receipts, results, any_attempt } = request;
+        let AckRequest { queue, receipts, results, any_attempt, leave } = request;
         if any_attempt && !results.is_empty() {
             return Err(
                 InvalidField::new("any_attempt", "cannot be combined with results; leave one unset").into()
@@ -33,6 +33,9 @@ impl Services {
         }
         let settlement =
             if any_attempt { Settlement::AckAnyAttempt } else { jobs::ack_settlement(&receipts, &results) };
+        if leave {
+            self.leave(caller, &queue, &receipts).await?;
+        }
         self.settle(caller, &queue, &receipts, settlement).await
     }
 
@@ -42,6 +45,9 @@ impl Services {
         request: NackRequest,
     ) -> Result<Vec<ReceiptFailure>, Status> {
         let settlement = nack_settlement(&request)?;
+        if request.leave {
+            self.leave(caller, &request.queue, &request.receipts).await?;
+        }
         self.settle(caller, &request.queue, &request.receipts, settlement).await
     }
 
@@ -50,9 +56,7 @@ impl Services {
         caller: &Caller,
         request: ExtendRequest,
     ) -> Result<ExtendResponse, Status> {
-        let queue = validate::queue_name("queue", &request.queue)?;
-        self.authorize(caller, &[Permission::Consume], &queue)?;
-        let receipts = validate::receipts(&request.receipts, &self.limits)?;
+        let (queue, receipts) = self.authorize_receipts(caller, &request.queue, &request.receipts)?;
         if let Some(bytes) =
             request.progress.values().map(bytes::Bytes::len).find(|&bytes| bytes > PROGRESS_BYTES_MAX)
         {
@@ -71,6 +75,23 @@ impl Services {
         })
     }
 
+    fn authorize_receipts(
+        &mut self,
+        caller: &Caller,
+        queue: &str,
+        receipts: &[String],
+    ) -> Result<Receipts, Status> {
+        let queue = validate::queue_name("queue", queue)?;
+        self.authorize(caller, &[Permission::Consume], &queue)?;
+        Ok((queue, validate::receipts(receipts, &self.limits)?))
+    }
+
+    /// Must precede the settlement, which would otherwise bring the stream its next message.
+    async fn leave(&mut self, caller: &Caller, queue: &str, receipts: &[String]) -> Result<(), Status> {
+        let (queue, receipts) = self.authorize_receipts(caller, queue, receipts)?;
+        Ok(self.broker.leave(queue, receipts).await?)
+    }
+
     async fn settle(
         &mut self,
         caller: &Caller,
@@ -78,9 +99,7 @@ impl Services {
         receipts: &[String],
         settlement: Settlement,
     ) -> Result<Vec<ReceiptFailure>, Status> {
-        let queue = validate::queue_name("queue", queue)?;
-        self.authorize(caller, &[Permission::Consume], &queue)?;
-        let parsed_receipts = validate::receipts(receipts, &self.limits)?;
+        let (queue, parsed_receipts) = self.authorize_receipts(caller, queue, receipts)?;
         let failed = self.broker.settle(queue, parsed_receipts, settlement).await?;
         Ok(receipt_failures(&failed, receipts))
     }

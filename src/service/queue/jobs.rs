@@ -26,6 +26,8 @@ use crate::service::{Services, audit, digest, proto, wire};
 
 /// How long a call that could not wait should pause.
 const RETRY_AFTER: Millis = Millis::seconds(1);
+/// How long a call should pause whose wait was ended by a handover, or by the stop of a node.
+const RETRY_AFTER_HANDOVER: Millis = Millis(20);
 /// How often `GetMessage` looks for a message that keeps moving, before it answers without it.
 const READ_TRIES_MAX: usize = 3;
 
@@ -133,7 +135,7 @@ impl Services {
         }
     }
 
-    /// Waits until the job finishes, or differs from a `version` other than 0. If there is no room to wait, also
+    /// Waits until the job finishes, or differs from a `version` other than 0. If it cannot wait that long, also
     /// returns how long the caller should pause.
     async fn await_status(
         &self,
@@ -154,7 +156,11 @@ impl Services {
                 let has_no_room = !is_answer && matches!(permits, Some(None));
                 return Ok((status, has_no_room.then_some(RETRY_AFTER)));
             };
-            if timeout_at(deadline, changed).await.is_err() || Instant::now() >= deadline {
+            let waited = tokio::select! {
+                waited = timeout_at(deadline, changed) => waited,
+                () = caller.finish.fired() => return Ok((status, Some(RETRY_AFTER_HANDOVER))),
+            };
+            if waited.is_err() || Instant::now() >= deadline {
                 wait_for = None;
             }
         }

@@ -1,11 +1,14 @@
 //! `Subscribe` and `Receive`: register a consumer with the broker, and turn its leases into deliveries.
 //!
-//! Invariant: the response owns the consumer. When a client cancels, the transport drops the response, and with
-//! it the [`Deliveries`]. That tells the broker to requeue the messages, at once unless a session may resume them.
+//! Invariants:
+//! - The response owns the consumer. When a client cancels, the transport drops the response, and with it the
+//!   [`Deliveries`]. That tells the broker to requeue the messages, at once unless a session may resume them.
+//! - When the server ends a stream, the deliveries end first, so that none is lost on its way.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bbq_api::rejection::OnlyToResume;
 use bbq_auth::identity::Identity;
@@ -13,9 +16,11 @@ use bbq_broker::{
     ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, RESPONSE_BYTES_MAX,
     Subscription, SubscriptionEvent,
 };
+use bbq_transport::{FinishSignal, MayBeBusy};
 use bbq_types::{Consumer, DisconnectCause, Millis, SessionId, split_u128};
-use futures_util::Stream;
-use tokio::time::{Sleep, sleep_until};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, Stream};
+use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::{Request, Response, Status};
 
 use super::ack::{lost_lease, receipt_failures, receipt_text};
@@ -33,12 +38,29 @@ const RECEIVE_MESSAGES_MAX: u32 = 1000;
 /// The maximum length of a session ID, in bytes.
 const SESSION_ID_BYTES_MAX: usize = 64;
 
+/// The least time between a plain stream's last delivery and its error. Some gRPC libraries drop the messages that the
+/// application has not read when an error arrives, and without a session nothing tells the server so.
+const READ_TIME: Duration = Duration::from_millis(200);
+
+/// How far a stream is from its end.
+enum Stage {
+    /// The future returns the error with which the server wants to end the stream.
+    Open(BoxFuture<'static, Status>),
+    /// The broker has been told. The deliveries that it does not take back are still to be sent.
+    Flushing(Status),
+    /// Only the error is left, and waits for [`READ_TIME`].
+    Closing(Status, Pin<Box<Sleep>>),
+}
+
 /// A Subscribe stream. Dropping it tells the broker that the stream has ended, and how.
 pub(super) struct Deliveries {
     subscription: Subscription,
     clock: ClockView,
-    /// Fires when the connection reaches its maximum age.
-    max_age_timer: Option<Pin<Box<Sleep>>>,
+    stage: Stage,
+    /// Whether the stream has no session.
+    is_plain: bool,
+    /// The stream does not fail before this time; see [`READ_TIME`].
+    read_by: Instant,
     /// Lists the receipts from the session's previous stream whose leases were lost.
     first_response: Option<SubscribeResponse>,
     disconnect: DisconnectCause,
@@ -51,7 +73,43 @@ impl Deliveries {
     pub(super) fn into_response(self) -> Response<DeliveryStream> {
         let unsent = Arc::clone(self.subscription.counters());
         let keep_alive_ms = self.keep_alive_ms;
-        sending::subscribe_response(KeepAlive::new(self, keep_alive_ms), unsent)
+        let is_plain = self.is_plain;
+        let mut response = sending::subscribe_response(KeepAlive::new(self, keep_alive_ms), unsent);
+        if is_plain {
+            response.extensions_mut().insert(MayBeBusy);
+        }
+        response
+    }
+
+    fn response_for(&mut self, event: SubscriptionEvent) -> SubscribeResponse {
+        match event {
+            SubscriptionEvent::Deliveries(deliveries) => {
+                if self.is_plain {
+                    self.read_by = Instant::now() + READ_TIME;
+                }
+                let delivery = |delivery| delivery_to_proto(delivery, &self.clock);
+                let deliveries = deliveries.into_iter().map(delivery).collect();
+                let number = self.subscription.last_number().0;
+                SubscribeResponse { deliveries, number, ..Default::default() }
+            }
+            SubscriptionEvent::Lost(lost) => {
+                SubscribeResponse { lost: lost.iter().map(lost_lease).collect(), ..Default::default() }
+            }
+            SubscriptionEvent::Cancelled(receipt) => {
+                SubscribeResponse { cancelled: vec![receipt_text(&receipt)], ..Default::default() }
+            }
+            SubscriptionEvent::Recall => SubscribeResponse { recall: true, ..Default::default() },
+        }
+    }
+}
+
+/// Waits until a stream's connection has reached its maximum age, or the node that forwards it stops.
+async fn until_ended_by_server(expires_at: Option<Instant>, finish: FinishSignal) -> Status {
+    tokio::select! {
+        () = sleep_until(expires_at.unwrap_or_else(Instant::now)), if expires_at.is_some() => {
+            status::max_connection_age()
+        }
+        () = finish.fired() => status::forwarder_stopping(),
     }
 }
 
@@ -126,11 +184,12 @@ impl Services {
         let lost = receipt_failures(&failed, &request.receipts);
         let first_response = (request.status.is_some() || !lost.is_empty())
             .then(|| SubscribeResponse { lost, ..Default::default() });
-        let max_age_timer = caller.peer.expires_at.map(|at| Box::pin(sleep_until(at)));
         Ok(Deliveries {
             subscription,
             clock: self.broker.clock().clone(),
-            max_age_timer,
+            stage: Stage::Open(until_ended_by_server(caller.peer.expires_at, caller.finish.clone()).boxed()),
+            is_plain: session.is_none(),
+            read_by: Instant::now(),
             first_response,
             disconnect: caller.peer.disconnect.clone(),
             identity: Arc::clone(&caller.identity),
@@ -152,7 +211,7 @@ impl Services {
         let options = consumer_options(caller, credit, request.lease_duration, request.consumer_name)?;
         let timeout = async move {
             if wait > Millis(0) {
-                tokio::time::sleep(wait.into()).await;
+                _ = tokio::time::timeout(wait.into(), caller.finish.fired()).await;
             }
         };
         self.ensure_dead_letter_queue(caller, Permission::Consume, &queue).await?;
@@ -218,28 +277,27 @@ impl Stream for Deliveries {
         if let Some(response) = self.first_response.take() {
             return Poll::Ready(Some(Ok(response)));
         }
-        if self.max_age_timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
-            self.max_age_timer = None;
+        if let Stage::Open(until_ended) = &mut self.stage
+            && let Poll::Ready(error) = until_ended.poll_unpin(cx)
+        {
             self.subscription.disconnect(Disconnect::Server);
-            return Poll::Ready(Some(Err(status::max_connection_age())));
+            self.stage = Stage::Flushing(error);
         }
-        let next = ready!(self.subscription.poll_event(cx));
-        Poll::Ready(next.map(|event| match event {
-            Ok(SubscriptionEvent::Deliveries(deliveries)) => {
-                let delivery = |delivery| delivery_to_proto(delivery, &self.clock);
-                let deliveries = deliveries.into_iter().map(delivery).collect();
-                let number = self.subscription.last_number().0;
-                Ok(SubscribeResponse { deliveries, number, ..Default::default() })
+        loop {
+            if let Stage::Closing(error, timer) = &mut self.stage {
+                ready!(timer.poll_unpin(cx));
+                return Poll::Ready(Some(Err(error.clone())));
             }
-            Ok(SubscriptionEvent::Lost(lost)) => {
-                Ok(SubscribeResponse { lost: lost.iter().map(lost_lease).collect(), ..Default::default() })
-            }
-            Ok(SubscriptionEvent::Cancelled(receipt)) => {
-                Ok(SubscribeResponse { cancelled: vec![receipt_text(&receipt)], ..Default::default() })
-            }
-            Ok(SubscriptionEvent::Recall) => Ok(SubscribeResponse { recall: true, ..Default::default() }),
-            Err(error) => Err(error.into()),
-        }))
+            let error = match (ready!(self.subscription.poll_event(cx)), &self.stage) {
+                (Some(Ok(event)), _) => return Poll::Ready(Some(Ok(self.response_for(event)))),
+                // The broker has ended the stream.
+                (Some(Err(error)), _) => error.into(),
+                (None, Stage::Flushing(error)) => error.clone(),
+                // The consumer has left.
+                (None, _) => return Poll::Ready(None),
+            };
+            self.stage = Stage::Closing(error, Box::pin(sleep_until(self.read_by)));
+        }
     }
 }
 

@@ -55,6 +55,16 @@ impl Services {
         let ((validated_acks, parts), id) = self.parse_unless_repeated(parse).await?;
         // The messages were copied. Consuming `publishes` frees the request's buffer before the wait.
         let counts: SmallList<_> = publishes.into_iter().map(|publish| publish.messages.len()).collect();
+        for (ack, (queue, receipts)) in acks.iter().zip(&validated_acks) {
+            if !ack.leave {
+                continue;
+            }
+            // The transaction reports a missing queue, unless it repeats one that has succeeded.
+            match self.broker.leave(queue.clone(), receipts.clone()).await {
+                Ok(()) | Err(BrokerError::NoQueue(_)) => {}
+                Err(error) => return Err(transact_error(caller, error, &acks)),
+            }
+        }
         let results = acks.iter().flat_map(|ack| jobs::parse_results(&ack.receipts, &ack.results)).collect();
         let results = self.broker.submit(Submission { id, acks: validated_acks, results, parts }).await;
         let results = results.map_err(|error| transact_error(caller, error, &acks))?;

@@ -365,7 +365,10 @@ async fn a_nat_rebinding_is_not_taken_for_a_kill() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_maximum_age_of_a_connection_is_the_servers_doing() {
     let cases = [H3, Wire::H2, Wire::H2c].map(|wire| (wire, Fault::None, Disconnect::Server));
-    Cluster::start(&["--set", "limits.connection_age_ms=5000"]).await.check(&cases).await;
+    let cluster = Cluster::start(&["--set", "limits.connection_age_ms=5000"]).await;
+    let _plain = cluster.worker(&cluster.follower, Wire::H2, "plain", "").await;
+    cluster.check(&cases).await;
+    assert_ended(&cluster.client, "plain", Disconnect::Server).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -374,7 +377,11 @@ async fn the_end_of_a_forwarding_node_is_the_servers_doing() {
         let cluster = Cluster::start(&[]).await;
         let mut workers = Vec::new();
         for (queue, wire) in [("h3", H3), ("h2", Wire::H2), ("web", Wire::Web)] {
-            workers.push((queue, cluster.worker(&cluster.follower, wire, queue, "worker").await));
+            for session in ["worker", ""] {
+                let queue = format!("{queue}{session}");
+                let worker = cluster.worker(&cluster.follower, wire, &queue, session).await;
+                workers.push((queue, worker));
+            }
         }
         cluster.follower.server.signal(signal);
         for (queue, _) in &workers {
@@ -384,12 +391,36 @@ async fn the_end_of_a_forwarding_node_is_the_servers_doing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_session_every_end_requeues_and_counts() {
+async fn a_busy_plain_consumer_keeps_its_job_until_its_socket_is_gone() {
     let cluster = Cluster::start(&[]).await;
-    let cases =
-        [H3, Wire::H2].map(|wire| [Fault::Cancel, Fault::Kill, Fault::Freeze].map(|fault| (wire, fault)));
+    let nodes = [("leader", &cluster.leader), ("follower", &cluster.follower)];
+    join_all(nodes.map(async |(queue, node)| {
+        let mut busy = cluster.worker(node, Wire::H2, queue, "").await;
+        busy.suffer(Fault::Freeze);
+        // When a session that froze later has timed out, the ping of the first worker has too.
+        let other_queue = format!("{queue}-session");
+        let mut frozen = cluster.worker(node, Wire::H2, &other_queue, "worker").await;
+        frozen.suffer(Fault::Freeze);
+        until_ended(&cluster.client, &other_queue, Silent).await;
+        assert_eq!(stats(&cluster.client, queue).await.leased, 1, "{queue}");
+        busy.suffer(Fault::Kill);
+        cluster.leader.server.until_counts(queue, 1, 0).await;
+    }))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_session_the_consumers_own_end_requeues_and_counts() {
+    let cluster = Cluster::start(&[]).await;
+    let cases = [
+        (H3, Fault::Cancel),
+        (H3, Fault::Kill),
+        (H3, Fault::Freeze),
+        (Wire::H2, Fault::Cancel),
+        (Wire::H2, Fault::Kill),
+    ];
     let nodes = [&cluster.leader, &cluster.follower];
-    let runs = nodes.into_iter().flat_map(|node| cases.concat().into_iter().map(move |case| (node, case)));
+    let runs = nodes.into_iter().flat_map(|node| cases.map(|case| (node, case)));
     join_all(runs.enumerate().map(async |(index, (node, (wire, fault)))| {
         let queue = format!("q{index}");
         let mut worker = cluster.worker(node, wire, &queue, "").await;

@@ -58,8 +58,13 @@ async fn receive(raw: &Raw) -> String {
 
 async fn ack(raw: &Raw, receipt: String, result: Vec<u8>) {
     let results = [(receipt.clone(), result.into())].into();
-    let request =
-        proto::AckRequest { queue: "q".to_owned(), receipts: vec![receipt], results, any_attempt: false };
+    let request = proto::AckRequest {
+        queue: "q".to_owned(),
+        receipts: vec![receipt],
+        results,
+        any_attempt: false,
+        leave: false,
+    };
     assert_eq!(raw.queues.clone().ack(request).await.unwrap().into_inner().failures, []);
 }
 

@@ -81,6 +81,8 @@ pub(crate) struct Consumers {
     empty_rings_sweep_at: usize,
     /// The sessions that have a connected stream.
     sessions: HashMap<SessionId, Session>,
+    /// The streams that end once they hold nothing.
+    leaving: BTreeSet<LeaseOwnerId>,
 
     pub(super) unsent_batches: UnsentBatches,
     /// The streams that hold more messages than they have slots for.
@@ -114,6 +116,7 @@ impl Consumers {
     /// Unregisters a consumer. Its leases are not affected.
     pub(super) fn unregister(&mut self, id: LeaseOwnerId) -> Option<ConnectedConsumer> {
         let consumer = self.by_id.remove(&id)?;
+        self.leaving.remove(&id);
         if let Some(session_id) = consumer.identity.session
             && let Some(session) = self.sessions.get_mut(&session_id)
         {
@@ -334,6 +337,7 @@ impl Consumers {
             if matches!(lease.end, LeaseEnd::Expired | LeaseEnd::TimedOut) {
                 self.close_if_stuck(engine, batch, lease);
             }
+            self.finish_if_left(batch, lease.lease_owner);
         }
     }
 
@@ -418,6 +422,11 @@ impl Consumers {
     /// Ends a consumer's stream or call with `error`. Does not release the consumer's leases.
     pub(crate) fn close(&mut self, batch: &mut Batch, id: LeaseOwnerId, error: BrokerError) {
         self.unsent_batches.withdraw_all(id);
+        self.fail(batch, id, error);
+    }
+
+    /// Like [`Self::close`], but leaves the unsent deliveries to the caller.
+    pub(super) fn fail(&mut self, batch: &mut Batch, id: LeaseOwnerId, error: BrokerError) {
         match self.unregister(id).map(|consumer| consumer.channel) {
             Some(DeliveryChannel::Stream(stream)) => {
                 batch.send_after_commit(to_stream(stream, StreamEvent::End(error)));
@@ -429,10 +438,26 @@ impl Consumers {
         }
     }
 
-    /// Ends a stream with OK. Does not release its leases.
-    pub(super) fn finish(&mut self, id: LeaseOwnerId) {
+    /// Ends a stream with OK once `batch` is committed. Does not release its leases.
+    pub(super) fn finish(&mut self, batch: &mut Batch, id: LeaseOwnerId) {
         self.unsent_batches.withdraw_all(id);
-        self.unregister(id);
+        if let Some(ConnectedConsumer { channel, .. }) = self.unregister(id) {
+            batch.send_after_commit(Outgoing::Response(Box::new(move || drop(channel))));
+        }
+    }
+
+    /// Ends the deliveries to a stream, and the stream itself once it holds nothing.
+    pub(super) fn begin_leaving(&mut self, batch: &mut Batch, id: LeaseOwnerId) {
+        let Some(ring) = self.queue_of(id).and_then(|queue| self.ring_mut(queue)) else { return };
+        ring.end_deliveries(id);
+        self.leaving.insert(id);
+        self.finish_if_left(batch, id);
+    }
+
+    fn finish_if_left(&mut self, batch: &mut Batch, id: LeaseOwnerId) {
+        if self.leaving.contains(&id) && self.slot(id).is_some_and(|slot| slot.held.messages == 0) {
+            self.finish(batch, id);
+        }
     }
 
     /// Fails every consumer with `error` immediately, bypassing the outbox. Called when the broker stops.

@@ -99,7 +99,9 @@ pub(crate) fn apply(
     }
     if heartbeat.status.state == WorkerState::Leaving {
         // This is the last heartbeat of a worker that is shutting down.
-        stream.into_iter().for_each(|stream| state.consumers_mut().finish(stream));
+        if let Some(stream) = stream {
+            state.consumers_mut().finish(batch, stream);
+        }
         end_session(state, batch, id, heartbeat.session);
     }
     Ok(result)

@@ -62,9 +62,28 @@ const RECEIVE_GRACE: Millis = Millis::seconds(3);
 pub(crate) struct Dispatcher {
     read_ahead: ReadAhead,
     warnings: WarningLimiter,
+    /// Whether this leader is handing over, and therefore delivers nothing.
+    is_suspended: bool,
 }
 
 impl Dispatcher {
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.is_suspended
+    }
+
+    /// Stops all deliveries. Receive calls still time out.
+    pub(crate) fn suspend(&mut self) {
+        self.is_suspended = true;
+    }
+
+    pub(crate) fn resume(&mut self, state: &mut State) {
+        self.is_suspended = false;
+        let queues: BTreeSet<_> = state.consumers().queues().collect();
+        for id in queues {
+            state.waits_mut().make_runnable(Work::Dispatch, id);
+        }
+    }
+
     /// Whether [`Self::run`] has work.
     pub(crate) fn has_work(&self, state: &State) -> bool {
         state.waits().runnable_count(Work::Dispatch) > 0 || self.read_ahead.has_work(state)
@@ -199,6 +218,9 @@ impl Dispatcher {
         };
         let epoch = engine.record().epoch;
         ring.fire_timers(batch.now);
+        if self.is_suspended {
+            return (Plan::default(), Blocked::NoConsumer);
+        }
         if matches!(store.pressure(), Pressure::Leases) || !store.may_lease(id) {
             return (Plan::default(), Blocked::Checkpoint);
         }

@@ -122,6 +122,15 @@ impl ConsumerRing {
         self.readmit_woken();
     }
 
+    /// Gives a consumer no further messages. It keeps those that it holds.
+    pub(super) fn end_deliveries(&mut self, lease_owner: LeaseOwnerId) {
+        // This takes the consumer out of `byte_limited`, which nothing does once it has no credit.
+        self.readmit(lease_owner);
+        let Some(slot) = self.slots.get_mut(&lease_owner) else { return };
+        slot.end_deliveries();
+        self.workers.on_leave(slot.worker, lease_owner, None);
+    }
+
     pub fn leave(&mut self, lease_owner: LeaseOwnerId) {
         if let Some(slot) = self.slots.remove(&lease_owner) {
             self.by_join_order.remove(&slot.join_index);

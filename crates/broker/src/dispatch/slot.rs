@@ -141,11 +141,16 @@ impl ConsumerSlot {
     /// Follows a heartbeat. Call [`Self::update_limit`] afterwards.
     pub(super) fn set_status(&mut self, status: WorkerStatus) {
         if status.state != WorkerState::Working {
-            // This is final, so that no late heartbeat can undo it.
-            self.requested_messages = 0;
-            self.prefetch = Prefetch::new(0);
+            self.end_deliveries();
         }
         self.status = Some(status);
+    }
+
+    /// Takes all credit away. This is final, so that no late heartbeat can undo it.
+    pub(super) fn end_deliveries(&mut self) {
+        self.requested_messages = 0;
+        self.limit.messages = 0;
+        self.prefetch = Prefetch::new(0);
     }
 
     /// Sets the limit on messages. If the queue's messages must start on arrival, it is at most `concurrency`.

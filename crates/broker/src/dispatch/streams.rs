@@ -1,18 +1,21 @@
 //! The life cycle of consumers: connecting, resuming a session, disconnecting, and draining at shutdown.
 //!
-//! When a stream without a session ends, its messages are requeued immediately. A *session* is an id under
-//! which a later stream can take over the leases, so those are only *detached*: they last for a time that
+//! When a consumer without a session ends its stream, its messages are requeued immediately. A *session* is an id
+//! under which a later stream can take over the leases, so those are only *detached*: they last for a time that
 //! depends on how the stream ended (see [`Disconnect`]). Either is split into chunks over several log
 //! entries. Both follow one crash rule, for which the leader decides whether the worker was running a single
 //! message (see [`StreamEnd`]).
+//!
+//! Invariant: a stream that the server ends keeps its leases for the *grace*, because its worker is probably still
+//! at its job. They hold their place in order and limits, and their end uses no attempt.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use bbq_engine::{Outcome, Queue, Resumed};
+use bbq_engine::{LeaseCursor, Outcome, Queue, Resumed};
 use bbq_types::{
-    Command, LEASE_MAX, LeaseOwner, LeaseOwnerId, LeaseTerms, Millis, QueueId, QueueName, Retry, StreamEnd,
-    Timestamp,
+    Command, LEASE_MAX, LeaseOwner, LeaseOwnerId, LeaseTerms, Millis, QueueId, QueueName, Receipt,
+    ReceiptFailure, Retry, StreamEnd, Timestamp,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -63,7 +66,7 @@ impl Departure {
     /// Releases or detaches one chunk of the leases. Returns whether more may remain.
     fn release_chunk(&mut self, state: &mut State, batch: &mut Batch) -> bool {
         let lease_owner = self.lease_owner;
-        let Some((queue, _)) = state.engine().find_lease_owner(lease_owner) else { return false };
+        let Some((queue, kind)) = state.engine().find_lease_owner(lease_owner) else { return false };
         // This is remembered, because the last chunk may have a single lease.
         self.ran_several = self.ran_several || state.engine().may_run_several(queue, lease_owner);
         let crash = if self.ran_several { StreamEnd::Crash } else { StreamEnd::CrashAlone };
@@ -79,7 +82,8 @@ impl Departure {
             |at| state.engine().stream_leases(queue, lease_owner).all(|(_, it)| it.granted_at >= at);
         let end = if self.stalled_since.is_some_and(got_all_since) { StreamEnd::Unstarted } else { end };
         let limit = CHUNK_MESSAGES;
-        if state.engine().is_session_owner(queue, lease_owner) {
+        let has_grace = self.disconnect == Disconnect::Server && matches!(kind, LeaseOwner::Stream(_));
+        if has_grace || state.engine().is_session_owner(queue, lease_owner) {
             let outcome = state.apply(batch, Command::Detach { queue, lease_owner, end, wait, limit });
             return outcome == Outcome::Detached { messages: limit.into() };
         }
@@ -97,6 +101,8 @@ pub(crate) struct Streams {
     withdrawing: HashMap<LeaseOwnerId, Departure>,
     /// Disconnected consumers whose leases are not all released or detached yet.
     releases: VecDeque<Departure>,
+    /// The next lease of an earlier epoch's plain stream that has yet to get its grace.
+    next_old_lease: Option<LeaseCursor>,
     /// Whether the broker is draining, in which case new consumers are refused.
     draining: bool,
     /// The callers of `drain`, which are notified once draining is complete.
@@ -110,6 +116,7 @@ impl Streams {
             next_admission_at: Timestamp::default(),
             withdrawing: HashMap::new(),
             releases: VecDeque::new(),
+            next_old_lease: Some(LeaseCursor::START),
             draining: false,
             drain_waiters: Vec::new(),
         }
@@ -122,6 +129,23 @@ impl Streams {
     /// Whether no releases and no drain notifications are pending.
     pub(crate) fn is_idle(&self) -> bool {
         self.releases.is_empty() && self.drain_waiters.is_empty()
+    }
+
+    /// Whether [`Self::grant_grace_chunk`] has work left. Until it is done, no lease may expire.
+    pub(crate) fn is_granting_grace(&self) -> bool {
+        self.next_old_lease.is_some()
+    }
+
+    /// Lets one chunk of the leases of earlier epochs' plain streams last until the end of the grace. That shortens
+    /// most, and lengthens those whose worker had no server to ack to. A worker can extend them as usual.
+    pub(crate) fn grant_grace_chunk(&mut self, state: &mut State, batch: &mut Batch) {
+        let Some(cursor) = self.next_old_lease else { return };
+        let (leases, next) = state.engine().old_plain_leases(cursor, CHUNK_MESSAGES as usize);
+        self.next_old_lease = next;
+        let duration = Some(state.engine().record().sessions_until.since(batch.now));
+        for (queue, lease_refs) in leases {
+            state.apply(batch, Command::Extend { queue, lease_refs, duration });
+        }
     }
 
     /// Opens a Subscribe stream, resuming its session if it has one.
@@ -224,6 +248,10 @@ impl Streams {
         lease_owner: LeaseOwnerId,
         disconnect: Disconnect,
     ) {
+        if self.withdrawing.contains_key(&lease_owner) {
+            // A drain has already ended the stream.
+            return;
+        }
         let mut departure = Departure::new(state, lease_owner, disconnect);
         state.consumers_mut().record_lost_stream(lease_owner);
         // Another consumer may take over, for example as the single active one.
@@ -236,6 +264,12 @@ impl Streams {
             // The broker had already closed the stream or completed the call.
             None => departure.disconnect = Disconnect::Server,
         }
+        self.depart(state, batch, departure);
+    }
+
+    /// Requeues the unsent deliveries of a consumer that is gone, and then releases or detaches its other leases.
+    fn depart(&mut self, state: &mut State, batch: &mut Batch, departure: Departure) {
+        let lease_owner = departure.lease_owner;
         if state.consumers_mut().unsent_batches.on_disconnect(lease_owner) {
             self.withdrawing.insert(lease_owner, departure);
             self.withdraw_unsent(state, batch);
@@ -250,8 +284,8 @@ impl Streams {
         self.draining = true;
         for lease_owner in state.consumers().ids() {
             let departure = Departure::new(state, lease_owner, Disconnect::Server);
-            state.consumers_mut().close(batch, lease_owner, BrokerError::Draining);
-            self.release_leases(state, batch, departure);
+            state.consumers_mut().fail(batch, lease_owner, BrokerError::Draining);
+            self.depart(state, batch, departure);
         }
         self.drain_waiters.push(done);
     }
@@ -391,6 +425,24 @@ fn detach_stalled(state: &mut State, batch: &mut Batch) -> bool {
         }
     }
     state.consumers().stall_timers.next_deadline().is_none_or(|at| at > batch.now)
+}
+
+/// Ends the deliveries to the streams that hold `receipts`. Each of them ends once it holds nothing.
+pub(crate) fn leave(
+    state: &mut State,
+    batch: &mut Batch,
+    name: &QueueName,
+    receipts: &[Result<Receipt, ReceiptFailure>],
+) -> Result<(), BrokerError> {
+    let queue = state.queue_id(name)?;
+    for lease_ref in ParsedReceipts::new(queue, receipts).lease_refs {
+        if let Some(stream) = state.engine().stream_of_lease(queue, lease_ref) {
+            state.consumers_mut().begin_leaving(batch, stream);
+        }
+    }
+    // Another consumer may take over, as the single active one or because it is no longer throttled.
+    state.wake_queue(queue);
+    Ok(())
 }
 
 /// Schedules a consumer again after its transport has taken some deliveries.

@@ -181,6 +181,17 @@ impl Script {
         Ok(receipt_results(words.len(), &self.handle().settle(queue, receipts, settlement).await?))
     }
 
+    pub(super) async fn leave(&mut self, words: &[&str]) -> Outcome {
+        let (queue, receipts) = self.receipts(words);
+        self.handle().leave(queue, receipts).await.map(|()| Reply::ok())
+    }
+
+    /// The names of a queue's connected consumers.
+    pub(super) async fn connected(&mut self, queue: &str) -> Outcome {
+        let consumers = self.handle().consumers(Some(queue.parse().unwrap()), None, 100).await?;
+        Ok(Reply::Required(list(consumers.iter().map(|view| view.identity.name.clone()))))
+    }
+
     /// Restarts the broker, which breaks all streams. The result is the number of leases that end.
     pub(super) async fn restart(&mut self, downtime: Millis, settings: &[&str]) -> Outcome {
         let before = self.leased().await?;

@@ -27,6 +27,9 @@
 //! release q s [uncounted]              s ends its stream, or the server does     2 released
 //! resume q t%x a#1 b#1                 session x resumes as stream t             ok expired
 //!
+//! leave a#1                            the stream that holds it gets no more
+//! streams q                            the connected consumers                   s t
+//! suspend, unsuspend                   a handover begins, or has failed
 //! ack a#1 b#1, extend 10s a#1          one result per receipt                    ok gone, expired
 //! ack any a#1                          ack as the SQS endpoint does
 //! nack [after 5s|dead|unstarted] a#1
@@ -175,6 +178,10 @@ async fn run_line(script: &mut Script, words: &[&str]) -> Outcome {
         ["release", queue, name, "uncounted"] => script.release(queue, name, Disconnect::Server).await,
         ["resume", queue, name, receipts @ ..] => script.resume(queue, name, receipts).await,
 
+        ["leave", receipts @ ..] => script.leave(receipts).await,
+        ["streams", queue] => script.connected(queue).await,
+        ["suspend"] => script.handle().suspend_leases().await.map(|()| Reply::ok()),
+        ["unsuspend"] => script.handle().resume_leases().await.map(|()| Reply::ok()),
         ["ack", "any", receipts @ ..] => script.settle(receipts, Settlement::AckAnyAttempt).await,
         ["ack", receipts @ ..] => script.settle(receipts, Settlement::Ack).await,
         ["extend", duration, receipts @ ..] => {

@@ -16,6 +16,7 @@ mod limits;
 mod max_in_flight;
 mod ordering;
 mod plain_streams;
+mod planned_changes;
 mod publish;
 mod queue_delay;
 mod restarts;

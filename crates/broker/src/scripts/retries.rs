@@ -254,16 +254,16 @@ fn a_resume_keeps_the_listed_leases_and_requeues_the_others() {
 }
 
 #[test]
-fn only_sessions_get_a_grace_period_after_a_restart() {
+fn only_streams_get_a_grace_period_after_a_restart() {
     check(
         "queue q 5s
          publish q a b c
          lease q by s%x    -> a#1
          join q t 1 messages
          receive q 1s by r -> c#1
-         restart grace:10s -> 1 released
+         restart grace:10s -> 0 released
          advance 6s
-         depth q           -> 2 ready 1 leased
+         depth q           -> 1 ready 2 leased
          resume q u%x a#1@1
          extend 5s a#1@1
          ack a#1@1",

@@ -249,15 +249,9 @@ async fn messages_and_leases_survive_a_restart() {
 
     let rig = Rig::open(dir.path());
     let view = rig.handle.show(queue.clone()).await.unwrap();
-    assert_eq!(
-        (view.depth.ready, view.depth.leased),
-        (3, 1),
-        "the Receive lease survives, the stream's lease does not"
-    );
+    assert_eq!((view.depth.ready, view.depth.leased), (2, 2), "both leases survive");
     let mut stream = rig.subscribe(&queue, 100).await;
-    let mut expected = pairs(&["b"], 2);
-    expected.extend(pairs(&["c", "d"], 1));
-    assert_eq!(next(&mut stream, 3).await, expected);
+    assert_eq!(next(&mut stream, 2).await, pairs(&["c", "d"], 1));
     let receipt = received.first().unwrap().receipt;
     assert_eq!(rig.settle(&queue, receipt, Settlement::Ack).await, None, "a receipt outlives the process");
     rig.stop().await;
@@ -389,20 +383,21 @@ async fn deleting_a_queue_ends_its_streams() {
 }
 
 #[tokio::test]
-async fn a_drain_closes_streams_and_requeues_without_counting_the_attempt() {
+async fn a_drain_closes_streams_and_requeues_only_what_they_have_not_sent() {
     let dir = DataDirectory::new();
     let rig = Rig::open(dir.path());
     let queue = rig.create(QueueSettings::default()).await;
     rig.publish(&queue, &["a"]).await;
-    let mut stream = rig.subscribe(&queue, 1).await;
+    let mut stream = rig.subscribe(&queue, 2).await;
     next(&mut stream, 1).await;
+    rig.publish(&queue, &["unsent"]).await;
     rig.handle.drain().await;
     assert_eq!(stream.next().await.unwrap().unwrap_err(), BrokerError::Draining);
     assert_eq!(
         rig.handle.subscribe(queue.clone(), consumer_options(1)).await.err(),
         Some(BrokerError::Draining)
     );
-    assert_eq!(rig.publish(&queue, &["b"]).await, Sequence(2), "calls in flight still finish");
+    assert_eq!(rig.publish(&queue, &["b"]).await, Sequence(3), "calls in flight still finish");
     let page = rig
         .handle
         .peek(queue, PageRequest { from: Sequence(0), count: 10 }, Some(MessageState::Ready), 1 << 20)

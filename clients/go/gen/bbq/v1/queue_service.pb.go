@@ -904,7 +904,7 @@ type HeartbeatRequest struct {
 	LastResponse uint64 `protobuf:"varint,5,opt,name=last_response,json=lastResponse,proto3" json:"last_response,omitempty"`
 	// The receipts to ack. Acks, nacks and renewals may total 20,000 receipts.
 	Acks []string `protobuf:"bytes,6,rep,name=acks,proto3" json:"acks,omitempty"`
-	// At most 1,000 nacks. Their `queue` is ignored.
+	// At most 1,000 nacks. Their `queue` and `leave` are ignored.
 	Nacks []*NackRequest `protobuf:"bytes,7,rep,name=nacks,proto3" json:"nacks,omitempty"`
 	// Set to renew leases, at the latest after `HeartbeatResponse.renew_after`, even if the worker holds none.
 	Renewal *Renewal `protobuf:"bytes,8,opt,name=renewal,proto3" json:"renewal,omitempty"`
@@ -1152,7 +1152,8 @@ type ReceiveRequest struct {
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The maximum number of messages to return: at most 1,000. 0 means 1.
 	MaxMessages uint32 `protobuf:"varint,2,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
-	// How long to wait for the first message: at most 60 s. Unset, zero or negative returns immediately.
+	// How long to wait for the first message: at most 60 s. Unset, zero or negative returns immediately. The wait ends
+	// early when a cluster hands over its leadership, or the node that forwards the call stops.
 	Wait *durationpb.Duration `protobuf:"bytes,3,opt,name=wait,proto3" json:"wait,omitempty"`
 	// The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,4,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
@@ -1284,7 +1285,12 @@ type AckRequest struct {
 	// Deletes a message even if it has been delivered again since its receipt was issued, as Amazon SQS does. By
 	// default, such a receipt fails as SUPERSEDED. It still does in an ordered or AT_MOST_ONCE queue, and if a restart
 	// or an election lies between the two deliveries. Not allowed with `results`, or in Transact.
-	AnyAttempt    bool `protobuf:"varint,4,opt,name=any_attempt,json=anyAttempt,proto3" json:"any_attempt,omitempty"`
+	AnyAttempt bool `protobuf:"varint,4,opt,name=any_attempt,json=anyAttempt,proto3" json:"any_attempt,omitempty"`
+	// Ends the deliveries to each stream that holds one of the receipts, before their slots are free. Such a stream
+	// ends with OK once it holds nothing. Set it when a worker shuts down, or this ack brings it the next message. It
+	// has no effect on a receipt from Receive, one whose stream has ended, or one that a later attempt has replaced.
+	// In Transact, it holds even if the transaction fails. Default: false.
+	Leave         bool `protobuf:"varint,5,opt,name=leave,proto3" json:"leave,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1343,6 +1349,13 @@ func (x *AckRequest) GetResults() map[string][]byte {
 func (x *AckRequest) GetAnyAttempt() bool {
 	if x != nil {
 		return x.AnyAttempt
+	}
+	return false
+}
+
+func (x *AckRequest) GetLeave() bool {
+	if x != nil {
+		return x.Leave
 	}
 	return false
 }
@@ -1406,7 +1419,9 @@ type NackRequest struct {
 	Action NackAction `protobuf:"varint,4,opt,name=action,proto3,enum=bbq.v1.NackAction" json:"action,omitempty"`
 	// The reason why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. It is shown as the
 	// message's last failure, and stored with a dead letter. Ignored with SNOOZE and UNSTARTED.
-	Reason        string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	// As in `AckRequest`.
+	Leave         bool `protobuf:"varint,6,opt,name=leave,proto3" json:"leave,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1474,6 +1489,13 @@ func (x *NackRequest) GetReason() string {
 		return x.Reason
 	}
 	return ""
+}
+
+func (x *NackRequest) GetLeave() bool {
+	if x != nil {
+		return x.Leave
+	}
+	return false
 }
 
 type NackResponse struct {
@@ -1865,8 +1887,8 @@ type GetMessageResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The state or outcome.
 	Status *MessageStatus `protobuf:"bytes,1,opt,name=status,proto3" json:"status,omitempty"`
-	// Set if the call could not wait, because too many of the token or the connection (500) already do. Pause this
-	// long before the next call.
+	// Set if the call could not wait, because too many of the token or the connection (500) already do, or because
+	// a node stops or hands over its leadership. Pause this long before the next call.
 	RetryAfter *durationpb.Duration `protobuf:"bytes,2,opt,name=retry_after,json=retryAfter,proto3" json:"retry_after,omitempty"`
 	// The message, with `include_message` and while it exists: in its queue, or as a dead letter. The attributes that
 	// the server has added are left out unless the caller may manage the queue.
@@ -2148,25 +2170,27 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x0fReceiveResponse\x120\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x10.bbq.v1.DeliveryR\n" +
-	"deliveries\"\xd6\x01\n" +
+	"deliveries\"\xec\x01\n" +
 	"\n" +
 	"AckRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
 	"\breceipts\x18\x02 \x03(\tR\breceipts\x129\n" +
 	"\aresults\x18\x03 \x03(\v2\x1f.bbq.v1.AckRequest.ResultsEntryR\aresults\x12\x1f\n" +
 	"\vany_attempt\x18\x04 \x01(\bR\n" +
-	"anyAttempt\x1a:\n" +
+	"anyAttempt\x12\x14\n" +
+	"\x05leave\x18\x05 \x01(\bR\x05leave\x1a:\n" +
 	"\fResultsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"A\n" +
 	"\vAckResponse\x122\n" +
-	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\xb4\x01\n" +
+	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\xca\x01\n" +
 	"\vNackRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
 	"\breceipts\x18\x02 \x03(\tR\breceipts\x12/\n" +
 	"\x05delay\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05delay\x12*\n" +
 	"\x06action\x18\x04 \x01(\x0e2\x12.bbq.v1.NackActionR\x06action\x12\x16\n" +
-	"\x06reason\x18\x05 \x01(\tR\x06reason\"B\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x14\n" +
+	"\x05leave\x18\x06 \x01(\bR\x05leave\"B\n" +
 	"\fNackResponse\x122\n" +
 	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\x81\x02\n" +
 	"\rExtendRequest\x12\x14\n" +

@@ -233,7 +233,7 @@ class ReceiveResponse(_message.Message):
     def __init__(self, deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ...) -> None: ...
 
 class AckRequest(_message.Message):
-    __slots__ = ("queue", "receipts", "results", "any_attempt")
+    __slots__ = ("queue", "receipts", "results", "any_attempt", "leave")
     class ResultsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -245,11 +245,13 @@ class AckRequest(_message.Message):
     RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     ANY_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    LEAVE_FIELD_NUMBER: _ClassVar[int]
     queue: str
     receipts: _containers.RepeatedScalarFieldContainer[str]
     results: _containers.ScalarMap[str, bytes]
     any_attempt: bool
-    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., results: _Optional[_Mapping[str, bytes]] = ..., any_attempt: bool = ...) -> None: ...
+    leave: bool
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., results: _Optional[_Mapping[str, bytes]] = ..., any_attempt: bool = ..., leave: bool = ...) -> None: ...
 
 class AckResponse(_message.Message):
     __slots__ = ("failures",)
@@ -258,18 +260,20 @@ class AckResponse(_message.Message):
     def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ...) -> None: ...
 
 class NackRequest(_message.Message):
-    __slots__ = ("queue", "receipts", "delay", "action", "reason")
+    __slots__ = ("queue", "receipts", "delay", "action", "reason", "leave")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     DELAY_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    LEAVE_FIELD_NUMBER: _ClassVar[int]
     queue: str
     receipts: _containers.RepeatedScalarFieldContainer[str]
     delay: _duration_pb2.Duration
     action: NackAction
     reason: str
-    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., action: _Optional[_Union[NackAction, str]] = ..., reason: _Optional[str] = ...) -> None: ...
+    leave: bool
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., action: _Optional[_Union[NackAction, str]] = ..., reason: _Optional[str] = ..., leave: bool = ...) -> None: ...
 
 class NackResponse(_message.Message):
     __slots__ = ("failures",)

@@ -63,8 +63,9 @@ type QueueServiceClient interface {
 	// or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
 	// Streams leased messages, by default one at a time: ack or nack each to get the next. Without a `session`, the
-	// open stream keeps its leases, and its end requeues their messages at once. Unless the server ended it, that
-	// counts as a crash; see docs/reference/protocol.md. With a session, the leases outlive the stream.
+	// open stream keeps its leases. If it is cancelled, or its connection dies, their messages are requeued at once,
+	// and that counts as a crash. If the server ends it, as at a restart, they last for `broker.session_grace_ms`
+	// (15 s) and can still be settled. To stop cleanly, set `AckRequest.leave`. See docs/reference/protocol.md.
 	Subscribe(context.Context, *v1.SubscribeRequest) (*connect.ServerStreamForClient[v1.SubscribeResponse], error)
 	// Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
 	// expire.
@@ -281,8 +282,9 @@ type QueueServiceHandler interface {
 	// or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
 	// Streams leased messages, by default one at a time: ack or nack each to get the next. Without a `session`, the
-	// open stream keeps its leases, and its end requeues their messages at once. Unless the server ended it, that
-	// counts as a crash; see docs/reference/protocol.md. With a session, the leases outlive the stream.
+	// open stream keeps its leases. If it is cancelled, or its connection dies, their messages are requeued at once,
+	// and that counts as a crash. If the server ends it, as at a restart, they last for `broker.session_grace_ms`
+	// (15 s) and can still be settled. To stop cleanly, set `AckRequest.leave`. See docs/reference/protocol.md.
 	Subscribe(context.Context, *v1.SubscribeRequest, *connect.ServerStream[v1.SubscribeResponse]) error
 	// Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
 	// expire.
