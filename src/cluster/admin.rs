@@ -9,18 +9,15 @@ use std::time::Duration;
 use bbq_api::proto;
 use bbq_raft::{ClusterStatus, ConfChange, NodeCommand};
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::handle::{CONF_CHANGE_TIMEOUT, Cluster};
+use super::handle::Cluster;
 use super::membership::{FIRST_NODE_ID, Membership, new_cluster_id};
 use super::open;
-use super::route::Route;
 use crate::service::{self, ClusterError, ClusterReply, RotationStep};
 
 /// How long to wait before a removal, so that the leader notices any node that has just stopped responding.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_millis(700);
-/// How long a node that has given up leadership waits to hear from its successor.
-const ELECTION_WAIT: Duration = Duration::from_secs(1);
 
 /// Implements [`service::ClusterControl`].
 pub struct ClusterAdmin(pub Arc<Cluster>);
@@ -85,26 +82,8 @@ impl ClusterAdmin {
         if leader == Some(to) {
             return Ok(());
         }
-        let mut route = cluster.route();
-        // The target ignores the transfer until it has learned that it is a voter, so the first attempt may
-        // fail. Retry only once, because each attempt pauses publishing.
-        for _ in 0..2 {
-            cluster.send_command(NodeCommand::TransferLeader(Some(to).filter(|&to| to != 0)));
-            if timeout(CONF_CHANGE_TIMEOUT / 2, route.wait_for(|route| !matches!(route, Route::Local(_))))
-                .await
-                .is_ok()
-            {
-                // The election may need this node's vote, so a shutdown must not go on before it is over.
-                let has_successor = route.wait_for(|route| matches!(route, Route::Forward(_)));
-                _ = timeout(ELECTION_WAIT, has_successor).await;
-                return Ok(());
-            }
-        }
-        Err(ClusterError::Unavailable(
-            "the target node did not take over as leader; check in `bbq cluster status` that it is up, has \
-             caught up, and that its disk is neither stalled nor nearly full"
-                .into(),
-        ))
+        let cluster = Arc::clone(cluster);
+        run_to_completion(async move { cluster.hand_over((to != 0).then_some(to)).await }).await
     }
 
     /// Removes a member, unless it is the leader or the rest would have no quorum.

@@ -3,7 +3,9 @@
 //! Calls are grouped by the name of their access token, and each group gets its own connection. A client that
 //! stops reading and exhausts the flow control window therefore does not stall other clients.
 //!
-//! Invariants: a call is forwarded at most once, and is never retried.
+//! Invariants:
+//! - A call that may have been sent is never sent again.
+//! - A call is aborted only if the leader has fallen silent. One that has handed over answers or forwards it.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -13,44 +15,50 @@ use std::time::Duration;
 
 use bbq_api::status::{leader_lost, no_leader};
 use bbq_raft::Node;
-use bbq_transport::body;
-use bbq_transport::origin;
+use bbq_transport::{FinishSignal, MayBeBusy, body, origin};
 use bbq_types::Owner;
 use bytes::Bytes;
-use futures_util::TryFutureExt as _;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use http::header::{CONNECTION, CONTENT_LENGTH, TE};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use hyper::client::conn::http2::SendRequest;
 use tokio::time::Instant;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
 use super::disconnects::Reporter;
-use super::members::Members;
+use super::gate::CallKind;
+use super::peers::PeerConnections;
 
 /// Response header with the leader's address. Empty if this node cannot reach a leader.
 const LEADER_HEADER: &str = "bbq-leader";
+/// Carries [`MayBeBusy`] from the leader to the node that has the client's connection.
+pub(super) const MAY_BE_BUSY_HEADER: &str = "bbq-may-be-busy";
 
 /// Forwards calls to one leader.
 pub struct Forwarder {
-    members: Arc<Members>,
+    peers: Arc<PeerConnections>,
     leader: Node,
     pool: ConnectionPool,
     /// The receive window of a forwarded call, in bytes.
     stream_window: u32,
-    /// When cancelled, all open calls fail. That happens after a leader change and at shutdown.
+    /// When cancelled, all open calls fail.
     abort_signal: CancellationToken,
 }
 
 /// After a leader change, how long forwarded calls may still wait for the old leader's own response.
 const ABORT_GRACE: Duration = Duration::from_millis(300);
+/// An old leader that has been silent for this long at the change has not handed over. It is several heartbeats, and
+/// less than the shortest election timeout.
+const SILENCE_MIN: Duration = Duration::from_millis(400);
 
 impl Forwarder {
-    pub(super) fn new(members: Arc<Members>, leader: Node, stream_window: u32) -> Self {
+    pub(super) fn new(peers: Arc<PeerConnections>, leader: Node, stream_window: u32) -> Self {
         Self {
-            members,
+            peers,
             leader,
             pool: ConnectionPool::default(),
             stream_window,
@@ -58,12 +66,16 @@ impl Forwarder {
         }
     }
 
-    /// Fails the calls that are still open after [`ABORT_GRACE`]. Used on a leader change and at shutdown.
-    pub(super) fn abort_calls_after_grace(&self) {
+    /// Fails the calls that are still open after [`ABORT_GRACE`], if this leader was replaced because it fell silent.
+    pub(super) fn on_leader_change(&self) {
+        let peers = Arc::clone(&self.peers);
+        let leader = self.leader.id;
         let abort_signal = self.abort_signal.clone();
         tokio::spawn(async move {
             tokio::time::sleep(ABORT_GRACE).await;
-            abort_signal.cancel();
+            if !peers.had_contact_within(leader, SILENCE_MIN + ABORT_GRACE) {
+                abort_signal.cancel();
+            }
         });
     }
 
@@ -73,28 +85,45 @@ impl Forwarder {
         match &*connection {
             Some(sender) if !sender.is_closed() => Ok(sender.clone()),
             Some(_) | None => {
-                let sender = self.members.connect_grpc(&self.leader, self.stream_window).await?;
+                let sender = self.peers.members.connect_grpc(&self.leader, self.stream_window).await?;
                 *connection = Some(sender.clone());
                 Ok(sender)
             }
         }
     }
 
-    /// Forwards a call and returns the leader's response, or an error status.
-    pub(super) async fn send(&self, caller: PoolKey, mut request: Request<Body>) -> Response<Body> {
+    /// Returns the connection for the calls of `caller`, or `NO_LEADER`.
+    pub(super) async fn connect(&self, caller: PoolKey) -> Result<SendRequest<Body>, tonic::Status> {
         let connected = self.abort_signal.run_until_cancelled(self.get_or_connect(caller)).await;
-        let mut connection =
-            match connected.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())) {
-                Ok(connection) => connection,
-                // Nothing was sent, so the client can safely repeat the call.
-                Err(error) => {
-                    let reason = format!(
-                        "cannot reach the leader at {} ({error}); try again in a moment",
-                        self.leader.address
-                    );
-                    return retry_elsewhere_response(&no_leader(&reason));
-                }
-            };
+        connected.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())).map_err(|error| {
+            let address = &self.leader.address;
+            no_leader(&format!("cannot reach the leader at {address} ({error}); try again in a moment"))
+        })
+    }
+
+    /// Returns the wait until a call is to be aborted. Meanwhile, it passes the call's [`FinishSignal`] on.
+    fn until_aborted(&self, request: &Request<Body>, reporter: Option<Reporter>) -> BoxFuture<'static, ()> {
+        let abort_signal = self.abort_signal.clone();
+        if matches!(CallKind::of(request), CallKind::Bounded | CallKind::Untracked) {
+            return abort_signal.cancelled_owned().boxed();
+        }
+        let finish = FinishSignal::of(request.extensions());
+        let until_overdue = async move {
+            finish.fired().await;
+            if let Some(reporter) = reporter {
+                // Boxed, so that an idle stream does not keep the memory of this future.
+                Box::pin(reporter.ask_to_finish()).await;
+            }
+        };
+        abort_signal.run_until_cancelled_owned(until_overdue).map(drop).boxed()
+    }
+
+    /// Forwards a call and returns the leader's response, or an error status.
+    pub(super) async fn send(
+        &self,
+        mut connection: SendRequest<Body>,
+        mut request: Request<Body>,
+    ) -> Response<Body> {
         // h3 accepts any value of these. hyper would remove the headers that `connection` names, including those
         // that identify the caller. Bad values of the others would make the leader close the shared connection.
         request.headers_mut().remove(CONTENT_LENGTH);
@@ -102,17 +131,25 @@ impl Forwarder {
         request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
         origin::set_origin_header(&mut request);
         let reporter = Reporter::attach(&mut request, &connection);
+        let mut aborted = self.until_aborted(&request, reporter.clone());
         let mut uri = std::mem::take(request.uri_mut()).into_parts();
         uri.scheme = Some(Scheme::HTTPS);
         uri.authority = Some(Authority::from_static("localhost"));
         uri.path_and_query.get_or_insert_with(|| PathAndQuery::from_static("/"));
         *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
         *request.version_mut() = http::Version::HTTP_2;
-        let pending_response =
-            connection.send_request(request.map(without_empty_frames)).map_err(std::io::Error::other);
-        let result = self.abort_signal.run_until_cancelled(pending_response).await;
-        match result.unwrap_or_else(|| Err(std::io::ErrorKind::ConnectionAborted.into())) {
+        let result = tokio::select! {
+            biased;
+            response = connection.send_request(request.map(without_empty_frames)) => {
+                response.map_err(std::io::Error::other)
+            }
+            () = &mut aborted => Err(std::io::ErrorKind::ConnectionAborted.into()),
+        };
+        match result {
             Ok(mut response) => {
+                if response.headers_mut().remove(MAY_BE_BUSY_HEADER).is_some() {
+                    response.extensions_mut().insert(MayBeBusy);
+                }
                 if let Ok(address) = HeaderValue::from_str(&self.leader.address) {
                     response.headers_mut().insert(LEADER_HEADER, address);
                 }
@@ -120,7 +157,7 @@ impl Forwarder {
                 if response.headers().contains_key("grpc-status") {
                     return response.map(|_| Body::empty());
                 }
-                response.map(|body| relay_body(Body::new(body), reporter, self.abort_signal.clone()))
+                response.map(|body| Body::new(RelayedBody { upstream: Body::new(body), reporter, aborted }))
             }
             // The connection broke or the leader changed. The call may have been processed.
             Err(error) => retry_elsewhere_response(&connection_lost_status(&self.leader.address, &error)),
@@ -155,15 +192,11 @@ fn connection_lost_status(address: &str, error: &std::io::Error) -> tonic::Statu
     ))
 }
 
-fn relay_body(upstream: Body, reporter: Option<Reporter>, abort_signal: CancellationToken) -> Body {
-    Body::new(RelayedBody { upstream, reporter, aborted: Box::pin(abort_signal.cancelled_owned()) })
-}
-
 /// The leader's response body. If the connection fails, the body ends with an error status.
 struct RelayedBody {
     upstream: Body,
     reporter: Option<Reporter>,
-    aborted: Pin<Box<WaitForCancellationFutureOwned>>,
+    aborted: BoxFuture<'static, ()>,
 }
 
 impl RelayedBody {

@@ -17,6 +17,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::gate::Gate;
 use super::open::NodeContext;
 use super::outage::{self, RepairRequests};
 use super::peers::PeerConnections;
@@ -63,6 +64,11 @@ pub struct Cluster {
     pub(super) initial_sync: watch::Sender<SyncState>,
     /// The running node. Replaced when a snapshot is installed.
     node: Mutex<Option<NodeHandle>>,
+    pub(super) gate: Gate,
+    /// Serializes handovers.
+    pub(super) handover_lock: tokio::sync::Mutex<()>,
+    /// Cancelled when the drain begins, which is before `stopping`.
+    pub(super) draining: CancellationToken,
     pub(super) stopping: CancellationToken,
     pub(super) repair_requests: RepairRequests,
     /// The key that a standalone server gets when it becomes a cluster. It answers peers with it before that.
@@ -91,6 +97,9 @@ impl Cluster {
             is_forming: watch::Sender::default(),
             initial_sync: watch::Sender::new(SyncState::CatchingUp),
             node: Mutex::default(),
+            gate: Gate::new(),
+            handover_lock: tokio::sync::Mutex::default(),
+            draining: CancellationToken::new(),
             stopping: CancellationToken::new(),
             repair_requests: RepairRequests::default(),
             first_key: NodeKey::generate(),
@@ -103,11 +112,9 @@ impl Cluster {
         self.peers.members.membership().map_or_else(|| self.first_key.clone(), |own| own.key)
     }
 
-    /// Ends the forwarded calls, so that they do not delay shutdown.
-    pub fn stop_forwarding(&self) {
-        if let Route::Forward(forwarder) = &*self.route.borrow() {
-            forwarder.abort_calls_after_grace();
-        }
+    /// Has the streams and long polls that this node forwards finish early, so that they do not delay its shutdown.
+    pub fn finish_forwarded_streams(&self) {
+        self.draining.cancel();
     }
 
     /// The error message for calls while there is no leader.

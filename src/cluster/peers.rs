@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt as _};
 use prost::Message as _;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::members::Members;
 use super::peer_log::PeerLog;
@@ -89,6 +89,8 @@ pub struct PeerConnections {
     outbound_queues: Mutex<HashMap<ConnectionKey, OutboundQueue>>,
     /// Delivers inbound messages to the running node.
     inbox: Mutex<Option<mpsc::Sender<RaftMessage>>>,
+    /// When each peer's last Raft message arrived.
+    last_contact: Mutex<HashMap<u64, Instant>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -102,7 +104,17 @@ impl PeerConnections {
     pub fn new(config: &Config, audit: Option<Arc<AuditLog>>) -> Arc<Self> {
         let members =
             Members::new(config.data_dir.clone(), config.cluster.peers.clone(), PeerLog::new(audit));
-        Arc::new(Self { members, outbound_queues: Mutex::default(), inbox: Mutex::default() })
+        Arc::new(Self {
+            members,
+            outbound_queues: Mutex::default(),
+            inbox: Mutex::default(),
+            last_contact: Mutex::default(),
+        })
+    }
+
+    /// Whether a Raft message from `node` has arrived within the last `time`.
+    pub(super) fn had_contact_within(&self, node: u64, time: Duration) -> bool {
+        lock(&self.last_contact).get(&node).is_some_and(|at| at.elapsed() < time)
     }
 
     /// Creates the inbox for a newly started node, replacing the previous one.
@@ -129,6 +141,7 @@ impl PeerConnections {
         let mut inbox_bytes = 0;
         while let Some(frame) = receive_frame(&mut connection).await {
             inbox_bytes += frame.len();
+            lock(&self.last_contact).insert(from, Instant::now());
             let problem = match RaftMessage::decode(frame) {
                 Some(message) if (message.from(), message.to()) == (from, own_id) => {
                     self.deliver_to_inbox(message).await;

@@ -1,7 +1,10 @@
 //! Gives each gRPC call to the tower stack on the leader or a single server, and forwards it on a follower.
 //!
-//! While there is no leader, a call waits briefly for the election and then fails with `NO_LEADER`. Health
-//! and reflection are always answered locally.
+//! While there is no leader, a call waits briefly for the election and then fails with `NO_LEADER`. During a handover,
+//! it waits at the `gate`. Health and reflection are always answered locally.
+//!
+//! A node that has handed over also forwards the calls that other nodes still send it. That cannot loop, because each
+//! hop leads to the leader of a later term.
 //!
 //! Invariant: the limits on a connection that has not authenticated end at its first call with a valid token,
 //! also on a follower, and also if the token is in the request's body.
@@ -9,14 +12,14 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bbq_api::rejection::Rejection;
 use bbq_api::status::no_leader;
 use bbq_auth::identity::Identity;
-use bbq_limits::MemoryPressure;
 use bbq_transport::body::{Guarded, guard_until_end};
-use bbq_transport::{ConnectionSlot, PeerInfo, Transport, origin};
+use bbq_transport::{ConnectionSlot, FinishSignal, MayBeBusy, PeerInfo, Transport, origin};
 use bbq_types::Owner;
 use futures_util::TryFutureExt as _;
 use http::request::Parts;
@@ -28,16 +31,19 @@ use tower::ServiceExt as _;
 use tower_service::Service;
 
 use super::disconnects::ForwardedStreams;
-use super::forward::retry_elsewhere_response;
+use super::forward::{MAY_BE_BUSY_HEADER, retry_elsewhere_response};
+use super::gate::CallKind;
 use super::handle::Cluster;
 use super::route::{FORMING_MESSAGE, Route, Stack};
 use crate::middleware::admission::{Consumers, claim_connection};
+use crate::middleware::deadline;
+use crate::middleware::upload::UploadLayer;
 
 /// How long a call waits for a leader. Elections take about a second.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
-/// How long a call waits for a leader on a node that has just lost leadership. Such a node is probably cut
-/// off from the others, so its clients should try another node soon.
-const LEADER_WAIT_AFTER_STEP_DOWN: Duration = Duration::from_millis(300);
+/// How long a call waits for a leader on a node that has just lost leadership, or cannot reach its leader. Such a
+/// node is probably cut off from the others, so its clients should try another node soon.
+const LEADER_WAIT_IF_CUT_OFF: Duration = Duration::from_millis(300);
 
 /// The path prefix of health and reflection.
 const PUBLIC_PREFIX: &str = "/grpc.";
@@ -58,7 +64,7 @@ pub struct Router {
     forwarded_streams: ForwardedStreams,
     /// Counts the consumers that this node forwards, each of which may fill a flow-control window here.
     forwarded_consumers: Consumers,
-    pressure: MemoryPressure,
+    uploads: UploadLayer,
     public: Arc<Stack>,
     cluster: Arc<Cluster>,
 }
@@ -66,13 +72,13 @@ pub struct Router {
 impl Router {
     /// Creates the router of this node. It gives health and reflection to `public`.
     #[must_use]
-    pub fn new(cluster: Arc<Cluster>, public: Stack, pressure: MemoryPressure) -> Self {
+    pub fn new(cluster: Arc<Cluster>, public: Stack, uploads: UploadLayer) -> Self {
         Self {
             route: cluster.route(),
             nodes_header: cluster.nodes_header.subscribe(),
             forwarded_streams: ForwardedStreams::default(),
-            forwarded_consumers: Consumers::new(pressure.clone()),
-            pressure,
+            forwarded_consumers: Consumers::new(uploads.pressure().clone()),
+            uploads,
             public: Arc::new(public),
             cluster,
         }
@@ -88,56 +94,102 @@ impl Router {
         authenticator.verify(credentials, &peer.owner()).await.ok()
     }
 
-    async fn respond(mut self, request: Request<Body>) -> Response<Body> {
+    /// Gives a call to the local stack, if this node leads and the call need not wait. Otherwise returns it.
+    #[expect(clippy::result_large_err, reason = "the request is only handed back")]
+    fn try_local(&self, mut request: Request<Body>) -> Result<ResponseFuture, Request<Body>> {
+        let Some(pass) = self.cluster.gate.enter(&mut request) else { return Err(request) };
+        let stack = match &*self.route.borrow() {
+            Route::Local(stack) => stack.clone(),
+            Route::Forward(_) | Route::NoLeader | Route::Deposed | Route::Forming | Route::Repairing(_) => {
+                return Err(request);
+            }
+        };
+        let is_forwarded = is_forwarded(&request);
+        Ok(Box::pin(stack.oneshot(request).map_ok(move |mut response| {
+            drop(pass);
+            if is_forwarded && response.extensions_mut().remove::<MayBeBusy>().is_some() {
+                response.headers_mut().insert(MAY_BE_BUSY_HEADER, HeaderValue::from_static("1"));
+            }
+            response
+        })))
+    }
+
+    /// Holds a call until the handover is over, or its deadline has passed.
+    async fn hold(&self, request: Request<Body>, owner: Option<Owner>) -> Result<Request<Body>, Rejection> {
+        let (mut head, body) = request.into_parts();
+        let memory = owner.map(|owner| self.uploads.empty_permit(owner));
+        let body = deadline::wait_within(&mut head.headers, self.cluster.gate.hold(body, memory)).await?;
+        Ok(Request::from_parts(head, body))
+    }
+
+    /// Serves a call that must wait, or must be forwarded.
+    async fn respond(mut self, request: Request<Body>) -> Result<Response<Body>, Rejection> {
         let is_forwarded = is_forwarded(&request);
         let (head, body) = request.into_parts();
-        let identity = if is_forwarded { None } else { self.identify(&head).await };
+        let identity = self.identify(&head).await;
         let mut request = Request::from_parts(head, body);
         // The token is valid, but a limit on connections may still refuse it.
         if let Some(identity) = &identity
-            && let Err(rejection) = claim_connection(&mut request, identity, &self.pressure)
+            && !is_forwarded
         {
-            return rejection.response();
+            claim_connection(&mut request, identity, self.uploads.pressure())?;
         }
-        let started = Instant::now();
+        let owner = identity.map(|identity| identity.owner.clone());
+        let mut started = Instant::now();
         loop {
+            if self.cluster.gate.is_closed() {
+                // Boxed to keep the future of every forwarded call small.
+                request = Box::pin(self.hold(request, owner.clone())).await?;
+                started = Instant::now();
+            }
             let route = self.route.borrow_and_update().clone();
-            let wait =
-                if matches!(route, Route::Deposed) { LEADER_WAIT_AFTER_STEP_DOWN } else { LEADER_WAIT };
-            match route {
-                // Another node forwarded the call, the stack was not ready, or this node has just been elected.
-                Route::Local(stack) => {
-                    return stack.oneshot(request).await.unwrap_or_else(|never| match never {});
+            let wait = match route {
+                // This node has just been elected, or its handover has failed.
+                Route::Local(_) => match self.try_local(request) {
+                    Ok(response) => return Ok(response.await.unwrap_or_else(|never| match never {})),
+                    Err(returned) => {
+                        request = returned;
+                        continue;
+                    }
+                },
+                // A stream would depend on this node for as long as it lasts. The other node is about to learn of the
+                // new leader, so the client's next Subscribe succeeds.
+                Route::Forward(_) if is_forwarded && CallKind::of(&request) == CallKind::Subscribe => {
+                    return Ok(retry_elsewhere_response(&no_leader("the leader has changed; try again")));
                 }
-                // A client has called this follower.
-                Route::Forward(forwarder) if !is_forwarded => {
-                    let owner = identity.map(|identity| identity.owner.clone());
-                    let admit = |owner| self.forwarded_consumers.admit(&request, owner);
-                    let permit = match owner.as_ref().map_or(Ok(None), admit) {
-                        Ok(permit) => permit,
-                        Err(rejection) => return rejection.response(),
+                Route::Forward(forwarder) => {
+                    let permit = match &owner {
+                        Some(owner) => self.forwarded_consumers.admit(&request, owner)?,
+                        None => None,
                     };
-                    let response = forwarder.send(owner, request).await;
-                    let Some(permit) = permit else { return response };
-                    return response.map(|body| guard_until_end(body, permit));
+                    let connection = match forwarder.connect(owner.clone()).await {
+                        Ok(connection) => connection,
+                        // Nothing was sent. The leader may have handed over and stopped just now.
+                        Err(_) if self.route_changes_by(started + LEADER_WAIT_IF_CUT_OFF).await => continue,
+                        Err(status) => return Ok(retry_elsewhere_response(&status)),
+                    };
+                    FinishSignal::add_source(request.extensions_mut(), self.cluster.draining.clone());
+                    let response = forwarder.send(connection, request).await;
+                    let Some(permit) = permit else { return Ok(response) };
+                    return Ok(response.map(|body| guard_until_end(body, permit)));
                 }
                 // Repairing and forming can take minutes, so the call does not wait for them.
                 Route::Repairing(cause) => {
-                    return retry_elsewhere_response(&no_leader(&self.cluster.repair_message(cause)));
+                    return Ok(retry_elsewhere_response(&no_leader(&self.cluster.repair_message(cause))));
                 }
-                Route::Forming => return retry_elsewhere_response(&no_leader(FORMING_MESSAGE)),
-                // Another node forwarded the call here by mistake. It is about to learn of the new leader, so
-                // the client's retry succeeds.
-                Route::Forward(_) => {
-                    return retry_elsewhere_response(&no_leader("the leader has changed; try again"));
-                }
+                Route::Forming => return Ok(retry_elsewhere_response(&no_leader(FORMING_MESSAGE))),
                 // An election is probably under way.
-                Route::NoLeader | Route::Deposed => {}
-            }
-            if !matches!(timeout_at(started + wait, self.route.changed()).await, Ok(Ok(()))) {
-                return retry_elsewhere_response(&no_leader(&self.cluster.no_leader_message().await));
+                Route::NoLeader => LEADER_WAIT,
+                Route::Deposed => LEADER_WAIT_IF_CUT_OFF,
+            };
+            if !self.route_changes_by(started + wait).await {
+                return Ok(retry_elsewhere_response(&no_leader(&self.cluster.no_leader_message().await)));
             }
         }
+    }
+
+    async fn route_changes_by(&mut self, deadline: Instant) -> bool {
+        matches!(timeout_at(deadline, self.route.changed()).await, Ok(Ok(())))
     }
 }
 
@@ -187,27 +239,13 @@ impl Service<Request<Body>> for Router {
             }
             registration = self.forwarded_streams.register(&mut request);
         }
-        let local_stack = match &*self.route.borrow() {
-            Route::Local(stack) if !is_forwarded(&request) => Some(stack.clone()),
-            Route::Local(_)
-            | Route::Forward(_)
-            | Route::NoLeader
-            | Route::Deposed
-            | Route::Forming
-            | Route::Repairing(_) => None,
-        };
-        let is_ready =
-            |stack: &mut Stack| stack.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();
-        let response: ResponseFuture =
-            match local_stack.and_then(|mut stack| is_ready(&mut stack).then_some(stack)) {
-                // The common case: a client has called the leader.
-                Some(mut stack) => stack.call(request),
-                // The call must wait, must be forwarded, or came from a follower.
-                None => {
-                    let router = self.clone();
-                    Box::pin(Guarded::new(async move { Ok(router.respond(request).await) }, registration))
-                }
-            };
+        let mut response = self.try_local(request).unwrap_or_else(|request| {
+            let response = self.clone().respond(request);
+            Box::pin(response.or_else(|rejection| std::future::ready(Ok(rejection.response()))))
+        });
+        if registration.is_some() {
+            response = Box::pin(Guarded::new(response, registration));
+        }
         let response = match unauthenticated {
             Some(slot) => authenticate_on_success(response, slot),
             None => response,

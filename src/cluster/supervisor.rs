@@ -149,7 +149,7 @@ impl Cluster {
 
     fn set_route(&self, route: Route) {
         if let Route::Forward(previous) = self.route.send_replace(route) {
-            previous.abort_calls_after_grace();
+            previous.on_leader_change();
         }
     }
 
@@ -248,7 +248,7 @@ impl Cluster {
     fn route_to_leader(&self, node: u64) -> Route {
         // Only a trusted member's messages reach Raft, so the leader is one unless it was just removed.
         let stream_window = self.context.config.http2.stream_window_bytes;
-        let forwarder = |leader| Forwarder::new(Arc::clone(&self.peers.members), leader, stream_window);
+        let forwarder = |leader| Forwarder::new(Arc::clone(&self.peers), leader, stream_window);
         self.peers
             .members
             .peer(node)

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bbq_api::rejection::{MaybeRejected, Rejection};
 use http::{HeaderMap, Request, Response};
 use pin_project_lite::pin_project;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
@@ -66,6 +66,23 @@ where
             Err(rejection) => MaybeRejected::rejected(rejection),
         }
     }
+}
+
+/// Runs `wait`, which holds a call back before it reaches this layer, and takes its duration off the call's timeout.
+///
+/// # Errors
+/// If the timeout is malformed, or ends first.
+pub async fn wait_within<T>(headers: &mut HeaderMap, wait: impl Future<Output = T>) -> Result<T, Rejection> {
+    let Some(deadline) = parse_timeout(headers)?.and_then(CallDeadline::after) else { return Ok(wait.await) };
+    let output = timeout_at(deadline.at, wait).await.map_err(|_| deadline.rejection())?;
+    let remaining_ms = (deadline.at - Instant::now()).as_millis();
+    // The header has at most eight digits. In a longer timeout, the wait makes no difference.
+    if remaining_ms < 100_000_000
+        && let Ok(remaining) = format!("{remaining_ms}m").parse()
+    {
+        headers.insert(TIMEOUT_HEADER, remaining);
+    }
+    Ok(output)
 }
 
 #[derive(Clone, Copy)]

@@ -111,6 +111,12 @@ impl UploadLayer {
         &self.0.pressure
     }
 
+    /// A permit without bytes, which can grow within `owner`'s share of the memory for large requests.
+    #[must_use]
+    pub fn empty_permit(&self, owner: Owner) -> Permit<Owner> {
+        self.0.main.empty_permit(owner)
+    }
+
     /// The memory for the large requests of all callers, in bytes.
     #[cfg(test)]
     pub(crate) fn large_request_bytes(&self) -> u64 {

@@ -220,7 +220,7 @@ pub async fn run(
             queue_metrics,
             Arc::clone(&authenticator),
             observers,
-            uploads,
+            uploads.clone(),
         ),
         on_addresses: {
             let config = config.clone();
@@ -233,8 +233,7 @@ pub async fn run(
     let on_peer_connection = cluster.peer_connection_handler();
     let web_address = web_listener.as_ref().map(TcpListener::local_addr).transpose()?;
     let logins = Arc::new(Logins::new(web_address, methods::forbidden_to_web_sessions(), audit.clone()));
-    let router =
-        IssueCodes::new(Router::new(Arc::clone(&cluster), public, pressure.clone()), Arc::clone(&logins));
+    let router = IssueCodes::new(Router::new(Arc::clone(&cluster), public, uploads), Arc::clone(&logins));
     let mut route = cluster.route();
     let mut broker_task: BrokerTask = tokio::spawn(Arc::clone(&cluster).run(started));
     let admin_tokens = AdminTokenIssuer {
@@ -442,7 +441,7 @@ async fn stop(
     tracing::info!("draining: rejecting new calls and finishing those in flight");
     let timed_drain = tokio::time::timeout(drain_timeout(config), async {
         drain.begin();
-        cluster.stop_forwarding();
+        cluster.finish_forwarded_streams();
         if let Some(handle) = cluster.broker_handle() {
             handle.drain().await;
         }

@@ -4,6 +4,7 @@ mod certificates;
 mod damage;
 mod flow_control;
 mod forming;
+mod handover;
 mod membership;
 mod quotas;
 mod readiness;

@@ -1,0 +1,200 @@
+//! Planned changes of a cluster, as generated clients see them. Those repeat no call.
+
+use std::time::Duration;
+
+use bbq_client::proto::{self, publish_request::Target};
+use bbq_harness::cluster::Cluster;
+use bbq_harness::raw::{self, Raw};
+use bbq_harness::{eventually, wire_h3, within};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use rustix::process::Signal;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::{Code, Status, Streaming};
+use tower::ServiceExt as _;
+
+/// No test lasts long enough to be ended by these.
+const PATIENT: [&str; 2] = ["broker.session_grace_ms=3600000", "drain_timeout_ms=600000"];
+
+/// Starts `nodes` with the FIFO queue `q`.
+async fn start(nodes: usize) -> Cluster {
+    let cluster = Cluster::start_with(nodes, &PATIENT).await;
+    let settings = proto::QueueSettings { ordering: proto::Ordering::Fifo.into(), ..Default::default() };
+    cluster.client().create_queue("q", settings).await.unwrap();
+    cluster
+}
+
+async fn connect(cluster: &Cluster, index: usize) -> Raw {
+    Raw::with_token(cluster.node(index), cluster.profile.token.as_ref().unwrap()).await
+}
+
+fn publish_request(bytes: usize) -> proto::PublishRequest {
+    let message = bbq_client::Message::new(vec![b'x'; bytes]).into();
+    proto::PublishRequest {
+        target: Some(Target::Queue("q".into())),
+        messages: vec![message],
+        ..Default::default()
+    }
+}
+
+fn ack_request(delivery: proto::Delivery) -> proto::AckRequest {
+    proto::AckRequest { queue: "q".into(), receipts: vec![delivery.receipt], ..Default::default() }
+}
+
+async fn subscribe(node: &mut Raw) -> Streaming<proto::SubscribeResponse> {
+    let request = proto::SubscribeRequest { queue: "q".into(), ..Default::default() };
+    eventually("a stream", async || node.queues.subscribe(request.clone()).await.ok()).await.into_inner()
+}
+
+/// The next delivery, or the status with which the stream ends.
+async fn next(stream: &mut Streaming<proto::SubscribeResponse>) -> Result<proto::Delivery, Code> {
+    let delivery = async {
+        loop {
+            let mut response = stream.message().await.map_err(|status| status.code())?.ok_or(Code::Ok)?;
+            if let Some(delivery) = response.deliveries.pop() {
+                return Ok(delivery);
+            }
+        }
+    };
+    within("a delivery or the end of the stream", delivery).await
+}
+
+async fn stats(cluster: &Cluster) -> proto::QueueStats {
+    cluster.client().get_queue("q").await.unwrap().stats.unwrap()
+}
+
+async fn elections(cluster: &Cluster) -> f64 {
+    let counts = join_all(cluster.nodes().map(|node| node.metric("bbq_cluster_elections_total"))).await;
+    counts.into_iter().flatten().sum()
+}
+
+/// Hands over to each node in turn, while all get publishes. Returns the errors of those.
+async fn publish_through_handovers(cluster: &Cluster) -> Vec<Status> {
+    let done = CancellationToken::new();
+    let publish = async |mut node: Raw, bytes| {
+        while !done.is_cancelled() {
+            node.queues.publish(publish_request(bytes)).await?;
+        }
+        Ok::<_, Status>(())
+    };
+    let mut publishers = Vec::new();
+    for index in cluster.indexes() {
+        let node = connect(cluster, index).await;
+        publishers.extend([1, 1, 70_000].map(|bytes| publish(node.clone(), bytes)));
+    }
+    let hand_over = async {
+        for _ in cluster.indexes() {
+            cluster.make_leader((cluster.leader().await + 1) % 3).await;
+        }
+        done.cancel();
+    };
+    let (results, ()) = tokio::join!(join_all(publishers), hand_over);
+    results.into_iter().filter_map(Result::err).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_handover_fails_no_publish_on_any_node() {
+    let cluster = start(3).await;
+    // A machine that stalls causes an election by itself, which may fail calls.
+    for _ in 0..5 {
+        let before = elections(&cluster).await;
+        let errors = publish_through_handovers(&cluster).await;
+        if errors.is_empty() {
+            return;
+        }
+        assert!(elections(&cluster).await > before + 3.0, "{errors:?}");
+    }
+    panic!("every round had an unplanned election");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_keeps_its_place_through_a_handover_and_its_worker_can_leave() {
+    let cluster = start(3).await;
+    cluster.client().publish_all("q", ["1", "2", "3"].map(bbq_client::Message::new).to_vec()).await.unwrap();
+    let mut node = connect(&cluster, 0).await;
+    let mut first = subscribe(&mut node).await;
+    let job = next(&mut first).await.unwrap();
+    cluster.make_leader((cluster.leader().await + 1) % 3).await;
+    assert_eq!(next(&mut first).await, Err(Code::Unavailable));
+
+    let mut second = subscribe(&mut node).await;
+    assert_eq!(node.queues.ack(ack_request(job)).await.unwrap().into_inner().failures, []);
+    let job = next(&mut second).await.unwrap();
+    assert_eq!(job.sequence, 2);
+    node.queues.ack(proto::AckRequest { leave: true, ..ack_request(job) }).await.unwrap();
+    assert_eq!(next(&mut second).await, Err(Code::Ok));
+    assert_eq!(stats(&cluster).await.ready, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_can_leave_with_a_nack_or_a_transaction() {
+    let cluster = start(1).await;
+    cluster.client().publish_all("q", ["1", "2"].map(bbq_client::Message::new).to_vec()).await.unwrap();
+    let mut node = connect(&cluster, 0).await;
+
+    let mut stream = subscribe(&mut node).await;
+    let receipts = vec![next(&mut stream).await.unwrap().receipt];
+    let action = proto::NackAction::Unstarted.into();
+    let nack = proto::NackRequest { queue: "q".into(), receipts, action, leave: true, ..Default::default() };
+    node.queues.nack(nack).await.unwrap();
+    assert_eq!(next(&mut stream).await, Err(Code::Ok));
+
+    let mut stream = subscribe(&mut node).await;
+    let acks = vec![proto::AckRequest { leave: true, ..ack_request(next(&mut stream).await.unwrap()) }];
+    node.queues.transact(proto::TransactRequest { acks, ..Default::default() }).await.unwrap();
+    assert_eq!(next(&mut stream).await, Err(Code::Ok));
+}
+
+/// Makes a Receive call on the node at `index`, and asserts that `change` ends it without an error.
+async fn assert_ends_a_long_poll(cluster: &Cluster, index: usize, change: impl Future<Output = ()>) {
+    let mut node = connect(cluster, index).await;
+    let wait = Duration::from_secs(60).try_into().ok();
+    let poll = node.queues.receive(proto::ReceiveRequest { queue: "q".into(), wait, ..Default::default() });
+    let change = async {
+        eventually("a consumer", async || (stats(cluster).await.consumers == 1).then_some(())).await;
+        change.await;
+    };
+    assert_eq!(tokio::join!(poll, change).0.unwrap().into_inner().deliveries, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_poll_returns_empty_at_a_handover_and_when_its_follower_stops() {
+    let cluster = start(3).await;
+    cluster.make_leader(0).await;
+    assert_ends_a_long_poll(&cluster, 0, cluster.make_leader(1)).await;
+    assert_ends_a_long_poll(&cluster, 2, cluster.make_leader(0)).await;
+    assert_ends_a_long_poll(&cluster, 2, async { cluster.node(2).signal(Signal::TERM) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_follower_ends_its_streams_and_lets_an_upload_finish() {
+    let mut cluster = start(2).await;
+    let token = cluster.profile.token.clone().unwrap();
+    let channel = raw::channel(cluster.node(1)).await;
+    let mut node = Raw::over(&channel, &token);
+    node.queues.publish(publish_request(1)).await.unwrap();
+
+    let (upload, frames) = mpsc::unbounded_channel::<Result<Frame<Bytes>, Status>>();
+    let request = http::Request::post("/bbq.v1.QueueService/Publish")
+        .header("content-type", "application/grpc")
+        .header("authorization", format!("Bearer {token}"))
+        .body(Body::new(StreamBody::new(UnboundedReceiverStream::new(frames))));
+    let stop_and_upload = async {
+        let mut stream = subscribe(&mut node).await;
+        next(&mut stream).await.unwrap();
+        cluster.node(1).signal(Signal::TERM);
+        assert_eq!(next(&mut stream).await, Err(Code::Unavailable));
+        upload.send(Ok(Frame::data(wire_h3::message(&publish_request(1)).into()))).unwrap();
+        drop(upload);
+    };
+    let (response, ()) = tokio::join!(channel.oneshot(request.unwrap()), stop_and_upload);
+    let response = response.unwrap().into_body().collect().await.unwrap();
+    assert_eq!(response.trailers().expect("the call has failed")["grpc-status"], "0");
+    assert!(cluster.until_exited(1).await.success());
+    cluster.node(0).until_counts("q", 1, 1).await;
+}
