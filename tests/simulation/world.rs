@@ -34,6 +34,9 @@ const RARE: [Op; 6] = [Op::Create, Op::Remove, Op::SyncDirectory, Op::SyncAll, O
 /// The minimum step limit of an incarnation with a planned I/O error.
 const ERROR_STEPS: u64 = 3_000;
 
+/// As long as the workload's longest lease on a stream. A longer grace would outlast most incarnations.
+const GRACE_MS: u64 = 2000;
+
 /// Deliberate bugs, to show that the checks catch them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PlantedBugs {
@@ -94,6 +97,7 @@ impl World {
         let mut rng = SmallRng::seed_from_u64(seed);
         let crash = if rng.random_bool(0.7) { Crash::PowerCut } else { Crash::Kill };
         let shared = SharedState::new(queues::draw(&mut rng));
+        shared.workload.history.record(Event::GraceOutlastsLeases);
         Self {
             rng,
             faults: FaultPlan::of(seed),
@@ -182,6 +186,7 @@ impl World {
             read_ahead_bytes: 1024 << rng.random_range(0..6),
             tracked_bytes_max: bbq_engine::TRACKED_BYTES
                 * if few { rng.random_range(4..200) } else { 100_000 },
+            session_grace_ms: GRACE_MS,
             state_hashes: Some(self.scratch.join("hashes")),
             ..BrokerSettings::default()
         };

@@ -9,6 +9,7 @@
 //! - `BBQ_CLUSTER_FAULTS`: only these faults, such as `HungDisk,LostTail`.
 
 mod faults;
+mod grace;
 mod machines;
 mod namespaces;
 mod register;
@@ -26,6 +27,7 @@ use bbq_harness::jobs::{JobWorkload, OUTCOME_BUDGET, assert_exercised};
 use bbq_harness::workload::{self, Remote, Workload};
 use bbq_harness::{env_number, scaled};
 use faults::{ClusterFault, Round};
+use grace::PlainWorkers;
 use machines::{Isolation, Machines};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
@@ -153,6 +155,7 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
     jobs.start(&profile, seed, &mut tasks);
     let readers = machines.indexes().map(|index| machines.profile_of(index)).collect();
     let register = Register::start(&machines.client(), readers, &mut tasks).await;
+    let plain_workers = PlainWorkers::start(&machines, &mut tasks).await;
     Probe::create_queue(&machines.client()).await;
     let probe = Probe::start(vec![machines.client()], &mut tasks);
     let client_of = |index| {
@@ -222,6 +225,8 @@ async fn run(seed: u64, rounds: u64, isolation: Isolation, all: &mut Stats) {
         }
         all.pauses.push(Pause { fault, nodes, length: observed.longest_pause });
     }
+    // Before the workers end, because that requeues their jobs.
+    all.done.add("jobs on plain streams", plain_workers.assert_holds() as u64);
     rig::end(tasks).await;
     load.history.record(Event::Down);
     workload::drain(&actor()).await.unwrap();

@@ -258,6 +258,9 @@ pub enum Event {
     ClockStepped,
     /// Streams of at-most-once queues lease their messages, and return those that they have not taken.
     AtMostOnceLeased,
+    /// Streams have no session, and the server's grace is at least as long as any lease. So a restart ends no lease
+    /// before its deadline.
+    GraceOutlastsLeases,
     /// The server has stopped, which ends all calls.
     Down,
     /// Like `Down`, but publishes confirmed before their fsync may be lost.

@@ -85,6 +85,7 @@ fn concerns(event: &Event, violation: &Violation, ids: &HashSet<Id>) -> bool {
         | Event::TrackingLimited
         | Event::ClockStepped
         | Event::AtMostOnceLeased
+        | Event::GraceOutlastsLeases
         | Event::BackingUp { .. }
         | Event::BackedUp { .. }
         | Event::Killing { .. } => true,

@@ -12,6 +12,8 @@ pub(super) struct Calls {
     by_queue: HashMap<Queue, Vec<CallId>>,
     /// Calls that may still be active on the server.
     open: Vec<CallId>,
+    /// See `Event::GraceOutlastsLeases`.
+    pub(super) have_grace: bool,
 }
 
 /// A call, with the event indexes that bound its lifetime.
@@ -24,19 +26,25 @@ pub(super) struct CallSpan {
     pub(super) ended: Option<usize>,
     /// From here on the call was certainly leased nothing more.
     finished: Option<usize>,
+    /// Whether its leases outlive the server.
+    pub(super) has_grace: bool,
 }
 
 impl CallSpan {
     /// Whether the end of the call may have released its leases before event `index`.
     pub(super) fn may_have_released_before(&self, index: usize) -> bool {
+        let is_before = |event: Option<usize>| event.is_some_and(|event| event < index);
         self.kind == CallKind::Stream
-            && self.ended.into_iter().chain(self.finished).any(|ended| ended < index)
+            && (is_before(self.ended) || !self.has_grace && is_before(self.finished))
     }
 }
 
 impl Calls {
     pub(super) fn opened(&mut self, index: usize, call: CallId, queue: Queue, kind: CallKind, lease: u64) {
-        self.all.insert(call, CallSpan { kind, lease, index, ended: None, finished: None });
+        self.all.insert(
+            call,
+            CallSpan { kind, lease, index, ended: None, finished: None, has_grace: self.have_grace },
+        );
         self.by_queue.entry(queue).or_default().push(call);
         self.open.push(call);
     }

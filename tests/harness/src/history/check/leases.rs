@@ -182,8 +182,8 @@ impl Checker {
     /// Whether `observed` may have ended before `later` was granted.
     fn may_precede(&mut self, lease: Lease, observed: &ObservedLease, later: &ObservedLease) -> bool {
         let call = self.calls.get(observed.call);
-        let with_call =
-            call.kind == CallKind::Stream && (call.ended.is_some() || later.epoch > observed.epoch);
+        let with_server = later.epoch > observed.epoch && !call.has_grace;
+        let with_call = call.kind == CallKind::Stream && (call.ended.is_some() || with_server);
         let spans_clock_step = self.last_clock_step > Some(observed.index.min(later.index));
         let slack = if spans_clock_step { CLOCK_SLACK } else { 0 };
         observed.nacked.is_some()

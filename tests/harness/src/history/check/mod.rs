@@ -164,6 +164,7 @@ impl Checker {
             Event::Killing { process } => self.calls.end_all_of(index, *process),
             Event::LeaderChanged => self.calls.end_all(index),
             Event::AtMostOnceLeased => self.completeness.messages_may_return = true,
+            Event::GraceOutlastsLeases => self.calls.have_grace = true,
             Event::TrackingLimited => self.is_tracking_limited = true,
             Event::ClockStepped => self.last_clock_step = Some(index),
             Event::Down => self.down(index),

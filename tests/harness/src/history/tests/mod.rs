@@ -838,3 +838,20 @@ fn redriven_message_is_only_in_the_target_queue() {
     // The message was never published to the original queue.
     scenario().publishing(DEAD, 1).consume(2, REDRIVEN, 1).assert_only(Anomaly::Unexpected);
 }
+
+#[test]
+fn a_restart_ends_no_lease_that_has_a_grace() {
+    let held = || scenario().event(Event::GraceOutlastsLeases).published().stream(1).delivered(1, 1);
+    let redelivered = |held: Scenario, granted: u64| {
+        let again = held.event(Event::Down).stream(2).deliver_with(|delivered| {
+            delivered.call = CallId(2);
+            delivered.lease = lease(1, 2);
+            delivered.epoch = 2;
+            delivered.until = granted + MINUTE;
+        });
+        again.ack(JOBS, 1, 2)
+    };
+    redelivered(held(), MINUTE - 1).assert_only(Anomaly::OverlappingLeases);
+    redelivered(held(), MINUTE).assert_valid();
+    redelivered(held().ended(1), 1).assert_valid();
+}
