@@ -7,15 +7,16 @@ static_resources:
   listeners:
     - name: bbq
       address: { socket_address: { address: 127.0.0.1, port_value: 6789 } }
+      # Detects a vanished host. HTTP/2 pings would also drop a worker whose job blocks its event loop.
+      tcp_keepalive: { keepalive_time: 3, keepalive_interval: 1, keepalive_probes: 7 }
       filter_chains:
         - filters:
             - name: http
               typed_config:
                 "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
                 stat_prefix: bbq
-                http2_protocol_options:
-                  # Otherwise a frozen or vanished worker keeps its message for up to 30 minutes.
-                  connection_keepalive: { interval: 10s, timeout: 30s }
+                # A busy worker may not read its stream for as long as its job takes.
+                stream_idle_timeout: 0s
                 http_filters:
                   - name: router
                     typed_config: { "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router }
@@ -26,24 +27,19 @@ static_resources:
                     - name: bbq
                       domains: ["*"]
                       routes:
-                        # These are safe to retry. Remove Publish and Transact if one of your clients sends
-                        # no `producer_id`.
-                        - match: { grpc: {}, safe_regex: { regex: '/bbq\.v1\.QueueService/(Publish|Transact|Ack|Nack|Extend|Heartbeat)' } }
-                          route:
-                            cluster: bbq
-                            timeout: 0s
-                            retry_policy:
-                              retry_on: connect-failure,refused-stream,reset,unavailable
-                              per_try_timeout: 5s
-                              num_retries: 2
-                        # Other calls are retried only if they never reached BBQ.
+                        # A call is retried only if it never reached BBQ. Otherwise a publish could be stored twice.
                         - match: { prefix: / }
                           route:
                             cluster: bbq
                             timeout: 0s
                             retry_policy:
-                              retry_on: connect-failure,refused-stream
-                              num_retries: 2
+                              retry_on: connect-failure,refused-stream,reset-before-request
+                              num_retries: 3
+                              # Prefer a node that this call has not tried.
+                              retry_host_predicate:
+                                - name: previous_hosts
+                                  typed_config: { "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate }
+                              host_selection_retry_max_attempts: 3
   clusters:
     - name: bbq
       type: STRICT_DNS
@@ -53,6 +49,9 @@ static_resources:
         endpoints:
           - lb_endpoints:
               - endpoint: { address: { socket_address: { address: bbq-nodes, port_value: 6789 } } } # YOURS
+      circuit_breakers:
+        # All calls to a stopped node are retried together. The default allows three at a time.
+        thresholds: [{ max_retries: 1024 }]
       outlier_detection:
         # The default of 10 % never ejects one of three nodes.
         max_ejection_percent: 34

@@ -8,6 +8,8 @@ static_resources:
   listeners:
     - name: bbq
       address: { socket_address: { address: 127.0.0.1, port_value: 6789 } }
+      # Detects a vanished host. HTTP/2 pings would also drop a worker whose job blocks its event loop.
+      tcp_keepalive: { keepalive_time: 3, keepalive_interval: 1, keepalive_probes: 7 }
       filter_chains:
         - filters:
             - name: http
@@ -22,8 +24,8 @@ static_resources:
                   # The connection's window has room for a full window of each stream.
                   initial_stream_window_size: 131071
                   initial_connection_window_size: 2147483647
-                  # Otherwise a frozen or vanished worker keeps its message for up to 30 minutes.
-                  connection_keepalive: { interval: 10s, timeout: 30s }
+                # A busy worker may not read its stream for as long as its job takes.
+                stream_idle_timeout: 0s
                 http_filters:
                   - name: router
                     typed_config: { "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router }
@@ -43,29 +45,20 @@ static_resources:
                         # A client tests its connection, which must not depend on one cluster. Any response will do.
                         - match: { prefix: /, headers: [{ name: bbq-probe, present_match: true }] }
                           direct_response: { status: 204 }
-                        # These are safe to retry. Remove Publish and Transact if one of your clients sends no `producer_id`.
-                        - match:
-                            grpc: {}
-                            safe_regex: &idempotent { regex: '/bbq\.v1\.QueueService/(Publish|Transact|Ack|Nack|Extend|Heartbeat)' }
-                            headers: &shop [{ name: bbq-namespace, string_match: { exact: shop } }] # YOURS
-                          route:
-                            cluster: second
-                            timeout: 0s
-                            retry_policy: &retry_failed
-                              retry_on: connect-failure,refused-stream,reset,unavailable
-                              per_try_timeout: 5s
-                              num_retries: 2
-                        # Other calls are retried only if they never reached BBQ.
-                        - match: { prefix: /, headers: *shop }
+                        # A call is retried only if it never reached BBQ. Otherwise a publish could be stored twice.
+                        - match: { prefix: /, headers: [{ name: bbq-namespace, string_match: { exact: shop } }] } # YOURS
                           route:
                             cluster: second
                             timeout: 0s
                             retry_policy: &retry_unsent
-                              retry_on: connect-failure,refused-stream
-                              num_retries: 2
-                        # Give each further namespace such a pair of routes here. The first match wins.
-                        - match: { grpc: {}, safe_regex: *idempotent }
-                          route: { cluster: default, timeout: 0s, retry_policy: *retry_failed }
+                              retry_on: connect-failure,refused-stream,reset-before-request
+                              num_retries: 3
+                              # Prefer a node that this call has not tried.
+                              retry_host_predicate:
+                                - name: previous_hosts
+                                  typed_config: { "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate }
+                              host_selection_retry_max_attempts: 3
+                        # Give each further namespace such a route here. The first match wins.
                         - match: { prefix: / }
                           route: { cluster: default, timeout: 0s, retry_policy: *retry_unsent }
   clusters:

@@ -32,8 +32,8 @@ def _count(admin_port, name):
 def _keep_only_defaults(listener, cluster):
     route = {"match": {"prefix": "/"}, "route": {"cluster": "bbq", "timeout": "0s"}}
     _manager(listener)["route_config"] = {"virtual_hosts": [{"name": "bbq", "domains": ["*"], "routes": [route]}]}
-    del _manager(listener)["http2_protocol_options"]
-    del cluster["connect_timeout"], cluster["outlier_detection"]
+    del listener["tcp_keepalive"], _manager(listener)["stream_idle_timeout"]
+    del cluster["connect_timeout"], cluster["circuit_breakers"], cluster["outlier_detection"]
     (options,) = cluster["typed_extension_protocol_options"].values()
     options["explicit_http_config"] = dict.fromkeys(options["explicit_http_config"], {})
 
@@ -100,15 +100,11 @@ class Envoy:
     def _adjust(self, listener, cluster):
         """Lets a subclass change the configuration."""
 
-    def publish(self, **numbering):
+    def publish(self):
         """Returns the future of one try."""
-        request = proto.PublishRequest(queue="jobs", messages=[proto.Message(body=b"hello")], **numbering)
+        request = proto.PublishRequest(queue="jobs", messages=[proto.Message(body=b"hello")])
         call = self._channel.unary_unary("/bbq.v1.QueueService/Publish", None, proto.PublishResponse.FromString)
         return call.future(request.SerializeToString(), **self._options)
-
-    def get_message(self, **fields):
-        call = self._channel.unary_unary("/bbq.v1.QueueService/GetMessage", None, proto.GetMessageResponse.FromString)
-        return call(proto.GetMessageRequest(queue="jobs", **fields).SerializeToString(), **self._options)
 
     def subscribe(self, **fields):
         call = self._channel.unary_stream("/bbq.v1.QueueService/Subscribe", None, proto.SubscribeResponse.FromString)

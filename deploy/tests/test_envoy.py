@@ -60,14 +60,6 @@ def test_a_worker_keeps_a_job_that_outlasts_its_lease_and_the_default_route_time
         job.ack()
 
 
-@pytest.mark.parametrize("kind", SHIPPED)
-def test_a_wait_for_a_result_may_outlast_the_timeout_of_retried_calls(kind, one, cleanup):
-    envoy = Envoy(kind, one, cleanup)
-    one.bbq("publish", "jobs", "hello", "--id", "slow")
-    assert envoy.get_message(id="slow", wait={"seconds": 6}).status.id == "slow"
-    assert envoy.count("cluster.bbq.upstream_rq_retry") == 0
-
-
 @pytest.mark.parametrize("kind", ALL)
 def test_a_worker_keeps_its_job_when_the_server_drains(kind, one, cleanup):
     envoy, (node,) = Envoy(kind, one, cleanup), one.nodes
@@ -106,20 +98,18 @@ def test_a_rolling_restart_of_three_nodes_fails_no_call_and_loses_no_message(thr
 
 
 @pytest.mark.parametrize("kind", SHIPPED)
-@pytest.mark.parametrize(("numbering", "copies"), [({"producer_id": "p" * 32, "request_sequence": 1, "first_unconfirmed_sequence": 1}, 1), ({}, 2)])
-def test_a_publish_that_envoy_retries_is_stored_once_if_it_is_numbered(kind, numbering, copies, one, cleanup):
+def test_envoy_does_not_repeat_a_publish_whose_outcome_is_unknown(kind, one, cleanup):
     network = Relay(lambda: [one.nodes[0].port])
     envoy = Envoy(kind, one, cleanup, [network.port])
     # Let Envoy connect while the relay still forwards responses.
     envoy.publish().result()
     network.answering.clear()
-    publish = envoy.publish(**numbering)
-    eventually("the first try to be stored", lambda: one.stats().ready >= 2)
-    eventually("Envoy to retry", lambda: envoy.count("cluster.bbq.upstream_rq_retry") > 0)
+    publish = envoy.publish()
+    eventually("the publish to be stored", lambda: one.stats().ready >= 2)
+    eventually("Envoy to give up or retry", lambda: publish.done() or envoy.count("cluster.bbq.upstream_rq_retry") > 0)
     network.answering.set()
-    publish.result()
-    assert envoy.count("cluster.bbq.upstream_rq_retry_success") == 1
-    assert one.stats().ready == 1 + copies
+    assert (publish.code(), one.stats().ready) == (grpc.StatusCode.UNAVAILABLE, 2)
+    assert envoy.count("cluster.bbq.upstream_rq_retry") == 0
 
 
 @pytest.mark.parametrize("kind", SHIPPED)
@@ -128,12 +118,13 @@ def test_a_dead_node_is_ejected_without_a_failed_call_and_gets_calls_again_later
     confirmed = []
 
     def after_a_publish(key):
-        call = len(confirmed) + 1
-        confirmed.append(envoy.publish(producer_id="p" * 32, request_sequence=call, first_unconfirmed_sequence=call).result())
+        confirmed.append(envoy.publish().result())
         return envoy.node(node, key)
 
     eventually("a call to the node", lambda: after_a_publish("rq_success") != "0")
     node.kill()
+    # A call on the dead connection would have an unknown outcome, and fail.
+    eventually("Envoy to lose its connection", lambda: envoy.node(node, "cx_active") == "0")
     eventually("its ejection", lambda: "failed_outlier_check" in after_a_publish("health_flags"))
     before = envoy.node(node, "rq_success")
     node.start()

@@ -79,8 +79,8 @@ resources:
   limits:
     memory: 1Gi
 
-# A node may need 5 s to leave the Service, then `drain_timeout_ms`, then 60 s for the last checkpoint.
-terminationGracePeriodSeconds: 90
+# A node may need 5 s to leave the Service, 15 s to hand over its leadership, `drain_timeout_ms`, and 60 s for the last checkpoint.
+terminationGracePeriodSeconds: 100
 
 nameOverride: ""
 fullnameOverride: ""
