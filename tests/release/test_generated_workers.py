@@ -1,4 +1,4 @@
-"""Workers that use only Subscribe, Ack and Nack meet backlogs, slow and failing jobs, kills and restarts.
+"""Workers that use only Subscribe, Ack and Nack meet backlogs, slow and failing jobs, signals, kills and restarts.
 
 A case is a program, a route to the server and a queue of its own. Each test runs all its cases side by side.
 BBQ_ACCEPTANCE=1 selects every combination and the full sizes; pytest's `-rP` then shows each case's counts.
@@ -7,6 +7,7 @@ BBQ_ACCEPTANCE=1 selects every combination and the full sizes; pytest's `-rP` th
 import itertools
 import os
 import re
+import shlex
 import signal
 import time
 from contextlib import ExitStack
@@ -14,8 +15,8 @@ from contextlib import ExitStack
 import pytest
 from bbq_client import Client, Message, Profile, proto
 from conftest import BINARY, ROOT, Shell
-from generated_workers import RUBY, RUN_RUBY, build, start_envoy
-from launcher import HOST, Process, Server, eventually
+from generated_workers import RUBY, RUBY_PUBLISHER, RUN_RUBY, build, start_envoy
+from launcher import HOST, READY_BANNER, TIMEOUT, Process, Server, eventually
 
 FULL = os.environ.get("BBQ_ACCEPTANCE") == "1"
 ORDERINGS = ["unordered", "fifo", "by_key"]
@@ -36,6 +37,10 @@ ACK_ONLY = [("ack_only", "direct", ordering) for ordering in (ORDERINGS if FULL 
 ALL = COMPLETE + ACK_ONLY
 UNORDERED = sorted({(program, route, "unordered") for program, route, _ in COMPLETE})
 DIRECT = [each for each in UNORDERED if "direct" in each]
+# The README's worker neither handles signals nor repeats an Ack.
+GUIDE = [each for each in UNORDERED if "python" not in each]
+GUIDE_DIRECT = [each for each in GUIDE if "direct" in each]
+OVER_QUIC = ("go", "direct", "unordered")
 KEYS = 4
 # Even the short one outlasts the server's keep-alive timeout of 10 s.
 LONG_JOB_SECONDS = 45 if FULL else 12
@@ -47,8 +52,9 @@ class Site:
     def __init__(self, shell):
         self.shell = shell
         self.commands = build(shell.directory)
-        self.server = shell.enter_context(Server(BINARY, shell.directory))
-        self.ports = {"direct": self.server.port} | {name: start_envoy(shell, name, self.server) for name in ROUTES[1:]}
+        # No grace ends in these tests, however slow the machine is.
+        self.server = shell.enter_context(Server(BINARY, shell.directory, settings=["broker.session_grace_ms=600000"]))
+        self.ports = {"direct": self.server.port} | {name: start_envoy(shell, name, [self.server.address]) for name in ROUTES[1:]}
         self.profile = Profile.load(shell.directory / "bbq-data/client.toml")
         self.client = shell.enter_context(Client.connect(self.profile))
         self.numbers = itertools.count()
@@ -69,7 +75,7 @@ class Case(ExitStack):
         self.callback(lambda: print(self))
 
     def __repr__(self):
-        errors = [line for line in self.log.read_text().splitlines() if not line.startswith("start ")]
+        errors = [line for line in self.log.read_text().splitlines() if not line.startswith(("start ", "end "))]
         return (
             f"{self.queue}: {self.published} jobs, {len(self.starts())} starts, "
             f"{self.unfinished()} unfinished, {self.dead_letters()} dead, last error {errors[-1:]}"
@@ -103,6 +109,10 @@ class Case(ExitStack):
         worker = Process(self.site.commands[self.program], self.log, cwd=shell.directory, env=shell.environment | defaults | variables)
         self.callback(worker.stop)
         self.workers.append(worker)
+
+    def wait_for_clean_exits(self):
+        for worker in self.workers:
+            assert worker.wait(TIMEOUT) == 0, self
 
     def starts(self):
         return [int(number) for number in re.findall(r"start (\d+)$", self.log.read_text(), re.MULTILINE)]
@@ -160,12 +170,34 @@ def start_first_of_ten_jobs(cases):
     return cases
 
 
+def freeze(process):
+    """Returns once the signal has taken effect."""
+    process.send_signal(signal.SIGSTOP)
+    os.waitpid(process.pid, os.WUNTRACED)
+
+
 def test_the_ruby_worker_runs_as_the_guide_says(shell):
     shell.serve()
     for name in ("tools", "proto"):
         (shell.directory / name).symlink_to(ROOT / name)
     (shell.directory / "jobs.rb").write_text(RUBY.replace("localhost:6789", shell.address))
     shell.start(RUN_RUBY, until="hello\n")
+
+
+def test_the_guides_publisher_stores_a_retried_message_once(site):
+    setup = RUBY[: RUBY.index("leave, stream")].replace("localhost:6789", site.server.address)
+    lose_every_other_response = """
+        def queues.publish(...)
+          super(...)
+          raise GRPC::Unavailable if (@lost = !@lost)
+          puts "confirmed"
+        end
+    """
+    (site.shell.directory / "retrying.rb").write_text(setup + lose_every_other_response + RUBY_PUBLISHER)
+    site.client.ensure_queue("jobs")
+    assert site.shell.run(f"TOKEN={site.profile.token} ruby -I . retrying.rb") == "confirmed\n" * 3
+    stored = site.client.call(proto.PeekMessagesRequest(queue="jobs")).messages
+    assert [each.message.body for each in stored] == [b"one", b"two", b"three"]
 
 
 def test_each_job_of_a_backlog_runs_once(create):
@@ -256,14 +288,61 @@ def test_a_killed_at_most_once_worker_does_not_cost_the_backlog(create):
         case.finish()
 
 
-def test_a_worker_whose_ack_fails_gives_up_its_stream(create):
-    cases = create(UNORDERED, max_attempts=2)
+@pytest.mark.parametrize("settings", [{"max_attempts": 1}, {"delivery": "at_most_once"}], ids=["one_attempt", "at_most_once"])
+@pytest.mark.parametrize("moment", ["in_a_job", "between_jobs"])
+def test_six_workers_that_stop_beside_a_backlog_cost_no_job(create, settings, moment):
+    for case in create(GUIDE if FULL else GUIDE_DIRECT, **settings):
+        case.publish_blocking(6)
+        case.publish("sleep 0", 5000)
+        for _ in range(6):
+            case.start_worker()
+        case.wait_for_starts(6)
+        if moment == "between_jobs":
+            # These jobs take no time, so a signal nearly always meets an Ack that was sent without `leave`.
+            case.unblock()
+            case.wait_for_starts(30)
+        for worker in case.workers:
+            worker.terminate()
+        case.unblock()
+        case.wait_for_clean_exits()
+        case.wait_for("the end of the streams", lambda: case.stats().consumers == 0)
+        started = len(case.starts())
+        assert sorted(case.starts()) == list(range(started)), case
+        assert case.log.read_text().count("end ") == started, case
+        assert (case.stats().ready, case.dead_letters()) == (case.published - started, 0), case
+        assert started < case.published, case
+
+
+def test_a_worker_leaves_with_a_nack(create):
+    for case in create(GUIDE_DIRECT, max_attempts=1):
+        case.publish("fail broken", 5000)
+        case.start_worker()
+        case.wait_for_starts(1)
+        case.workers[0].terminate()
+        case.wait_for_clean_exits()
+        assert 0 < case.stats().ready == case.published - len(case.starts()), case
+
+
+def test_an_idle_worker_stops_on_ctrl_c(create):
+    cases = create(GUIDE)
+    for case in cases:
+        case.start_worker()
+    for case in cases:
+        case.wait_for("the worker", lambda: case.stats().consumers == 1)
+        case.workers[0].send_signal(signal.SIGINT)
+    for case in cases:
+        case.wait_for_clean_exits()
+
+
+def test_a_worker_whose_ack_keeps_failing_gives_up_its_stream(create):
+    cases = create(UNORDERED, max_attempts=1)
     for case in cases:
         case.publish("sleep 0")
         case.start_worker(ACK_QUEUE="missing")
     for case in cases:
-        case.wait_for("two streams to end", lambda: case.dead_letters() == 1)
-        assert case.starts() == [0, 0] and "missing" in case.log.read_text(), case
+        case.wait_for("the stream to end", lambda: case.dead_letters() == 1)
+        case.wait_for("the error", lambda: "missing" in case.log.read_text())
+        assert case.starts() == [0], case
 
 
 def test_a_worker_prints_a_permanent_error_at_most_once_a_second(create):
@@ -292,27 +371,72 @@ def test_a_worker_receives_the_largest_body(create):
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL] if FULL else [signal.SIGKILL], ids=lambda how: how.name)
-def test_a_restart_of_the_server_repeats_at_most_the_job_in_hand(site, create, how):
-    cases = start_first_of_ten_jobs(create(COMPLETE))
+def test_a_job_that_ends_while_the_server_is_down_is_acked_later(site, create, how):
+    cases = start_first_of_ten_jobs(create(each for each in COMPLETE if "python" not in each))
     site.server.stop(how)
-    site.server.start()
     for case in cases:
         case.unblock()
+        case.wait_for("the end of the job", lambda: "end " in case.log.read_text())
+    site.server.start()
     for case in cases:
-        case.wait_for("the last ack", lambda: not case.unfinished())
-        in_hand, *later = case.starts()
-        case.finish(repeated=[in_hand] if in_hand in later else [])
+        case.finish()
 
 
-# Envoy's keep-alive takes 40 s, so this test has no short version.
-if FULL:
+def test_the_readmes_worker_carries_on_after_a_restart(site, create):
+    (case,) = start_first_of_ten_jobs(create([("python", "direct", "fifo")]))
+    site.server.stop()
+    site.server.start()
+    case.start_worker()
+    case.wait_for("the second worker", lambda: case.stats().consumers == 1)
+    case.unblock()
+    case.finish()
+    case.wait_for("the first worker", lambda: case.stats().consumers == 2)
 
-    def test_the_job_of_a_frozen_worker_goes_to_another(create):
-        cases = start_first_of_ten_jobs(create(UNORDERED))
-        for case in cases:
-            case.workers[0].send_signal(signal.SIGSTOP)
-            os.waitpid(case.workers[0].pid, os.WUNTRACED)
-            case.unblock()
-            case.start_worker()
-        for case in cases:
-            case.finish(repeated=case.starts()[:1])
+
+def test_a_frozen_worker_keeps_its_job_unless_it_uses_http3(create):
+    cases = create(each for each in UNORDERED if each != OVER_QUIC)
+    over_quic, clock = create([OVER_QUIC] * 2)
+    for case in [*cases, over_quic]:
+        case.publish_blocking(1)
+        case.start_worker()
+    for case in [*cases, over_quic]:
+        case.wait_for_starts(1)
+        freeze(case.workers[0])
+        case.unblock()
+        case.start_worker()
+    # They stay frozen for the length of a long job.
+    clock.publish(f"sleep {LONG_JOB_SECONDS}")
+    clock.start_worker()
+    clock.finish()
+    over_quic.finish(repeated=[0])
+    for case in cases:
+        case.workers[0].send_signal(signal.SIGCONT)
+        case.finish()
+
+
+def start_host(shell):
+    """Creates a network namespace. Returns the ID of a process in it, and the prefix that runs a command there."""
+    pid = shell.start("exec unshare --net sh -ec 'ip link set lo up; echo created; exec sleep 3600'", until="created").pid
+    return pid, f"nsenter --net --target {pid}"
+
+
+@pytest.mark.parametrize("state", ["running", "frozen"] if FULL else ["frozen"])
+def test_the_job_of_a_lost_host_is_requeued_without_waiting_for_the_long_lease(site, shell, state):
+    (_, on_server), (worker_host, on_worker) = start_host(shell), start_host(shell)
+    shell.run(f"{on_server} ip link add wire type veth peer name wire netns {worker_host}")
+    for number, on_host in enumerate([on_server, on_worker], 1):
+        shell.run(f"{on_host} ip address add 192.0.2.{number}/24 dev wire; {on_host} ip link set wire up")
+    shell.start(f"exec {on_server} bbq serve --listen 0.0.0.0:6789 --set 'tls.names=[192.0.2.1]'", until=READY_BANNER)
+    shell.run(f"{on_server} bbq queue create jobs; {on_server} bbq publish jobs '0 await nothing'")
+    token = Profile.load(shell.directory / "bbq-data/client.toml").token
+    shell.environment |= {"SCHEME": "https", "ADDRESS": "192.0.2.1:6789", "TOKEN": token, "QUEUE": "jobs"}
+    worker = shell.start(f"exec {on_worker} {shlex.join(map(str, site.commands['python']))}", until="start 0")
+    if state == "frozen":
+        freeze(worker)
+        # While its host answers, it keeps the job for longer than a ping may take.
+        waiting = shell.attempt(f"{on_server} timeout 15 bbq subscribe jobs")
+        assert (waiting.returncode, waiting.stdout) == (124, ""), waiting.stderr
+    shell.run(f"{on_worker} ip link set wire down")
+    lost_at = time.monotonic()
+    shell.start(f"exec {on_server} bbq subscribe jobs", until="0 await nothing")
+    print(f"redelivered after {time.monotonic() - lost_at:.1f} s")

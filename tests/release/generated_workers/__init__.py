@@ -1,7 +1,7 @@
 """Builds the workers of the README and of docs/guides/other-languages.md, and starts Envoy for them.
 
-A worker differs from its page only in the job, in taking its address and queue from the environment, and in using
-no TLS if SCHEME is `http`, as Envoy's listener requires.
+A worker differs from its page only in the job, in taking its address, queue and name from the environment, and in using
+no TLS if SCHEME is `http`, as Envoy's listener requires. The Go worker uses HTTP/2 there, and if TCP_ONLY is set.
 """
 
 import os
@@ -16,7 +16,7 @@ from launcher import HOST, free_port
 
 HERE = Path(__file__).parent
 *_, PYTHON = blocks("../README.md")
-RUBY, RUN_RUBY, GO = blocks("guides/other-languages.md")
+RUBY, RUN_RUBY, GO, RUBY_PUBLISHER, GO_DIAL = blocks("guides/other-languages.md")
 
 
 def _replace(text, replacements):
@@ -41,48 +41,54 @@ def _python(directory):
     for name, program in programs.items():
         program = _replace(program, {"print(delivery.message.body.decode(), flush=True)": "job(delivery.message.body)"})
         (directory / f"{name}.py").write_text("from job import job\n" + _with_variables(program, 'os.environ["{}"]'))
-    return {name: [sys.executable, directory / f"{name}.py"] for name in programs}
+    return {name: [sys.executable, directory / f"{name}.py"] for name in programs} | {
+        "python_publisher": [sys.executable, directory / "publisher.py"]
+    }
 
 
 def _ruby(directory):
     subprocess.check_output([ROOT / "tools/generate-client", "ruby", directory])
     either = ', ENV["SCHEME"] == "https" ? tls : :this_channel_is_insecure,'
-    program = _replace(RUBY, {"puts delivery": "job delivery", ", tls,": either})
+    named = 'SubscribeRequest.new(consumer_name: ENV["WORKER"], '
+    program = _replace(RUBY, {"puts delivery": "job delivery", ", tls,": either, "SubscribeRequest.new(": named})
     (directory / "worker.rb").write_text(_with_variables(program, 'ENV["{}"]'))
     return {"ruby": ["ruby", "-I", directory, "-r", "job", directory / "worker.rb"]}
 
 
 def _go(directory):
     replacements = {
-        "_, err := os.Stdout.Write(": "err := job(",
-        "Transport: transport": "Transport: unlessPlain(transport)",
+        "_, failure := os.Stdout.Write(": "failure := job(",
+        "SubscribeRequest{": 'SubscribeRequest{ConsumerName: os.Getenv("WORKER"), ',
+        "Transport: transport": "Transport: forRoute(transport)",
         '"https://': 'os.Getenv("SCHEME")+"://"+"',
     }
     (directory / "worker.go").write_text(_with_variables(_replace(GO, replacements), 'os.Getenv("{}")'))
     # The client's module pins the dependencies, and its build has compiled them with these settings.
     environment = os.environ | {"GOFLAGS": "-mod=readonly", "CGO_ENABLED": "0"}
-    command = ["go", "build", "-o", directory / "worker", *directory.glob("*.go")]
-    subprocess.check_call(command, cwd=ROOT / "clients/go", env=environment)
-    return {"go": [directory / "worker"]}
+    (directory / "dial.go").write_text(GO_DIAL)
+    for name in ("worker", "publisher"):
+        sources = [directory / f"{each}.go" for each in (name, "job", "dial")]
+        subprocess.check_call(["go", "build", "-o", directory / name, *sources], cwd=ROOT / "clients/go", env=environment)
+    return {"go": [directory / "worker"], "go_publisher": [directory / "publisher"]}
 
 
 def build(directory):
     """Returns the command of each program, by its name."""
-    for job in HERE.glob("job.*"):
-        shutil.copy(job, directory)
+    for source in [*HERE.glob("job.*"), *HERE.glob("publisher.*")]:
+        shutil.copy(source, directory)
     return _python(directory) | _ruby(directory) | _go(directory)
 
 
-def start_envoy(shell, name, server):
-    """Runs deploy/envoy/NAME.yaml in front of `server`, and returns its port."""
+def start_envoy(shell, name, addresses):
+    """Runs deploy/envoy/NAME.yaml, or tcp.yaml of this directory, in front of the nodes at `addresses`. Returns its port."""
     port = free_port()
-    replacements = {
-        "127.0.0.1, port_value: 6789": f"{HOST}, port_value: {port}",
-        "bbq-nodes, port_value: 6789": f"{HOST}, port_value: {server.port}",
-        "sni: bbq": "sni: localhost",
-        "/etc/bbq/ca.pem": "bbq-data/ca.pem",
-    }
-    (shell.directory / f"{name}.yaml").write_text(_replace((ROOT / f"deploy/envoy/{name}.yaml").read_text(), replacements))
+    text = ((HERE if name == "tcp" else ROOT / "deploy/envoy") / f"{name}.yaml").read_text()
+    endpoint = re.search(r".*bbq-nodes, port_value: 6789.*\n", text)[0]
+    endpoints = [endpoint.replace("bbq-nodes, port_value: 6789", each.replace(":", ", port_value: ")) for each in addresses]
+    replacements = {"127.0.0.1, port_value: 6789": f"{HOST}, port_value: {port}", endpoint: "".join(endpoints)}
+    if name != "tcp":
+        replacements |= {"sni: bbq": "sni: localhost", "/etc/bbq/ca.pem": "bbq-data/ca.pem"}
+    (shell.directory / f"{name}.yaml").write_text(_replace(text, replacements))
     command = f"exec '{os.environ['BBQ_TEST_ENVOY']}' -c {name}.yaml --concurrency 1 --disable-hot-restart"
     shell.start(command, until="starting workers")
     return port

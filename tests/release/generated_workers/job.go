@@ -7,6 +7,8 @@ import (
 	"os"
 	"strings"
 	"time"
+
+	"github.com/quic-go/quic-go/http3"
 )
 
 // job is the same as job.py.
@@ -28,15 +30,18 @@ func job(body []byte) error {
 			time.Sleep(50 * time.Millisecond)
 		}
 	}
+	fmt.Println("end", name)
 	return nil
 }
 
-// unlessPlain replaces the guide's transport behind Envoy, which listens for HTTP/2 without TLS.
-func unlessPlain(transport http.RoundTripper) http.RoundTripper {
-	if os.Getenv("SCHEME") == "https" {
+// forRoute replaces the guide's transport with HTTP/2 behind a TCP balancer, and behind Envoy, which has no TLS.
+func forRoute(transport *http3.Transport) http.RoundTripper {
+	if os.Getenv("SCHEME") == "https" && os.Getenv("TCP_ONLY") == "" {
+		transport.Dial = dialAny
 		return transport
 	}
-	plain := &http.Transport{Protocols: new(http.Protocols)}
-	plain.Protocols.SetUnencryptedHTTP2(true)
-	return plain
+	http2 := &http.Transport{TLSClientConfig: transport.TLSClientConfig, Protocols: new(http.Protocols)}
+	http2.Protocols.SetHTTP2(true)
+	http2.Protocols.SetUnencryptedHTTP2(true)
+	return http2
 }

@@ -18,3 +18,4 @@ def job(body):
             pass
     while action == "await" and not os.path.exists(argument):
         time.sleep(0.05)
+    os.write(1, f"end {name}\n".encode())

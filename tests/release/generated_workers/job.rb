@@ -10,4 +10,5 @@ def job(body)
     nil while Time.now < finish
   when "await" then sleep 0.05 until File.exist?(argument)
   end
+  $stdout.write("end #{name}\n")
 end
