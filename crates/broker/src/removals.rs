@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use bbq_types::{CircuitState, Millis, QueueName, Timestamp, TopicName};
+use bbq_types::{CircuitState, Millis, QueueName, Sequence, Timestamp, TopicName};
 
 /// The counter for the whole node. Unlike the per-queue counters, it ignores `broker.queues_in_metrics`.
 const TOTAL_METRIC: &str = "bbq_messages_dropped_total";
@@ -143,6 +143,18 @@ impl RemovalLog {
 
     pub(crate) fn remove_topic(&mut self, topic: &TopicName) {
         self.unroutable.remove(topic);
+    }
+
+    /// Logs that a message has outlasted its grace. That is no failure, so nothing else shows it.
+    pub(crate) fn record_expired_grace(&mut self, now: Timestamp, queue: &QueueName, sequence: Sequence) {
+        if self.warnings.allows(now, "grace expired", queue.as_str()) {
+            tracing::warn!(
+                %queue,
+                %sequence,
+                "a message was not settled in time after the server had ended its stream, so its job may run twice. \
+                 Have workers repeat a failed Ack; for long jobs, raise broker.session_grace_ms or use a session"
+            );
+        }
     }
 }
 

@@ -93,6 +93,11 @@ impl State {
         for &(queue, circuit) in &effects.circuit_changes {
             self.on_circuit_changed(batch.now, queue, circuit);
         }
+        for &(id, sequence) in &effects.expired_graces {
+            if let Some(queue) = self.replica.engine.queue(id) {
+                self.removals.record_expired_grace(batch.now, &queue.record().name, sequence);
+            }
+        }
         for discarded in effects.discarded.chunk_by(|a, b| a == b) {
             self.record_removal(batch.now, discarded[0], RemovalReason::Discarded, discarded.len() as u64);
         }

@@ -212,6 +212,8 @@ pub struct Effects {
     pub restored_leases: Vec<RestoredLease>,
     /// The queue of each dead letter that was deleted because of `discard_dead_letters`.
     pub discarded: Vec<QueueId>,
+    /// The messages whose lease has run out after the server had ended their plain stream.
+    pub expired_graces: Vec<(QueueId, Sequence)>,
     /// The attempts that failed, in order.
     pub failures: Vec<FailedAttempt>,
     /// The queues whose circuit has opened or closed.

@@ -249,6 +249,9 @@ impl Engine {
             OnExpiry::Count if self.check_processing_time(id, sequence).is_err() => RequeueCause::TimedOut,
             on_expiry => on_expiry.into(),
         };
+        if lease.is_of_plain_stream() && matches!(cause, RequeueCause::Unclaimed) {
+            effects.expired_graces.push((id, sequence));
+        }
         self.requeue(id, sequence, cause, effects)
     }
 }

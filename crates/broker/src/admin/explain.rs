@@ -263,7 +263,11 @@ impl Explainer<'_> {
             && self.state.consumers().is_connected(lease.lease_owner.id());
         let timeout = self.queue.settings().processing_deadline(lease.granted_at);
         let remaining = self.remaining(lease.deadline);
-        let end = if is_stream && !is_connected {
+        let end = if lease.is_of_plain_stream() && !is_connected {
+            format!(
+                "The server has ended that consumer's stream, and it has {remaining} left to settle or extend."
+            )
+        } else if is_stream && !is_connected {
             format!("That consumer has disconnected, and keeps the lease if it is back within {remaining}.")
         } else if timeout == Some(lease.deadline) {
             format!("The queue's processing_timeout ends the attempt in {remaining}.")
