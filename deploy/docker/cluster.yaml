@@ -8,7 +8,7 @@ x-node: &node
   restart: unless-stopped
   # A node sizes itself to this limit. Give all the same.
   mem_limit: 512m
-  # Up to 15 s for a leader's handover, then drain_timeout_ms, and up to 60 s for the last checkpoint.
+  # drain_timeout_ms, and up to 30 s for a leader's handover or 60 s for a single server's last checkpoint.
   stop_grace_period: 90s
   secrets: [cluster.secret, ca-with-key.pem, admin.token, app.token]
 

@@ -7,7 +7,8 @@
 
 use std::time::Duration;
 
-use bbq_raft::{ClusterStatus, NodeCommand};
+use bbq_raft::{ClusterStatus, NodeCommand, NodeStatus};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::handle::Cluster;
@@ -16,9 +17,7 @@ use crate::service::ClusterError;
 
 /// How long a successor may take to become reachable and to catch up. Calls are not held meanwhile.
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(2);
-const SUCCESSOR_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long each of the two waits for begun calls may take.
-const CALLS_WAIT: Duration = Duration::from_secs(4);
+const SUCCESSOR_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// raft-rs gives a transfer up after an election timeout, which is 600 ms.
 const TRANSFER_INTERVAL: Duration = Duration::from_millis(750);
 const TRANSFER_ATTEMPTS: usize = 4;
@@ -26,19 +25,46 @@ const TRANSFER_ATTEMPTS: usize = 4;
 const ELECTION_WAIT: Duration = Duration::from_secs(3);
 
 impl Cluster {
+    /// Makes sure, as far as it can, that this node does not lead while it shuts down. Not cancel safe.
+    pub async fn retire(&self) {
+        if self.config().voters.len() < 2 {
+            return;
+        }
+        let (reply, may_lead) = oneshot::channel();
+        self.send_command(NodeCommand::BeginDrain(reply));
+        let until_elected = async {
+            if may_lead.await == Ok(true) {
+                _ = self.route().wait_for(|route| matches!(route, Route::Local(_) | Route::Forming)).await;
+            }
+        };
+        _ = timeout(ELECTION_WAIT, until_elected).await;
+        if self.broker_handle().is_some() {
+            tracing::info!("transferring leadership before shutdown");
+            if let Err(error) = self.hand_over(None).await {
+                tracing::warn!(%error, "leadership transfer failed; the other nodes will hold an election");
+            }
+        }
+    }
+
     /// Transfers leadership to the voter `to` or, with `None`, to the best candidate. Not cancel safe.
     pub(super) async fn hand_over(&self, to: Option<u64>) -> Result<(), ClusterError> {
         let _guard = self.handover_lock.lock().await;
         let Some(broker) = self.broker_handle() else {
-            return Err(ClusterError::Unavailable("the leader has just changed; try again".into()));
+            // Another handover was first.
+            return match to {
+                None => Ok(()),
+                Some(_) => Err(ClusterError::Unavailable("the leader has just changed; try again".into())),
+            };
         };
         self.wait_for_successor(to).await?;
+        tracing::info!(to, "handing over the leadership");
+        let calls_wait = Duration::from_millis(self.context.config.drain_timeout_ms);
         // The gate stays open for this first wait, so that one slow upload or long purge holds up no other call.
-        let older_calls = timeout(CALLS_WAIT, self.gate.open().finish()).await;
+        let older_calls = timeout(calls_wait, self.gate.open().finish()).await;
 
         let calls = self.gate.close();
         let quiesce = async { tokio::join!(calls.finish(), broker.suspend_leases()) };
-        if timeout(CALLS_WAIT, quiesce).await.is_err() || older_calls.is_err() {
+        if timeout(calls_wait, quiesce).await.is_err() || older_calls.is_err() {
             tracing::warn!("some calls did not finish in time; the change of leader may fail them");
         }
         let result = self.transfer(to).await;
@@ -50,18 +76,15 @@ impl Cluster {
 
     /// Waits until a successor has caught up. Fails if none can even be reached, so that no call is held in vain.
     async fn wait_for_successor(&self, to: Option<u64>) -> Result<(), ClusterError> {
-        let deadline = Instant::now() + SUCCESSOR_WAIT;
+        let started = Instant::now();
         loop {
-            let status = self.status().await?;
-            let ClusterStatus { config, leader, .. } = &status;
-            let is_candidate = |id: &u64| Some(*id) != *leader && to.is_none_or(|to| to == *id);
-            let candidates =
-                config.voters.iter().copied().filter(is_candidate).filter_map(|id| status.node(id));
-            let reachable: Vec<_> = candidates.filter(|node| node.is_reachable).collect();
+            let mut reachable = successors(&self.status().await?, to);
+            // A node that has only just frozen would act on the transfer when it thaws, and depose this leader then.
+            reachable.retain(|node| self.peers.had_contact_within(node.id, started.elapsed()));
             if reachable.iter().any(|node| !node.is_catching_up) {
                 return Ok(());
             }
-            if Instant::now() >= deadline {
+            if started.elapsed() >= SUCCESSOR_WAIT {
                 // Under heavy load, a slow node catches up only once calls are held.
                 return if reachable.is_empty() { Err(no_successor()) } else { Ok(()) };
             }
@@ -81,9 +104,23 @@ impl Cluster {
                 _ = timeout(ELECTION_WAIT, has_leader).await;
                 return Ok(());
             }
+            let status = self.status().await?;
+            if self.broker_handle().is_some() && successors(&status, to).is_empty() {
+                // The target has stopped since the handover began.
+                break;
+            }
         }
         Err(no_successor())
     }
+}
+
+/// The voters that could take over now. With `to`, at most that one.
+fn successors(status: &ClusterStatus, to: Option<u64>) -> Vec<NodeStatus> {
+    let can_take_over = |node: &NodeStatus| {
+        let is_wanted = Some(node.id) != status.leader && to.is_none_or(|to| to == node.id);
+        is_wanted && status.config.voters.contains(&node.id) && node.is_reachable && !node.report.is_draining
+    };
+    status.nodes.iter().copied().filter(can_take_over).collect()
 }
 
 fn no_successor() -> ClusterError {

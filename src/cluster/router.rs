@@ -26,6 +26,7 @@ use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 use tower_service::Service;
@@ -119,7 +120,14 @@ impl Router {
         let (mut head, body) = request.into_parts();
         let memory = owner.map(|owner| self.uploads.empty_permit(owner));
         let body = deadline::wait_within(&mut head.headers, self.cluster.gate.hold(body, memory)).await?;
-        Ok(Request::from_parts(head, body))
+        let mut request = Request::from_parts(head, body);
+        if CallKind::of(&request) == CallKind::LongPoll {
+            // Its whole wait on top of the hold could exceed its deadline.
+            let now = CancellationToken::new();
+            now.cancel();
+            FinishSignal::add_source(request.extensions_mut(), now);
+        }
+        Ok(request)
     }
 
     /// Serves a call that must wait, or must be forwarded.

@@ -41,7 +41,7 @@ pub struct Config {
     /// The amount that `memory` stands for.
     #[serde(skip)]
     pub budget: MemoryBudget,
-    /// How long shutdown waits for calls in flight, in milliseconds. Default: 10 s.
+    /// How long a shutdown or a handover waits for calls in flight, in milliseconds. Default: 10 s.
     pub drain_timeout_ms: u64,
     /// The other nodes, for a cluster that forms by itself.
     pub cluster: ClusterSection,

@@ -430,14 +430,7 @@ async fn stop(
     broker_task: BrokerTask,
 ) -> anyhow::Result<()> {
     tokens::save_last_use(tokens, cluster).await;
-    if cluster.broker_handle().is_some() && cluster.config().voters.len() > 1 {
-        tracing::info!("transferring leadership before shutdown");
-        if let Err(error) =
-            service::ClusterControl::transfer_leader(&ClusterAdmin(Arc::clone(cluster)), 0).await
-        {
-            tracing::warn!(%error, "leadership transfer failed; the other nodes will hold an election");
-        }
-    }
+    cluster.retire().await;
     tracing::info!("draining: rejecting new calls and finishing those in flight");
     let timed_drain = tokio::time::timeout(drain_timeout(config), async {
         drain.begin();

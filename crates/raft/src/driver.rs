@@ -61,6 +61,9 @@ pub enum NodeCommand {
     Snapshot(BackupRequest),
     /// Reports the state of the cluster as this node sees it.
     Status(oneshot::Sender<ClusterStatus>),
+    /// Keeps the node from becoming the leader, because its listeners are about to close. Replies whether it leads or
+    /// may be about to.
+    BeginDrain(oneshot::Sender<bool>),
     /// Shuts the node down.
     Stop,
 }
@@ -345,6 +348,9 @@ impl RaftDriver {
                 }
             }
             (NodeCommand::TransferLeader(_), None) => {}
+            (NodeCommand::BeginDrain(reply), node) => {
+                _ = reply.send(node.as_mut().is_none_or(|node| node.begin_drain()))
+            }
             // A follower drops the request. That closes the reply channel, so the requester sees a failure.
             (NodeCommand::Snapshot(request), node) => {
                 if node.as_ref().is_some_and(|node| node.term_if_leader().is_some()) {

@@ -66,6 +66,8 @@ pub struct NodeReport {
     pub commit_index: u64,
     /// The highest cluster version that the sender's binary and settings allow.
     pub offer: Option<ClusterVersion>,
+    /// Whether the sender is shutting down, and so must not become the leader.
+    pub is_draining: bool,
 }
 
 /// A message from one Raft node to another. It may be lost, delayed or duplicated.
@@ -138,6 +140,8 @@ struct WireMessage {
     commit_index: u64,
     #[prost(uint32, optional, tag = "32")]
     offer: Option<u32>,
+    #[prost(bool, tag = "33")]
+    is_draining: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -310,6 +314,7 @@ impl RaftMessage {
             version: self.report.version.to_wire(),
             wall_ms: self.wall_ms,
             memory_low: self.report.memory_low,
+            is_draining: self.report.is_draining,
             message_bytes: self.report.message_bytes,
             is_established: self.report.is_established,
             commit_index: self.report.commit_index,
@@ -350,6 +355,7 @@ impl RaftMessage {
             },
             version: Version::from_wire(wire.version),
             memory_low: wire.memory_low,
+            is_draining: wire.is_draining,
             message_bytes: wire.message_bytes,
             is_established: wire.is_established,
             commit_index: wire.commit_index,
@@ -425,6 +431,7 @@ mod tests {
             disk_health: DiskHealth::Stalled,
             version: Version([1, 20, 300]),
             memory_low: true,
+            is_draining: true,
             message_bytes: Some(8),
             is_established: true,
             commit_index: 11,
@@ -445,6 +452,7 @@ mod tests {
             disk_health: DiskHealth::Stalled,
             version: Version([1, 20, 300]),
             memory_low: true,
+            is_draining: false,
             message_bytes: Some(8),
             is_established: true,
             commit_index: 11,

@@ -226,6 +226,12 @@ impl RaftNode {
         let mut append = None;
         match message.get_msg_type() {
             MessageType::MsgUnreachable => return self.on_disconnect(message.from),
+            // These are the two ways to become a candidate.
+            MessageType::MsgTimeoutNow | MessageType::MsgRequestPreVoteResponse
+                if self.report.is_draining =>
+            {
+                return self.peers.on_message(message.from, report);
+            }
             // No honest follower acknowledges entries that this leader does not have.
             MessageType::MsgAppendResponse
                 if message.term == self.raft.raft.term && message.index > log.last_index() =>
@@ -752,6 +758,13 @@ impl RaftNode {
         if !self.is_disk_stalled(to) {
             self.raft.transfer_leader(to);
         }
+    }
+
+    /// Keeps this node from standing for election. It still votes and replicates. Returns whether it leads, or is
+    /// already a candidate.
+    pub(super) fn begin_drain(&mut self) -> bool {
+        self.report.is_draining = true;
+        matches!(self.raft.raft.state, StateRole::Leader | StateRole::Candidate)
     }
 
     pub(super) fn is_transferring(&self) -> bool {

@@ -25,7 +25,8 @@ fn candidates(raft: &RaftNode) -> impl Iterator<Item = u64> {
 /// The best of `nodes` to take over as leader. Prefers voters that are reachable, then those with disk space,
 /// and then the one with the longest log.
 fn best_of(raft: &RaftNode, nodes: impl Iterator<Item = u64>) -> Option<u64> {
-    let ranked = nodes.filter_map(|node| {
+    let is_draining = |node| raft.peer_report(node).is_some_and(|report| report.is_draining);
+    let ranked = nodes.filter(|&node| !is_draining(node)).filter_map(|node| {
         raft.progress(node).map(|(matched, reachable)| ((reachable, !raft.is_disk_low(node), matched), node))
     });
     ranked.max().map(|(_, node)| node)

@@ -79,8 +79,9 @@ resources:
   limits:
     memory: 1Gi
 
-# A node may need 5 s to leave the Service, 15 s to hand over its leadership, `drain_timeout_ms`, and 60 s for the last checkpoint.
-terminationGracePeriodSeconds: 100
+# A node may need 5 s to leave the Service, `drain_timeout_ms`, and 30 s for a leader's handover or 60 s for a single
+# server's last checkpoint.
+terminationGracePeriodSeconds: 90
 
 nameOverride: ""
 fullnameOverride: ""

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use bbq_client::Profile;
 use bbq_client::proto::admin_service_client::AdminServiceClient;
+use bbq_client::proto::cluster_service_client::ClusterServiceClient;
 use bbq_client::proto::queue_service_client::QueueServiceClient;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
@@ -22,11 +23,12 @@ pub struct Bearer(Option<MetadataValue<Ascii>>);
 /// A channel whose calls carry a token.
 pub type AuthChannel = InterceptedService<Channel, Bearer>;
 
-/// Both services of one server.
+/// The services of one server.
 #[derive(Clone)]
 pub struct Raw {
     pub queues: QueueServiceClient<AuthChannel>,
     pub admin: AdminServiceClient<AuthChannel>,
+    pub cluster: ClusterServiceClient<AuthChannel>,
 }
 
 impl Interceptor for Bearer {
@@ -77,7 +79,11 @@ impl Raw {
         let value = format!("Bearer {token}");
         let bearer = Bearer(Some(value.parse().expect("a token is ASCII")));
         let authorized = || InterceptedService::new(channel.clone(), bearer.clone());
-        Self { queues: QueueServiceClient::new(authorized()), admin: AdminServiceClient::new(authorized()) }
+        Self {
+            queues: QueueServiceClient::new(authorized()),
+            admin: AdminServiceClient::new(authorized()),
+            cluster: ClusterServiceClient::new(authorized()),
+        }
     }
 }
 

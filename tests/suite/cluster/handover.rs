@@ -19,7 +19,8 @@ use tonic::{Code, Status, Streaming};
 use tower::ServiceExt as _;
 
 /// No test lasts long enough to be ended by these.
-const PATIENT: [&str; 2] = ["broker.session_grace_ms=3600000", "drain_timeout_ms=600000"];
+const PATIENT: [&str; 3] =
+    ["limits.upload_idle_ms=600000", "broker.session_grace_ms=3600000", "drain_timeout_ms=600000"];
 
 /// Starts `nodes` with the FIFO queue `q`.
 async fn start(nodes: usize) -> Cluster {
@@ -122,6 +123,7 @@ async fn a_job_keeps_its_place_through_a_handover_and_its_worker_can_leave() {
     cluster.make_leader((cluster.leader().await + 1) % 3).await;
     assert_eq!(next(&mut first).await, Err(Code::Unavailable));
 
+    assert!(cluster.run(&["explain", "q", "1"]).await.ok().contains("left to settle or extend"));
     let mut second = subscribe(&mut node).await;
     assert_eq!(node.queues.ack(ack_request(job)).await.unwrap().into_inner().failures, []);
     let job = next(&mut second).await.unwrap();
@@ -172,8 +174,10 @@ async fn a_long_poll_returns_empty_at_a_handover_and_when_its_follower_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopping_follower_ends_its_streams_and_lets_an_upload_finish() {
-    let mut cluster = start(2).await;
+async fn a_stopping_follower_ends_its_streams_lets_an_upload_finish_and_does_not_take_over() {
+    let mut cluster = start(3).await;
+    cluster.make_leader(0).await;
+    let transfer = proto::TransferLeaderRequest { node_id: cluster.node_id(1).await };
     let token = cluster.profile.token.clone().unwrap();
     let channel = raw::channel(cluster.node(1)).await;
     let mut node = Raw::over(&channel, &token);
@@ -189,6 +193,7 @@ async fn a_stopping_follower_ends_its_streams_and_lets_an_upload_finish() {
         next(&mut stream).await.unwrap();
         cluster.node(1).signal(Signal::TERM);
         assert_eq!(next(&mut stream).await, Err(Code::Unavailable));
+        connect(&cluster, 0).await.cluster.transfer_leader(transfer).await.unwrap_err();
         upload.send(Ok(Frame::data(wire_h3::message(&publish_request(1)).into()))).unwrap();
         drop(upload);
     };
@@ -197,4 +202,17 @@ async fn a_stopping_follower_ends_its_streams_and_lets_an_upload_finish() {
     assert_eq!(response.trailers().expect("the call has failed")["grpc-status"], "0");
     assert!(cluster.until_exited(1).await.success());
     cluster.node(0).until_counts("q", 1, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_outlasts_its_grace_is_logged() {
+    let mut cluster = start(1).await;
+    let mut node = connect(&cluster, 0).await;
+    node.queues.publish(publish_request(1)).await.unwrap();
+    let mut stream = subscribe(&mut node).await;
+    next(&mut stream).await.unwrap();
+    cluster.kill(0).await;
+    cluster.configure(0, |setup| setup.args(&["--set", "broker.session_grace_ms=1"]));
+    cluster.restart(0).await;
+    cluster.until_logged(0, "raise broker.session_grace_ms").await;
 }
