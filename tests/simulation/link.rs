@@ -177,7 +177,12 @@ impl Link for Client {
     async fn depth(&self, queue: &str) -> CallResult<Option<u64>> {
         match self.handle.show(name(queue)).await {
             Err(BrokerError::NoQueue(_)) => Ok(None),
-            view => Ok(Some(view.map_err(failure)?.depth.messages())),
+            Err(error) => Err(failure(error)),
+            // These were delivered to plain streams, and never return. After a restart, they stay for the grace.
+            Ok(view) if view.record.settings.delivery == bbq_types::DeliveryMode::AtMostOnce => {
+                Ok(Some(view.depth.messages() - view.depth.leased))
+            }
+            Ok(view) => Ok(Some(view.depth.messages())),
         }
     }
 

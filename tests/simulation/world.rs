@@ -145,7 +145,8 @@ impl World {
             .map_err(|error| format!("cannot restore backup {backup_id}: {error}"))?;
         let disk = SimDisk::new(self.rng.random(), disk.end(Crash::PowerCut), None);
         let found: Arc<Mutex<Vec<RestoredMessage>>> = Arc::default();
-        let settings = BrokerSettings { state_hashes: None, ..settings };
+        // An at-most-once message that was delivered is removed only when its lease ends.
+        let settings = BrokerSettings { state_hashes: None, session_grace_ms: 0, ..settings };
         let phase = Phase::Inspect(Arc::clone(&found));
         let incarnation = Incarnation { scheduler, disk, options, settings, steps: DRAIN_STEPS, phase };
         self.run_incarnation(incarnation, Vec::new())?;

@@ -62,7 +62,7 @@ pub trait Link: Clone + Send + Sync + 'static {
     async fn delete(&self, queue: &str) -> CallResult<()>;
     async fn purge(&self, queue: &str) -> CallResult<()>;
     async fn set_paused(&self, queue: &str, paused: bool) -> CallResult<()>;
-    /// Messages in any state. None if the queue doesn't exist.
+    /// Messages in any state, except those that can never be delivered again. None if the queue doesn't exist.
     async fn depth(&self, queue: &str) -> CallResult<Option<u64>>;
     /// All messages, with their sequences.
     async fn peek(&self, queue: &str) -> CallResult<Vec<(u64, Message)>>;
