@@ -349,7 +349,7 @@ impl RaftDriver {
             }
             (NodeCommand::TransferLeader(_), None) => {}
             (NodeCommand::BeginDrain(reply), node) => {
-                _ = reply.send(node.as_mut().is_none_or(|node| node.begin_drain()))
+                _ = reply.send(node.as_mut().is_none_or(RaftNode::begin_drain));
             }
             // A follower drops the request. That closes the reply channel, so the requester sees a failure.
             (NodeCommand::Snapshot(request), node) => {
