@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use bbq_raft::{ClusterStatus, NodeCommand, NodeStatus};
+use bbq_raft::{DiskHealth, NodeCommand, NodeStatus};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -56,7 +56,8 @@ impl Cluster {
                 Some(_) => Err(ClusterError::Unavailable("the leader has just changed; try again".into())),
             };
         };
-        self.wait_for_successor(to).await?;
+        let started = Instant::now();
+        self.wait_for_successor(to, started).await?;
         tracing::info!(to, "handing over the leadership");
         let calls_wait = Duration::from_millis(self.context.config.drain_timeout_ms);
         // The gate stays open for this first wait, so that one slow upload or long purge holds up no other call.
@@ -67,7 +68,7 @@ impl Cluster {
         if timeout(calls_wait, quiesce).await.is_err() || older_calls.is_err() {
             tracing::warn!("some calls did not finish in time; the change of leader may fail them");
         }
-        let result = self.transfer(to).await;
+        let result = self.transfer(to, started).await;
         self.gate.open();
         // This fails at once if the broker has been deposed. Otherwise it takes effect even if its response is late.
         _ = timeout(TRANSFER_INTERVAL, broker.resume_leases()).await;
@@ -75,52 +76,54 @@ impl Cluster {
     }
 
     /// Waits until a successor has caught up. Fails if none can even be reached, so that no call is held in vain.
-    async fn wait_for_successor(&self, to: Option<u64>) -> Result<(), ClusterError> {
-        let started = Instant::now();
+    async fn wait_for_successor(&self, to: Option<u64>, started: Instant) -> Result<(), ClusterError> {
         loop {
-            let mut reachable = successors(&self.status().await?, to);
-            // A node that has only just frozen would act on the transfer when it thaws, and depose this leader then.
-            reachable.retain(|node| self.peers.had_contact_within(node.id, started.elapsed()));
-            if reachable.iter().any(|node| !node.is_catching_up) {
-                return Ok(());
-            }
-            if started.elapsed() >= SUCCESSOR_WAIT {
+            let is_late = started.elapsed() >= SUCCESSOR_WAIT;
+            match self.successor(to, started).await? {
+                Some(node) if !node.is_catching_up && !node.report.disk_low => return Ok(()),
                 // Under heavy load, a slow node catches up only once calls are held.
-                return if reachable.is_empty() { Err(no_successor()) } else { Ok(()) };
+                Some(_) if is_late => return Ok(()),
+                None if is_late => return Err(no_successor()),
+                Some(_) | None => sleep(SUCCESSOR_CHECK_INTERVAL).await,
             }
-            sleep(SUCCESSOR_CHECK_INTERVAL).await;
         }
     }
 
-    async fn transfer(&self, to: Option<u64>) -> Result<(), ClusterError> {
+    /// The best voter that could take over now. With `to`, only that one is considered.
+    ///
+    /// It must have answered since the handover `started`. A node that has only just frozen still counts as reachable.
+    /// It would act on the transfer when it thaws, and depose this leader then.
+    async fn successor(&self, to: Option<u64>, started: Instant) -> Result<Option<NodeStatus>, ClusterError> {
+        let status = self.status().await?;
+        let can_take_over = |node: &NodeStatus| {
+            let is_wanted = Some(node.id) != status.leader && to.is_none_or(|to| to == node.id);
+            let has_answered = node.is_reachable && self.peers.had_contact_within(node.id, started.elapsed());
+            let can_serve = !node.report.is_draining && node.report.disk_health != DiskHealth::Stalled;
+            is_wanted && status.config.voters.contains(&node.id) && has_answered && can_serve
+        };
+        let candidates = status.nodes.iter().copied().filter(can_take_over);
+        Ok(candidates.max_by_key(|node| (!node.report.disk_low, node.match_index)))
+    }
+
+    /// Succeeds once another node leads.
+    async fn transfer(&self, to: Option<u64>, started: Instant) -> Result<(), ClusterError> {
         let mut route = self.route();
         // The target ignores the transfer until it has learned that it is a voter, so an attempt may fail.
         for _ in 0..TRANSFER_ATTEMPTS {
-            self.send_command(NodeCommand::TransferLeader(to));
+            let Some(successor) = self.successor(to, started).await? else { break };
+            self.send_command(NodeCommand::TransferLeader(successor.id));
             let has_stepped_down = route.wait_for(|route| !matches!(route, Route::Local(_)));
             if timeout(TRANSFER_INTERVAL, has_stepped_down).await.is_ok() {
-                // The held calls need the new leader, and its election may need this node's vote.
-                let has_leader = route.wait_for(|route| matches!(route, Route::Forward(_) | Route::Local(_)));
-                _ = timeout(ELECTION_WAIT, has_leader).await;
-                return Ok(());
-            }
-            let status = self.status().await?;
-            if self.broker_handle().is_some() && successors(&status, to).is_empty() {
-                // The target has stopped since the handover began.
                 break;
             }
         }
-        Err(no_successor())
+        // The held calls need the new leader, and its election may need this node's vote.
+        let has_leader = route.wait_for(|route| matches!(route, Route::Forward(_) | Route::Local(_)));
+        match timeout(ELECTION_WAIT, has_leader).await {
+            Ok(Ok(route)) if matches!(*route, Route::Forward(_)) => Ok(()),
+            _ => Err(no_successor()),
+        }
     }
-}
-
-/// The voters that could take over now. With `to`, at most that one.
-fn successors(status: &ClusterStatus, to: Option<u64>) -> Vec<NodeStatus> {
-    let can_take_over = |node: &NodeStatus| {
-        let is_wanted = Some(node.id) != status.leader && to.is_none_or(|to| to == node.id);
-        is_wanted && status.config.voters.contains(&node.id) && node.is_reachable && !node.report.is_draining
-    };
-    status.nodes.iter().copied().filter(can_take_over).collect()
 }
 
 fn no_successor() -> ClusterError {

@@ -53,8 +53,8 @@ pub enum NodeCommand {
     Bootstrap(RaftOptions, oneshot::Sender<Result<(), String>>),
     /// Proposes a configuration change. Replies when it is committed or has been overwritten.
     ProposeConfChange(ConfChange, oneshot::Sender<Result<(), ProposeError>>),
-    /// Transfers leadership to the given node or, with `None`, to the best candidate.
-    TransferLeader(Option<u64>),
+    /// Transfers leadership to the given node.
+    TransferLeader(u64),
     /// Exports the latest checkpoint for another node. Only the leader handles this command. It does so even
     /// before it serves clients, because the cluster may be unable to commit anything until the other node
     /// has its snapshot.
@@ -342,11 +342,7 @@ impl RaftDriver {
                 Err(error) => _ = reply.send(Err(error)),
             },
             (NodeCommand::ProposeConfChange(_, reply), None) => _ = reply.send(Err(ProposeError::NotLeader)),
-            (NodeCommand::TransferLeader(to), Some(node)) => {
-                if let Some(to) = to.or_else(|| best_transferee(node)) {
-                    node.transfer_leader(to);
-                }
-            }
+            (NodeCommand::TransferLeader(to), Some(node)) => node.transfer_leader(to),
             (NodeCommand::TransferLeader(_), None) => {}
             (NodeCommand::BeginDrain(reply), node) => {
                 _ = reply.send(node.as_mut().is_none_or(RaftNode::begin_drain));

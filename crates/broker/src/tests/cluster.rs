@@ -390,7 +390,7 @@ async fn a_leader_whose_disk_hangs_becomes_a_follower_and_takes_no_entries_until
 
     let (leader, _) = cluster.leader().await;
     let commands = &cluster.members[position(leader)].as_ref().unwrap().node.commands;
-    commands.send(NodeCommand::TransferLeader(Some(hung))).ok().unwrap();
+    commands.send(NodeCommand::TransferLeader(hung)).ok().unwrap();
     let last_index = cluster.status(hung).await.last_index;
     for _ in 0..10 {
         cluster.publish(&queue, 1).await;
@@ -414,7 +414,7 @@ async fn a_transfer_to_a_node_whose_disk_hangs_fails_and_reveals_the_stall() {
     let hung = leader % 3 + 1;
     let frozen = cluster.disks[position(hung)].freeze();
     let commands = &cluster.members[position(leader)].as_ref().unwrap().node.commands;
-    commands.send(NodeCommand::TransferLeader(Some(hung))).ok().unwrap();
+    commands.send(NodeCommand::TransferLeader(hung)).ok().unwrap();
     cluster.publish(&queue, 1).await;
     cluster.until_status(|status| status.node(hung).unwrap().report.disk_health == DiskHealth::Stalled).await;
     cluster.publish(&queue, 1).await;
