@@ -1,7 +1,7 @@
 //! The gate before the leader's stack. It knows which calls have begun, and holds new ones during a handover.
 //!
 //! Invariants:
-//! - A call takes its [`Pass`] before it reads the route, and the gate opens only after the route has changed. So no
+//! - A call takes its [`Pass`] while it holds the route, and the gate opens only after the route has changed. So no
 //!   call reaches the old leader's stack unnoticed.
 //! - A held call has had no effect, and can be sent anywhere.
 

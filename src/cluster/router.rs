@@ -98,13 +98,12 @@ impl Router {
     /// Gives a call to the local stack, if this node leads and the call need not wait. Otherwise returns it.
     #[expect(clippy::result_large_err, reason = "the request is only handed back")]
     fn try_local(&self, mut request: Request<Body>) -> Result<ResponseFuture, Request<Body>> {
+        // The route cannot change while it is borrowed.
+        let route = self.route.borrow();
+        let Route::Local(stack) = &*route else { return Err(request) };
         let Some(pass) = self.cluster.gate.enter(&mut request) else { return Err(request) };
-        let stack = match &*self.route.borrow() {
-            Route::Local(stack) => stack.clone(),
-            Route::Forward(_) | Route::NoLeader | Route::Deposed | Route::Forming | Route::Repairing(_) => {
-                return Err(request);
-            }
-        };
+        let stack = stack.clone();
+        drop(route);
         let is_forwarded = is_forwarded(&request);
         Ok(Box::pin(stack.oneshot(request).map_ok(move |mut response| {
             drop(pass);
