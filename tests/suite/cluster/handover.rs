@@ -7,6 +7,7 @@ use bbq_harness::cluster::Cluster;
 use bbq_harness::raw::{self, Raw};
 use bbq_harness::{eventually, wire_h3, within};
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
@@ -15,8 +16,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
+use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
-use tower::ServiceExt as _;
+use tower::{Service as _, ServiceExt as _};
 
 /// No test lasts long enough to be ended by these.
 const PATIENT: [&str; 3] =
@@ -50,6 +52,31 @@ fn ack_request(delivery: proto::Delivery) -> proto::AckRequest {
 async fn subscribe(node: &mut Raw) -> Streaming<proto::SubscribeResponse> {
     let request = proto::SubscribeRequest { queue: "q".into(), ..Default::default() };
     eventually("a stream", async || node.queues.subscribe(request.clone()).await.ok()).await.into_inner()
+}
+
+/// A Publish call whose headers have been sent, but not its body.
+struct BegunPublish {
+    upload: mpsc::UnboundedSender<Result<Frame<Bytes>, Status>>,
+    response: tonic::transport::channel::ResponseFuture,
+}
+
+impl BegunPublish {
+    async fn start(mut channel: Channel, token: &str) -> Self {
+        let (upload, frames) = mpsc::unbounded_channel();
+        let request = http::Request::post("/bbq.v1.QueueService/Publish")
+            .header("content-type", "application/grpc")
+            .header("authorization", format!("Bearer {token}"))
+            .body(Body::new(StreamBody::new(UnboundedReceiverStream::new(frames))));
+        Self { upload, response: channel.ready().await.unwrap().call(request.unwrap()) }
+    }
+
+    /// Sends the body, and asserts that the call succeeds.
+    async fn finish(self) {
+        self.upload.send(Ok(Frame::data(wire_h3::message(&publish_request(1)).into()))).unwrap();
+        drop(self.upload);
+        let response = self.response.await.unwrap().into_body().collect().await.unwrap();
+        assert_eq!(response.trailers().expect("the call has failed")["grpc-status"], "0");
+    }
 }
 
 /// The next delivery, or the status with which the stream ends.
@@ -183,25 +210,51 @@ async fn a_stopping_follower_ends_its_streams_lets_an_upload_finish_and_does_not
     let mut node = Raw::over(&channel, &token);
     node.queues.publish(publish_request(1)).await.unwrap();
 
-    let (upload, frames) = mpsc::unbounded_channel::<Result<Frame<Bytes>, Status>>();
-    let request = http::Request::post("/bbq.v1.QueueService/Publish")
-        .header("content-type", "application/grpc")
-        .header("authorization", format!("Bearer {token}"))
-        .body(Body::new(StreamBody::new(UnboundedReceiverStream::new(frames))));
-    let stop_and_upload = async {
-        let mut stream = subscribe(&mut node).await;
-        next(&mut stream).await.unwrap();
-        cluster.node(1).signal(Signal::TERM);
-        assert_eq!(next(&mut stream).await, Err(Code::Unavailable));
-        connect(&cluster, 0).await.cluster.transfer_leader(transfer).await.unwrap_err();
-        upload.send(Ok(Frame::data(wire_h3::message(&publish_request(1)).into()))).unwrap();
-        drop(upload);
-    };
-    let (response, ()) = tokio::join!(channel.oneshot(request.unwrap()), stop_and_upload);
-    let response = response.unwrap().into_body().collect().await.unwrap();
-    assert_eq!(response.trailers().expect("the call has failed")["grpc-status"], "0");
+    let publish = BegunPublish::start(channel, &token).await;
+    let mut stream = subscribe(&mut node).await;
+    next(&mut stream).await.unwrap();
+    cluster.node(1).signal(Signal::TERM);
+    assert_eq!(next(&mut stream).await, Err(Code::Unavailable));
+    connect(&cluster, 0).await.cluster.transfer_leader(transfer).await.unwrap_err();
+    publish.finish().await;
     assert!(cluster.until_exited(1).await.success());
     cluster.node(0).until_counts("q", 1, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_held_call_keeps_its_deadline_and_a_held_long_poll_does_not_wait_again() {
+    let cluster = start(3).await;
+    cluster.make_leader(0).await;
+    cluster.client().create_queue("empty", proto::QueueSettings::default()).await.unwrap();
+    let token = cluster.profile.token.clone().unwrap();
+    let channel = raw::channel(cluster.node(0)).await;
+    let mut node = Raw::over(&channel, &token);
+    node.queues.publish(publish_request(1)).await.unwrap();
+    let poll = async |timeout_s| {
+        let wait = Duration::from_secs(60).try_into().ok();
+        let mut request =
+            tonic::Request::new(proto::ReceiveRequest { queue: "empty".into(), wait, ..Default::default() });
+        request.set_timeout(Duration::from_secs(timeout_s));
+        node.clone().queues.receive(request).await
+    };
+    let until_polling = async || {
+        let stats = async || cluster.client().get_queue("empty").await.unwrap().stats.unwrap();
+        eventually("a consumer", async || (stats().await.consumers == 1).then_some(())).await;
+    };
+
+    // A handover waits twice for begun calls, and holds new ones the second time. Each wait begins by ending the polls.
+    let first = BegunPublish::start(channel.clone(), &token).await;
+    let calls = async {
+        poll(50).await.unwrap();
+        let second = BegunPublish::start(channel.clone(), &token).await;
+        tokio::join!(poll(50), until_polling().then(|()| first.finish())).0.unwrap();
+        let expire_and_release = async {
+            poll(1).await.unwrap_err();
+            second.finish().await;
+        };
+        tokio::join!(poll(50), expire_and_release).0.unwrap();
+    };
+    tokio::join!(calls, until_polling().then(|()| cluster.make_leader(1)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
