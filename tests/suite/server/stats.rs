@@ -163,14 +163,10 @@ async fn a_watch_shows_only_what_its_caller_may_see() {
 async fn a_report_has_at_most_a_thousand_queues() {
     let server = Server::start().await;
     let client = server.client().await;
-    let task = (0..2100).map(|n| {
-        let client = client.clone();
-        tokio::spawn(async move {
-            client.create_queue(&format!("q{n:04}"), QueueSettings::default()).await.map(drop)
-        })
-    });
-    for task in task.collect::<Vec<_>>() {
-        within("a queue", task).await.unwrap().unwrap();
+    // In groups, so that no call spends its deadline behind all the others.
+    for first in (0..2100).step_by(100) {
+        let create = async |n| client.create_queue(&format!("q{n:04}"), QueueSettings::default()).await;
+        futures_util::future::try_join_all((first..first + 100).map(create)).await.unwrap();
     }
     let report = next(&mut watch(&client, "", "").await).await;
     assert_eq!((report.queues.len(), report.truncated), (1000, true));

@@ -9,7 +9,7 @@ use bbq_client::proto::publish_request::Target;
 use bbq_client::proto::{self, Binding, Grant, Permission, QueueSettings};
 use bbq_client::{Client, Error, Message, PageRequest, Profile, Transport};
 use bbq_harness::raw::{Raw, assert_invalid_field, expect_status};
-use bbq_harness::{Server, Setup, within};
+use bbq_harness::{Server, Setup, eventually, within};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
@@ -388,7 +388,12 @@ async fn transactions_stay_atomic_across_repeated_kills() {
                 tasks.spawn(work.clone().transform(client.clone(), rng.random()));
             }
         }
-        tokio::time::sleep(Duration::from_millis(rng.random_range(100..600))).await;
+        let before = work.done.load(Ordering::Relaxed);
+        eventually("a transaction commits", async || {
+            (work.done.load(Ordering::Relaxed) > before).then_some(())
+        })
+        .await;
+        tokio::time::sleep(Duration::from_millis(rng.random_range(0..500))).await;
         server.kill().await;
         tasks.abort_all();
         while let Some(ended) = tasks.join_next().await {

@@ -261,32 +261,29 @@ async fn a_standalone_node_becomes_a_cluster_without_interruption() {
 async fn leadership_leaves_a_full_disk_and_a_full_majority_refuses_only_publishes() {
     const FREE: u64 = 64 << 20;
     let mut cluster = Cluster::new(3);
-    let (first, handle) = cluster.leader().await;
-    let queue: QueueName = "jobs".parse().unwrap();
-    handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
-    let publish =
-        async |handle: &Handle| handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"a"))]).await;
-    publish(&handle).await.unwrap();
-    let index = |id: u64| usize::try_from(id).unwrap() - 1;
-    cluster.disks[index(first)].set_free_bytes(FREE / 2);
-    let mut leadership = cluster.members[index(first)].as_ref().unwrap().node.leadership.clone();
+    let queue = cluster.create_queue().await;
+    cluster.publish(&queue, 1).await;
+    let (first, _) = cluster.leader().await;
+    cluster.disks[position(first)].set_free_bytes(FREE / 2);
+    let mut leadership = cluster.members[position(first)].as_ref().unwrap().node.leadership.clone();
     leadership.wait_for(|leadership| matches!(leadership, Leadership::Remote(_))).await.unwrap();
 
-    let (second, handle) = cluster.leader().await;
+    let (second, _) = cluster.leader().await;
     assert_ne!(first, second);
     cluster.until_status(|status| status.node(first).is_some_and(|node| node.report.disk_low)).await;
     // Replication to the full node pauses while the others have space; otherwise it would run out and stop.
     for _ in 0..20 {
-        publish(&handle).await.unwrap();
+        cluster.publish(&queue, 1).await;
     }
     cluster.until_status(|status| status.node(first).is_some_and(|node| node.is_catching_up)).await;
+    let (second, handle) = cluster.leader().await;
     let status = cluster.status(second).await;
     assert!(status.node(first).unwrap().match_index < status.last_index, "{status:?}");
     let third = 6 - first - second;
-    cluster.disks[index(third)].set_free_bytes(FREE / 2);
+    cluster.disks[position(third)].set_free_bytes(FREE / 2);
     let mut rejected = Ok(());
     for _ in 0..2000 {
-        rejected = publish(&handle).await.map(drop);
+        rejected = handle.publish(queue.clone(), vec![Content(Bytes::from_static(b"x"))]).await.map(drop);
         if rejected.is_err() {
             break;
         }
@@ -294,7 +291,7 @@ async fn leadership_leaves_a_full_disk_and_a_full_majority_refuses_only_publishe
     }
     assert_eq!(rejected, Err(BrokerError::ClusterFull));
     let mut stream = handle.subscribe(queue.clone(), consumer_options(1)).await.unwrap();
-    assert_eq!(next(&mut stream, 1).await, pairs(&["a"], 1), "consuming still works");
+    assert_eq!(next(&mut stream, 1).await, pairs(&["x"], 1), "consuming still works");
     cluster.stop().await;
 }
 
@@ -318,7 +315,12 @@ impl Cluster {
     /// Creates a queue, and waits until all nodes have it.
     async fn create_queue(&self) -> QueueName {
         let queue: QueueName = "jobs".parse().unwrap();
-        self.leader().await.1.create(queue.clone(), QueueSettings::default()).await.unwrap();
+        // Nodes that start slowly can depose the first leader.
+        let create = async || self.leader().await.1.create(queue.clone(), QueueSettings::default()).await;
+        if create().await.is_err() {
+            self.until_replicated().await;
+            create().await.unwrap();
+        }
         self.until_replicated().await;
         queue
     }
