@@ -8,7 +8,7 @@ import { Listing } from "./listing.js";
 import { routes } from "./navigation.js";
 import { dimmed, scrollContainer, table } from "./ui.js";
 
-const TRANSPORTS = { h3: "HTTP/3", h2: "HTTP/2", h2c: "HTTP/2 without TLS", web: "JSON" };
+const TRANSPORTS = { h3: "HTTP/3", h2: "HTTP/2", h2c: "HTTP/2 without TLS", h1: "HTTP/1.1", web: "JSON" };
 
 export const workerName = (name) => (name ? html`<bdi>${oneLine(name)}</bdi>` : dimmed("no name"));
 

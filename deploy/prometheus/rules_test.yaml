@@ -93,6 +93,23 @@ tests:
           - { labels: '{alertname="BbqNodeRepaired"}', value: 1 }
           - { labels: '{alertname="BbqNodeBehind"}', value: 1 }
 
+  - name: HTTP/1.1 and HTTP/2 connections count towards one limit
+    interval: 1m
+    input_series:
+      - { series: 'bbq_connections{instance="busy",transport="h1"}', values: '25x20' }
+      - { series: 'bbq_connections{instance="busy",transport="h2"}', values: '20x20' }
+      - { series: 'bbq_connections_max{instance="busy",transport="h1"}', values: '100x20' }
+      - { series: 'bbq_connections_max{instance="busy",transport="h2"}', values: '100x20' }
+      - { series: 'bbq_connections{instance="quiet",transport="h1"}', values: '15x20' }
+      - { series: 'bbq_connections{instance="quiet",transport="h2"}', values: '20x20' }
+      - { series: 'bbq_connections_max{instance="quiet",transport="h1"}', values: '100x20' }
+      - { series: 'bbq_connections_max{instance="quiet",transport="h2"}', values: '100x20' }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="BbqConnectionsNearLimit",alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{instance="busy"}', value: 1 }
+
   - name: a removal fires once, with its queue or topic if that has metrics of its own
     interval: 1m
     input_series:

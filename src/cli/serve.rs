@@ -91,7 +91,7 @@ impl Serve {
 /// Lists the server's addresses and suggests the next commands.
 fn banner(addresses: &Addresses, data_dir: &Path) -> String {
     let Addresses { calls, has_http3, operations, plaintext, web, sqs } = addresses;
-    let protocols = if *has_http3 { "HTTP/3 and HTTP/2" } else { "HTTP/2" };
+    let protocols = if *has_http3 { "HTTP/3, HTTP/2 and HTTP/1.1" } else { "HTTP/2 and HTTP/1.1" };
     let mut text = format!("bbq serves https://{calls} ({protocols}), data in {}\n", data_dir.display());
     if let Some(operations) = operations {
         let _ = writeln!(text, "operations at http://{operations} (/healthz /readyz /metrics)");

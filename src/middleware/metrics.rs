@@ -25,7 +25,7 @@ use tower::{Layer, Service};
 pub const DURATION_METRIC: &str = "bbq_call_duration_seconds";
 
 const OTHER: &str = "other";
-const TRANSPORTS: [&str; 7] = ["h3", "h2", "h2c", "web", "sqs", "node", OTHER];
+const TRANSPORTS: [&str; 8] = ["h3", "h2", "h2c", "h1", "web", "sqs", "node", OTHER];
 
 /// Called with the method and request when a call starts. It may return a callback for the call's outcome.
 pub type CallObserver = Arc<dyn Fn(&'static str, &mut Request<Body>) -> Option<OnEnd> + Send + Sync>;

@@ -59,7 +59,9 @@ pub(super) fn fit_to_descriptor_limit(config: &Config) -> Result<H2Settings, des
 pub(super) fn record_limits(config: &Config) {
     let tcp_max = config.http2.connections_max;
     let quic_max = config.http3.connections_max;
-    for (transport, limit) in [("h3", quic_max), ("h2", tcp_max), ("h2c", tcp_max), ("sqs", tcp_max)] {
+    for (transport, limit) in
+        [("h3", quic_max), ("h2", tcp_max), ("h2c", tcp_max), ("h1", tcp_max), ("sqs", tcp_max)]
+    {
         metrics::gauge!("bbq_connections_max", "transport" => transport).set(limit as f64);
     }
 }

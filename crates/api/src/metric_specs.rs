@@ -156,7 +156,7 @@ sections! {
     }
 
     "Calls and connections",
-    "`method` is the gRPC path, or `other` if it is unknown. `transport` is `h3`, `h2`, `h2c`, `web`, `sqs` \
+    "`method` is the gRPC path, or `other` if it is unknown. `transport` is `h3`, `h2`, `h2c`, `h1`, `web`, `sqs` \
      or `node` (gRPC between nodes, not Raft)." {
         Counter bbq_calls_total(method, transport, code) "Completed calls, by gRPC status code.";
         Gauge bbq_calls_in_flight(method, transport) "Calls in flight, including streams.";
@@ -164,7 +164,7 @@ sections! {
             "Duration of calls, in seconds. It includes the wait of a long poll and the whole life of a \
              stream.";
         Gauge bbq_connections(transport) "Open connections.";
-        Gauge bbq_connections_max(transport) "The limit on open connections. One token name may use half.";
+        Gauge bbq_connections_max(transport) "The limit on open connections, which `h1` shares with `h2`. One token name may use half.";
         Counter bbq_connections_total(transport) "Connections opened.";
         Gauge bbq_streams(transport) "HTTP requests in flight, including streaming calls.";
         Counter bbq_stalled_calls_reset_total()

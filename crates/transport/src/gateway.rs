@@ -1,5 +1,5 @@
-//! The HTTP/1.1 listener, with or without TLS. It serves a gateway to the gRPC API: either the web UI or the
-//! SQS endpoint.
+//! HTTP/1.1, with or without TLS, for the gateways to the gRPC API: Connect on the main port, the web UI, and the SQS
+//! endpoint. The last two have their listeners here.
 //!
 //! Invariants:
 //! - At most `connections_max` connections are open. At the limit, a new connection evicts an
@@ -7,58 +7,66 @@
 //! - Until a connection has authenticated, it has a deadline.
 //! - A call is dropped as soon as its client disconnects. If the client vanishes without closing the
 //!   connection, the call is dropped after the TCP keepalive timeout.
+//! - Before the server closes a connection that is in use, a response says `connection: close`.
 
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::net::TcpListener;
-use std::pin::pin;
-use std::sync::Arc;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 
 use bbq_os::platform;
 use bbq_types::Disconnect;
-use futures_util::TryFutureExt as _;
-use http::{Request, Response};
-use http_body_util::BodyExt as _;
+use futures_util::{FutureExt as _, stream};
+use http::header::{CONNECTION, EXPECT};
+use http::{HeaderValue, Request, Response};
+use http_body::Body as _;
+use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
+use tokio_util::codec::{BytesCodec, FramedRead};
 use tonic::Status;
 use tonic::body::Body;
-use tower::ServiceExt as _;
 use tower_service::Service;
 
 use super::accept::{self, Accepted, ConnectionLimits};
+use super::discard::{Allowance, discard};
 use super::drain::Drain;
-use super::h2::H2Settings;
+use super::h2::settings::H2Settings;
 use super::observer::{OpenConnectionGuard, OpenStreamGuard, TransportObserver};
 use super::peer::{PeerInfo, Transport};
 use super::slots::ConnectionSlot;
 use super::tcp_liveness::WatchedSocket;
 use super::tls::ServerIdentity;
 use super::unauthenticated::UnauthenticatedSlots;
-use crate::body;
+use crate::{BoxError, body, grpc};
 
-/// The size of the read buffer. A request's headers must fit.
-const READ_BUFFER_BYTES: usize = 64 * 1024;
+/// The size of a connection's buffers on the main port. A request's headers must fit, as for HTTP/2.
+pub(crate) const API_BUFFER_BYTES: usize = 16 << 10;
+/// The same on the other ports, whose requests have cookies or long URLs.
+const BUFFER_BYTES: usize = 64 << 10;
 
-/// How long the rest of a refused request is read and discarded.
-const LINGER_TIME: Duration = Duration::from_secs(3);
-
-/// How long an SQS client's connection may be idle. SDKs keep idle connections for up to a minute, and a
+/// How long a program's connection may be idle. Libraries and proxies keep idle connections for up to a minute, and a
 /// request fails if it crosses the server's close.
-const SQS_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// How long a drain waits for a connection's next request. HTTP/1.1 has no GOAWAY, so only a response can tell a client
+/// to reconnect without the risk of failing a request.
+const LAST_REQUEST_WAIT: Duration = Duration::from_secs(1);
 
 /// The service behind a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gateway {
-    /// The web page, and JSON for clients that have only HTTP/1.1.
+    /// The web page, and its calls.
     Web,
     /// The SQS endpoint. It must read a whole request to verify its signature, so the service limits how much
     /// it reads, and the listener limits the number of unauthenticated connections.
@@ -89,7 +97,7 @@ struct GatewayContext<S> {
     gateway: Gateway,
     service: S,
     tls: Option<(TlsAcceptor, ServerIdentity)>,
-    settings: H2Settings,
+    settings: Arc<H2Settings>,
     drain: Drain,
     observer: Arc<dyn TransportObserver>,
 }
@@ -123,14 +131,20 @@ where
         first_stage: (gateway == Gateway::Sqs).then(|| UnauthenticatedSlots::new(settings.first_stage_max())),
         ..ConnectionLimits::new(settings.connections_max)
     };
-    let context =
-        Arc::new(GatewayContext { gateway, service, tls, settings, drain: drain.clone(), observer });
+    let context = Arc::new(GatewayContext {
+        gateway,
+        service,
+        tls,
+        settings: Arc::new(settings),
+        drain: drain.clone(),
+        observer,
+    });
     Ok(accept::run(listener, limits, drain, move |accepted| {
         let context = Arc::clone(&context);
         async move {
             let address = accepted.address;
             if let Err(error) = context.handshake_and_serve(accepted).await {
-                tracing::debug!(%error, ?address, "HTTP/1.1 connection failed");
+                tracing::debug!(%error, ?address, "HTTP/1.1 handshake failed");
             }
         }
     }))
@@ -143,9 +157,12 @@ where
 {
     async fn handshake_and_serve(&self, accepted: Accepted<TcpStream>) -> io::Result<()> {
         let Accepted { stream: tcp, address, slot } = accepted;
-        self.set_keepalive(&tcp)?;
+        set_keepalive(&tcp, &self.settings)?;
         let mut peer = PeerInfo::new(address, self.gateway.transport());
-        let Some((tls, identity)) = &self.tls else { return self.run(tcp, peer, slot).await };
+        let Some((tls, identity)) = &self.tls else {
+            self.connection(peer, slot).run(tcp, self.service.clone()).await;
+            return Ok(());
+        };
         let handshake_timeout = Duration::from_millis(self.settings.handshake_timeout_ms);
         let stream = tokio::select! {
             stream = timeout(handshake_timeout, tls.accept(tcp)) => stream??,
@@ -154,86 +171,185 @@ where
         };
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let _certificate_watch = identity.watch_client_certificate(chain, &mut peer, &slot);
-        // A browser also presents its certificate on cross-site requests, so the certificate must not
-        // authenticate any call.
-        self.run(stream, PeerInfo { certificate: None, ..peer }, slot).await
-    }
-
-    /// Detects a vanished peer with TCP keepalive, because HTTP/1.1 has no pings.
-    fn set_keepalive(&self, tcp: &TcpStream) -> io::Result<()> {
-        let interval = Duration::from_millis(self.settings.keep_alive_ms.max(1000));
-        let probe_timeout = Duration::from_millis(self.settings.keep_alive_timeout_ms.max(1000));
-        platform::set_tcp_user_timeout(tcp, interval + probe_timeout)?;
-        let socket = socket2::SockRef::from(tcp);
-        socket.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(interval).with_interval(interval))
-    }
-
-    async fn run<IO>(&self, mut io: IO, peer: PeerInfo, slot: ConnectionSlot) -> io::Result<()>
-    where
-        IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
-        let _connection_guard = OpenConnectionGuard::open(&self.observer, peer.transport);
-        let slot = Arc::new(slot);
-        self.serve_requests(&mut io, &peer, &slot).await?;
-        // A connection that the server has cut off must close at once.
-        if peer.disconnect.get() != Disconnect::Server {
-            // hyper ends a connection whose request was refused unread. Most clients read the response only after
-            // they have sent everything, and would report a broken pipe instead of the error.
-            let mut buffer = vec![0; 16 << 10];
-            let discard = async { while io.read(&mut buffer).await.is_ok_and(|length| length > 0) {} };
-            tokio::select! {
-                _ = timeout(LINGER_TIME, discard) => {}
-                () = slot.evicted() => {}
-                () = self.drain.begun() => {}
-            }
-        }
+        self.connection(peer, slot).run(stream, self.service.clone()).await;
         Ok(())
     }
 
-    async fn serve_requests<IO>(&self, io: IO, peer: &PeerInfo, slot: &Arc<ConnectionSlot>) -> io::Result<()>
+    fn connection(&self, peer: PeerInfo, slot: ConnectionSlot) -> Connection {
+        Connection::new(
+            peer,
+            slot,
+            Arc::clone(&self.settings),
+            self.drain.clone(),
+            Arc::clone(&self.observer),
+        )
+    }
+}
+
+/// Detects a vanished peer with TCP keepalive, because HTTP/1.1 has no pings.
+pub(crate) fn set_keepalive(tcp: &TcpStream, settings: &H2Settings) -> io::Result<()> {
+    let interval = Duration::from_millis(settings.keep_alive_ms.max(1000));
+    let probe_timeout = Duration::from_millis(settings.keep_alive_timeout_ms.max(1000));
+    platform::set_tcp_user_timeout(tcp, interval + probe_timeout)?;
+    let socket = socket2::SockRef::from(tcp);
+    socket.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(interval).with_interval(interval))
+}
+
+/// One connection, after its handshake.
+pub(crate) struct Connection {
+    peer: PeerInfo,
+    slot: Arc<ConnectionSlot>,
+    settings: Arc<H2Settings>,
+    drain: Drain,
+    observer: Arc<dyn TransportObserver>,
+    /// Whether the headers of a first request have arrived.
+    has_request: AtomicBool,
+    /// Whether the next response is the last.
+    is_draining: AtomicBool,
+}
+
+impl Connection {
+    pub(crate) fn new(
+        peer: PeerInfo,
+        slot: ConnectionSlot,
+        settings: Arc<H2Settings>,
+        drain: Drain,
+        observer: Arc<dyn TransportObserver>,
+    ) -> Self {
+        Self {
+            // A browser also presents its certificate on cross-site requests, so it must not authenticate any call.
+            peer: PeerInfo { certificate: None, ..peer },
+            slot: Arc::new(slot),
+            settings,
+            drain,
+            observer,
+            has_request: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
+        }
+    }
+
+    /// Serves the connection until it closes, is evicted, or has drained.
+    pub(crate) async fn run<IO, S>(self, mut io: IO, service: S)
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send,
+        S: Service<Request<Body>, Response = Response<Body>, Error: Into<BoxError>> + Clone,
     {
-        let call_service = service_fn(|request: Request<Incoming>| {
-            let stream_guard = OpenStreamGuard::open(&self.observer, peer.transport);
-            let aborted = |error| Status::aborted(format!("the request body is incomplete: {error}"));
-            let mut request = request.map(|body| Body::new(body.map_err(aborted)));
-            peer.insert_into(request.extensions_mut());
-            slot.insert_into(request.extensions_mut());
-            let response = self.service.clone().oneshot(request);
-            response.map_ok(|response| response.map(|body| body::guard_until_drop(body, stream_guard)))
-        });
+        let _connection_guard = OpenConnectionGuard::open(&self.observer, self.peer.transport);
+        match self.serve_requests(&mut io, service).await {
+            // A connection that the server has cut off must close at once.
+            None => return,
+            Some(Ok(())) => {}
+            Some(Err(error)) => {
+                tracing::debug!(%error, address = ?self.peer.address, "HTTP/1.1 connection failed");
+                // Only a malformed request has got a response.
+                if !error.is_parse() {
+                    return;
+                }
+            }
+        }
+        // Closing a socket with unread input resets the connection, and the client could lose the last response.
+        tokio::select! {
+            _ = discard(FramedRead::new(&mut io, BytesCodec::new()), Allowance::WHOLE_REQUEST) => {}
+            () = self.slot.evicted() => {}
+            () = self.drain.begun() => {}
+        }
+    }
+
+    /// Returns `None` if the server cuts the connection off.
+    async fn serve_requests<IO, S>(&self, io: IO, service: S) -> Option<hyper::Result<()>>
+    where
+        IO: AsyncRead + AsyncWrite + Unpin + Send,
+        S: Service<Request<Body>, Response = Response<Body>, Error: Into<BoxError>> + Clone,
+    {
+        let handshake_timeout = Duration::from_millis(self.settings.handshake_timeout_ms);
         // hyper's timeout for the headers also covers the idle time before them.
-        let header_timeout = match self.gateway {
-            Gateway::Web => Duration::from_millis(self.settings.handshake_timeout_ms),
-            Gateway::Sqs => SQS_IDLE_TIMEOUT,
+        let (idle_timeout, buffer_bytes) = match self.peer.transport {
+            Transport::Web => (handshake_timeout, BUFFER_BYTES),
+            Transport::Sqs => (IDLE_TIMEOUT, BUFFER_BYTES),
+            _ => (IDLE_TIMEOUT, API_BUFFER_BYTES),
         };
         let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(header_timeout).max_buf_size(READ_BUFFER_BYTES);
-        let io = TokioIo::new(WatchedSocket::new(io, peer.clone()));
-        let mut connection = pin!(builder.serve_connection(io, call_service));
-        let authentication_timeout = Duration::from_millis(self.settings.authentication_timeout_ms);
+        builder.timer(TokioTimer::new()).header_read_timeout(idle_timeout).max_buf_size(buffer_bytes);
+        let io = TokioIo::new(WatchedSocket::new(io, self.peer.clone()));
+        let service =
+            service_fn(move |request| self.respond(service.clone(), request).map(Ok::<_, Infallible>));
+        let mut connection = pin!(builder.serve_connection(io, service));
         let serve = async {
             tokio::select! {
                 biased;
-                () = self.drain.begun_or(peer.expires_at) => {}
-                () = slot.overdue(authentication_timeout) => {}
+                () = self.until_closing() => {}
                 result = &mut connection => return Some(result),
             }
             connection.as_mut().graceful_shutdown();
             timeout(Duration::from_millis(self.settings.drain_ms), &mut connection).await.ok()
         };
-        // `None` if the server ends the connection.
         let result = tokio::select! {
             biased;
-            () = slot.evicted() => None,
+            () = self.slot.evicted() => None,
             result = serve => result,
+            false = sleep(handshake_timeout).map(|()| self.has_request.load(Ordering::Relaxed)) => None,
         };
-        let Some(result) = result else {
-            peer.record_disconnect(Disconnect::Server);
-            return Ok(());
-        };
-        result.map_err(io::Error::other)
+        if result.is_none() {
+            self.peer.record_disconnect(Disconnect::Server);
+        }
+        result
+    }
+
+    /// Resolves when the connection must take no further request.
+    async fn until_closing(&self) {
+        tokio::select! {
+            () = self.drain.begun_or(self.peer.expires_at) => {}
+            () = self.slot.overdue(Duration::from_millis(self.settings.authentication_timeout_ms)) => return,
+        }
+        self.is_draining.store(true, Ordering::Relaxed);
+        sleep(LAST_REQUEST_WAIT).await;
+    }
+
+    async fn respond<S>(&self, service: S, request: Request<Incoming>) -> Response<Body>
+    where
+        S: Service<Request<Body>, Response = Response<Body>, Error: Into<BoxError>>,
+    {
+        self.has_request.store(true, Ordering::Relaxed);
+        let stream_guard = OpenStreamGuard::open(&self.observer, self.peer.transport);
+        let (mut head, body) = request.into_parts();
+        self.peer.insert_into(&mut head.extensions);
+        self.slot.insert_into(&mut head.extensions);
+        // Reading the body of such a request asks the client to send it.
+        let expects_continue = head.headers.contains_key(EXPECT);
+        let body = SharedBody(Arc::new(Mutex::new(Some(body))));
+        let mut response = Box::pin(grpc::call(service, Request::from_parts(head, body.reader()))).await;
+
+        // On the main port, a caller without a token must pass the limits on handshakes for each request.
+        let mut is_last = self.peer.transport == Transport::H1 && !self.slot.is_authenticated();
+        if !response.status().is_success()
+            && let Some(rest) = body.take_unread()
+        {
+            is_last |= expects_continue || !discard(rest.into_data_stream(), Allowance::WHOLE_REQUEST).await;
+        }
+        if is_last || self.is_draining.load(Ordering::Relaxed) {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        response.map(|body| body::guard_until_drop(body, stream_guard))
+    }
+}
+
+/// A request body that the connection can take back from the service, which may have passed it to another task.
+struct SharedBody(Arc<Mutex<Option<Incoming>>>);
+
+impl SharedBody {
+    fn reader(&self) -> Body {
+        let shared = Arc::clone(&self.0);
+        Body::new(StreamBody::new(stream::poll_fn(move |context| {
+            let aborted = |error| Status::aborted(format!("the request body is incomplete: {error}"));
+            match &mut *shared.lock().unwrap_or_else(PoisonError::into_inner) {
+                Some(body) => Pin::new(body).poll_frame(context).map_err(aborted),
+                None => Poll::Ready(Some(Err(Status::aborted("the request was refused")))),
+            }
+        })))
+    }
+
+    fn take_unread(self) -> Option<Incoming> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take_if(|body| !body.is_end_stream())
     }
 }
 
@@ -247,6 +363,71 @@ mod tests {
     use super::super::observer::NoopObserver;
     use super::super::tls::generate_if_absent;
     use super::*;
+
+    const REQUEST: &str = "GET / HTTP/1.1\r\nhost: b\r\n\r\n";
+
+    /// A connection to the main port, whose service refuses every POST unread. A GET authenticates.
+    async fn connect(drain: &Drain) -> tokio::io::DuplexStream {
+        let (client, server) = tokio::io::duplex(1024);
+        let service = tower::service_fn(async |request: Request<Body>| {
+            if request.method() == "POST" {
+                return Ok::<_, Infallible>(body::text_response(http::StatusCode::FORBIDDEN, "no"));
+            }
+            request
+                .extensions()
+                .get::<Arc<ConnectionSlot>>()
+                .unwrap()
+                .authenticate(&bbq_types::Owner::UnixSocket);
+            Ok(Response::new(Body::empty()))
+        });
+        let slot = crate::slots::ConnectionSlots::new(1).acquire(None).await.unwrap();
+        let peer = PeerInfo::new(None, Transport::H1);
+        let connection = Connection::new(peer, slot, Arc::default(), drain.clone(), Arc::new(NoopObserver));
+        tokio::spawn(connection.run(server, service));
+        client
+    }
+
+    async fn exchange(client: &mut tokio::io::DuplexStream, request: &str) -> String {
+        client.write_all(request.as_bytes()).await.unwrap();
+        let mut response = Vec::with_capacity(1024);
+        client.read_buf(&mut response).await.unwrap();
+        String::from_utf8(response).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_crosses_the_drain_is_answered_and_told_to_reconnect() {
+        let drain = Drain::new();
+        let mut client = connect(&drain).await;
+        assert!(!exchange(&mut client, REQUEST).await.contains("close"));
+        drain.begin();
+        sleep(LAST_REQUEST_WAIT / 2).await;
+        assert!(exchange(&mut client, REQUEST).await.contains("connection: close"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_first_headers_have_the_time_of_a_handshake_and_later_ones_the_idle_time() {
+        let mut client = connect(&Drain::new()).await;
+        let started = tokio::time::Instant::now();
+        assert_eq!(exchange(&mut client, &REQUEST[..20]).await, "");
+        assert_eq!(started.elapsed().as_millis(), u128::from(H2Settings::default().handshake_timeout_ms));
+
+        let mut client = connect(&Drain::new()).await;
+        exchange(&mut client, REQUEST).await;
+        let started = tokio::time::Instant::now();
+        assert_eq!(exchange(&mut client, &REQUEST[..20]).await, "");
+        assert_eq!(started.elapsed(), IDLE_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refused_body_is_discarded_unless_its_client_waits_to_send_it() {
+        let post = "POST / HTTP/1.1\r\nhost: b\r\ncontent-length: 100000\r\n";
+        let mut client = connect(&Drain::new()).await;
+        exchange(&mut client, REQUEST).await;
+        let response = exchange(&mut client, &format!("{post}\r\n{}", "x".repeat(100_000))).await;
+        assert!(response.starts_with("HTTP/1.1 403") && !response.contains("close"), "{response}");
+        let response = exchange(&mut client, &format!("{post}expect: 100-continue\r\n\r\n")).await;
+        assert!(response.starts_with("HTTP/1.1 403") && response.contains("close"), "{response}");
+    }
 
     /// Requesting a client certificate would make the browser prompt its user.
     #[tokio::test]

@@ -20,7 +20,8 @@
 //! | [`h3`] | gRPC over HTTP/3 |
 //! | [`h2`] | gRPC over HTTP/2 |
 //! | [`nodes`] | connections between the nodes of a cluster |
-//! | [`gateway`] | HTTP/1.1 for the web UI and the SQS endpoint |
+//! | [`gateway`] | HTTP/1.1 for the main port, the web UI and the SQS endpoint |
+//! | `discard` | reading the rest of a refused request |
 //! | [`http1`] | HTTP/1.1 for metrics and health checks |
 //! | [`body`] | wrappers that tie a guard to the lifetime of a call |
 //! | [`descriptors`] | the file descriptor budget |
@@ -34,6 +35,7 @@
 mod accept;
 pub mod body;
 pub mod descriptors;
+mod discard;
 pub mod drain;
 mod early_cancels;
 #[cfg(feature = "fuzzing")]

@@ -88,7 +88,9 @@ pub fn resolve<B>(request: &mut Request<B>, proxies: &[Proxy]) {
         Transport::H3 | Transport::H2 | Transport::H2c if proxies.iter().any(|proxy| proxy.matches(peer)) => {
             Some(PeerInfo { certificate: certificate_from_proxy(request.headers()), ..peer.clone() })
         }
-        Transport::H3 | Transport::H2 | Transport::H2c | Transport::Web | Transport::Sqs => None,
+        Transport::H3 | Transport::H2 | Transport::H2c | Transport::H1 | Transport::Web | Transport::Sqs => {
+            None
+        }
     };
     if peer.transport == Transport::Node
         && let Some(id) = request.headers().get(SIGNED_BY_HEADER).and_then(|id| id.to_str().ok())
@@ -193,7 +195,9 @@ mod tests {
     #[test]
     fn only_a_node_can_name_a_signer_and_only_one_that_it_has_verified() {
         let forged = (&SIGNED_BY_HEADER, "abc");
-        for transport in [Transport::H3, Transport::H2, Transport::H2c, Transport::Web, Transport::Sqs] {
+        for transport in
+            [Transport::H3, Transport::H2, Transport::H2c, Transport::H1, Transport::Web, Transport::Sqs]
+        {
             let mut request = request("10.0.0.1:5", transport, forged);
             resolve(&mut request, &["10.0.0.1".to_owned().try_into().unwrap()]);
             assert_eq!(request.extensions().get::<SignedBy>(), None);

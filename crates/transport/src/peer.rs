@@ -19,6 +19,8 @@ pub enum Transport {
     H2,
     /// HTTP/2 without TLS, on loopback or a unix socket.
     H2c,
+    /// HTTP/1.1 to a listener that also serves HTTP/2.
+    H1,
     /// HTTP/1.1 from a browser.
     Web,
     /// HTTP/1.1 to the SQS endpoint.
@@ -35,6 +37,7 @@ impl Transport {
             Self::H3 => "h3",
             Self::H2 => "h2",
             Self::H2c => "h2c",
+            Self::H1 => "h1",
             Self::Web => "web",
             Self::Sqs => "sqs",
             Self::Node => "node",

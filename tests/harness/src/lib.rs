@@ -26,6 +26,7 @@ pub mod resource_usage;
 pub mod server;
 pub mod state_hashes;
 pub mod waiting;
+pub mod wire_h1;
 pub mod wire_h3;
 pub mod workload;
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bbq_limits::{ReceiveWindow, RequestMeter};
 use bytes::Bytes;
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, stream};
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
 use http::header::{ALT_SVC, CONTENT_LENGTH};
@@ -34,6 +34,7 @@ use tonic::body::Body;
 use tower_service::Service;
 
 use crate::body::{self, FramePoll, ResetSignal};
+use crate::discard::{Allowance, discard};
 use crate::early_cancels::EarlyCancelLimiter;
 use crate::observer::{OpenStreamGuard, TransportObserver};
 use crate::peer::PeerInfo;
@@ -117,19 +118,18 @@ pub(super) async fn run<S>(
         if let Some(write) = write {
             write.await;
         }
-        if let Some(unread) = unread {
-            discard(unread).await;
+        if let Some(unread) = unread
+            && let Ok(stream) = unread.await
+        {
+            let rest = stream::unfold(stream, async |mut stream| {
+                let data = stream.data().await?;
+                _ = stream.flow_control().release_capacity(data.as_ref().map_or(0, Bytes::len));
+                Some((data, stream))
+            });
+            discard(rest, Allowance::WHOLE_REQUEST).await;
         }
     };
     _ = Box::pin(timeout(LINGER_TIME, finish)).await;
-}
-
-/// Reads a request to its end, if the handler has left a part of it unread.
-async fn discard(unread: oneshot::Receiver<RecvStream>) {
-    let Ok(mut stream) = unread.await else { return };
-    while let Some(Ok(data)) = stream.data().await {
-        _ = stream.flow_control().release_capacity(data.len());
-    }
 }
 
 /// Sends `body` to its end. Returns `None` if the stream is reset first.

@@ -1,5 +1,7 @@
 //! The HTTP/2 listeners (RFC 9113): TCP with TLS, or plaintext on loopback and Unix sockets.
 //!
+//! A client that speaks HTTP/1.1 passes the same handshake and holds the same slots. [`gateway`] then serves it.
+//!
 //! Invariants:
 //! - At most `connections_max` connections are open, handshakes included. At the limit, a new connection
 //!   evicts an unauthenticated one.
@@ -15,7 +17,7 @@
 mod call;
 mod connection;
 mod plain;
-mod settings;
+pub(crate) mod settings;
 mod stream;
 
 use std::future::Future;
@@ -49,7 +51,7 @@ use crate::slots::{ConnectionSlot, ConnectionSlots};
 use crate::tcp_liveness::PeerHost;
 use crate::tls::ServerIdentity;
 use crate::unauthenticated::UnauthenticatedSlots;
-use crate::{BoxError, ListenerEnv};
+use crate::{BoxError, ListenerEnv, gateway};
 
 /// The longest ClientHello. With post-quantum key shares, one takes 2 KiB.
 const CLIENT_HELLO_BYTES_MAX: usize = 16 << 10;
@@ -110,11 +112,17 @@ async fn serve_tls_connection<S>(
     };
     let slot = newcomer.slot;
     match negotiated {
-        Ok(Ok(Negotiated::Tls(tls, chain))) => {
+        Ok(Ok(Negotiated::Tls(mut tls, chain))) => {
+            if tls.is_http1() {
+                let (tcp, session) = tls.get_mut().get_mut();
+                // This fails only if the peer has already disconnected.
+                _ = gateway::set_keepalive(tcp, &context.settings);
+                session.set_buffer_limit(Some(gateway::API_BUFFER_BYTES));
+            }
             let expires_at = context.env.drain.connection_expiry();
             let mut peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2) };
             let _certificate_watch = identity.watch_client_certificate(&chain, &mut peer, &slot);
-            Box::pin(context.run(tls, peer, host, slot)).await;
+            serve_client(context, tls, peer, host, slot).await;
         }
         Ok(Ok(Negotiated::NodeGrpc(tls, Admission { revoked, .. }))) => {
             let peer = PeerInfo::new(address, Transport::Node);
@@ -142,7 +150,7 @@ async fn serve_tls_connection<S>(
         Ok(Ok(Negotiated::Plain(tcp))) => {
             let expires_at = context.env.drain.connection_expiry();
             let peer = PeerInfo { expires_at, ..PeerInfo::new(address, Transport::H2c) };
-            Box::pin(context.rejecting_plaintext().run(tcp, peer, host, slot)).await;
+            serve_client(context.rejecting_plaintext(), tcp, peer, host, slot).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, ?address, "TLS handshake failed"),
         Err(_) => tracing::debug!(?address, "TLS handshake timed out"),
@@ -171,9 +179,32 @@ where
             () = context.env.drain.handshakes_overdue() => return,
         };
         if let Ok(Ok(stream)) = preface_result {
-            context.run(stream, peer, PeerHost::Local, newcomer.slot).await;
+            serve_client(context, stream, peer, PeerHost::Local, newcomer.slot).await;
         }
     })
+}
+
+/// Serves a client in the version of HTTP that it speaks.
+fn serve_client<S, IO>(
+    context: ListenerContext<S>,
+    io: WithPreface<IO>,
+    peer: PeerInfo,
+    host: PeerHost,
+    slot: ConnectionSlot,
+) -> BoxFuture<'static, ()>
+where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Into<BoxError>,
+    IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    if !io.is_http1() {
+        return Box::pin(context.run(io, peer, host, slot));
+    }
+    let ListenerContext { service, settings, env, .. } = context;
+    let peer = PeerInfo { transport: Transport::H1, ..peer };
+    let connection = gateway::Connection::new(peer, slot, settings, env.drain, env.observer);
+    Box::pin(connection.run(io, service))
 }
 
 /// Runs the accept loop with the two stages of an HTTP/2 handshake, and calls `serve` for each connection.
@@ -212,7 +243,7 @@ enum Negotiated {
     NodeFrames(BoxFuture<'static, ()>),
     /// A node that was refused, or whose query was answered.
     Finished,
-    /// A client that sent the HTTP/2 preface without TLS.
+    /// A client that speaks HTTP without TLS.
     Plain(WithPreface<TcpStream>),
 }
 
@@ -226,7 +257,7 @@ struct Acceptor {
 
 async fn negotiate(acceptor: Acceptor, tcp: TcpStream, newcomer: &Newcomer) -> io::Result<Negotiated> {
     let mut first_byte = [0];
-    if tcp.peek(&mut first_byte).await? == 1 && is_plaintext_start(first_byte) {
+    if tcp.peek(&mut first_byte).await? == 1 && is_plaintext_start(&first_byte) {
         return Ok(Negotiated::Plain(newcomer.read_preface(tcp).await?));
     }
     let hello = read_client_hello(tcp).await?;

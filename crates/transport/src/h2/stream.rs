@@ -1,70 +1,57 @@
-//! The connection preface of HTTP/2.
+//! Tells HTTP/2 from HTTP/1.1 by the first bytes of a connection, because many clients send no ALPN.
 //!
 //! [`read_preface`] reads the client's connection preface (RFC 9113 §3.4) as part of the handshake, so that
-//! no HTTP/2 state is allocated for a peer that never sends it. [`WithPreface`] replays it to h2. A client
-//! that sends HTTP/1.1 instead is told where to go.
+//! no HTTP/2 state is allocated for a peer that never sends it. [`WithPreface`] replays what was read.
 
 use std::io;
+use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::time::timeout;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 const PREFACE: [u8; 24] = *b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// How the HTTP/1.1 requests begin that get an answer.
-const HTTP1_METHODS: [&[u8]; 6] = [b"GET ", b"POST ", b"PUT ", b"HEAD ", b"DELETE ", b"OPTIONS "];
-const HTTP1_ADVICE: &str = "This port does not serve HTTP/1.1. Use HTTP/2 or HTTP/3, as curl does with an https:// \
-    URL, or send the same JSON request to the web port (`web.listen`, by default http://127.0.0.1:6791).\n";
-/// How long such a client gets to finish its request and read the answer.
-const HTTP1_LINGER_TIME: Duration = Duration::from_secs(1);
+/// How a connection of HTTP/1.1 begins.
+const HTTP1_METHODS: [&[u8]; 7] = [b"GET ", b"POST ", b"PUT ", b"PATCH ", b"HEAD ", b"DELETE ", b"OPTIONS "];
 
-/// A stream whose preface has been consumed, and is replayed to the reader.
+/// A stream whose first bytes have been consumed, and are replayed to the reader.
 pub(super) struct WithPreface<IO> {
     io: IO,
-    /// How many bytes of the preface have been replayed.
-    replayed: usize,
+    received: [u8; PREFACE.len()],
+    /// The part of `received` that has not been replayed.
+    unread: Range<usize>,
 }
 
-/// Whether a connection that begins with this byte may be HTTP without TLS.
-pub(super) fn is_plaintext_start(first_byte: [u8; 1]) -> bool {
-    PREFACE.starts_with(&first_byte) || HTTP1_METHODS.iter().any(|method| method.starts_with(&first_byte))
+impl<IO> WithPreface<IO> {
+    pub(super) fn is_http1(&self) -> bool {
+        self.received != PREFACE
+    }
+
+    pub(super) fn get_mut(&mut self) -> &mut IO {
+        &mut self.io
+    }
 }
 
-/// Reads the preface, failing at the first byte that does not match.
-pub(super) async fn read_preface<IO: AsyncRead + AsyncWrite + Unpin>(
-    mut io: IO,
-) -> io::Result<WithPreface<IO>> {
+/// Whether a connection that begins with these bytes may turn out to be HTTP without TLS.
+pub(super) fn is_plaintext_start(start: &[u8]) -> bool {
+    PREFACE.starts_with(start) || HTTP1_METHODS.iter().any(|method| method.starts_with(start))
+}
+
+/// Reads the preface or a method of HTTP/1.1, failing at the first byte that matches neither.
+pub(super) async fn read_preface<IO: AsyncRead + Unpin>(mut io: IO) -> io::Result<WithPreface<IO>> {
     let mut received = [0; PREFACE.len()];
     let mut length = 0;
-    while length < received.len() {
+    while received != PREFACE && !HTTP1_METHODS.iter().any(|method| received.starts_with(method)) {
+        if !is_plaintext_start(&received[..length]) {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "neither HTTP/2 nor HTTP/1.1"));
+        }
         match io.read(&mut received[length..]).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
             bytes_read => length += bytes_read,
         }
-        if received[..length] != PREFACE[..length] {
-            if HTTP1_METHODS.iter().any(|method| received.starts_with(method)) {
-                _ = Box::pin(timeout(HTTP1_LINGER_TIME, refuse_http1(&mut io))).await;
-            }
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "invalid HTTP/2 connection preface"));
-        }
     }
-    Ok(WithPreface { io, replayed: 0 })
-}
-
-async fn refuse_http1(io: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
-    let response = format!(
-        "HTTP/1.1 505 HTTP Version Not Supported\r\ncontent-type: text/plain\r\ncontent-length: {}\r\n\
-         connection: close\r\n\r\n{HTTP1_ADVICE}",
-        HTTP1_ADVICE.len()
-    );
-    io.write_all(response.as_bytes()).await?;
-    io.shutdown().await?;
-    // Closing a socket with unread input resets the connection, and the client could lose the answer.
-    while io.read(&mut [0; 1024]).await? > 0 {}
-    Ok(())
+    Ok(WithPreface { io, received, unread: 0..length })
 }
 
 impl<IO: AsyncRead + Unpin> AsyncRead for WithPreface<IO> {
@@ -73,13 +60,13 @@ impl<IO: AsyncRead + Unpin> AsyncRead for WithPreface<IO> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let remaining = &PREFACE[self.replayed..];
+        let remaining = &self.received[self.unread.clone()];
         if remaining.is_empty() {
             return Pin::new(&mut self.io).poll_read(cx, buffer);
         }
         let length = remaining.len().min(buffer.remaining());
         buffer.put_slice(&remaining[..length]);
-        self.replayed += length;
+        self.unread.start += length;
         Poll::Ready(Ok(()))
     }
 }
@@ -124,6 +111,14 @@ mod tests {
         let mut all = Vec::new();
         read_preface(server).await.unwrap().read_to_end(&mut all).await.unwrap();
         assert_eq!(all, [&PREFACE[..], b"and more"].concat());
+    }
+
+    #[tokio::test]
+    async fn http1_is_recognised_even_if_its_method_arrives_in_pieces() {
+        let mut stream = read_preface(b"PO".chain(&b"ST /"[..]).chain(&b" HTTP/1.1"[..])).await.unwrap();
+        let mut all = String::new();
+        stream.read_to_string(&mut all).await.unwrap();
+        assert_eq!((stream.is_http1(), all.as_str()), (true, "POST / HTTP/1.1"));
     }
 
     #[tokio::test]

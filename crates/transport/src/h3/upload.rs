@@ -8,27 +8,21 @@
 //! - A reset is detected even while the body is not being read, unless unread data precedes it.
 //! - The body ends only when the stream does. Trailers are discarded.
 
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker, ready};
-use std::time::Duration;
 
 use bbq_http3::{RecvHalf, StreamFailure};
 use bbq_limits::RequestMeter;
 use bytes::{Buf as _, Bytes};
+use futures_util::stream;
 use futures_util::task::AtomicWaker;
 use h3::error::Code;
 use http::{HeaderMap, header};
 use http_body::{Body, Frame, SizeHint};
-use tokio::time::timeout;
 use tonic::Status;
 
-/// The maximum number of request body bytes that are read and discarded after the response, before the server
-/// sends STOP_SENDING.
-const LINGER_BYTES: usize = 64 * 1024;
-/// How long the server keeps discarding the request body after the response.
-const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
+use crate::discard::{Allowance, discard};
 
 /// The receiving side of a call, shared by the request task and the handler's body.
 pub(super) struct Upload {
@@ -132,20 +126,11 @@ impl Upload {
     pub(super) async fn linger_and_close(&self) {
         self.lock().closed = true;
         self.wakers.body.wake();
-        let mut remaining = LINGER_BYTES;
-        let discard = poll_fn(|cx| {
+        let rest = stream::poll_fn(|cx| {
             self.wakers.request_task.register(cx.waker());
-            let mut state = self.lock();
-            while let Some(data) = ready!(state.poll_data(&mut Context::from_waker(&self.waker)))? {
-                remaining = remaining.saturating_sub(data.len());
-                if remaining == 0 {
-                    break;
-                }
-            }
-            Poll::Ready(Ok::<(), StreamFailure>(()))
+            self.lock().poll_data(&mut Context::from_waker(&self.waker)).map(Result::transpose)
         });
-        // The response is complete, so an error or timeout here does not matter.
-        let _ = timeout(LINGER_TIMEOUT, discard).await;
+        discard(rest, Allowance::BRIEF).await;
         self.close(Code::H3_NO_ERROR);
     }
 

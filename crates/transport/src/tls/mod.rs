@@ -123,10 +123,9 @@ impl ServerIdentity {
         self.server_config(&[&TLS13], b"h3")
     }
 
-    /// The TLS configuration for HTTP/2: TLS 1.2 and 1.3, preferring ALPN `h2`.
+    /// The TLS configuration for TCP: TLS 1.2 and 1.3, preferring ALPN `h2` to `http/1.1`.
     pub(super) fn tcp_config(&self) -> Result<rustls::ServerConfig, rustls::Error> {
         let mut config = self.server_config(&[&TLS13, &TLS12], b"h2")?;
-        // A client without HTTP/2 then gets an explanation instead of a failed handshake.
         config.alpn_protocols.push(b"http/1.1".to_vec());
         Ok(config)
     }
