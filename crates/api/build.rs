@@ -10,7 +10,7 @@ use std::{env, fs};
 
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
-use prost_types::field_descriptor_proto::Type;
+use prost_types::field_descriptor_proto::{Label, Type};
 
 const FILES: [&str; 5] = [
     "bbq/v1/message.proto",
@@ -52,6 +52,8 @@ fn opaque(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
             if OPAQUE.contains(&(name.as_str(), field.name())) {
                 field.set_type(Type::Bytes);
                 field.type_name = None;
+                // An empty message must still be sent, or clients would find the field unset.
+                field.proto3_optional = Some(field.label() != Label::Repeated);
             }
         }
     }

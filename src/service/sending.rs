@@ -105,9 +105,10 @@ impl<S> DeliveriesBody<S> {
             let Some(mut delivery) = self.deliveries.next() else { break };
             encode_key(DELIVERIES_FIELD, WireType::LengthDelimited, chunk);
             encode_varint(delivery.encoded_len() as u64, chunk);
-            self.message = std::mem::take(&mut delivery.message);
+            let message = delivery.message.take();
             delivery.encode_raw(chunk);
-            if !self.message.is_empty() {
+            if let Some(message) = message {
+                self.message = message;
                 encode_key(MESSAGE_FIELD, WireType::LengthDelimited, chunk);
                 encode_varint(self.message.len() as u64, chunk);
             }
@@ -229,7 +230,7 @@ mod tests {
     async fn deliveries_of_any_size_arrive_intact_in_small_chunks() {
         let delivery = |size: usize| Delivery {
             receipt: "1.2.3.4".to_owned(),
-            message: (0..=u8::MAX).cycle().take(size).collect::<Vec<_>>().into(),
+            message: Some((0..=u8::MAX).cycle().take(size).collect()),
             last_attempt: true,
             ..Delivery::default()
         };

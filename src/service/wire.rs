@@ -98,7 +98,7 @@ pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) 
         state: state.into(),
         attempts: earlier_attempts.unwrap_or(attempts),
         published_at: Some(timestamp(clock.wall(message.first_published_at()))),
-        message: message.content.message(),
+        message: Some(message.content.message()),
     }
 }
 

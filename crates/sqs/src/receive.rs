@@ -143,8 +143,9 @@ impl Call {
             // If this fails, the leases still end within a second.
             _ = Box::pin(self.set_visibility(&name, leased().collect(), 0)).await;
         }
-        let decode =
-            |it: proto::Delivery| (proto::Message::decode(it.message.clone()).unwrap_or_default(), it);
+        let decode = |it: proto::Delivery| {
+            (proto::Message::decode(it.message.clone().unwrap_or_default()).unwrap_or_default(), it)
+        };
         let mut messages: Vec<_> = deliveries.into_iter().map(decode).collect();
         // As in SQS, the messages of a group stand together.
         let keys: Vec<_> = messages.iter().map(|(message, _)| message.ordering_key.clone()).collect();

@@ -44,7 +44,8 @@ pub(super) fn describe(mut peeked: PeekedMessage, place: Place, clock: &ClockVie
     }) {
         failure.error = reason;
     }
-    let proto::Message { body, id, kind, .. } = proto::Message::decode(wire.message).unwrap_or_default();
+    let proto::Message { body, id, kind, .. } =
+        proto::Message::decode(wire.message.unwrap_or_default()).unwrap_or_default();
     proto::FailedMessage {
         queue: String::new(),
         sequence: wire.sequence,

@@ -318,7 +318,7 @@ fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
         attempt,
         published_at: Some(wire::timestamp(clock.wall(message.first_published_at()))),
         lease_expires_at: lease_expires_at.map(|at| wire::timestamp(clock.wall(at))),
-        message: message.content.message(),
+        message: Some(message.content.message()),
         lease_remaining: lease_expires_at.map(|at| wire::duration(clock.until(at))),
         last_attempt: is_last_attempt,
         ack_first,
