@@ -25,11 +25,13 @@ pub(crate) const NAME_BYTES_MAX: usize = 80;
 /// The header that names the action in the JSON protocol.
 pub(super) const TARGET_HEADER: &str = "x-amz-target";
 const TARGET_PREFIX: &str = "AmazonSQS.";
-/// The most fields of a request. The largest batch has about 400.
+/// The most fields of a request. The largest batch has about 600.
 const FIELDS_MAX: usize = 2000;
 /// The most parts of a form field's name. `SendMessageBatchRequestEntry.1.MessageAttribute.1.Value.DataType`
 /// has six, and its reserved lists have two more.
 const NAME_PARTS_MAX: usize = 8;
+/// The longest string that serde gets to quote in an error.
+const QUOTED_BYTES_MAX: usize = 64 << 10;
 
 /// The lists of the Query protocol, each with its name in the JSON protocol. Either name is accepted.
 const LISTS: [(&str, &str); 9] = [
@@ -110,16 +112,33 @@ impl Input {
     }
 
     pub(super) fn parse<T: DeserializeOwned>(self) -> Result<T, Error> {
-        let describe =
-            |error: serde_json::Error| format!("The request is malformed: {}", echo(&error.to_string()));
-        match self {
-            Self::Json(text) => {
-                let text = if text.is_empty() { b"{}" } else { &text[..] };
-                serde_json::from_slice(text).map_err(|error| ErrorKind::Serialization.with(describe(error)))
+        let (kind, parsed) = match self {
+            Self::Json(text) if text.is_empty() => (ErrorKind::Serialization, serde_json::from_str("{}")),
+            Self::Json(text) if text.len() <= QUOTED_BYTES_MAX => {
+                (ErrorKind::Serialization, serde_json::from_slice(&text))
             }
-            Self::Query(tree) => serde_json::from_value(tree)
-                .map_err(|error| ErrorKind::MalformedQueryString.with(describe(error))),
+            Self::Json(text) => (ErrorKind::Serialization, serde_json::from_slice(&text).and_then(from_tree)),
+            Self::Query(tree) => (ErrorKind::MalformedQueryString, from_tree(tree)),
+        };
+        parsed.map_err(|error| kind.with(format!("The request is malformed: {}", echo(&error.to_string()))))
+    }
+}
+
+/// serde's error for a string of the wrong type quotes it, in up to six times its size. So the types are first checked
+/// on a copy with short strings.
+fn from_tree<T: DeserializeOwned>(tree: Value) -> serde_json::Result<T> {
+    serde_json::from_value::<T>(with_short_strings(&tree))?;
+    serde_json::from_value(tree)
+}
+
+fn with_short_strings(value: &Value) -> Value {
+    match value {
+        Value::String(text) => text[..text.floor_char_boundary(QUOTED_BYTES_MAX)].into(),
+        Value::Array(items) => items.iter().map(with_short_strings).collect(),
+        Value::Object(fields) => {
+            fields.iter().map(|(name, value)| (name, with_short_strings(value))).collect()
         }
+        Value::Null | Value::Bool(_) | Value::Number(_) => value.clone(),
     }
 }
 
@@ -127,16 +146,24 @@ fn too_many_fields() -> String {
     format!("The request has more than {FIELDS_MAX} fields; a batch can have 10 entries.")
 }
 
-/// Counts the commas outside of strings, which bounds the number of items in all arrays and objects.
+/// Counts the commas and opening brackets outside of strings, which bounds the number of values.
 fn json_separators(mut text: &[u8]) -> usize {
     let mut count = 0;
     let mut is_in_string = false;
-    while let Some(at) = memchr::memchr3(b'"', b'\\', if is_in_string { b'"' } else { b',' }, text) {
-        is_in_string ^= text[at] == b'"';
-        count += usize::from(text[at] == b',');
-        text = text.get(at + if text[at] == b'\\' { 2 } else { 1 }..).unwrap_or_default();
+    loop {
+        let at = memchr::memchr2(b'"', b'\\', text).unwrap_or(text.len());
+        if !is_in_string {
+            count += memchr::memchr3_iter(b',', b'[', b'{', &text[..at]).count();
+        }
+        match text.get(at) {
+            None => return count,
+            Some(b'"') => {
+                is_in_string = !is_in_string;
+                text = &text[at + 1..];
+            }
+            Some(_backslash) => text = text.get(at + 2..).unwrap_or_default(),
+        }
     }
-    count
 }
 
 /// Decodes `application/x-www-form-urlencoded`. Invalid UTF-8 is an error, because replacing it would change
