@@ -81,7 +81,7 @@ fn reflection() -> anyhow::Result<Routes> {
     Ok(routes.prepare())
 }
 
-/// `grpc.health.v1.Health` for the node as a whole, which has the empty service name.
+/// `grpc.health.v1.Health` for the node, which has the empty name. Each of its services has the same status.
 struct NodeHealth(watch::Receiver<Phase>);
 
 fn health_in(phase: Phase) -> HealthCheckResponse {
@@ -90,10 +90,11 @@ fn health_in(phase: Phase) -> HealthCheckResponse {
 }
 
 fn check_service_name(request: &HealthCheckRequest) -> Result<(), Status> {
-    if request.service.is_empty() {
+    let is_served = |(path, _): &(&str, _)| path.split('/').nth(1) == Some(request.service.as_str());
+    if request.service.is_empty() || METHODS.iter().any(is_served) {
         return Ok(());
     }
-    Err(Status::not_found("only the server as a whole has a health status; leave `service` empty"))
+    Err(Status::not_found("there is no such service; leave `service` empty, or name bbq.v1.QueueService"))
 }
 
 #[tonic::async_trait]
