@@ -5,7 +5,8 @@
 //! fair share. A consumer that is refused a first message becomes a *waiter*.
 //!
 //! Invariants:
-//! - The total exceeds the limit by at most one message, and by one tiny message for each consumer.
+//! - The total exceeds the limit by at most one message, one tiny message for each consumer, and the callers'
+//!   guaranteed parts. Those end at twice the limit.
 //! - Clients that stop reading cannot keep the others waiting: while there are waiters, the calls that hold
 //!   the most and make no progress are *evicted*. Otherwise a client may pause as long as it likes.
 
@@ -25,6 +26,8 @@ const DELIVERY_BYTES: u64 = 128;
 const TINY_BYTES: u64 = 1 << 10;
 /// A first message of up to this size needs no fair share, only room.
 const SMALL_BYTES: u64 = 64 << 10;
+/// What a caller may hold even while another one's large response has overdrawn the limit.
+const GUARANTEED_BYTES: u64 = 256 << 10;
 /// The bounds of how long a transport may take nothing before its call can be evicted.
 const STALL_SECONDS_MIN: u64 = 2;
 const STALL_SECONDS_MAX: u64 = 10;
@@ -171,6 +174,9 @@ impl UnsentCounters {
         let limit = shares.limit;
         let total = shares.bytes.load(SeqCst);
         let own = self.caller.bytes.load(SeqCst);
+        if own + memory <= GUARANTEED_BYTES && total / 2 < limit {
+            return true;
+        }
         if memory <= SMALL_BYTES {
             return memory <= TINY_BYTES || total + memory <= limit;
         }
@@ -462,5 +468,15 @@ mod tests {
         let registry = shares.lock();
         assert!(registry.callers.len() + registry.holders.len() <= SWEEP_MIN);
         assert!(registry.callers.contains_key("stays"));
+    }
+
+    #[test]
+    fn unread_pages_of_one_caller_do_not_keep_an_ordinary_job_from_another() {
+        let shares = UnsentShares::new(7 << 20);
+        let counters = |name: &str| shares.new_counters(&name.into(), LeaseOwnerId::default());
+        let pages = [counters("reader"), counters("reader")];
+        assert!(pages.iter().all(|page| page.try_reserve(4 << 20, TURN_INTERVAL)));
+        assert!(!counters("reader").fits_first(100_000));
+        assert!(counters("worker").fits_first(100_000));
     }
 }
