@@ -117,7 +117,7 @@ impl Router {
     /// Holds a call until the handover is over, or its deadline has passed.
     async fn hold(&self, request: Request<Body>, owner: Option<Owner>) -> Result<Request<Body>, Rejection> {
         let (mut head, body) = request.into_parts();
-        let memory = owner.map(|owner| self.uploads.empty_permit(owner));
+        let memory = owner.map(|owner| self.uploads.pool().empty_permit(owner));
         let body = deadline::wait_within(&mut head.headers, self.cluster.gate.hold(body, memory)).await?;
         let mut request = Request::from_parts(head, body);
         if CallKind::of(&request) == CallKind::LongPoll {

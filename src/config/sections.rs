@@ -220,9 +220,6 @@ pub struct SqsSection {
     /// Declares that the data directory and the backups are on encrypted disks, which BBQ cannot check. SQS queues
     /// then accept and report `SqsManagedSseEnabled`. It encrypts nothing. Default: false.
     pub encrypted_disk: bool,
-    /// The memory for large requests and responses, in bytes.
-    #[serde(skip)]
-    pub buffer_bytes: usize,
 }
 
 /// An optional listen address. `None` is written as an empty string or `off`.
@@ -307,10 +304,6 @@ impl Config {
         let budget = self.memory.budget(available);
         self.budget = budget;
         self.limits.fit(budget);
-        if self.sqs.listen.0.is_some() {
-            self.sqs.buffer_bytes = self.limits.upload_bytes / 4;
-            self.limits.upload_bytes -= self.sqs.buffer_bytes;
-        }
         self.tracing.fit(budget);
         self.broker.fit(budget);
         self.store.fit(budget);

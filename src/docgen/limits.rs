@@ -9,7 +9,6 @@
 use std::collections::HashMap;
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use bbq_api::reason::Reason;
 use bbq_broker::{LoneNamespace, Pool};
@@ -20,7 +19,6 @@ use tonic::Code;
 use super::{check_or_update, root, server_files};
 use crate::config::{AvailableMemory, Config, Memory};
 use crate::middleware::admission::LoneCalls;
-use crate::middleware::upload::{self, UploadLimits};
 use crate::service::WaitingCalls;
 
 const PAGE: &str = "docs/reference/limits.md";
@@ -90,24 +88,13 @@ fn render(template: &str, budgets: [u64; 2], constants: &Constants) -> String {
 
 /// The limits that depend on the budget or on a setting, as a lone token name or namespace meets them.
 fn figures(budget: MemoryBudget, constants: &Constants) -> HashMap<&'static str, u64> {
-    let fitted = |mut config: Config| {
-        config.memory = Memory::Fixed(budget);
-        config.fit(AvailableMemory { cgroup: None, machine: u64::MAX });
-        config
-    };
-    let mut with_sqs = Config::default();
-    with_sqs.sqs.listen.0 = Some(with_sqs.listen);
-    let Config { limits, broker, http2, http3, quic, web, operations, jwt, store, .. } =
-        fitted(Config::default());
+    let mut config = Config { memory: Memory::Fixed(budget), ..Config::default() };
+    config.fit(AvailableMemory { cgroup: None, machine: u64::MAX });
+    let Config { limits, broker, http2, http3, quic, web, operations, jwt, store, .. } = config;
 
     let lone = |limit: u64| remaining_share(limit, 0, 0);
     let calls = LoneCalls::measure(limits.calls);
-    let upload_limits = UploadLimits {
-        total_bytes: limits.upload_bytes,
-        request_bytes: limits.request_bytes,
-        idle: Duration::ZERO,
-    };
-    let uploads = upload::layer(upload_limits, MemoryPressure::new(budget));
+    let buffers = bbq_api::buffers::BufferPool::new(budget.requests(), MemoryPressure::new(budget));
 
     let cost = |name: &str| constants.value(name, "memory");
     let namespace = LoneNamespace::new(&broker);
@@ -150,7 +137,6 @@ fn figures(budget: MemoryBudget, constants: &Constants) -> HashMap<&'static str,
         ("operations.connections_max", operations.connections_max as u64),
         ("jwt.lifetime_max_ms", jwt.lifetime_max_ms),
         ("store.reserve_bytes", store.reserve_bytes),
-        ("sqs.buffer_bytes", fitted(with_sqs).sqs.buffer_bytes as u64),
         // Constants that `Constants` cannot evaluate.
         ("RESPONSE_BYTES_MAX", bbq_broker::RESPONSE_BYTES_MAX),
         ("RETRY_DELAY_MAX", bbq_types::RETRY_DELAY_MAX.0),
@@ -162,7 +148,7 @@ fn figures(budget: MemoryBudget, constants: &Constants) -> HashMap<&'static str,
         ("waiting_calls", lone(WaitingCalls::new(limits.calls).limit())),
         ("reads", lone(constants.value("READS_MAX", "service"))),
         ("new_jwts", lone(constants.value("WAITING_MAX", "jwt"))),
-        ("upload_bytes", lone(uploads.large_request_bytes())),
+        ("upload_bytes", lone(buffers.shared_bytes())),
         ("unsent_bytes", lone(broker.unsent_bytes_max)),
         ("tcp_connections", lone_connections(http2.connections_max)),
         ("quic_connections", lone_connections(http3.connections_max)),

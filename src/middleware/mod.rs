@@ -2,7 +2,7 @@
 //!
 //! The order, outermost first, is [`span`], [`metrics`], [`deadline`], [`auth`], [`revocation`],
 //! [`admission`] and [`upload`]. `server/stack.rs` stacks them on the leader. Before them, on the node that has
-//! received the call, [`content_type`] turns JSON into gRPC, and `cluster/router.rs` finds the leader.
+//! received the call, [`content_type`] turns Connect into gRPC, and `cluster/router.rs` finds the leader.
 //!
 //! Invariants: a layer rejects a call by responding with a [`Rejection`](bbq_api::rejection::Rejection), never with a service
 //! error. Per-call state (a permit, a gauge, a timer) moves into the response body, so it covers whole
@@ -54,8 +54,8 @@ mod tests {
                 ..generous_admission()
             }))
             .layer(upload::layer(
-                upload::UploadLimits { total_bytes: 10, request_bytes: 1, idle: Duration::from_secs(1) },
-                upload::MemoryPressure::new(bbq_types::MemoryBudget::MIN),
+                upload::UploadLimits { request_bytes: 1, idle: Duration::from_secs(1) },
+                bbq_api::buffers::BufferPool::new(10, generous_admission().pressure).into(),
             ))
             .service(responding(|_| ok()));
         let request = call("/a/B").header("grpc-timeout", "1H");

@@ -1,4 +1,4 @@
-//! Limits the request bytes in memory, by fair share between callers.
+//! Reserves memory for each request in the [`BufferPool`], and aborts uploads that stall.
 //!
 //! A gRPC message starts with its length. That much is reserved before the rest is read, so an admitted
 //! request can always finish, and one that does not fit waits in the client, held back by flow control.
@@ -6,121 +6,70 @@
 //! Invariants:
 //! - A reservation lasts until the response starts, because a request that waits for the broker still uses
 //!   memory. A stalled upload is aborted, because its reservation would otherwise last forever.
-//! - A call without an identity reserves nothing, so unauthenticated callers cannot use up the pools. Its
+//! - A call without an identity reserves nothing, so unauthenticated callers cannot use up the pool. Its
 //!   service accepts only small requests, and the number of such calls is limited.
-//! - Small requests have pools of their own, one for publishes and long polls and one for all other calls.
-//!   Acks and extensions therefore do not wait behind those, not even those of the same caller.
 
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bbq_api::rejection::{Rejection, SharedLimit};
+use bbq_api::buffers::{self, BufferPool, RequestKind, Reservation};
+use bbq_api::local::PREFIX_LEN;
+use bbq_api::rejection::Rejection;
 use bbq_auth::identity::Identity;
 pub use bbq_limits::MemoryPressure;
-use bbq_limits::{FairSemaphore, Permit, ReceiveWindow, ShareExhausted, UNREAD_UPLOADS_MAX};
+use bbq_limits::Permit;
 use bbq_transport::body::{self, FramePoll};
 use bbq_transport::{PeerInfo, Transport};
-use bbq_types::{FairShare, Owner, SmallList};
+use bbq_types::Owner;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use http_body::{Body as HttpBody, Frame};
 use pin_project_lite::pin_project;
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::time::{Sleep, sleep};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-const PUBLISH_PATH: &str = "/bbq.v1.QueueService/Publish";
-const RECEIVE_PATH: &str = "/bbq.v1.QueueService/Receive";
-const SETTLE_PATHS: [&str; 4] = [
-    "/bbq.v1.QueueService/Ack",
-    "/bbq.v1.QueueService/Nack",
-    "/bbq.v1.QueueService/Extend",
-    "/bbq.v1.QueueService/Heartbeat",
-];
-const TRANSACT_PATH: &str = "/bbq.v1.QueueService/Transact";
-
-/// The length of a gRPC message's prefix: a byte of flags, and the message's length.
-const PREFIX_LEN: usize = 5;
-/// The largest small request, in bytes. An ack of 10,000 receipts is smaller.
-const SMALL_REQUEST_BYTES: u64 = 256 << 10;
-/// The divisor that gives the size of each pool for small requests. The rest holds two of the largest.
-const SMALL_POOL_DIVISOR: u64 = 14;
-/// Decoded, a batch of tiny items is several times its encoded size. A full batch adds at most this much.
-const DECODING_BYTES_MAX: u64 = 320 << 10;
-/// How long a request waits before it is refused, so that its caller learns why it is slow.
-const WAIT_MAX: Duration = Duration::from_secs(10);
-
 /// Limits the buffered request bytes across all services and connections.
 #[derive(Clone, Debug)]
-pub struct UploadLayer(Arc<Pools>);
+pub struct UploadLayer {
+    pool: Arc<BufferPool>,
+    limits: UploadLimits,
+}
 
 #[derive(Clone, Debug)]
 pub struct Upload<S> {
     inner: S,
-    pools: Arc<Pools>,
+    layer: UploadLayer,
 }
 
-/// The limits of an [`UploadLayer`].
+/// The limits on one request.
 #[derive(Clone, Copy, Debug)]
 pub struct UploadLimits {
-    /// The size of all requests in flight, in bytes.
-    pub total_bytes: usize,
     /// The size of the largest request, in bytes. The services refuse larger ones without reading them.
     pub request_bytes: usize,
     /// How long an upload may stall.
     pub idle: Duration,
 }
 
-#[derive(Debug)]
-struct Pools {
-    small_publishes: FairSemaphore<Owner>,
-    small_others: FairSemaphore<Owner>,
-    /// For large requests, and for small ones whose own pool is used up.
-    main: FairSemaphore<Owner>,
-    /// Counts the waiting requests of each connection.
-    waiters: FairSemaphore<u64>,
-    pressure: MemoryPressure,
-    limits: UploadLimits,
-}
-
-/// Applies `limits`, and refuses publishes while `pressure` says that memory is low.
 #[must_use]
-pub fn layer(limits: UploadLimits, pressure: MemoryPressure) -> UploadLayer {
-    let total = limits.total_bytes as u64;
-    let small = total / SMALL_POOL_DIVISOR;
-    let pool = |bytes| FairSemaphore::new(FairShare::new(bytes));
-    UploadLayer(Arc::new(Pools {
-        small_publishes: pool(small),
-        small_others: pool(small),
-        main: pool(total - 2 * small),
-        waiters: FairSemaphore::new(FairShare::default()),
-        pressure,
-        limits,
-    }))
+pub fn layer(limits: UploadLimits, pool: Arc<BufferPool>) -> UploadLayer {
+    UploadLayer { pool, limits }
 }
 
 impl UploadLayer {
     /// The measurement by which publishes are refused.
     #[must_use]
     pub fn pressure(&self) -> &MemoryPressure {
-        &self.0.pressure
+        self.pool.pressure()
     }
 
-    /// A permit without bytes, which can grow within `owner`'s share of the memory for large requests.
     #[must_use]
-    pub fn empty_permit(&self, owner: Owner) -> Permit<Owner> {
-        self.0.main.empty_permit(owner)
-    }
-
-    /// The memory for the large requests of all callers, in bytes.
-    #[cfg(test)]
-    pub(crate) fn large_request_bytes(&self) -> u64 {
-        self.0.main.usage(&Owner::UnixSocket).limit
+    pub fn pool(&self) -> &Arc<BufferPool> {
+        &self.pool
     }
 }
 
@@ -128,7 +77,7 @@ impl<S> Layer<S> for UploadLayer {
     type Service = Upload<S>;
 
     fn layer(&self, inner: S) -> Upload<S> {
-        Upload { inner, pools: Arc::clone(&self.0) }
+        Upload { inner, layer: self.clone() }
     }
 }
 
@@ -144,19 +93,23 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if request.body().is_end_stream() {
             return UploadFuture { call: self.inner.call(request), reservation: None };
         }
-        let reservation = Reservation::default();
-        let owner = request_owner(&request);
+        let reservation = request.extensions_mut().remove::<Reservation>().unwrap_or_default();
+        // A follower forwards all calls of one caller over one connection, whatever their clients' addresses.
+        let client = request.extensions().get::<PeerInfo>().filter(|peer| peer.transport != Transport::Node);
         let mut meter = Meter {
-            pools: Arc::clone(&self.pools),
-            kind: CallKind::of(request.uri().path()),
-            connection: connection_key(request.extensions().get(), &owner),
-            owner,
-            reservation: reservation.clone(),
-            window: request.extensions().get::<Arc<ReceiveWindow>>().cloned(),
+            pool: Arc::clone(&self.layer.pool),
+            limits: self.layer.limits,
+            upload: buffers::Upload {
+                owner: request_owner(&request),
+                kind: RequestKind::of(request.uri().path()),
+                connection: client.and_then(|peer| peer.address),
+                window: request.extensions().get().cloned(),
+                reservation: reservation.clone(),
+            },
             stage: match request.extensions().get::<Arc<Identity>>() {
                 Some(_) => Stage::Prefix { bytes: [0; PREFIX_LEN], len: 0 },
                 None => Stage::Uncounted,
@@ -194,50 +147,6 @@ fn request_owner(request: &Request<Body>) -> Owner {
     request.extensions().get::<Arc<Identity>>().map_or(Owner::UnixSocket, |identity| identity.owner.clone())
 }
 
-/// Identifies the connection that a request arrived on. A follower forwards all calls of one caller over one
-/// connection, whatever their clients' addresses.
-fn connection_key(peer: Option<&PeerInfo>, owner: &Owner) -> u64 {
-    let hasher = BuildHasherDefault::<DefaultHasher>::default();
-    match peer {
-        Some(peer) if peer.transport != Transport::Node => hasher.hash_one(peer.address),
-        Some(_) | None => hasher.hash_one(owner),
-    }
-}
-
-/// The permits of one request. They are released when both its body and its response future are done.
-#[derive(Clone, Debug, Default)]
-struct Reservation(Arc<Mutex<SmallList<Permit<Owner>>>>);
-
-impl Reservation {
-    fn add(&self, permit: Permit<Owner>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(permit);
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum CallKind {
-    Publish,
-    /// A transaction, which may be how a consumer acks.
-    Transact,
-    /// Holds its reservation while it waits for a message.
-    LongPoll,
-    /// Settles or renews leases, which must work at every limit. Results can make it large.
-    Settle,
-    Other,
-}
-
-impl CallKind {
-    fn of(path: &str) -> Self {
-        match path {
-            PUBLISH_PATH => Self::Publish,
-            TRANSACT_PATH => Self::Transact,
-            RECEIVE_PATH => Self::LongPoll,
-            _ if SETTLE_PATHS.contains(&path) => Self::Settle,
-            _ => Self::Other,
-        }
-    }
-}
-
 /// How much of a request has been read.
 enum Stage {
     /// The first `len` bytes of the prefix.
@@ -250,18 +159,13 @@ enum Stage {
     Uncounted,
 }
 
-type Admission = BoxFuture<'static, Result<Permit<Owner>, Rejection>>;
+type Admission = BoxFuture<'static, Result<(), Rejection>>;
 
 /// Watches a request body: reserves memory for it, and enforces the idle timeout.
 struct Meter {
-    pools: Arc<Pools>,
-    kind: CallKind,
-    owner: Owner,
-    /// See [`connection_key`].
-    connection: u64,
-    /// The connection's receive window, on HTTP/3 and HTTP/2.
-    window: Option<Arc<ReceiveWindow>>,
-    reservation: Reservation,
+    pool: Arc<BufferPool>,
+    limits: UploadLimits,
+    upload: buffers::Upload,
     stage: Stage,
     /// The wait for memory, and the frame that is held back until it ends.
     waiting: Option<(Admission, Frame<Bytes>)>,
@@ -273,13 +177,13 @@ impl Meter {
     fn poll(&mut self, request: &mut Body, context: &mut Context<'_>) -> FramePoll {
         loop {
             if let Some((admission, _)) = &mut self.waiting {
-                let permit = ready!(admission.poll_unpin(context));
+                let admitted = ready!(admission.poll_unpin(context));
                 let frame = self.waiting.take().map(|(_, frame)| Ok(frame));
-                self.reservation.add(permit.map_err(|rejection| rejection.status())?);
+                admitted.map_err(|rejection| rejection.status())?;
                 return Poll::Ready(frame);
             }
             let Poll::Ready(frame) = body::poll(request, context) else {
-                let idle = self.pools.limits.idle;
+                let idle = self.limits.idle;
                 ready!(self.idle_timer.get_or_insert_with(|| Box::pin(sleep(idle))).as_mut().poll(context));
                 return Poll::Ready(Some(Err(Rejection::UploadStalled { idle }.status())));
             };
@@ -307,8 +211,10 @@ impl Meter {
             let length = u64::from(u32::from_be_bytes(length));
             self.stage = Stage::Message { remaining: length };
             data = rest;
-            if length <= self.pools.limits.request_bytes as u64 {
-                admission = self.reserve(length)?;
+            if length <= self.limits.request_bytes as u64 && !self.pool.try_reserve(&self.upload, length)? {
+                let pool = Arc::clone(&self.pool);
+                let upload = self.upload.clone();
+                admission = Some(async move { pool.reserve(&upload, length).await }.boxed());
             }
         }
         let mut surplus = data.len() as u64;
@@ -316,57 +222,23 @@ impl Meter {
             let expected = surplus.min(*remaining);
             (*remaining, surplus) = (*remaining - expected, surplus - expected);
             if surplus > 0 {
-                self.stage = Stage::Surplus(self.pools.main.empty_permit(self.owner.clone()));
+                self.stage = Stage::Surplus(self.pool.empty_permit(self.upload.owner.clone()));
             }
         }
         if let Stage::Surplus(permit) = &mut self.stage {
-            permit.grow(surplus).map_err(|usage| share_exceeded(&self.owner, usage))?;
+            permit.grow(surplus).map_err(|_| self.pool.share_exceeded(&self.upload))?;
         }
         Ok(admission)
     }
-
-    /// Reserves memory for a message of `length` bytes, or returns the wait for it.
-    fn reserve(&self, length: u64) -> Result<Option<Admission>, Rejection> {
-        let Self { pools, owner, .. } = self;
-        let is_small = length <= SMALL_REQUEST_BYTES;
-        if self.kind == CallKind::Publish || !is_small && self.kind != CallKind::Settle {
-            pools.pressure.check().map_err(Rejection::MemoryLow)?;
-        }
-        let cost = length + (4 * length).min(DECODING_BYTES_MAX);
-        let small_pool = if matches!(self.kind, CallKind::Settle | CallKind::Other) {
-            &pools.small_others
-        } else {
-            &pools.small_publishes
-        };
-        let small_permit = is_small.then(|| small_pool.try_acquire(owner, cost).ok()).flatten();
-        if let Some(permit) = small_permit.or_else(|| pools.main.try_acquire_in_turn(owner, cost)) {
-            self.reservation.add(permit);
-            return Ok(None);
-        }
-        let pools = Arc::clone(pools);
-        let owner = owner.clone();
-        let has_room = self.window.as_ref().is_none_or(|window| window.has_room_for_uploads());
-        let waiter = pools.waiters.try_acquire_capped(&self.connection, UNREAD_UPLOADS_MAX);
-        let Some(waiter) = waiter.filter(|_| has_room) else {
-            return Err(share_exceeded(&owner, pools.main.usage(&owner)));
-        };
-        Ok(Some(Box::pin(async move {
-            let _waiter = waiter;
-            let permit = timeout(WAIT_MAX, pools.main.acquire(&owner, cost)).await;
-            permit.ok().and_then(Result::ok).ok_or_else(|| share_exceeded(&owner, pools.main.usage(&owner)))
-        })))
-    }
-}
-
-fn share_exceeded(owner: &Owner, usage: ShareExhausted) -> Rejection {
-    Rejection::ShareExceeded { limit: SharedLimit::UPLOADS, owner: owner.clone(), usage }
 }
 
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
+    use std::sync::Mutex;
 
     use bbq_auth::identity::Permission::Publish;
+    use bbq_limits::UNREAD_UPLOADS_MAX;
     use bbq_types::MemoryBudget;
     use futures_util::StreamExt as _;
     use http_body_util::{BodyExt as _, StreamBody};
@@ -378,9 +250,11 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
+    const PUBLISH_PATH: &str = "/bbq.v1.QueueService/Publish";
+    const TRANSACT_PATH: &str = "/bbq.v1.QueueService/Transact";
     const ACK_PATH: &str = "/bbq.v1.QueueService/Ack";
 
-    /// A layer whose main pool holds 12 MiB.
+    /// A layer whose callers share 12 MiB.
     struct Rig {
         layer: UploadLayer,
         pressure: MemoryPressure,
@@ -399,9 +273,8 @@ mod tests {
     impl Rig {
         fn new() -> Self {
             let pressure = MemoryPressure::new(MemoryBudget::MIN);
-            let limits =
-                UploadLimits { total_bytes: 14 * MIB, request_bytes: 5 * MIB, idle: Duration::from_secs(30) };
-            Self { layer: layer(limits, pressure.clone()), pressure }
+            let limits = UploadLimits { request_bytes: 5 * MIB, idle: Duration::from_secs(30) };
+            Self { layer: layer(limits, Arc::new(BufferPool::new(16 << 20, pressure.clone()))), pressure }
         }
 
         fn send(&self, name: &str, path: &str, bytes: Vec<u8>) -> Call {
@@ -448,7 +321,7 @@ mod tests {
         let mut second = publish("one");
         assert!(first.is_admitted() && !second.is_admitted());
         assert!(publish("other").is_admitted());
-        assert!(rig.send("one", ACK_PATH, message(1000)).is_admitted());
+        assert!(rig.send("one", ACK_PATH, message(10_000)).is_admitted());
         drop(first);
         assert!(second.is_admitted());
     }
@@ -460,7 +333,7 @@ mod tests {
         let mut calls: Vec<_> = (0..=UNREAD_UPLOADS_MAX).map(|_| publish()).collect();
         assert_eq!(calls.iter_mut().map(Call::is_admitted).filter(|&is_admitted| is_admitted).count(), 1);
         let start = Instant::now();
-        for (call, wait) in [(publish(), Duration::ZERO), (calls.pop().unwrap(), WAIT_MAX)] {
+        for (call, wait) in [(publish(), Duration::ZERO), (calls.pop().unwrap(), Duration::from_secs(10))] {
             let status = call.refusal().await;
             assert_eq!((status.code(), start.elapsed()), (Code::ResourceExhausted, wait));
             assert!(

@@ -6,6 +6,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_api::buffers::BufferPool;
 use bbq_api::local::LocalClient;
 use bbq_auth::Authenticator;
 use bbq_sqs::{Buffers, Sqs};
@@ -19,7 +20,6 @@ use tokio::task::JoinSet;
 
 use super::first_start;
 use crate::config::Config;
-use crate::middleware::upload::MemoryPressure;
 
 /// The state that both listeners share.
 pub(super) struct Gateways<'a> {
@@ -63,7 +63,7 @@ impl Gateways<'_> {
         listener: TcpListener,
         client: LocalClient,
         authenticator: Arc<Authenticator>,
-        pressure: MemoryPressure,
+        pool: Arc<BufferPool>,
         readiness: Readiness,
     ) -> anyhow::Result<String> {
         let address = listener.local_addr()?;
@@ -79,7 +79,7 @@ impl Gateways<'_> {
         let identity = (!on_loopback && !config.sqs.plaintext).then_some(self.identity);
         let scheme = if identity.is_some() { "https" } else { "http" };
         let idle = Duration::from_millis(config.limits.upload_idle_ms);
-        let buffers = Buffers::new(config.sqs.buffer_bytes as u64, pressure, idle);
+        let buffers = Buffers::new(pool, idle);
         let options = bbq_sqs::Options { scheme, is_disk_encrypted: config.sqs.encrypted_disk };
         let sqs = Sqs::new(client, authenticator, buffers, self.drain.clone(), readiness, options);
         let settings = config.http2.clone();

@@ -75,7 +75,7 @@ const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The addresses that the server listens on.
 #[derive(Clone, Debug)]
 pub struct Addresses {
-    /// HTTP/2 over TCP and, if `has_http3`, HTTP/3 over UDP.
+    /// HTTP/2 and HTTP/1.1 over TCP and, if `has_http3`, HTTP/3 over UDP.
     pub calls: SocketAddr,
     pub has_http3: bool,
     /// Health and metrics.
@@ -211,7 +211,8 @@ pub async fn run(
     let tokens = Arc::new(TokenTable::default());
     let authenticator = tokens::start_authenticator(&config, Arc::clone(&tokens), &mut tasks);
 
-    let uploads = stack::upload_layer(&config, pressure.clone());
+    let uploads = stack::upload_layer(&config, pressure);
+    let buffers = Arc::clone(uploads.pool());
     let public = public::build(&config, &readiness, observers.clone(), uploads.clone())?;
     // The other services and their middleware are built each time this node becomes leader.
     let hooks = Hooks {
@@ -272,7 +273,7 @@ pub async fn run(
         client.clone(),
         Arc::clone(&authenticator),
         config.limits.request_bytes,
-        config.limits.upload_bytes / 8,
+        Arc::clone(&buffers),
     )?);
     let service = ByContentType::new(router, Arc::clone(&translator));
     let drain = match config.limits.connection_age_ms {
@@ -314,7 +315,7 @@ pub async fn run(
         Gateways { config: &config, identity: &identity, drain: &drain, observer, tasks: &mut tasks };
     let web = web_listener.map(|listener| gateways.start_web(listener, translator, logins)).transpose()?;
     let start_sqs =
-        |listener| gateways.start_sqs(listener, client, authenticator, pressure, readiness.clone());
+        |listener| gateways.start_sqs(listener, client, authenticator, buffers, readiness.clone());
     let sqs = sqs_listener.map(start_sqs).transpose()?;
 
     tasks.spawn(readiness::track(&cluster, readiness.clone()));

@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_api::buffers::BufferPool;
 use bbq_api::status;
 use bbq_auth::Authenticator;
 use bbq_auth::identity::Identity;
@@ -85,11 +86,10 @@ pub(super) fn admission_settings(config: &Config, pressure: upload::MemoryPressu
 /// former leader's stack may still be in flight.
 pub(super) fn upload_layer(config: &Config, pressure: upload::MemoryPressure) -> upload::UploadLayer {
     let limits = upload::UploadLimits {
-        total_bytes: config.limits.upload_bytes,
         request_bytes: config.limits.request_bytes,
         idle: Duration::from_millis(config.limits.upload_idle_ms),
     };
-    upload::layer(limits, pressure)
+    upload::layer(limits, Arc::new(BufferPool::new(config.budget.requests(), pressure)))
 }
 
 /// Returns the enabled call observers: tracing and the audit log.

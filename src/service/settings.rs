@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RequestLimits {
-    /// The maximum size of a message body, in bytes. Default: 4 MiB. To receive larger messages, generic gRPC
-    /// clients must raise their receive limit.
+    /// The maximum size of a message body, in bytes. Default: 4,000 KiB, so that a delivery fits gRPC's default limit of
+    /// 4 MiB, also with attributes and as a dead letter. For larger messages, generated clients must raise that limit.
     pub message_bytes: usize,
     /// The maximum size of a request, in bytes. Default: 16 MiB, and less if `memory` is below
     /// 224 MiB.
@@ -32,10 +32,6 @@ pub struct RequestLimits {
     /// How long a client may take for its handshake, and for the headers of a request, in milliseconds.
     /// Default: 10 s. A connection that has made no authenticated call after twice that time is closed.
     pub handshake_timeout_ms: u64,
-    /// The total size of the requests in flight, in bytes (shared). A request counts until its response
-    /// starts.
-    #[serde(skip)]
-    pub upload_bytes: usize,
     /// How long an upload may stall before it is aborted, in milliseconds. Default: 30 s.
     pub upload_idle_ms: u64,
     /// The largest `max_in_flight_bytes` that a subscriber may request. Default: 256 MiB.
@@ -57,7 +53,6 @@ pub struct RequestLimits {
 impl RequestLimits {
     /// Sizes the limits on memory for `budget`.
     pub fn fit(&mut self, budget: MemoryBudget) {
-        self.upload_bytes = usize::try_from(budget.requests()).unwrap_or(usize::MAX);
         // A size that the operator chose is not lowered. If it does not fit, that is an error.
         if self.request_bytes == Self::default().request_bytes {
             cap(&mut self.request_bytes, Self::request_bytes_max(budget));
@@ -96,7 +91,6 @@ impl Default for RequestLimits {
         Self {
             message_bytes: 4 << 20,
             request_bytes: bbq_api::REQUEST_BYTES_DEFAULT,
-            upload_bytes: 512 << 20,
             upload_idle_ms: 30_000,
             handshake_timeout_ms: 10_000,
             batch_items: 10_000,

@@ -3,6 +3,7 @@
 //! The server implements this API. The SQS endpoint and the web page are adapters that call it.
 
 pub mod bounds;
+pub mod buffers;
 pub mod codec;
 pub mod local;
 pub mod metric_specs;

@@ -353,7 +353,8 @@ impl ApiError {
 }
 
 /// Cuts the middle out of a long text. The start names the problem, and the end the remedy.
-fn shortened(text: String) -> String {
+#[must_use]
+pub fn shortened(text: String) -> String {
     const GAP: &str = " ... ";
     if text.len() <= TEXT_BYTES_MAX {
         return text;

@@ -139,13 +139,6 @@ impl SharedLimit {
         setting: "memory",
         advice: "send fewer or smaller requests at a time, or give the server more memory",
     };
-    /// Buffered request bytes before their conversion from JSON.
-    pub const JSON_UPLOADS: Self = Self {
-        reason: Reason::TooManyUploads,
-        resource: "bytes of JSON requests in flight",
-        setting: "memory",
-        advice: "send fewer or smaller requests at a time, or use gRPC",
-    };
     /// Calls that are waiting for JWT verification.
     pub const NEW_JWTS: Self = Self {
         resource: "calls with a new JWT",

@@ -19,5 +19,6 @@ pub use semaphore::Closed;
 pub use semaphore::{FairSemaphore, Permit, ShareExhausted};
 pub use slots::{Slot, Slots};
 pub use windows::{
-    ReceiveWindow, RequestMeter, SendWindow, UNREAD_UPLOADS_MAX, WindowBounds, WindowOwner, WindowPool,
+    ReceiveWindow, RequestMeter, SendWindow, UNREAD_UPLOADS_MAX, UNRESERVED_BYTES_MAX, WindowBounds,
+    WindowOwner, WindowPool,
 };

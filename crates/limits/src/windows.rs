@@ -24,6 +24,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 pub const UNREAD_UPLOADS_MAX: u64 = 4;
 /// A request of at most this many bytes is not an upload: it fits into any base window.
 const SMALL_REQUEST_BYTES: u64 = 8 << 10;
+/// How much of a request without a prefix is read before it may have to wait for memory.
+pub const UNRESERVED_BYTES_MAX: usize = 4 << 10;
 /// The size of gRPC's message prefix: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
@@ -218,9 +220,12 @@ impl RequestMeter {
         self.read_bytes += data.len() as u64;
         let [flags, length @ ..] = self.prefix;
         let declared_bytes = u64::from(u32::from_be_bytes(length)) + PREFIX_BYTES as u64;
-        // Other flags mean that the body is JSON, which is never left unread.
-        let is_upload = flags <= 1 && declared_bytes > SMALL_REQUEST_BYTES;
-        let unread_bytes = if is_upload { declared_bytes.saturating_sub(self.read_bytes) } else { 0 };
+        let unread_bytes = match flags {
+            0 | 1 if declared_bytes > SMALL_REQUEST_BYTES => declared_bytes.saturating_sub(self.read_bytes),
+            // A unary call of the Connect protocol has no prefix, so its length is unknown here.
+            2.. if self.read_bytes > UNRESERVED_BYTES_MAX as u64 => u64::MAX,
+            _ => 0,
+        };
         let claimed_bytes = unread_bytes.min(self.window.stream_window);
         let mut state = lock(&self.window.state);
         state.upload_bytes = state.upload_bytes - self.claimed_bytes + claimed_bytes;

@@ -1,19 +1,22 @@
-//! Bounds the memory of request and response bodies.
+//! Reads requests and admits responses within the node's [`BufferPool`].
 //!
 //! A signature covers the body, so a request must be read whole before its sender is known to be genuine.
 //!
 //! Invariants:
-//! - A large body is read or built only after its memory has been reserved, by fair share between callers.
-//! - No sender holds more than half of a pool, and unverified senders have a pool of their own.
+//! - A large body is read or built only after its memory has been reserved.
 //! - A small body needs no reservation. The limit on connections bounds their total.
 
-use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bbq_limits::{FairSemaphore, MemoryPressure, Permit, ShareExhausted};
-use bbq_types::{FairShare, Owner};
-use http::HeaderMap;
+use bbq_api::buffers::{BufferPool, RequestKind, Reservation, Upload};
+use bbq_auth::identity::Identity;
+use bbq_limits::Permit;
+use bbq_transport::{ConnectionSlot, PeerInfo};
+use bbq_types::Owner;
+use http::Extensions;
 use http::header::CONTENT_LENGTH;
+use http::request::Parts;
 use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 use tonic::body::Body;
@@ -26,94 +29,50 @@ const REQUEST_BYTES_MAX: usize = 4 << 20;
 const SMALL_BYTES: usize = 16 << 10;
 /// How many copies of a body exist at once: as received, decoded, and encoded again.
 const COPIES: u64 = 3;
-/// How long a body waits for memory.
-const RESERVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How much of a refused request is read, and for how long.
-const DISCARD_BYTES_MAX: usize = 32 << 20;
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a response waits for memory.
+const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Whose share of the memory a body uses.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Sender {
-    Verified(Owner),
-    /// A connection that has shown a key ID, but no valid signature yet. Key IDs appear in clients' logs, so
-    /// one alone must use up neither its token's share nor that of an address, which may be a proxy's.
-    Claimed {
-        token: Owner,
-        address: Owner,
-    },
-}
-
-impl fmt::Display for Sender {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Verified(token) => token.fmt(f),
-            Self::Claimed { token, address } => write!(f, "{token} at {address}"),
-        }
-    }
-}
-
-/// The memory for the endpoint's large bodies.
+/// The endpoint's access to the memory for large bodies.
 #[derive(Debug)]
 pub struct Buffers {
-    verified: FairSemaphore<Sender>,
-    claimed: FairSemaphore<Sender>,
-    pressure: MemoryPressure,
-    /// How long an upload may stall.
+    pool: Arc<BufferPool>,
     idle: Duration,
 }
 
 impl Buffers {
-    /// Shares `bytes`. Large requests are refused while `pressure` says that memory is low.
+    /// An upload is aborted when it stalls for `idle`.
     #[must_use]
-    pub fn new(bytes: u64, pressure: MemoryPressure, idle: Duration) -> Self {
-        let pool = |bytes| FairSemaphore::new(FairShare::new(bytes));
-        Self { verified: pool(bytes - bytes / 4), claimed: pool(bytes / 4), pressure, idle }
+    pub fn new(pool: Arc<BufferPool>, idle: Duration) -> Self {
+        Self { pool, idle }
     }
 
-    /// Waits until there is memory for a body of `length` bytes.
-    pub(super) async fn reserve(
+    /// Waits until there is memory for a response of `length` bytes.
+    pub(super) async fn reserve_response(
         &self,
-        sender: &Sender,
+        owner: &Owner,
         length: usize,
-    ) -> Result<Option<Permit<Sender>>, Error> {
+    ) -> Result<Option<Permit<Owner>>, Error> {
         if length <= SMALL_BYTES {
             return Ok(None);
         }
-        let pool = if matches!(sender, Sender::Verified(_)) { &self.verified } else { &self.claimed };
-        // With a small `memory`, the largest body exceeds the pool. It must still leave room for another sender.
-        let bytes = (COPIES * length as u64).min(pool.usage(sender).limit / 2);
-        let permit = timeout(RESERVE_TIMEOUT, pool.acquire(sender, bytes)).await;
-        permit.ok().and_then(Result::ok).map(Some).ok_or_else(|| {
-            let ShareExhausted { held, limit } = pool.usage(sender);
+        timeout(RESPONSE_WAIT_MAX, self.pool.reserve_response(owner, self.cost(length))).await.map_err(|_| {
             ErrorKind::RequestThrottled.with(format!(
-                "The memory for large SQS requests and responses is in use; {sender} holds {held} of {limit} \
-                 bytes. Retry, make fewer at a time, or raise `memory`."
+                "Unread responses fill the share of memory of {owner}. Retry, receive less at a time, or raise \
+                 `memory`."
             ))
         })
     }
 
-    /// Reads a request's body. The permit covers it and its copies.
+    /// Reads the body of a request that claims to be from `signer`. The reservation covers it and its copies.
     pub(super) async fn read(
         &self,
-        sender: &Sender,
-        headers: &HeaderMap,
+        signer: &Identity,
+        head: &Parts,
         mut body: Body,
-    ) -> Result<(Vec<u8>, Option<Permit<Sender>>), Error> {
-        let result = self.read_within_limit(sender, declared_length(headers), &mut body).await;
-        if result.as_ref().is_err_and(|error| error.kind != ErrorKind::RequestTimeout) {
-            discard(headers, &mut body).await;
-        }
-        result
-    }
-
-    async fn read_within_limit(
-        &self,
-        sender: &Sender,
-        declared: Option<usize>,
-        body: &mut Body,
-    ) -> Result<(Vec<u8>, Option<Permit<Sender>>), Error> {
-        let mut permit = self.admit(sender, declared.unwrap_or(0)).await?;
+    ) -> Result<(Vec<u8>, Reservation), Error> {
+        let upload = upload_of(signer, &head.extensions);
+        let declared = head.headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+        self.admit(&upload, declared.unwrap_or(0)).await?;
         let mut bytes = Vec::with_capacity(declared.unwrap_or(0));
         let stalled = |_| {
             let message = format!("No request data arrived for {:?} (limits.upload_idle_ms).", self.idle);
@@ -124,45 +83,44 @@ impl Buffers {
             let data = frame.into_data().unwrap_or_default();
             let length = bytes.len() + data.len();
             // A chunked body may turn out to be of any size.
-            if length > REQUEST_BYTES_MAX || permit.is_none() && length > SMALL_BYTES {
-                permit = self.admit(sender, length.max(REQUEST_BYTES_MAX)).await?;
+            if length > REQUEST_BYTES_MAX || length > SMALL_BYTES && upload.reservation.is_empty() {
+                self.admit(&upload, length.max(REQUEST_BYTES_MAX)).await?;
             }
             bytes.extend_from_slice(&data);
         }
-        Ok((bytes, permit))
+        Ok((bytes, upload.reservation))
     }
 
-    async fn admit(&self, sender: &Sender, length: usize) -> Result<Option<Permit<Sender>>, Error> {
+    async fn admit(&self, upload: &Upload, length: usize) -> Result<(), Error> {
         if length > REQUEST_BYTES_MAX {
             return Err(ErrorKind::RequestEntityTooLarge.with(format!(
                 "The request is longer than {REQUEST_BYTES_MAX} bytes. A message or batch can have 1048576 bytes."
             )));
         }
-        if length > SMALL_BYTES && self.pressure.check().is_err() {
-            return Err(
-                ErrorKind::RequestThrottled.with("The server is low on memory; retry, or raise `memory`.")
-            );
+        if length <= SMALL_BYTES {
+            return Ok(());
         }
-        self.reserve(sender, length).await
+        let reserved = self.pool.reserve(upload, self.cost(length)).await;
+        reserved.map_err(|rejection| ErrorKind::RequestThrottled.with(rejection.status().message()))
+    }
+
+    /// With a small `memory`, the copies of the largest body must still leave room for another caller.
+    fn cost(&self, length: usize) -> u64 {
+        (COPIES * length as u64).min(self.pool.shared_bytes() / 3)
     }
 }
 
-fn declared_length(headers: &HeaderMap) -> Option<usize> {
-    headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
-}
-
-/// Reads and drops the rest of a refused request. Most clients read the response only after they have sent
-/// the whole request, and would otherwise report a broken pipe instead of the error.
-pub(super) async fn discard(headers: &HeaderMap, body: &mut Body) {
-    let mut length = 0;
-    let read = async {
-        while length <= DISCARD_BYTES_MAX
-            && let Some(Ok(frame)) = body.frame().await
-        {
-            length += frame.data_ref().map_or(0, bytes::Bytes::len);
-        }
+fn upload_of(signer: &Identity, extensions: &Extensions) -> Upload {
+    let connection = extensions.get::<PeerInfo>().and_then(|peer| peer.address);
+    let is_verified = extensions.get::<Arc<ConnectionSlot>>().is_none_or(|slot| slot.is_authenticated());
+    let (owner, kind) = if is_verified {
+        // Only the actions that send messages are large enough to need a reservation.
+        (signer.owner.clone(), RequestKind::Publish)
+    } else {
+        // Key IDs appear in clients' logs, so one alone must use up neither its token's share nor that of an address,
+        // which may be a proxy's.
+        let name = format!("{} at {}", signer.name, Owner::from_address(connection));
+        (Owner::Token(name.into()), RequestKind::Unverified)
     };
-    if declared_length(headers).is_none_or(|declared| declared <= DISCARD_BYTES_MAX) {
-        _ = timeout(DISCARD_TIMEOUT, read).await;
-    }
+    Upload { owner, kind, connection, window: None, reservation: Reservation::default() }
 }

@@ -4,16 +4,18 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+use bbq_api::buffers::Reservation;
 use bbq_api::local::LocalClient;
 use bbq_auth::Authenticator;
 use bbq_auth::identity::Identity;
 use bbq_limits::Permit;
 use bbq_telemetry::operations::Readiness;
 use bbq_transport::{ConnectionSlot, Drain};
+use bbq_types::Owner;
 use http::header::HOST;
 use http::{Extensions, HeaderMap};
 
-use crate::body::{Buffers, Sender};
+use crate::body::Buffers;
 use crate::queue_config::{ACCOUNT, ConfigCache, Name};
 use crate::signature::SignedFor;
 
@@ -49,11 +51,11 @@ pub(crate) struct Call {
     /// The extensions of each gRPC call: the peer, its connection and the signer.
     pub(crate) extensions: Extensions,
     /// The memory that is reserved for a large response.
-    pub(crate) response_permit: Mutex<Option<Permit<Sender>>>,
+    pub(crate) response_permit: Mutex<Option<Permit<Owner>>>,
 }
 
 impl Call {
-    pub(crate) fn replace_response_permit(&self, permit: Option<Permit<Sender>>) -> Option<Permit<Sender>> {
+    pub(crate) fn replace_response_permit(&self, permit: Option<Permit<Owner>>) -> Option<Permit<Owner>> {
         std::mem::replace(&mut *self.response_permit.lock().unwrap_or_else(PoisonError::into_inner), permit)
     }
 
@@ -75,10 +77,11 @@ impl Call {
         u64::try_from(since_epoch.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// A copy for work that outlives the request. It does not keep the client's connection slot.
+    /// A copy for work that outlives the request. It does not keep the client's connection slot, or the request's memory.
     pub(crate) fn detached(&self) -> Self {
         let mut extensions = self.extensions.clone();
         extensions.remove::<Arc<ConnectionSlot>>();
+        extensions.remove::<Reservation>();
         Self {
             endpoint: Arc::clone(&self.endpoint),
             identity: Arc::clone(&self.identity),

@@ -37,12 +37,10 @@ use std::time::Duration;
 use bbq_api::local::LocalClient;
 use bbq_auth::Authenticator;
 use bbq_auth::tokens::SigningKey;
-use bbq_limits::Permit;
 use bbq_telemetry::operations::Readiness;
 use bbq_transport::{ConnectionSlot, Drain, PeerInfo};
-use bbq_types::{Owner, SignedBy};
+use bbq_types::SignedBy;
 pub use body::Buffers;
-use body::Sender;
 pub use call::Options;
 use call::{Call, Endpoint};
 use error::{Error, ErrorKind};
@@ -121,7 +119,7 @@ impl Endpoint {
             return Ok(self.readiness.response().map(|text| Body::new(Full::from(text))));
         }
         // Boxed, so that a long poll does not keep the memory of this stage.
-        let (call, input, _request_permit) = Box::pin(self.admit(protocol, request)).await?;
+        let (call, input) = Box::pin(self.admit(protocol, request)).await?;
         let Some((action, input)) = input else { return Ok(output::unknown_operation()) };
         let result = call.perform(&action, input)?.await?;
         Ok(output::response(protocol, &action, result, call.replace_response_permit(None)))
@@ -132,29 +130,23 @@ impl Endpoint {
         self: Arc<Self>,
         protocol: Protocol,
         request: Request<Body>,
-    ) -> Result<(Call, Option<(String, Input)>, Option<Permit<Sender>>), Error> {
-        let (mut head, mut body) = request.into_parts();
+    ) -> Result<(Call, Option<(String, Input)>), Error> {
+        let (mut head, body) = request.into_parts();
         let (signature, key) = match self.find_key(&head).await {
             Ok(found) => found,
-            Err(error) => {
-                body::discard(&head.headers, &mut body).await;
-                return Err(self.refuse(&head, error).await);
-            }
+            Err(error) => return Err(self.refuse(&head, error).await),
         };
-        let slot = head.extensions.get::<Arc<ConnectionSlot>>();
-        let token = key.identity.owner.clone();
-        let sender = if slot.is_none_or(|slot| slot.is_authenticated()) {
-            Sender::Verified(token)
-        } else {
-            let address = head.extensions.get::<PeerInfo>().and_then(|peer| peer.address);
-            Sender::Claimed { token, address: Owner::from_address(address) }
-        };
-        let (bytes, permit) = self.buffers.read(&sender, &head.headers, body).await?;
+        let (bytes, reservation) = self.buffers.read(&key.identity, &head, body).await?;
         if let Err(error) = signature.verify(key.secret.expose(), &head, &bytes) {
-            drop((bytes, permit));
+            drop((bytes, reservation));
             return Err(self.refuse(&head, error).await);
         }
-        slot.into_iter().for_each(|slot| slot.authenticate(&key.identity.owner));
+        if let Some(slot) = head.extensions.get::<Arc<ConnectionSlot>>() {
+            slot.authenticate(&key.identity.owner);
+        }
+        if !reservation.is_empty() {
+            head.extensions.insert(reservation);
+        }
         let input = match Input::read(protocol, &head, bytes) {
             Err(error) if error.kind == ErrorKind::MissingAction && head.method == Method::GET => None,
             input => Some(input?),
@@ -170,7 +162,7 @@ impl Endpoint {
             extensions: head.extensions,
             response_permit: Mutex::default(),
         };
-        Ok((call, input, permit))
+        Ok((call, input))
     }
 
     async fn find_key(&self, head: &Parts) -> Result<(Signature, SigningKey), Error> {

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 
 use bbq_limits::Permit;
+use bbq_types::Owner;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
@@ -13,7 +14,6 @@ use http_body_util::Full;
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use super::body::Sender;
 use super::error::{Error, ErrorKind};
 use super::input::Protocol;
 
@@ -43,7 +43,7 @@ pub(super) fn response(
     protocol: Protocol,
     action: &str,
     mut result: Value,
-    permit: Option<Permit<Sender>>,
+    permit: Option<Permit<Owner>>,
 ) -> Response<Body> {
     let request_id = uuid(rand::random());
     let text = match protocol {
@@ -108,7 +108,7 @@ pub(super) fn unknown_operation() -> Response<Body> {
 /// A response's text with its reservation, which thus lasts until the socket has taken the last byte.
 struct Reserved {
     text: Vec<u8>,
-    _permit: Option<Permit<Sender>>,
+    _permit: Option<Permit<Owner>>,
 }
 
 impl AsRef<[u8]> for Reserved {

@@ -18,7 +18,6 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 
-use crate::body::Sender;
 use crate::call::Call;
 use crate::error::{Error, ErrorKind};
 
@@ -82,8 +81,7 @@ impl Call {
         self.replace_response_permit(None);
         let mut reader = self.open(rpc, request).await?;
         let length = reader.peek_length().await?.unwrap_or(0);
-        let sender = Sender::Verified(self.identity.owner.clone());
-        let reserved = self.endpoint.buffers.reserve(&sender, length).await?;
+        let reserved = self.endpoint.buffers.reserve_response(&self.identity.owner, length).await?;
         self.replace_response_permit(reserved);
         Ok(reader.unary(decode).await?)
     }

@@ -1,119 +1,108 @@
-//! Bounds the memory of JSON requests and responses, by fair share between callers.
-//!
-//! The gRPC layers count only the protobuf form of a call, and only on the leader. Its JSON is on the node
-//! that the client is connected to.
+//! Reserves the memory of a translated call in the [`BufferPool`] of the node that the client is connected to.
 //!
 //! Invariants:
-//! - Only a caller with a valid token can make the server buffer more than [`SMALL_BYTES`] of a request.
-//! - A request never waits for memory, because its unread bytes would block its connection's window.
+//! - Only a caller with a valid token can make the server buffer more than [`UNRESERVED_BYTES_MAX`] of a request.
 //! - A response is never refused, because its call has taken effect. It waits, and stalled responses give way.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbq_api::rejection::{Rejection, SharedLimit};
+use bbq_api::buffers::{BufferPool, RequestKind, Reservation, Upload};
+use bbq_api::rejection::Rejection;
 use bbq_auth::Authenticator;
-use bbq_limits::{FairSemaphore, Permit};
-use bbq_types::{FairShare, Owner};
+use bbq_limits::{Permit, ReceiveWindow, UNRESERVED_BYTES_MAX};
+use bbq_transport::PeerInfo;
+use bbq_types::Owner;
 use bytes::Bytes;
 use http::HeaderMap;
+use http::request::Parts;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
 
-/// The largest message that needs no reservation. The limit on calls bounds their total.
-pub(super) const SMALL_BYTES: usize = 4 << 10;
 /// The size of the pieces in which a transport gets a large response.
 const CHUNK_BYTES: usize = 32 << 10;
-/// The memory that each token name gets for requests, and for responses, whatever the others hold.
-const GUARANTEED_BYTES: u64 = 256 << 10;
-/// While other responses wait for memory, a client may pause for `STALL_TIMEOUT`, and must on average read a chunk
+/// While other calls wait for memory, a client may pause for `STALL_TIMEOUT`, and must on average read a chunk
 /// in `CHUNK_TIME`. That is 64 KiB a second.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 const CHUNK_TIME: Duration = Duration::from_millis(500);
-/// The calls that end or renew leases. They have a pool of their own, so that publishes cannot hold them up.
-const SETTLING_METHODS: [&str; 4] = ["Ack", "Nack", "Extend", "Heartbeat"];
 
-/// The memory for the JSON of all listeners.
-pub(super) struct Buffers {
-    authenticator: Arc<Authenticator>,
-    requests: FairSemaphore<Owner>,
-    settlements: FairSemaphore<Owner>,
-    responses: FairSemaphore<Owner>,
-    /// Counts the responses that wait for memory.
-    waiters: FairSemaphore<()>,
-}
-
-impl Buffers {
-    /// The pools are sized in multiples of `unit_bytes`, which must hold the largest request.
-    pub(super) fn new(authenticator: Arc<Authenticator>, unit_bytes: usize) -> Self {
-        let pool =
-            |bytes: usize| FairSemaphore::new(FairShare::new(bytes as u64).with_minimum(GUARANTEED_BYTES));
-        Self {
-            authenticator,
-            requests: pool(unit_bytes + unit_bytes / 2),
-            settlements: pool(unit_bytes / 4),
-            responses: pool(unit_bytes),
-            waiters: FairSemaphore::new(FairShare::default()),
-        }
-    }
-}
-
-/// One call's access to the [`Buffers`].
+/// One call's access to the pool.
 pub(super) struct CallBuffers {
-    buffers: Arc<Buffers>,
+    pool: Arc<BufferPool>,
+    authenticator: Arc<Authenticator>,
     /// The call's `authorization`. Most calls are small, and never need to know whose it is.
     credentials: HeaderMap,
-    address: Owner,
-    is_settling: bool,
+    kind: RequestKind,
+    address: Option<SocketAddr>,
+    window: Option<Arc<ReceiveWindow>>,
 }
 
 impl CallBuffers {
-    pub(super) fn new(buffers: Arc<Buffers>, method: &str, credentials: HeaderMap, address: Owner) -> Self {
-        Self { buffers, credentials, address, is_settling: SETTLING_METHODS.contains(&method) }
+    pub(super) fn new(pool: Arc<BufferPool>, authenticator: Arc<Authenticator>, head: &Parts) -> Self {
+        Self {
+            pool,
+            authenticator,
+            credentials: head.headers.clone(),
+            kind: RequestKind::of(head.uri.path()),
+            address: head.extensions.get::<PeerInfo>().and_then(|peer| peer.address),
+            window: head.extensions.get().cloned(),
+        }
     }
 
     /// Whose share the call uses. This is not authorization: the leader checks the token again.
     async fn owner(&self) -> Result<Owner, Rejection> {
-        let authenticator = &self.buffers.authenticator;
-        let credentials = authenticator.identify_caller(&self.credentials, None, None)?;
-        // Boxed to keep the future of every call small.
-        Ok(Box::pin(authenticator.verify(credentials, &self.address)).await?.owner.clone())
+        let credentials = self.authenticator.identify_caller(&self.credentials, None, None)?;
+        Ok(self.authenticator.verify(credentials, &Owner::from_address(self.address)).await?.owner.clone())
     }
 
-    /// Reserves memory for `bytes` of JSON. Fails without a valid token, or beyond the caller's share.
-    pub(super) async fn reserve_request(&self, bytes: usize) -> Result<Permit<Owner>, Status> {
-        let owner = self.owner().await.map_err(|rejection| rejection.status())?;
-        let Buffers { requests, settlements, .. } = &*self.buffers;
-        let reserved = self.is_settling.then(|| settlements.try_acquire(&owner, bytes as u64).ok()).flatten();
-        reserved.or_else(|| requests.try_acquire_in_turn(&owner, bytes as u64)).ok_or_else(|| {
-            let usage = requests.usage(&owner);
-            Rejection::ShareExceeded { limit: SharedLimit::JSON_UPLOADS, owner, usage }.status()
-        })
+    /// Makes `reservation` cover a request of `bytes`. Fails without a valid token, or beyond the caller's share.
+    pub(super) async fn reserve_request(
+        &self,
+        reservation: &Reservation,
+        bytes: usize,
+    ) -> Result<(), Rejection> {
+        let upload = Upload {
+            owner: self.owner().await?,
+            kind: self.kind,
+            connection: self.address,
+            window: self.window.clone(),
+            reservation: reservation.clone(),
+        };
+        if reservation.is_empty() {
+            return self.pool.reserve(&upload, bytes as u64).await;
+        }
+        // A request without a length has outgrown its reservation. Several of them could wait for each other.
+        reservation.clear();
+        if !self.pool.try_reserve(&upload, bytes as u64)? {
+            return Err(self.pool.share_exceeded(&upload));
+        }
+        Ok(())
     }
 
     /// Waits for the memory to convert a protobuf message of `bytes`. `None` if the message is small.
     pub(super) async fn reserve_response(&self, bytes: usize) -> Option<Permit<Owner>> {
-        if bytes <= SMALL_BYTES {
+        if bytes <= UNRESERVED_BYTES_MAX {
             return None;
         }
-        // The token may have expired since the call began.
-        let owner = self.owner().await.unwrap_or_else(|_| self.address.clone());
-        let Buffers { responses, waiters, .. } = &*self.buffers;
-        // JSON takes about twice the space. Even the largest response must leave room for other callers.
-        let bytes = (2 * bytes as u64).min(responses.usage(&owner).limit / 4);
-        let _waiter = waiters.try_acquire(&(), 1);
-        responses.acquire(&owner, bytes).await.ok()
+        // Boxed to keep the future of every call small.
+        Box::pin(async {
+            // The token may have expired since the call began.
+            let owner = self.owner().await.unwrap_or_else(|_| Owner::from_address(self.address));
+            // JSON takes about twice the space.
+            self.pool.reserve_response(&owner, 2 * bytes as u64).await
+        })
+        .await
     }
 
-    /// Hands out `json` in small copies, and frees it with `permit` after the last one. The channel closes early
+    /// Hands out `message` in small copies, and frees it with `permit` after the last one. The channel closes early
     /// if the client stalls. That needs a task, because nothing polls a body that flow control has blocked.
-    pub(super) fn send_in_chunks(&self, json: Bytes, permit: Permit<Owner>) -> mpsc::Receiver<Bytes> {
+    pub(super) fn send_in_chunks(&self, message: Bytes, permit: Permit<Owner>) -> mpsc::Receiver<Bytes> {
         let (sender, receiver) = mpsc::channel(1);
-        let waiters = self.buffers.waiters.clone();
+        let pool = Arc::clone(&self.pool);
         tokio::spawn(async move {
             let _permit = permit;
-            let mut chunks = json.chunks(CHUNK_BYTES);
+            let mut chunks = message.chunks(CHUNK_BYTES);
             let mut deadline = Instant::now() + STALL_TIMEOUT;
             loop {
                 match timeout_at(deadline, sender.reserve()).await {
@@ -123,7 +112,7 @@ impl CallBuffers {
                         deadline = (deadline + CHUNK_TIME).min(Instant::now() + STALL_TIMEOUT);
                     }
                     // The client is slow, but nobody needs its memory.
-                    Err(_) if waiters.usage(&()).held == 0 => deadline = Instant::now() + CHUNK_TIME,
+                    Err(_) if !pool.has_waiters() => deadline = Instant::now() + CHUNK_TIME,
                     // It has stalled, or cancelled the call.
                     Err(_) | Ok(Err(_)) => return,
                 }
@@ -138,67 +127,54 @@ mod tests {
     use std::time::SystemTime;
 
     use bbq_auth::identity::{Grant, Permission, QueuePattern};
-    use futures_util::FutureExt as _;
+    use bbq_limits::MemoryPressure;
+    use bbq_types::MemoryBudget;
+    use http::Request;
     use http::header::AUTHORIZATION;
-    use tokio::time::timeout;
-    use tonic::Code;
 
     use super::*;
 
     const MIB: usize = 1 << 20;
 
-    fn buffers() -> Arc<Buffers> {
+    /// A call whose token can have 12 MiB.
+    fn publish() -> CallBuffers {
         let authenticator =
             Authenticator { table: Arc::default(), jwts: None, clock: || SystemTime::UNIX_EPOCH };
-        Arc::new(Buffers::new(Arc::new(authenticator), 16 * MIB))
-    }
-
-    fn call(buffers: &Arc<Buffers>, token_name: &str, method: &str) -> CallBuffers {
-        let table = &buffers.authenticator.table;
+        let table = &authenticator.table;
         let grants = vec![Grant { permission: Permission::Manage, queues: QueuePattern::All }];
-        let (_, secret) =
-            table.commit(table.plan_create(token_name, grants, None, SystemTime::UNIX_EPOCH).unwrap());
-        let header = (AUTHORIZATION, format!("Bearer {}", secret.expose()).parse().unwrap());
-        CallBuffers::new(Arc::clone(buffers), method, HeaderMap::from_iter([header]), Owner::UnixSocket)
+        let (_, secret) = table.commit(table.plan_create("a", grants, None, SystemTime::UNIX_EPOCH).unwrap());
+        let request = Request::post("/bbq.v1.QueueService/Publish")
+            .header(AUTHORIZATION, format!("Bearer {}", secret.expose()));
+        let pool = BufferPool::new(32 << 20, MemoryPressure::new(MemoryBudget::MIN));
+        CallBuffers::new(pool.into(), authenticator.into(), &request.body(()).unwrap().into_parts().0)
     }
 
     #[tokio::test]
-    async fn the_largest_upload_leaves_room_for_other_callers_and_for_acks_but_not_for_unauthenticated_callers()
-     {
-        let buffers = buffers();
-        let _largest = call(&buffers, "a", "Publish").reserve_request(16 * MIB).await.unwrap();
-        let refusal = call(&buffers, "a", "Publish").reserve_request(MIB).await.unwrap_err();
-        assert_eq!(refusal.code(), Code::ResourceExhausted);
-        assert!(call(&buffers, "a", "Ack").reserve_request(MIB).await.is_ok());
-        assert!(call(&buffers, "b", "Publish").reserve_request(MIB).await.is_ok());
-        let unauthenticated = CallBuffers::new(buffers, "Publish", HeaderMap::new(), Owner::UnixSocket);
-        assert_eq!(unauthenticated.reserve_request(MIB).await.unwrap_err().code(), Code::Unauthenticated);
-    }
-
-    #[tokio::test]
-    async fn an_ordinary_job_passes_while_other_callers_hold_everything() {
-        let buffers = buffers();
-        let mut held = Vec::new();
-        for name in ["a", "b", "c", "d"] {
-            let call = call(&buffers, name, "Publish");
-            held.push((call.reserve_request(6 * MIB).await.unwrap(), call.reserve_response(4 * MIB).await));
-        }
-        let call = call(&buffers, "e", "Publish");
-        assert!(call.reserve_request(100_000).await.is_ok());
-        assert!(call.reserve_response(100_000).now_or_never().is_some());
+    async fn a_caller_without_a_token_gets_no_memory() {
+        let call = CallBuffers { credentials: HeaderMap::new(), ..publish() };
+        assert_eq!(call.reserve_request(&Reservation::default(), MIB).await, Err(Rejection::NoToken));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_unread_response_is_dropped_only_when_another_needs_its_memory() {
-        let buffers = buffers();
-        let reader = call(&buffers, "a", "Receive");
-        let permit = reader.reserve_response(4 * MIB).await.unwrap();
-        let _other = reader.reserve_response(4 * MIB).await;
-        let unread = reader.send_in_chunks(vec![0; 5 * MIB].into(), permit);
-        assert!(call(&buffers, "b", "Receive").reserve_response(4 * MIB).now_or_never().is_some());
+    async fn a_request_without_a_length_grows_within_its_share_and_does_not_wait() {
+        let call = publish();
+        let [other, growing] = <[Reservation; 2]>::default();
+        let started = Instant::now();
+        for (reservation, mebibytes) in [(&other, 6), (&growing, 2), (&growing, 4)] {
+            call.reserve_request(reservation, mebibytes * MIB).await.unwrap();
+        }
+        call.reserve_request(&growing, 8 * MIB).await.unwrap_err();
+        assert_eq!(started.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unread_response_is_dropped_only_when_another_call_needs_its_memory() {
+        let call = publish();
+        let permit = call.reserve_response(4 * MIB).await.unwrap();
+        let unread = call.send_in_chunks(vec![0; 5 * MIB].into(), permit);
         tokio::time::sleep(10 * STALL_TIMEOUT).await;
         assert!(!unread.is_closed());
-        assert!(timeout(2 * STALL_TIMEOUT, reader.reserve_response(MIB)).await.is_ok());
+        call.reserve_request(&Reservation::default(), 8 * MIB).await.unwrap();
         assert!(unread.is_closed());
     }
 }

@@ -1,25 +1,25 @@
-//! Translates one call between the Connect protocol with JSON (<https://connectrpc.com/docs/protocol>) and
-//! gRPC.
+//! Translates one call between the Connect protocol (<https://connectrpc.com/docs/protocol>) and gRPC.
 //!
-//! Unary and server-streaming calls are supported. The main port and the web listener share one translator.
+//! Messages are JSON or protobuf; a stream of requests must be protobuf. The main port and the web listener share one
+//! translator.
 //!
 //! Invariants:
 //! - Only a bearer token authorizes a call. A browser presents its certificate on behalf of any site, to the
 //!   server and to a proxy alike.
-//! - The gRPC call lasts until the transport has taken the JSON, so its permits and leases do too.
+//! - The gRPC call lasts until the transport has taken the response, so its permits and leases do too.
 
 use std::sync::Arc;
 
+use bbq_api::buffers::{BufferPool, Reservation};
 use bbq_api::local::{LocalClient, ResponseReader};
 use bbq_api::reason::Reason;
 use bbq_api::status::{self, InvalidField};
 use bbq_auth::Authenticator;
 use bbq_transport::PeerInfo;
 use bbq_transport::body::text_response;
-use bbq_types::Owner;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _, try_unfold};
-use http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE};
+use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
@@ -29,13 +29,11 @@ use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::buffers::{Buffers, CallBuffers};
-use super::response::{EnvelopeCache, end_of_stream_envelope, error_json, error_response};
+use super::buffers::CallBuffers;
+use super::response::{EnvelopeCache, end_of_stream_envelope, envelope, error_json, error_response};
 use super::schema::{Schema, protobuf_to_json};
-use super::upload::{ErrorSlot, Framing, JsonRequest, json_to_grpc_body};
+use super::upload::{Codec, ConnectRequest, ErrorSlot, Framing, to_grpc_body};
 
-const UNARY_CONTENT_TYPE: &str = "application/json";
-const STREAM_CONTENT_TYPE: &str = "application/connect+json";
 const TIMEOUT_HEADER: &str = "connect-timeout-ms";
 /// The headers that reach the gRPC call, besides the timeout. A proxy's `x-forwarded-client-cert` must not.
 const FORWARDED_HEADERS: [&str; 6] =
@@ -43,12 +41,13 @@ const FORWARDED_HEADERS: [&str; 6] =
 
 /// The package of the services that need a token.
 const API_PACKAGE: &str = "bbq.v1";
-/// The maximum size of the JSON for any other service, such as a health check.
+/// The maximum size of a request for any other service, such as a health check.
 const PUBLIC_REQUEST_BYTES: usize = 4 << 10;
 
 /// The state shared by all translated calls.
 pub struct Translator {
-    buffers: Arc<Buffers>,
+    pool: Arc<BufferPool>,
+    authenticator: Arc<Authenticator>,
     client: LocalClient,
     pub(super) schema: Schema,
     envelopes: EnvelopeCache,
@@ -56,8 +55,7 @@ pub struct Translator {
 }
 
 impl Translator {
-    /// Makes its calls through `client`. `request_bytes` limits the size of a JSON request. `buffer_bytes`
-    /// sizes the memory for those in flight and for their responses, if it is more than that.
+    /// Makes its calls through `client`. `request_bytes` limits the size of a request before its conversion.
     ///
     /// # Errors
     /// If the built-in protobuf descriptors cannot be decoded.
@@ -65,11 +63,11 @@ impl Translator {
         client: LocalClient,
         authenticator: Arc<Authenticator>,
         request_bytes: usize,
-        buffer_bytes: usize,
+        pool: Arc<BufferPool>,
     ) -> Result<Self, DescriptorError> {
-        let buffers = Arc::new(Buffers::new(authenticator, buffer_bytes.max(request_bytes)));
         Ok(Self {
-            buffers,
+            pool,
+            authenticator,
             client,
             schema: Schema::new()?,
             envelopes: EnvelopeCache::default(),
@@ -77,10 +75,10 @@ impl Translator {
         })
     }
 
-    /// Whether the content type is one of the Connect protocol with JSON.
+    /// Whether the content type is one of the Connect protocol.
     #[must_use]
     pub fn accepts(headers: &HeaderMap) -> bool {
-        has_content_type(headers, UNARY_CONTENT_TYPE) || has_content_type(headers, STREAM_CONTENT_TYPE)
+        parse_content_type(headers).is_some()
     }
 
     /// Translates `request`, makes the call, and translates the response.
@@ -92,23 +90,25 @@ impl Translator {
             );
             return error_response(&Reason::MethodNotFound.status(message), &self.schema);
         };
-        if method.is_client_streaming() {
-            let message = format!("{} is client-streaming, which is not supported", method.full_name());
-            return error_response(&Reason::MethodNotFound.status(message), &self.schema);
-        }
-        let (framing, expected_type) = match method.is_server_streaming() {
-            true => (Framing::Envelope, STREAM_CONTENT_TYPE),
-            false => (Framing::None, UNARY_CONTENT_TYPE),
+        let framing = if method.is_server_streaming() { Framing::Envelope } else { Framing::None };
+        let codec = match parse_content_type(request.headers()) {
+            Some((Codec::Json, _)) | None if method.is_client_streaming() => {
+                return unsupported_media_type(&method, content_type(Codec::Proto, framing));
+            }
+            Some((codec, given)) if given == framing => codec,
+            Some((codec, _)) => return unsupported_media_type(&method, content_type(codec, framing)),
+            None => return unsupported_media_type(&method, content_type(Codec::Json, framing)),
         };
-        if !has_content_type(request.headers(), expected_type) {
-            return unsupported_media_type(&method, expected_type);
-        }
         let mut response =
-            self.call(request, &method, framing).await.unwrap_or_else(|status| match framing {
+            self.call(request, &method, codec, framing).await.unwrap_or_else(|status| match framing {
                 Framing::None => error_response(&status, &self.schema),
                 Framing::Envelope => Response::new(Body::new(Full::new(self.error_envelope(&status)))),
             });
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(expected_type));
+        // The error of a unary call is always JSON.
+        response
+            .headers_mut()
+            .entry(CONTENT_TYPE)
+            .or_insert(HeaderValue::from_static(content_type(codec, framing)));
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         response
     }
@@ -117,11 +117,24 @@ impl Translator {
         self: &Arc<Self>,
         request: Request<Body>,
         method: &MethodDescriptor,
+        codec: Codec,
         framing: Framing,
     ) -> Result<Response<Body>, Status> {
         let (mut head, body) = request.into_parts();
         let is_public = method.parent_service().package_name() != API_PACKAGE;
-        let json = JsonRequest {
+        if head.headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
+            return Err(InvalidField::new(
+                "content-encoding",
+                "requests cannot be compressed; turn that off",
+            )
+            .into());
+        }
+        // It lasts until the response begins, also on a follower.
+        let reservation = Reservation::default();
+        head.extensions.insert(reservation.clone());
+        let expected = ConnectRequest {
+            reservation: reservation.clone(),
+            codec,
             framing,
             descriptor: method.input(),
             declared_bytes: head
@@ -134,22 +147,26 @@ impl Translator {
         if let Some(peer) = head.extensions.get_mut::<PeerInfo>() {
             peer.certificate = None;
         }
-        let address = head.extensions.get().map_or(Owner::UnixSocket, PeerInfo::owner);
-        let buffers = Arc::new(CallBuffers::new(
-            Arc::clone(&self.buffers),
-            method.name(),
-            head.headers.clone(),
-            address,
-        ));
+        let buffers =
+            Arc::new(CallBuffers::new(Arc::clone(&self.pool), Arc::clone(&self.authenticator), &head));
         let error_slot = ErrorSlot::default();
-        let body = json_to_grpc_body(body, json, Arc::clone(&buffers), Arc::clone(&error_slot));
+        let body = to_grpc_body(body, expected, Arc::clone(&buffers), Arc::clone(&error_slot));
         let reader = self.client.call(Request::from_parts(head, body)).await;
+        drop(reservation);
         // Prefer the local conversion error. If the call was forwarded, the leader only reports that the upload
         // was aborted.
         let reader = reader.map_err(|status| error_slot.get().cloned().unwrap_or(status))?;
         let translator = Arc::clone(self);
-        let response =
-            JsonResponse { translator, buffers, reader, descriptor: method.output(), framing, unsent: None };
+        let response = ConnectResponse {
+            translator,
+            buffers,
+            reader,
+            descriptor: method.output(),
+            codec,
+            framing,
+            is_public,
+            unsent: None,
+        };
         Box::new(response).begin().await
     }
 
@@ -158,11 +175,27 @@ impl Translator {
     }
 }
 
-/// Checks the content type. A page from another site cannot send the accepted types, because they require a
-/// CORS preflight, which this server never grants.
-fn has_content_type(headers: &HeaderMap, expected_type: &str) -> bool {
-    let content_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    content_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(expected_type)
+/// A page from another site can send none of these, because they require a CORS preflight, which this server never
+/// grants.
+fn content_type(codec: Codec, framing: Framing) -> &'static str {
+    match (codec, framing) {
+        (Codec::Json, Framing::None) => "application/json",
+        (Codec::Proto, Framing::None) => "application/proto",
+        (Codec::Json, Framing::Envelope) => "application/connect+json",
+        (Codec::Proto, Framing::Envelope) => "application/connect+proto",
+    }
+}
+
+fn parse_content_type(headers: &HeaderMap) -> Option<(Codec, Framing)> {
+    let given = headers.get(CONTENT_TYPE)?.to_str().ok()?.split(';').next()?.trim();
+    for codec in [Codec::Json, Codec::Proto] {
+        for framing in [Framing::None, Framing::Envelope] {
+            if given.eq_ignore_ascii_case(content_type(codec, framing)) {
+                return Some((codec, framing));
+            }
+        }
+    }
+    None
 }
 
 fn unsupported_media_type(method: &MethodDescriptor, expected_type: &'static str) -> Response<Body> {
@@ -198,17 +231,20 @@ fn to_grpc_timeout(value: &HeaderValue) -> Result<HeaderValue, Status> {
 }
 
 /// Converts the messages of a gRPC response as the transport asks for them.
-struct JsonResponse {
+struct ConnectResponse {
     translator: Arc<Translator>,
     buffers: Arc<CallBuffers>,
     reader: ResponseReader,
     descriptor: MessageDescriptor,
+    codec: Codec,
     framing: Framing,
+    /// Whether the call needs no token. It then gets nothing of the pool; the limit on such calls bounds their memory.
+    is_public: bool,
     /// The remaining chunks of a large message, and their total length.
     unsent: Option<(mpsc::Receiver<Bytes>, usize)>,
 }
 
-impl JsonResponse {
+impl ConnectResponse {
     async fn begin(mut self: Box<Self>) -> Result<Response<Body>, Status> {
         // The HTTP status of a unary call depends on whether it has a message. A stream's is always 200.
         let first = if self.framing == Framing::None { self.next_message().await? } else { None };
@@ -240,18 +276,24 @@ impl JsonResponse {
     /// Converts the next message, and returns its first chunk. `None` after an OK status.
     async fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(length) = self.reader.peek_length().await? else { return Ok(None) };
-        let permit = self.buffers.reserve_response(length).await;
-        let convert = |bytes: Bytes| match self.framing {
-            Framing::None => protobuf_to_json(self.descriptor.clone(), &bytes, 0).map(Bytes::from),
-            Framing::Envelope => self.translator.envelopes.get_or_build(&self.descriptor, bytes),
+        let permit = if self.is_public { None } else { self.buffers.reserve_response(length).await };
+        let convert = |bytes: Bytes| match (self.codec, self.framing) {
+            (Codec::Json, Framing::None) => {
+                protobuf_to_json(self.descriptor.clone(), &bytes, 0).map(Bytes::from)
+            }
+            (Codec::Json, Framing::Envelope) => {
+                self.translator.envelopes.get_or_build(&self.descriptor, bytes)
+            }
+            (Codec::Proto, Framing::None) => Some(bytes),
+            (Codec::Proto, Framing::Envelope) => Some(envelope(0, &bytes)),
         };
         match (self.reader.next(convert).await?, permit) {
-            (Some(json), Some(permit)) => {
-                let length = json.len();
-                self.unsent = Some((self.buffers.send_in_chunks(json, permit), length));
+            (Some(message), Some(permit)) => {
+                let length = message.len();
+                self.unsent = Some((self.buffers.send_in_chunks(message, permit), length));
                 self.next_unsent().await
             }
-            (json, _) => Ok(json),
+            (message, _) => Ok(message),
         }
     }
 

@@ -1,12 +1,13 @@
-//! The web listener: the static page, and every RPC as JSON over the Connect protocol.
+//! The web listener: the static page, and every RPC over the Connect protocol.
 //!
 //! Apart from the page's logins, it only translates. Authentication and the RPCs themselves are handled by
-//! the regular gRPC stack. The main port serves JSON too, through the same [`Translator`].
+//! the regular gRPC stack. The main port serves Connect too, through the same [`Translator`].
 //!
 //! Invariants:
 //! - A page from another origin can neither call the API nor read its responses.
 //! - Cancelling a web request cancels the gRPC call behind it.
 
+mod bounds;
 mod buffers;
 mod call;
 mod files;

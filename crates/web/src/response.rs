@@ -1,6 +1,6 @@
 //! Converts gRPC responses to the Connect protocol: messages, stream envelopes and errors.
 //!
-//! An envelope is one byte of flags, a 4-byte big-endian length, and JSON. Recent large envelopes are cached,
+//! An envelope is one byte of flags, a 4-byte big-endian length, and a message. Recent large envelopes are cached,
 //! because all browser tabs that watch the same queues receive identical `WatchStats` reports.
 
 use std::collections::VecDeque;
@@ -9,6 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bbq_api::local::PREFIX_LEN;
+use bbq_api::reason::Reason;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
@@ -60,9 +61,12 @@ impl EnvelopeCache {
 
 /// Builds the end-of-stream envelope.
 pub(super) fn end_of_stream_envelope(json: &serde_json::Value) -> Bytes {
-    let mut envelope = vec![0; PREFIX_LEN];
-    envelope.extend_from_slice(json.to_string().as_bytes());
-    finish_envelope(END_OF_STREAM_FLAG, envelope)
+    envelope(END_OF_STREAM_FLAG, json.to_string().as_bytes())
+}
+
+/// Copies `message` into an envelope. With `flags` 0, that is also a gRPC message.
+pub(super) fn envelope(flags: u8, message: &[u8]) -> Bytes {
+    finish_envelope(flags, [&[0; PREFIX_LEN], message].concat())
 }
 
 /// Fills in the prefix that was reserved at the start of `envelope`.
@@ -82,9 +86,13 @@ pub(super) fn error_response(status: &Status, schema: &Schema) -> Response<Body>
         error["code"], error["message"], error["details"]
     );
     let mut response = Response::new(Body::new(Full::new(Bytes::from(text))));
-    *response.status_mut() = connect_code(status.code()).1;
+    *response.status_mut() = match Reason::from_status(status) {
+        // Their code would give 429, which HTTP libraries retry. Connect clients read the code from the body.
+        Some(Reason::RequestTooLarge | Reason::LimitExceeded) => StatusCode::PAYLOAD_TOO_LARGE,
+        Some(_) | None => connect_code(status.code()).1,
+    };
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    // Status 429 alone does not tell a busy server from a message that is too large.
+    // Status 429 alone does not tell a busy server from a full queue.
     if let Some(delay) = status.get_details_retry_info().and_then(|info| info.retry_delay) {
         response.headers_mut().insert(RETRY_AFTER, delay.as_secs().max(1).into());
     }

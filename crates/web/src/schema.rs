@@ -1,6 +1,7 @@
 //! Converts any API message between protobuf and its canonical JSON form, using the descriptors.
 
 use bbq_api::proto;
+use bbq_api::reason::shortened;
 use bbq_api::status::InvalidField;
 use bytes::Bytes;
 use prost_reflect::{
@@ -11,7 +12,7 @@ use tonic::Status;
 
 /// The descriptors of the services and of the error details.
 pub(super) struct Schema {
-    services: [DescriptorPool; 2],
+    services: [DescriptorPool; 4],
     details: DescriptorPool,
 }
 
@@ -21,6 +22,8 @@ impl Schema {
             services: [
                 DescriptorPool::decode(proto::DESCRIPTORS)?,
                 DescriptorPool::decode(tonic_health::pb::FILE_DESCRIPTOR_SET)?,
+                DescriptorPool::decode(tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET)?,
+                DescriptorPool::decode(tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET)?,
             ],
             details: DescriptorPool::decode(tonic_types::pb::FILE_DESCRIPTOR_SET)?,
         })
@@ -44,23 +47,29 @@ impl Schema {
 ///
 /// An unknown name is refused in every call. It is usually a typing error, and without its number it could not be
 /// forwarded to a leader that knows it.
-pub(super) fn json_to_grpc_message(descriptor: MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
-    let name = descriptor.full_name().to_owned();
-    let invalid = |error: serde_json::Error| {
-        // Only the text tells prost-reflect's errors apart.
-        if let Some(unknown) = error.to_string().strip_prefix("unrecognized ") {
-            let what = format!("the {unknown} of {name} (check its spelling)");
-            return Status::from(InvalidField::unknown("request", &what));
-        }
-        let problem = format!(
-            "not valid JSON for {name}: {error}; send an object, with bytes in base64 and durations like \"90s\""
-        );
-        Status::from(InvalidField::new("request", problem))
-    };
-    let mut json = serde_json::Deserializer::from_slice(json);
-    let message = DynamicMessage::deserialize(descriptor, &mut json).map_err(invalid)?;
-    json.end().map_err(invalid)?;
+pub(super) fn json_to_grpc_message(descriptor: &MessageDescriptor, json: Bytes) -> Result<Bytes, Status> {
+    let invalid = |error| invalid_json(descriptor, &error);
+    let mut parser = serde_json::Deserializer::from_slice(&json);
+    let message = DynamicMessage::deserialize(descriptor.clone(), &mut parser).map_err(invalid)?;
+    parser.end().map_err(invalid)?;
+    // Frees two copies of a large request before the next one is made.
+    drop(parser);
+    drop(json);
     Ok(bbq_api::local::encode(&message))
+}
+
+pub(super) fn invalid_json(descriptor: &MessageDescriptor, error: &serde_json::Error) -> Status {
+    let name = descriptor.full_name();
+    let error = shortened(error.to_string());
+    // Only the text tells prost-reflect's errors apart.
+    if let Some(unknown) = error.strip_prefix("unrecognized ") {
+        return InvalidField::unknown("request", &format!("the {unknown} of {name} (check its spelling)"))
+            .into();
+    }
+    let problem = format!(
+        "not valid JSON for {name}: {error}; send an object, with bytes in base64 and durations like \"90s\""
+    );
+    InvalidField::new("request", problem).into()
 }
 
 /// Converts a response to JSON. The result starts with `prefix_len` zero bytes that the caller fills in.
@@ -89,7 +98,7 @@ mod tests {
     fn an_unknown_name_in_json_is_refused() {
         let method = Schema::new().unwrap().method("/bbq.v1.AdminService/CreateQueue").unwrap();
         for json in [r#"{"settings": {"colour": 1}}"#, r#"{"settings": {"ordering": "colour"}}"#] {
-            let status = json_to_grpc_message(method.input(), json.as_bytes()).unwrap_err();
+            let status = json_to_grpc_message(&method.input(), json.into()).unwrap_err();
             assert_eq!(Reason::from_status(&status), Some(Reason::UnknownField), "{status}");
             assert!(status.message().contains("colour"), "{status}");
         }

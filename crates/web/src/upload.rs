@@ -1,84 +1,99 @@
-//! Converts a JSON request body to a gRPC request body.
+//! Converts the body of a Connect request to a gRPC request body.
 //!
-//! Invariants: the JSON is read lazily, when the service polls the body, so a caller that fails
+//! Invariants: the body is read lazily, when the service polls the body, so a caller that fails
 //! authentication cannot make the server buffer it.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use bbq_api::buffers::Reservation;
 use bbq_api::local::PREFIX_LEN;
-use bbq_api::status::{InvalidField, oversize, too_many_fields};
-use bbq_limits::Permit;
-use bbq_types::Owner;
+use bbq_api::reason::Reason;
+use bbq_api::status::{InvalidField, oversize};
+use bbq_limits::UNRESERVED_BYTES_MAX;
 use bytes::Bytes;
 use futures_util::stream::try_unfold;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use prost_reflect::MessageDescriptor;
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::buffers::{CallBuffers, SMALL_BYTES};
+use super::bounds;
+use super::buffers::CallBuffers;
+use super::response::envelope;
 use super::schema::json_to_grpc_message;
 
-/// The maximum number of JSON values in a request. An empty object takes 3 bytes as JSON, but over 100 bytes
-/// in memory.
-const VALUES_MAX: usize = 100_000;
 /// The size of the largest request that is converted directly on the async runtime, in bytes. Converting a
 /// larger request there would delay other tasks, including Raft heartbeats.
 const INLINE_CONVERSION_BYTES_MAX: usize = 16 << 10;
 
 /// Ensures that only one large request at a time is converted on the blocking thread pool.
 static CONVERSION_LOCK: Semaphore = Semaphore::const_new(1);
+/// How long a request waits for its turn. The upload layer would take a much longer wait for a pause of the client.
+const CONVERSION_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Records a conversion error, so that this node can put it in the response. The leader cannot report the
 /// error for a forwarded call, because it sees only an aborted upload.
 pub(super) type ErrorSlot = Arc<OnceLock<Status>>;
 
-/// How the JSON is framed in the request body.
+/// How the messages of a call are encoded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Codec {
+    Json,
+    Proto,
+}
+
+/// How the messages of a call are framed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Framing {
-    /// Plain JSON, for unary calls.
+    /// The body is the message, for unary calls.
     None,
-    /// One Connect envelope, for streaming calls.
+    /// Connect envelopes, for streaming calls.
     Envelope,
 }
 
-/// The expected form and size of a JSON request.
-pub(super) struct JsonRequest {
+/// The expected form and size of a request.
+pub(super) struct ConnectRequest {
+    pub(super) codec: Codec,
     pub(super) framing: Framing,
     pub(super) descriptor: MessageDescriptor,
     /// Its `content-length`.
     pub(super) declared_bytes: Option<usize>,
     /// Its maximum size, in bytes.
     pub(super) limit: usize,
+    /// Covers the request, and then the converted message.
+    pub(super) reservation: Reservation,
 }
 
-struct JsonBodyReader {
+struct BodyReader {
     /// `None` once the message has been handed on.
     body: Option<Body>,
-    request: JsonRequest,
+    request: ConnectRequest,
     buffer: Vec<u8>,
     buffers: Arc<CallBuffers>,
-    /// Covers `buffer`, and then the converted message until the upload layer has admitted it.
-    permit: Option<Permit<Owner>>,
     reserved_bytes: usize,
 }
 
-/// Wraps a JSON request body in a body that yields the equivalent gRPC message.
-pub(super) fn json_to_grpc_body(
+/// Wraps a request body in a body that yields the equivalent gRPC message.
+pub(super) fn to_grpc_body(
     body: Body,
-    request: JsonRequest,
+    request: ConnectRequest,
     buffers: Arc<CallBuffers>,
     error_slot: ErrorSlot,
 ) -> Body {
-    let reader = JsonBodyReader {
+    if request.codec == Codec::Proto && request.framing == Framing::Envelope {
+        // These envelopes are gRPC's messages.
+        return body;
+    }
+    let reader = BodyReader {
         body: Some(body),
         request,
         buffer: Vec::new(),
         buffers,
-        permit: None,
-        reserved_bytes: SMALL_BYTES,
+        reserved_bytes: UNRESERVED_BYTES_MAX,
     };
     let frames = try_unfold(Box::new(reader), move |reader| {
         let error_slot = Arc::clone(&error_slot);
@@ -87,11 +102,15 @@ pub(super) fn json_to_grpc_body(
     Body::new(StreamBody::new(frames))
 }
 
-impl JsonBodyReader {
-    /// Reads one chunk of the JSON, and returns a frame and the reader for the rest. The frame is empty until
-    /// the JSON is complete, and then holds the whole gRPC message. Empty frames reset the upload idle timer.
+impl BodyReader {
+    /// Reads one chunk of the body, and returns a frame and the reader for the rest. The frame is empty until
+    /// the body is complete, and then holds the whole gRPC message. Empty frames reset the upload idle timer.
     async fn next_frame(mut self: Box<Self>) -> Result<Option<(Frame<Bytes>, Box<Self>)>, Status> {
         let Some(body) = &mut self.body else { return Ok(None) };
+        // Before the first read, which would tell a client with `expect: 100-continue` to send the body.
+        if self.request.declared_bytes > Some(self.request.limit) {
+            return Err(oversize(self.request.limit));
+        }
         let Some(frame) = body.frame().await else {
             self.body = None;
             return self.into_grpc_message().await.map(Some);
@@ -105,15 +124,16 @@ impl JsonBodyReader {
 
     /// Makes sure that the buffer may grow to `length`.
     async fn reserve(&mut self, length: usize) -> Result<(), Status> {
-        let JsonRequest { declared_bytes, limit, .. } = self.request;
+        let ConnectRequest { declared_bytes, limit, .. } = self.request;
         if length > limit {
             return Err(oversize(limit));
         }
         if length > self.reserved_bytes {
             // A known length is reserved at once, so that concurrent uploads do not all fail halfway.
             self.reserved_bytes = declared_bytes.unwrap_or(length.next_power_of_two()).clamp(length, limit);
-            self.permit = None;
-            self.permit = Some(self.buffers.reserve_request(self.reserved_bytes).await?);
+            let reserved = self.buffers.reserve_request(&self.request.reservation, self.reserved_bytes);
+            // Boxed to keep the future of every call small.
+            Box::pin(reserved).await.map_err(|rejection| rejection.status())?;
             self.buffer.reserve_exact(self.reserved_bytes - self.buffer.len());
         }
         Ok(())
@@ -123,7 +143,12 @@ impl JsonBodyReader {
         if self.buffer.len() <= INLINE_CONVERSION_BYTES_MAX {
             return self.convert();
         }
-        let permit = CONVERSION_LOCK.acquire().await;
+        let permit = timeout(CONVERSION_WAIT_MAX, CONVERSION_LOCK.acquire()).await.map_err(|_| {
+            Reason::TooManyUploads.status(format!(
+                "the request has waited {CONVERSION_WAIT_MAX:?} for the conversion of others; send fewer large \
+                 requests at a time, or use gRPC"
+            ))
+        })?;
         let conversion = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             self.convert()
@@ -132,36 +157,25 @@ impl JsonBodyReader {
     }
 
     fn convert(mut self: Box<Self>) -> Result<(Frame<Bytes>, Box<Self>), Status> {
-        let buffer = std::mem::take(&mut self.buffer);
-        let json = match self.request.framing {
-            Framing::None => &buffer[..],
-            Framing::Envelope => strip_envelope(&buffer)?,
+        let buffer = Bytes::from(std::mem::take(&mut self.buffer));
+        let ConnectRequest { codec, framing, descriptor, .. } = &self.request;
+        let message = match framing {
+            Framing::None => buffer,
+            Framing::Envelope => strip_envelope(buffer)?,
         };
-        if estimate_value_count(json) > VALUES_MAX {
-            return Err(too_many_fields(VALUES_MAX));
-        }
-        Ok((Frame::data(json_to_grpc_message(self.request.descriptor.clone(), json)?), self))
+        let converted = match codec {
+            Codec::Proto => envelope(0, &message),
+            Codec::Json => {
+                bounds::check(descriptor, &message)?;
+                json_to_grpc_message(descriptor, message)?
+            }
+        };
+        Ok((Frame::data(converted), self))
     }
-}
-
-/// Estimates the number of values by counting commas and opening brackets outside strings.
-fn estimate_value_count(json: &[u8]) -> usize {
-    let mut count = 0;
-    let mut in_string = false;
-    let mut bytes = json.iter();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'\\' => _ = bytes.next(),
-            b'"' => in_string = !in_string,
-            b',' | b'[' | b'{' if !in_string => count += 1,
-            _ => {}
-        }
-    }
-    count
 }
 
 /// Extracts the JSON from a body that must consist of exactly one envelope.
-fn strip_envelope(buffer: &[u8]) -> Result<&[u8], Status> {
+fn strip_envelope(mut buffer: Bytes) -> Result<Bytes, Status> {
     let invalid_request = |problem: &str| Err(InvalidField::new("request", problem).into());
     let Some((&[flags, ref length @ ..], json)) = buffer.split_first_chunk::<PREFIX_LEN>() else {
         return invalid_request("must be an envelope: a byte of flags, 4 bytes of length, JSON");
@@ -172,5 +186,5 @@ fn strip_envelope(buffer: &[u8]) -> Result<&[u8], Status> {
     if usize::try_from(u32::from_be_bytes(*length)) != Ok(json.len()) {
         return invalid_request("must be exactly one envelope of the declared length");
     }
-    Ok(json)
+    Ok(buffer.split_off(PREFIX_LEN))
 }

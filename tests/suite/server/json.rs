@@ -1,22 +1,27 @@
-//! JSON on the main port, over HTTP/2 and HTTP/3. `web.rs` tests the translation itself.
+//! The Connect protocol on the main port, over every version of HTTP. `web.rs` tests the translation itself.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use bbq_client::proto;
 use bbq_harness::authority::CertificateAuthority;
 use bbq_harness::raw::{channel, channel_at, endpoint, endpoint_with};
+use bbq_harness::wire_h1::{Http1, encode};
 use bbq_harness::{Server, Setup, wire_h3, within};
 use bytes::{Buf as _, Bytes};
 use http::request::Builder;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
+use prost::Message as _;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::Mutex;
 use tonic::body::Body;
 use tonic::transport::{Channel, ClientTlsConfig, Identity};
 use tower::ServiceExt as _;
 
 enum Connection {
+    H1(Box<Mutex<Http1>>),
     H2(Channel),
     H3(h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>),
 }
@@ -29,13 +34,24 @@ impl Connection {
         Self::H3(sender)
     }
 
-    async fn both(server: &Server, address: SocketAddr) -> [Self; 2] {
-        [Self::H2(channel_at(server, address).await), Self::h3(server, address).await]
+    async fn all(server: &Server, address: SocketAddr) -> [Self; 3] {
+        let h1 = Self::H1(Box::new(Http1::connect(server, address).await.unwrap().into()));
+        let all = [h1, Self::H2(channel_at(server, address).await), Self::h3(server, address).await];
+        // A connection stays open only after a call with a token.
+        for connection in &all {
+            connection.send(as_admin(server, "Ack"), "{}").await;
+        }
+        all
     }
 
     async fn send(&self, request: Builder, body: impl Into<Bytes>) -> Response<String> {
+        self.exchange(request, body).await.map(|body| String::from_utf8_lossy(&body).into_owned())
+    }
+
+    async fn exchange(&self, request: Builder, body: impl Into<Bytes>) -> Response<Vec<u8>> {
         let exchange = async {
             match self {
+                Self::H1(h1) => h1.lock().await.send(request.body(&body.into()[..]).unwrap()).await.unwrap(),
                 Self::H2(channel) => {
                     let (head, body) = begin(channel, request, body.into()).await.into_parts();
                     Response::from_parts(head, body.collect().await.unwrap().to_bytes().to_vec())
@@ -43,8 +59,9 @@ impl Connection {
                 Self::H3(sender) => {
                     let mut stream = sender.clone().send_request(request.body(()).unwrap()).await.unwrap();
                     // A refusal may stop the upload.
-                    _ = stream.send_data(body.into()).await;
-                    _ = stream.finish().await;
+                    if stream.send_data(body.into()).await.is_ok() {
+                        _ = stream.finish().await;
+                    }
                     let mut response = stream.recv_response().await.unwrap().map(|()| Vec::new());
                     while let Some(data) = stream.recv_data().await.unwrap() {
                         response.body_mut().extend_from_slice(data.chunk());
@@ -53,7 +70,7 @@ impl Connection {
                 }
             }
         };
-        within("a response", exchange).await.map(|body| String::from_utf8_lossy(&body).into_owned())
+        within("a response", exchange).await
     }
 
     async fn call(&self, request: Builder, body: &Value) -> (u16, Value) {
@@ -95,7 +112,7 @@ async fn small_and_large_jobs_are_published_received_and_acked_on_any_node() {
     leader.client().await.ensure_queue("q").await.unwrap();
     let follower = Setup::new().joining(&leader).start().await;
     for connection in
-        [Connection::both(&leader, leader.address).await, Connection::both(&leader, follower.address).await]
+        [Connection::all(&leader, leader.address).await, Connection::all(&leader, follower.address).await]
             .iter()
             .flatten()
     {
@@ -119,7 +136,7 @@ async fn small_and_large_jobs_are_published_received_and_acked_on_any_node() {
         .header("authorization", bearer(&leader))
         .header("bbq-namespace", "shop")
         .header("connection", "bbq-namespace");
-    let receive = bbq_client::proto::ReceiveRequest { queue: "q".to_owned(), ..Default::default() };
+    let receive = proto::ReceiveRequest { queue: "q".to_owned(), ..Default::default() };
     let response =
         Connection::h3(&leader, follower.address).await.send(misrouted, wire_h3::message(&receive)).await;
     assert_eq!(response.body(), "", "the call has a response message, so it was not refused");
@@ -141,7 +158,7 @@ async fn a_certificate_or_a_proxy_authorizes_grpc_but_never_json() {
         let request = |content_type| {
             post("Receive", content_type).header("x-forwarded-client-cert", format!("URI={ID}"))
         };
-        let receive = bbq_client::proto::ReceiveRequest { queue: "q".to_owned(), ..Default::default() };
+        let receive = proto::ReceiveRequest { queue: "q".to_owned(), ..Default::default() };
         let grpc = connection.send(request("application/grpc"), wire_h3::message(&receive)).await;
         assert_eq!(grpc.headers().get("grpc-message"), None, "{name}");
         assert_eq!(
@@ -156,10 +173,14 @@ async fn a_certificate_or_a_proxy_authorizes_grpc_but_never_json() {
 #[tokio::test(flavor = "multi_thread")]
 async fn any_other_request_is_told_what_to_send_and_gets_no_cors() {
     let server = Server::start().await;
-    for connection in Connection::both(&server, server.address).await {
+    for connection in Connection::all(&server, server.address).await {
         for (request, status, advice) in [
             (post("Publish", "application/x-www-form-urlencoded"), 415, "content-type: application/json"),
-            (post("Publish", "application/grpc-web"), 415, "a gRPC client"),
+            (
+                post("Publish", "application/json").header("content-encoding", "gzip"),
+                400,
+                "cannot be compressed",
+            ),
             (post("Subscribe", "application/json"), 415, "call Receive"),
             (post("Publish", "application/grpc").method("GET"), 405, "POST JSON"),
             (post("Publish", "application/json").method("OPTIONS"), 405, "POST JSON"),
@@ -169,11 +190,17 @@ async fn any_other_request_is_told_what_to_send_and_gets_no_cors() {
             assert!(!response.headers().contains_key("access-control-allow-origin"));
         }
     }
+    for (content_type, advice) in [("application/grpc-web", "use gRPC"), ("application/grpc", "needs HTTP/2")]
+    {
+        let mut connection = Http1::connect(&server, server.address).await.unwrap();
+        let response = connection.send(post("Publish", content_type).body(&[][..]).unwrap()).await.unwrap();
+        assert!(tonic::Status::from_header_map(response.headers()).unwrap().message().contains(advice));
+    }
     let mut tcp = tokio::net::TcpStream::connect(server.address).await.unwrap();
     tcp.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
     let mut response = String::new();
     within("a response", tcp.read_to_string(&mut response)).await.unwrap();
-    assert!(response.starts_with("HTTP/1.1 505") && response.contains("web.listen"), "{response}");
+    assert!(response.starts_with("HTTP/1.1 400") && response.contains("https://"), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -203,4 +230,85 @@ async fn an_earlier_attempt_is_acked_only_with_any_attempt() {
     assert_eq!(call("Transact", json!({ "acks": [ack(true)] })).await.0, 400);
     assert_eq!(call("Ack", ack(true)).await, (200, json!({})));
     server.until_counts("q", 0, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_binary_encoding_serves_calls_and_streams_and_its_errors_are_json() {
+    let server = server_with_queue(&[]).await;
+    let request = |method, content_type| post(method, content_type).header("authorization", bearer(&server));
+    for connection in Connection::all(&server, server.address).await {
+        let message = proto::Message { body: vec![7; 100_000].into(), ..Default::default() };
+        let target = Some(proto::publish_request::Target::Queue("q".into()));
+        let publish = proto::PublishRequest { target, messages: vec![message.clone()], ..Default::default() };
+        let response =
+            connection.exchange(request("Publish", "application/proto"), publish.encode_to_vec()).await;
+        assert_eq!(response.headers()["content-type"], "application/proto");
+        let receive = proto::ReceiveRequest { queue: "q".into(), ..Default::default() };
+        let response =
+            connection.exchange(request("Receive", "application/proto"), receive.encode_to_vec()).await;
+        let mut received = proto::ReceiveResponse::decode(&response.body()[..]).unwrap();
+        assert_eq!(received.deliveries.remove(0).message, Some(message));
+
+        let response = connection.send(request("Receive", "application/proto"), "").await;
+        assert!(
+            response.status() == 400 && response.headers()["content-type"] == "application/json",
+            "{response:?}"
+        );
+        let subscribe =
+            wire_h3::message(&proto::SubscribeRequest { queue: "absent".into(), ..Default::default() });
+        let response = connection.send(request("Subscribe", "application/connect+proto"), subscribe).await;
+        assert!(
+            response.body().starts_with('\x02') && response.body().contains("QUEUE_NOT_FOUND"),
+            "{response:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_too_large_gets_status_413_and_its_connection_goes_on() {
+    let server =
+        server_with_queue(&["--set=limits.request_bytes=2000000", "--set=limits.message_bytes=2000"]).await;
+    for connection in Connection::all(&server, server.address).await {
+        for (groups, status) in [(2_000_000, 413), (1000, 413), (1, 200)] {
+            let request = publish(&"YWJj".repeat(groups));
+            assert_eq!(connection.call(as_admin(&server, "Publish"), &request).await.0, status);
+        }
+    }
+    let request = as_admin(&server, "Publish").header("expect", "100-continue");
+    let request = encode(&request.body(&vec![0; 3_000_000][..]).unwrap());
+    let mut connection = Http1::connect(&server, server.address).await.unwrap();
+    connection.write(&request[..request.len() - 3_000_000]).await.unwrap();
+    assert_eq!(connection.read().await.unwrap().status(), 413);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_of_more_than_half_the_buffers_is_stored() {
+    let server = server_with_queue(&["--set=memory=128MiB"]).await;
+    // Spaces keep the server's real use of memory low.
+    let json = publish(&"YWJj".repeat(100_000)).to_string() + &" ".repeat(7_500_000);
+    let response = Connection::H2(channel(&server).await).send(as_admin(&server, "Publish"), json).await;
+    assert_eq!(response.status(), 200, "{response:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_health_check_may_name_a_service() {
+    let server = Server::start().await;
+    let connection = Connection::H2(channel(&server).await);
+    for (service, status) in [("bbq.v1.QueueService", 200), ("bbq.v1.ClusterService", 200), ("bbq.v1", 404)] {
+        let request = post("", "application/json").uri("https://localhost/grpc.health.v1.Health/Check");
+        assert_eq!(connection.call(request, &json!({ "service": service })).await.0, status, "{service}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closing_a_connection_of_http1_requeues_the_messages_of_its_stream() {
+    let server = server_with_queue(&[]).await;
+    server.client().await.publish("q", "job").await.unwrap();
+    let subscribe = wire_h3::message(&proto::SubscribeRequest { queue: "q".into(), ..Default::default() });
+    let request = post("Subscribe", "application/connect+proto").header("authorization", bearer(&server));
+    let mut connection = Http1::connect(&server, server.address).await.unwrap();
+    connection.write(encode(&request.body(&subscribe[..]).unwrap())).await.unwrap();
+    server.until_counts("q", 0, 1).await;
+    drop(connection);
+    server.until_counts("q", 1, 0).await;
 }

@@ -1,0 +1,201 @@
+//! Walks a JSON request before it is converted, to bound the memory that the conversion takes.
+//!
+//! An empty object takes 3 bytes as JSON, and over 100 in memory. A field mask becomes a list with an item for each
+//! comma. An error about a string quotes it, in up to six times its size. The limit on a request bounds none of them.
+//!
+//! Invariant: only a `bytes` field may be as large as the request. The walk follows the descriptors, so a new field is
+//! covered without a change here. Other faults are left to the conversion.
+
+use std::cell::Cell;
+use std::fmt;
+
+use bbq_api::bounds::{STRING_BYTES_MAX, Violation};
+use bbq_api::status::{InvalidField, too_many_fields};
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
+use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use tonic::Status;
+
+use crate::schema::invalid_json;
+
+/// The maximum number of values in a request.
+const VALUES_MAX: usize = 100_000;
+/// The maximum size of a JSON string that stands for something else, such as a field mask or a duration.
+const NOTATION_BYTES_MAX: usize = 4 << 10;
+
+/// Fails if `json` exceeds a limit, or is not JSON.
+pub(super) fn check(descriptor: &MessageDescriptor, json: &[u8]) -> Result<(), Status> {
+    if json.len() <= NOTATION_BYTES_MAX {
+        return Ok(());
+    }
+    let walk = Walk::default();
+    let root = Expected { walk: &walk, name: "request", kind: &Kind::Message(descriptor.clone()) };
+    let result = root.deserialize(&mut serde_json::Deserializer::from_slice(json));
+    result.map_err(|error| walk.violation.take().unwrap_or_else(|| invalid_json(descriptor, &error)))
+}
+
+#[derive(Default)]
+struct Walk {
+    values: Cell<usize>,
+    /// Why the walk has failed. serde's errors can carry only text.
+    violation: Cell<Option<Status>>,
+}
+
+impl Walk {
+    fn fail<E: Error>(&self, violation: impl Into<Status>) -> E {
+        self.violation.set(Some(violation.into()));
+        E::custom("over a limit")
+    }
+}
+
+/// Visits the value of the field `name`, or an item of it.
+#[derive(Clone, Copy)]
+struct Expected<'a> {
+    walk: &'a Walk,
+    name: &'a str,
+    kind: &'a Kind,
+}
+
+impl<'de> DeserializeSeed<'de> for Expected<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+        self.walk.values.set(self.walk.values.get() + 1);
+        if self.walk.values.get() > VALUES_MAX {
+            return Err(self.walk.fail(too_many_fields(VALUES_MAX)));
+        }
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Expected<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("any value")
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
+        let bytes = text.len();
+        match self.kind {
+            Kind::String if bytes > STRING_BYTES_MAX => {
+                Err(self.walk.fail(Violation::LongString { field: self.name.to_owned(), bytes }))
+            }
+            Kind::String | Kind::Bytes => Ok(()),
+            _ if bytes <= NOTATION_BYTES_MAX => Ok(()),
+            _ => {
+                let problem = format!(
+                    "is a string of {bytes} bytes, but only a string or bytes field may exceed {NOTATION_BYTES_MAX}; \
+                     check its type in the API reference"
+                );
+                Err(self.walk.fail(InvalidField::new(self.name, problem)))
+            }
+        }
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
+        while items.next_element_seed(self)?.is_some() {}
+        Ok(())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<(), A::Error> {
+        while let Some(field) = entries.next_key_seed(Key(self))? {
+            match field {
+                Some(field) => {
+                    entries.next_value_seed(Expected { name: field.name(), kind: &field.kind(), ..self })?
+                }
+                // The conversion fails before it reads this value.
+                None => _ = entries.next_value::<IgnoredAny>()?,
+            }
+        }
+        Ok(())
+    }
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_bool<E>(self, _: bool) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_i64<E>(self, _: i64) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_u64<E>(self, _: u64) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_f64<E>(self, _: f64) -> Result<(), E> {
+        Ok(())
+    }
+}
+
+/// Visits a key of an object, and returns the field that its value belongs to.
+struct Key<'a>(Expected<'a>);
+
+impl<'de> DeserializeSeed<'de> for Key<'_> {
+    type Value = Option<FieldDescriptor>;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        deserializer.deserialize_str(self)
+    }
+}
+
+impl Visitor<'_> for Key<'_> {
+    type Value = Option<FieldDescriptor>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a key")
+    }
+
+    fn visit_str<E: Error>(self, key: &str) -> Result<Self::Value, E> {
+        Expected { kind: &Kind::String, ..self.0 }.visit_str(key)?;
+        Ok(match self.0.kind {
+            Kind::Message(map) if map.is_map_entry() => Some(map.map_entry_value_field()),
+            Kind::Message(message) => {
+                message.get_field_by_json_name(key).or_else(|| message.get_field_by_name(key))
+            }
+            _ => None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bbq_api::reason::Reason;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::schema::Schema;
+
+    fn refusal(method: &str, request: &Value) -> Option<Reason> {
+        let method = Schema::new().unwrap().method(&format!("/bbq.v1.{method}")).unwrap();
+        Reason::from_status(&check(&method.input(), request.to_string().as_bytes()).err()?)
+    }
+
+    #[test]
+    fn only_bytes_may_be_as_large_as_the_request() {
+        let long = "a".repeat(STRING_BYTES_MAX + 1);
+        for (request, expected) in [
+            (json!({ "messages": [{ "body": long, "kind": long[1..] }] }), None),
+            (json!({ "messages": long }), Some(Reason::InvalidField)),
+            (json!({ "messages": [{ "priority": long }] }), Some(Reason::InvalidField)),
+            (json!({ "messages": [{ "attributes": { "body": long } }] }), Some(Reason::LimitExceeded)),
+            (json!({ &long: 1 }), Some(Reason::LimitExceeded)),
+            (json!({ "messages": vec![json!({}); VALUES_MAX] }), Some(Reason::RequestTooLarge)),
+        ] {
+            assert_eq!(refusal("QueueService/Publish", &request), expected, "{:.50}", request.to_string());
+        }
+        assert_eq!(refusal("QueueService/Ack", &json!({ "results": { "receipt": long } })), None);
+        assert_eq!(refusal("QueueService/Ack", &json!({ "results": long })), Some(Reason::InvalidField));
+    }
+
+    #[test]
+    fn a_field_mask_is_short_under_either_name() {
+        for name in ["updateMask", "update_mask"] {
+            let request = json!({ name: "a,".repeat(NOTATION_BYTES_MAX) });
+            assert_eq!(refusal("AdminService/UpdateQueue", &request), Some(Reason::InvalidField));
+        }
+    }
+}
