@@ -19,7 +19,7 @@ import (
 // Message is a body with its options. The server enforces the limits. The zero value is a valid, empty
 // message.
 type Message struct {
-	// Body is opaque to the server; at most limits.message_bytes, 4 MiB by default.
+	// Body is opaque to the server; at most limits.message_bytes, 4,000 KiB by default.
 	Body []byte
 	// Attributes has at most 64 entries, with 64 KiB in total.
 	Attributes map[string]string

@@ -138,7 +138,7 @@ def test_envoy_accepts_the_file_with_its_yaml_aliases(tmp_path):
 def test_one_client_with_one_jwt_uses_namespaces_of_both_clusters(clusters, jwt, cleanup):
     client = connect(RoutingEnvoy(cleanup, **clusters), jwt, cleanup)
     traffic = {name: Traffic(client, queue, cleanup) for name, queue in QUEUES.items()}
-    client.publish("jobs", bytes(4 << 20))
+    client.publish("jobs", bytes(4000 << 10))
     for name, queue in QUEUES.items():
         traffic[name].handled_each_message_once(clusters[name].admin)
         assert queue_names(clusters[name].admin) == {"jobs", queue}
@@ -203,17 +203,17 @@ def test_calls_to_a_frozen_cluster_do_not_fill_the_shared_connection(resource, c
     plain, (node,) = PlainClient(envoy, jwt, cleanup), clusters["second"].nodes
     clusters["second"].admin.ensure_queue("shop/mails")
     # Large uploads make the server widen its window, so that Envoy will later block on the socket.
-    for call in [plain.publish("shop/mails", "shop", bytes(4 << 20)) for _ in range(3)]:
+    for call in [plain.publish("shop/mails", "shop", bytes(4000 << 10)) for _ in range(3)]:
         call.result()
     freeze(node)
-    count, body = (envoy.streams_max + 1, b"") if resource == "streams" else (16, bytes(4 << 20))
+    count, body = (envoy.streams_max + 1, b"") if resource == "streams" else (16, bytes(4000 << 10))
     stuck = []
     while len(stuck) < count:
         stuck += [plain.publish("shop/mails", "shop", body, HOUR) for _ in range(min(count, 500))]
         eventually("the calls to reach Envoy", lambda: envoy.count("http.bbq.downstream_rq_total") > len(stuck))
     # The calls take turns on the connection, so the others have sent all that they can after the first of these.
     for _ in range(2):
-        plain.publish("jobs", None, bytes(4 << 20)).result()
+        plain.publish("jobs", None, bytes(4000 << 10)).result()
     assert not stuck[0].done()
     assert envoy.count("http.bbq.downstream_cx_total") == 1
 

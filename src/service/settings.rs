@@ -89,7 +89,7 @@ impl RequestLimits {
 impl Default for RequestLimits {
     fn default() -> Self {
         Self {
-            message_bytes: 4 << 20,
+            message_bytes: 4000 << 10,
             request_bytes: bbq_api::REQUEST_BYTES_DEFAULT,
             upload_idle_ms: 30_000,
             handshake_timeout_ms: 10_000,

@@ -759,9 +759,9 @@ mod tests {
     #[test]
     fn the_size_limit_covers_the_whole_encoded_message() {
         let mut twice =
-            proto::Message { body: vec![1; 4 << 20].into(), ..proto::Message::default() }.encode_to_vec();
+            proto::Message { body: vec![1; 3 << 20].into(), ..proto::Message::default() }.encode_to_vec();
         twice.extend(twice.clone());
         let contents = messages(&[twice.into()], &RequestLimits::default(), Publisher::default());
-        assert!(contents.is_err(), "8 MiB passed a limit of 4 MiB");
+        assert!(contents.is_err(), "6 MiB passed the limit");
     }
 }

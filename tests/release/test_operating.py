@@ -111,7 +111,7 @@ def test_failures_beyond_the_first_page_are_listed_retried_and_deleted(shell):
     client.ensure_queue("jobs", lease_duration=3600)
     # One call scans 64 MiB, so each page has one message for each reason.
     small = [("busy", b""), ("gone", b"")]
-    for reason, body in small + 16 * [("filler", bytes(4 << 20))] + small:
+    for reason, body in small + 17 * [("filler", bytes(4000 << 10))] + small:
         client.publish("jobs", body)
         [job] = client.receive("jobs", wait=60)
         client.nack("jobs", [job.receipt], Nack(delay=3600, reason=reason))

@@ -40,8 +40,6 @@ std::shared_ptr<grpc::Channel> Connect(const std::string& address, const std::st
   tls.pem_root_certs = ReadFile(ca_file);
   auto credentials = grpc::CompositeChannelCredentials(grpc::SslCredentials(tls), grpc::AccessTokenCredentials(token));
   grpc::ChannelArguments arguments;
-  // A body can be 4 MiB, which is already gRPC's default limit for a whole response.
-  arguments.SetMaxReceiveMessageSize(32 << 20);
   // Keep-alive pings let an idle stream detect a dead server.
   arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS, 10'000);
   arguments.SetInt(GRPC_ARG_KEEPALIVE_TIMEOUT_MS, 5'000);

@@ -31,8 +31,7 @@ class Worker
     "grpc.http2.max_pings_without_data" => 0,
     # A session waits only 3 s for its worker to reconnect.
     "grpc.initial_reconnect_backoff_ms" => 100,
-    "grpc.max_reconnect_backoff_ms" => 1000,
-    "grpc.max_receive_message_length" => -1
+    "grpc.max_reconnect_backoff_ms" => 1000
   }.freeze
 
   # `ca` is PEM text. `grace` is how many seconds running handlers get when the worker stops.

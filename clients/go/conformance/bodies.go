@@ -10,7 +10,7 @@ import (
 )
 
 // bodyMax is the server's default limit on a body.
-const bodyMax = 4 * 1024 * 1024
+const bodyMax = 4000 * 1024
 
 func body(length int) []byte {
 	body := make([]byte, length)

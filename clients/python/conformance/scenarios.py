@@ -379,7 +379,7 @@ async def outage(harness: Harness) -> None:
     expect_equal("the number of duplicates", len(bodies) - len(set(bodies)), 0)
 
 
-BODY_MAX = 4 * 1024 * 1024
+BODY_MAX = 4000 * 1024
 
 
 def body(length: int) -> bytes:

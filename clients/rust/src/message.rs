@@ -18,7 +18,7 @@ use crate::proto;
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Message {
-    /// The payload, opaque to the server. At most 4 MiB by default.
+    /// The payload, opaque to the server. At most 4,000 KiB by default.
     pub body: Bytes,
     /// Metadata: at most 64 entries and 64 KiB in total. Keys that start with `bbq-` are reserved for the
     /// server.

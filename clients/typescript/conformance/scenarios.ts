@@ -282,7 +282,7 @@ async function errors(): Promise<void> {
 
 async function largeBody({ client, queue }: Task): Promise<void> {
   await client.ensureQueue(queue);
-  const body = Uint8Array.from({ length: 4_194_304 }, (_, k) => (k * 31) % 251);
+  const body = Uint8Array.from({ length: 4_096_000 }, (_, k) => (k * 31) % 251);
   await client.publish(queue, body);
   const subscription = client.subscribe(queue);
   const [delivery] = await take(subscription, 1);

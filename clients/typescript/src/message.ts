@@ -18,7 +18,7 @@ const FRAME_BYTES = 12;
 
 /** A message to publish. */
 export interface Message {
-  /** The payload, opaque to the server. A string is sent as UTF-8. At most 4 MiB by default. */
+  /** The payload, opaque to the server. A string is sent as UTF-8. At most 4,000 KiB by default. */
   body: string | Uint8Array;
   /** Metadata: at most 64 entries and 64 KiB. Keys that start with `bbq-` are reserved. */
   attributes?: Record<string, string>;

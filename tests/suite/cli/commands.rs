@@ -23,7 +23,7 @@ async fn server_limits_and_queue_descriptions_are_shown() {
     let server = Server::start().await;
     let info = server.run(&["server", "--json"]).await.json().remove(0);
     assert_eq!((&info["version"], &info["grants"]), (&json!(env!("CARGO_PKG_VERSION")), &json!(["admin"])));
-    assert_eq!((&info["batch_items"], &info["message_bytes"]), (&json!(10_000), &json!(4 << 20)));
+    assert_eq!((&info["batch_items"], &info["message_bytes"]), (&json!(10_000), &json!(4000 << 10)));
     let text = server.run(&["server"]).await.ok();
     assert!(text.contains("message_bytes           4.00 MiB"), "{text}");
 

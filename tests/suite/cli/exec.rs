@@ -222,8 +222,8 @@ async fn a_failed_at_most_once_message_is_reported_as_lost() {
 async fn a_command_need_not_read_the_body() {
     let server = Server::start().await;
     server.run(&["queue", "create", "q"]).await.ok();
-    server.cli(&["publish", "q"]).stdin(vec![b'x'; 4 << 20]).run().await.ok();
-    for (command, code) in [("exit 3", 3), ("test \"$(wc -c)\" -ne 4194304", 1), ("exit 0", 0)] {
+    server.cli(&["publish", "q"]).stdin(vec![b'x'; 4000 << 10]).run().await.ok();
+    for (command, code) in [("exit 3", 3), ("test \"$(wc -c)\" -ne 4096000", 1), ("exit 0", 0)] {
         let ended = server.run(&["subscribe", "q", "--count", "1", "--json", "--exec", command]).await.json();
         assert_eq!(ended[0]["exit_code"], code, "{command}");
     }

@@ -79,7 +79,7 @@ async fn a_message_over_the_limit_is_refused_with_the_limit() {
     for transport in [&[][..], &["--http2"]] {
         let words = [&["publish", "q"], transport].concat();
         let error = server.cli(&words).stdin(body.clone()).run().await.error_line();
-        assert_mentions(&error, &["5242880", "4194304", "limits.message_bytes"]);
+        assert_mentions(&error, &["5242880", "4096000", "limits.message_bytes"]);
     }
     for transport in [Transport::Http3, Transport::Http2] {
         let client = server.client_over(transport).await;
@@ -87,12 +87,12 @@ async fn a_message_over_the_limit_is_refused_with_the_limit() {
         assert!(matches!(&error, Error::ResourceExhausted(_)), "{error:?}");
         assert_eq!(error.reason(), Some("LIMIT_EXCEEDED"));
         // A message exactly at the limit is accepted.
-        let sequence = client.publish("q", vec![b'x'; 4 << 20]).await.unwrap().sequence;
+        let sequence = client.publish("q", vec![b'x'; 4000 << 10]).await.unwrap().sequence;
         let mut taken = client.receive("q", 1, Duration::ZERO, None).await.unwrap();
         taken.extend(client.receive("q", 1, Duration::ZERO, None).await.unwrap());
         for delivery in taken {
             let large = delivery.sequence() == sequence;
-            assert_eq!(large, delivery.body().len() == 4 << 20);
+            assert_eq!(large, delivery.body().len() == 4000 << 10);
             if large { delivery.ack().await.unwrap() } else { delivery.nack().await.unwrap() }
         }
     }
@@ -113,7 +113,7 @@ async fn a_request_limit_that_the_budget_has_lowered_names_memory() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_over_the_limit_is_refused_with_the_limit() {
     let server = server_with_message().await;
-    let near_limit = || bbq_client::Message::new(vec![b'x'; (4 << 20) - 100]);
+    let near_limit = || bbq_client::Message::new(vec![b'x'; (4000 << 10) - 100]);
     for transport in [Transport::Http3, Transport::Http2] {
         let client = server.client_over(transport).await;
         let error = client.publish_all("q", (0..5).map(|_| near_limit()).collect()).await.unwrap_err();

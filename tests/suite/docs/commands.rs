@@ -41,7 +41,7 @@ async fn the_defaults_match_the_documentation() {
     {
         assert_eq!(config[key].as_str(), Some(value), "{key}");
     }
-    assert_eq!(config["limits"]["message_bytes"].as_integer(), Some(4 << 20));
+    assert_eq!(config["limits"]["message_bytes"].as_integer(), Some(4000 << 10));
     assert_eq!(config["limits"]["request_bytes"].as_integer(), Some(16 << 20));
     assert_eq!(config["store"]["checkpoint_journal_bytes"].as_integer(), Some(64 << 20));
     assert_eq!(config["store"]["checkpoint_interval_ms"].as_integer(), Some(5000));

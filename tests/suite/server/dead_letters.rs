@@ -782,3 +782,52 @@ async fn the_advice_for_an_ambiguous_number_reaches_a_pending_dead_letter() {
     assert!(error.contains("`bbq redrive --failed jobs NUMBER`"), "{error}");
     assert_eq!(server.run(&["redrive", "--failed", "jobs", "1"]).await.ok(), "1 message of jobs redriven\n");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_default_channel_takes_the_smallest_and_the_largest_message_also_as_dead_letters() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let queue = format!("{}/{}", "n".repeat(128), "q".repeat(128));
+    let dead = format!("{}/dead", "n".repeat(128));
+    client.ensure_queue(&dead).await.unwrap();
+    server.run(&["queue", "create", &queue, "--dead-letter-queue", &dead]).await.ok();
+    let limit = server.run(&["server", "--json"]).await.json()[0]["message_bytes"].as_u64().unwrap();
+    let largest = proto::Message {
+        body: vec![1; usize::try_from(limit).unwrap()].into(),
+        attributes: (0..64).map(|n| (format!("{n:024}"), "v".repeat(1000))).collect(),
+        id: "i".repeat(256),
+        fairness_key: "f".repeat(256),
+        kind: "k".repeat(128),
+        ..Default::default()
+    };
+    let medium = proto::Message { body: vec![1; 200_000].into(), ..Default::default() };
+    let mut queues = Raw::connect(&server).await.queues.max_decoding_message_size(4 << 20);
+    let target = Some(proto::publish_request::Target::Queue(queue.clone()));
+    let messages = vec![proto::Message::default(), medium.clone(), largest, medium];
+    queues.publish(proto::PublishRequest { target, messages, ..Default::default() }).await.unwrap();
+    for name in [&queue, &dead] {
+        let mut receipts = Vec::new();
+        while receipts.len() < 4 {
+            let minute = Duration::from_secs(60).try_into().ok();
+            let receive = proto::ReceiveRequest {
+                queue: name.clone(),
+                max_messages: 10,
+                wait: minute,
+                lease_duration: minute,
+                ..Default::default()
+            };
+            let deliveries = queues.receive(receive).await.unwrap().into_inner().deliveries;
+            assert!(!deliveries.is_empty() && deliveries.iter().all(|delivery| delivery.message.is_some()));
+            receipts.extend(deliveries.into_iter().map(|delivery| delivery.receipt));
+        }
+        let action = proto::NackAction::DeadLetter.into();
+        let nack = proto::NackRequest {
+            queue: name.clone(),
+            receipts,
+            action,
+            reason: "r".repeat(10_000),
+            ..Default::default()
+        };
+        queues.nack(nack).await.unwrap();
+    }
+}

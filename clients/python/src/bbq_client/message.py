@@ -81,7 +81,7 @@ class Message:
     """A message to publish. Plain `bytes` or `str` (sent as UTF-8) stand for a message with only a body.
 
     Attributes:
-        body: The payload, opaque to the server. A `str` is sent as UTF-8. At most 4 MiB by default.
+        body: The payload, opaque to the server. A `str` is sent as UTF-8. At most 4,000 KiB by default.
         attributes: Metadata: at most 64 entries and 64 KiB. Keys that start with `bbq-` are reserved.
         ordering_key: In a `by_key` queue, messages with the same key keep their order. At most 256 bytes.
         priority: 0 to 9; higher is delivered first.

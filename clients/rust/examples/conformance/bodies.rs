@@ -10,7 +10,7 @@ use crate::Outcome;
 use crate::context::{Context, expect_eq, next};
 
 /// The server's default limit for a body.
-const BODY_MAX: u32 = 4 * 1024 * 1024;
+const BODY_MAX: u32 = 4000 * 1024;
 
 fn body(length: u32) -> Vec<u8> {
     (0..u64::from(length)).map(|k| u8::try_from(k * 31 % 251).unwrap()).collect()

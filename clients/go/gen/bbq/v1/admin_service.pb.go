@@ -2022,7 +2022,7 @@ type Lease struct {
 	ConsumerName string `protobuf:"bytes,3,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	// The consumer's network address.
 	Peer string `protobuf:"bytes,4,opt,name=peer,proto3" json:"peer,omitempty"`
-	// The consumer's transport: `h3`, `h2`, `h2c`, `web` or `sqs`; `node` if a follower forwards its calls.
+	// The consumer's transport: `h3`, `h2`, `h2c`, `h1`, `web` or `sqs`; `node` if a follower forwards its calls.
 	Transport string `protobuf:"bytes,5,opt,name=transport,proto3" json:"transport,omitempty"`
 	// When the lease started.
 	LeasedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=leased_at,json=leasedAt,proto3" json:"leased_at,omitempty"`
@@ -2265,7 +2265,7 @@ type Consumer struct {
 	ConsumerName string `protobuf:"bytes,2,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	// The consumer's network address.
 	Peer string `protobuf:"bytes,3,opt,name=peer,proto3" json:"peer,omitempty"`
-	// The consumer's transport: `h3`, `h2`, `h2c`, `web` or `sqs`; `node` if a follower forwards its calls.
+	// The consumer's transport: `h3`, `h2`, `h2c`, `h1`, `web` or `sqs`; `node` if a follower forwards its calls.
 	Transport string `protobuf:"bytes,4,opt,name=transport,proto3" json:"transport,omitempty"`
 	// When the stream or call started.
 	ConnectedAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=connected_at,json=connectedAt,proto3" json:"connected_at,omitempty"`
@@ -6640,8 +6640,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\vRotateToken\x12\x1a.bbq.v1.RotateTokenRequest\x1a\x1b.bbq.v1.RotateTokenResponse\x12F\n" +
 	"\vRevokeToken\x12\x1a.bbq.v1.RevokeTokenRequest\x1a\x1b.bbq.v1.RevokeTokenResponse\x12T\n" +
 	"\x0eCreateWebLogin\x12\x1d.bbq.v1.CreateWebLoginRequest\x1a\x1e.bbq.v1.CreateWebLoginResponse\"\x03\x90\x02\x02\x12>\n" +
-	"\x06Backup\x12\x15.bbq.v1.BackupRequest\x1a\x16.bbq.v1.BackupResponse\"\x03\x90\x02\x010\x01BC\n" +
-	"\x06bbq.v1B\x11AdminServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
+	"\x06Backup\x12\x15.bbq.v1.BackupRequest\x1a\x16.bbq.v1.BackupResponse\"\x03\x90\x02\x010\x01Be\n" +
+	"\x06bbq.v1B\x11AdminServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03BBQ\xaa\x02\x06Bbq.V1\xca\x02\x06Bbq\\V1\xea\x02\aBbq::V1b\x06proto3"
 
 var (
 	file_bbq_v1_admin_service_proto_rawDescOnce sync.Once

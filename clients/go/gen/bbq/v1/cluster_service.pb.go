@@ -689,8 +689,8 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\x0eTransferLeader\x12\x1d.bbq.v1.TransferLeaderRequest\x1a\x1e.bbq.v1.TransferLeaderResponse\x12C\n" +
 	"\n" +
 	"RemoveNode\x12\x19.bbq.v1.RemoveNodeRequest\x1a\x1a.bbq.v1.RemoveNodeResponse\x12=\n" +
-	"\bRotateCa\x12\x17.bbq.v1.RotateCaRequest\x1a\x18.bbq.v1.RotateCaResponseBE\n" +
-	"\x06bbq.v1B\x13ClusterServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
+	"\bRotateCa\x12\x17.bbq.v1.RotateCaRequest\x1a\x18.bbq.v1.RotateCaResponseBg\n" +
+	"\x06bbq.v1B\x13ClusterServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03BBQ\xaa\x02\x06Bbq.V1\xca\x02\x06Bbq\\V1\xea\x02\aBbq::V1b\x06proto3"
 
 var (
 	file_bbq_v1_cluster_service_proto_rawDescOnce sync.Once

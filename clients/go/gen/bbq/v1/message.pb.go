@@ -299,7 +299,7 @@ func (ReceiptFailureReason) EnumDescriptor() ([]byte, []int) {
 // A message as a producer publishes it and a consumer receives it.
 type Message struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The payload, which is opaque to the server and may be empty. At most `limits.message_bytes` (4 MiB by
+	// The payload, which is opaque to the server and may be empty. At most `limits.message_bytes` (4,000 KiB by
 	// default).
 	Body []byte `protobuf:"bytes,1,opt,name=body,proto3" json:"body,omitempty"`
 	// Application metadata: at most 64 entries and 64 KiB in total. Keys must not be empty, and the prefix
@@ -656,7 +656,7 @@ type Delivery struct {
 	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
 	// When the lease expires unless it is extended, on the server's clock. Unset without a receipt.
 	LeaseExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=lease_expires_at,json=leaseExpiresAt,proto3" json:"lease_expires_at,omitempty"`
-	// The message as published.
+	// The message as published. Always set, even if it is empty.
 	Message *Message `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"`
 	// The time left on the lease when the server sent this delivery. Measure it from arrival with a monotonic
 	// clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset without a receipt.
@@ -922,8 +922,8 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\x1bRECEIPT_FAILURE_REASON_GONE\x10\x03\x12\"\n" +
 	"\x1eRECEIPT_FAILURE_REASON_INVALID\x10\x04\x12(\n" +
 	"$RECEIPT_FAILURE_REASON_DEAD_LETTERED\x10\x05\x12$\n" +
-	" RECEIPT_FAILURE_REASON_TIMED_OUT\x10\x06B>\n" +
-	"\x06bbq.v1B\fMessageProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
+	" RECEIPT_FAILURE_REASON_TIMED_OUT\x10\x06B`\n" +
+	"\x06bbq.v1B\fMessageProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03BBQ\xaa\x02\x06Bbq.V1\xca\x02\x06Bbq\\V1\xea\x02\aBbq::V1b\x06proto3"
 
 var (
 	file_bbq_v1_message_proto_rawDescOnce sync.Once

@@ -1117,9 +1117,9 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\x14CIRCUIT_STATE_CLOSED\x10\x01\x12\x16\n" +
 	"\x12CIRCUIT_STATE_OPEN\x10\x02\x12\x1b\n" +
 	"\x17CIRCUIT_STATE_TIMED_OUT\x10\x03\x12\x1b\n" +
-	"\x17CIRCUIT_STATE_HALF_OPEN\x10\x04B<\n" +
+	"\x17CIRCUIT_STATE_HALF_OPEN\x10\x04B^\n" +
 	"\x06bbq.v1B\n" +
-	"QueueProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
+	"QueueProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03BBQ\xaa\x02\x06Bbq.V1\xca\x02\x06Bbq\\V1\xea\x02\aBbq::V1b\x06proto3"
 
 var (
 	file_bbq_v1_queue_proto_rawDescOnce sync.Once

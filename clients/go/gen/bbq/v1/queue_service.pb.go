@@ -807,7 +807,7 @@ func (x *WorkerStatus) GetBusySlots() uint32 {
 // open.
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// New deliveries. Their encoded size is below 4 MiB unless a single message is larger.
+	// New deliveries. Their encoded size is below 4 MiB, unless `limits.message_bytes` was raised.
 	Deliveries []*Delivery `protobuf:"bytes,1,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
 	// Unsettled deliveries whose lease the consumer has lost. It should stop processing them.
 	Lost []*ReceiptFailure `protobuf:"bytes,2,rep,name=lost,proto3" json:"lost,omitempty"`
@@ -1230,7 +1230,7 @@ func (x *ReceiveRequest) GetConsumerName() string {
 
 type ReceiveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty if no message arrived in time. The encoded size is below 4 MiB unless a single message is larger.
+	// Empty if no message arrived in time. The encoded size is below 4 MiB, unless `limits.message_bytes` was raised.
 	Deliveries    []*Delivery `protobuf:"bytes,1,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2260,8 +2260,8 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\bTransact\x12\x17.bbq.v1.TransactRequest\x1a\x18.bbq.v1.TransactResponse\x12H\n" +
 	"\n" +
 	"GetMessage\x12\x19.bbq.v1.GetMessageRequest\x1a\x1a.bbq.v1.GetMessageResponse\"\x03\x90\x02\x01\x12Q\n" +
-	"\rCancelMessage\x12\x1c.bbq.v1.CancelMessageRequest\x1a\x1d.bbq.v1.CancelMessageResponse\"\x03\x90\x02\x02BC\n" +
-	"\x06bbq.v1B\x11QueueServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1b\x06proto3"
+	"\rCancelMessage\x12\x1c.bbq.v1.CancelMessageRequest\x1a\x1d.bbq.v1.CancelMessageResponse\"\x03\x90\x02\x02Be\n" +
+	"\x06bbq.v1B\x11QueueServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03BBQ\xaa\x02\x06Bbq.V1\xca\x02\x06Bbq\\V1\xea\x02\aBbq::V1b\x06proto3"
 
 var (
 	file_bbq_v1_queue_service_proto_rawDescOnce sync.Once

@@ -346,7 +346,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
 
   private void largeBody() {
     create(queue);
-    byte[] body = new byte[4_194_304];
+    byte[] body = new byte[4_096_000];
     for (int k = 0; k < body.length; k++) {
       body[k] = (byte) (k * 31L % 251);
     }
