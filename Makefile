@@ -161,7 +161,7 @@ test-deploy: $(RELEASE_BINARY) $(ENVOY) $(HELM) $(VALIDATE) $(PROMTOOL) ## Run d
 test-sqs: $(DEBUG_BINARY) ## Run real SQS clients, such as Celery, Spring and OpenTofu; SQS='celery spring' for some; needs root
 	@BBQ_ACCEPTANCE=1 tests/sqs/run $(DEBUG_BINARY) $(SQS)
 
-test-release: $(DEBUG_BINARY) $(GRPCURL) $(ENVOY) ## Install and start the server's packages, and run the demo, the guides and an upgrade from BBQ_PREVIOUS_BINARY; needs root, Go, PostgreSQL and dpkg
+test-release: $(DEBUG_BINARY) $(BUF) $(GRPCURL) $(ENVOY) ## Install and start the server's packages, and run the demo, the guides and an upgrade from BBQ_PREVIOUS_BINARY; needs root, Go, PostgreSQL and dpkg
 	@BBQ_ACCEPTANCE=1 tests/release/run $(DEBUG_BINARY)
 
 test-packages: ## Check the servers that `make packages` has built, and run the quick start on each under QEMU; needs micromamba, and qemu-user or root

@@ -59,11 +59,8 @@ mod slow {
         assert!(make.status.success(), "{}", String::from_utf8_lossy(&make.stderr));
         assert!(!String::from_utf8_lossy(&make.stderr).contains("warning"), "{make:?}");
         let shell = DocShell::start().await;
-        std::fs::create_dir_all(root().join("target")).unwrap();
-        for part in ["clients", "target"] {
-            symlink(root().join(part), shell.directory.path().join(part)).unwrap();
-        }
-        let commands = block(&page(PAGE), "cpp");
+        symlink(root().join("target/examples-cpp"), shell.directory.path().join("build")).unwrap();
+        let commands = format!("CHECKOUT='{}'\n{}", root().display(), block(&page(PAGE), "cpp"));
         let printed = shell.run(&commands, &[]).await.ok();
         let expected = block(&page(PAGE), "cpp-output");
         assert!(printed.ends_with(&expected), "{printed}\nis not\n{expected}");
@@ -126,6 +123,7 @@ mod slow {
         }
         for (language, expected) in [
             ("klingon", "protoc knows no 'klingon', and 'protoc-gen-klingon' is not on the PATH"),
+            ("go", "has a recipe with buf"),
             ("kotlin", "'grpc_kotlin_plugin' is not on the PATH"),
         ] {
             let output = generate(language, &directory.path().join(language));

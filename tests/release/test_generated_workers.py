@@ -49,9 +49,9 @@ LONG_JOB_SECONDS = 45 if FULL else 12
 class Site:
     """The programs, the server and the proxies that all tests share."""
 
-    def __init__(self, shell):
+    def __init__(self, shell, commands):
         self.shell = shell
-        self.commands = build(shell.directory)
+        self.commands = commands
         # No grace ends in these tests, however slow the machine is.
         self.server = shell.enter_context(Server(BINARY, shell.directory, settings=["broker.session_grace_ms=600000"]))
         self.ports = {"direct": self.server.port} | {name: start_envoy(shell, name, [self.server.address]) for name in ROUTES[1:]}
@@ -89,6 +89,11 @@ class Case(ExitStack):
         numbers = range(self.published, self.published + count)
         self.site.client.publish_all(self.queue, [Message(f"{each} {action}", ordering_key=self.key(each)) for each in numbers])
         self.published += count
+
+    def publish_empty(self):
+        """Publishes job 0 as a message in which no field is set."""
+        self.site.client.call(proto.PublishRequest(queue=self.queue, messages=[{}]))
+        self.published += 1
 
     def publish_blocking(self, count):
         """Publishes jobs that run until `unblock` is called."""
@@ -151,7 +156,7 @@ class Case(ExitStack):
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     with Shell(tmp_path_factory.mktemp("workers")) as shell:
-        yield Site(shell)
+        yield Site(shell, build(shell.directory, tmp_path_factory))
 
 
 @pytest.fixture
@@ -178,8 +183,7 @@ def freeze(process):
 
 def test_the_ruby_worker_runs_as_the_guide_says(shell):
     shell.serve()
-    for name in ("tools", "proto"):
-        (shell.directory / name).symlink_to(ROOT / name)
+    shell.environment["CHECKOUT"] = str(ROOT)
     (shell.directory / "jobs.rb").write_text(RUBY.replace("localhost:6789", shell.address))
     shell.start(RUN_RUBY, until="hello\n")
 
@@ -361,10 +365,12 @@ def test_a_worker_prints_a_permanent_error_at_most_once_a_second(create):
         assert count(case) <= time.monotonic() - began + 1, case
 
 
-def test_a_worker_receives_the_largest_body(create):
+def test_a_worker_receives_an_empty_message_and_the_largest_body(site, create):
+    largest = site.client.call(proto.GetServerRequest()).limits.message_bytes
     cases = create(UNORDERED if FULL else DIRECT)
     for case in cases:
-        case.publish("sleep 0 ".ljust(4 * 1024 * 1024 - len("0 "), "x"))
+        case.publish_empty()
+        case.publish("sleep 0 ".ljust(largest - len("1 "), "x"))
         case.start_worker()
     for case in cases:
         case.finish()

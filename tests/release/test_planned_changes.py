@@ -200,7 +200,7 @@ class Case:
 
 @pytest.fixture(scope="module")
 def commands(tmp_path_factory):
-    return build(tmp_path_factory.mktemp("programs"))
+    return build(tmp_path_factory.mktemp("programs"), tmp_path_factory)
 
 
 @pytest.fixture

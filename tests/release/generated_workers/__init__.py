@@ -9,6 +9,7 @@ import re
 import shutil
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 from conftest import ROOT, blocks
@@ -16,7 +17,7 @@ from launcher import HOST, free_port
 
 HERE = Path(__file__).parent
 *_, PYTHON = blocks("../README.md")
-RUBY, RUN_RUBY, GO, RUBY_PUBLISHER, GO_DIAL = blocks("guides/other-languages.md")
+RUBY, RUN_RUBY, GO, GO_TEMPLATE, BUILD_GO, RUBY_PUBLISHER, GO_DIAL = blocks("guides/other-languages.md")
 
 
 def _replace(text, replacements):
@@ -55,7 +56,17 @@ def _ruby(directory):
     return {"ruby": ["ruby", "-I", directory, "-r", "job", directory / "worker.rb"]}
 
 
-def _go(directory):
+def _run_go(script, module):
+    # The client's build has compiled the dependencies without cgo.
+    variables = {"CGO_ENABLED": "0", "CHECKOUT": str(ROOT), "PATH": f"{Path(os.environ['BBQ_TEST_BUF']).parent}:{os.environ['PATH']}"}
+    subprocess.check_call(["sh", "-ec", script], cwd=module, env=os.environ | variables)
+
+
+@cache
+def _go_module(parent):
+    """Builds the worker by the guide's recipe, in an empty directory and once for all tests."""
+    directory = parent / "go-worker"
+    directory.mkdir()
     replacements = {
         "_, failure := os.Stdout.Write(": "failure := job(",
         "SubscribeRequest{": 'SubscribeRequest{ConsumerName: os.Getenv("WORKER"), ',
@@ -63,20 +74,36 @@ def _go(directory):
         '"https://': 'os.Getenv("SCHEME")+"://"+"',
     }
     (directory / "worker.go").write_text(_with_variables(_replace(GO, replacements), 'os.Getenv("{}")'))
-    # The client's module pins the dependencies, and its build has compiled them with these settings.
-    environment = os.environ | {"GOFLAGS": "-mod=readonly", "CGO_ENABLED": "0"}
     (directory / "dial.go").write_text(GO_DIAL)
-    for name in ("worker", "publisher"):
-        sources = [directory / f"{each}.go" for each in (name, "job", "dial")]
-        subprocess.check_call(["go", "build", "-o", directory / name, *sources], cwd=ROOT / "clients/go", env=environment)
-    return {"go": [directory / "worker"], "go_publisher": [directory / "publisher"]}
+    (directory / "buf.gen.yaml").write_text(GO_TEMPLATE)
+    shutil.copy(HERE / "job.go", directory)
+    # The recipe takes the newest dependencies. The test takes those that the Go client pins.
+    pinned = {
+        "go mod init": 'cp "$CHECKOUT/clients/go/go.mod" "$CHECKOUT/clients/go/go.sum" .\ngo mod edit -module',
+        "go get -tool": "go mod edit -tool",
+    }
+    _run_go(_replace(BUILD_GO, pinned), directory)
+    return directory
 
 
-def build(directory):
+def build_go(tmp_path_factory, main):
+    """Builds the file `main` in the worker's module, with its generated code and helpers. Returns the program's path."""
+    module = _go_module(tmp_path_factory.getbasetemp())
+    shutil.copy(main, module)
+    _run_go(f"go build {main.name} job.go dial.go", module)
+    return module / main.stem
+
+
+def _go(tmp_path_factory):
+    publisher = build_go(tmp_path_factory, HERE / "publisher.go")
+    return {"go": [publisher.with_name("worker")], "go_publisher": [publisher]}
+
+
+def build(directory, tmp_path_factory):
     """Returns the command of each program, by its name."""
-    for source in [*HERE.glob("job.*"), *HERE.glob("publisher.*")]:
-        shutil.copy(source, directory)
-    return _python(directory) | _ruby(directory) | _go(directory)
+    for name in ("job.py", "job.rb", "publisher.py"):
+        shutil.copy(HERE / name, directory)
+    return _python(directory) | _ruby(directory) | _go(tmp_path_factory)
 
 
 def start_envoy(shell, name, addresses):

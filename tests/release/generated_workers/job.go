@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net/http"
@@ -13,7 +14,7 @@ import (
 
 // job is the same as job.py.
 func job(body []byte) error {
-	fields := strings.Fields(string(body))
+	fields := strings.Fields(cmp.Or(string(body), "0 sleep 0"))
 	name, action, argument := fields[0], fields[1], fields[2]
 	fmt.Println("start", name)
 	duration, _ := time.ParseDuration(argument + "s")

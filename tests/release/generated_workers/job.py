@@ -1,11 +1,11 @@
-"""Runs a job of test_generated_workers.py. The body is `NAME ACTION ARGUMENT [PADDING]`."""
+"""Runs a job of test_generated_workers.py. The body is `NAME ACTION ARGUMENT [PADDING]`, or empty for `0 sleep 0`."""
 
 import os
 import time
 
 
 def job(body):
-    name, action, argument = body.decode().split()[:3]
+    name, action, argument = (body.decode() or "0 sleep 0").split()[:3]
     # One write, because workers share their log.
     os.write(1, f"start {name}\n".encode())
     if action == "fail":

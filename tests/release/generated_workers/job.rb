@@ -1,6 +1,6 @@
 # The same as job.py.
 def job(body)
-  name, action, argument = body.split
+  name, action, argument = (body.empty? ? "0 sleep 0" : body).split
   $stdout.write("start #{name}\n")
   case action
   when "fail" then raise argument

@@ -14,9 +14,9 @@ import (
 	"syscall"
 	"time"
 
-	bbq "bbq.internal/client/gen/bbq/v1"
-	"bbq.internal/client/gen/bbq/v1/bbqv1connect"
 	"connectrpc.com/connect"
+	bbq "example.com/worker/gen/bbq/v1"
+	"example.com/worker/gen/bbq/v1/bbqv1connect"
 	"github.com/quic-go/quic-go/http3"
 )
 
