@@ -29,7 +29,7 @@ def test_a_generated_client_acks_what_curl_and_grpcurl_have_published(shell):
 
 def test_the_json_worker_acks_a_backlog_and_nacks_a_failed_job(shell):
     shell.serve()
-    publish, worker = blocks("guides/json.md")
+    publish, worker, _ = blocks("guides/json.md")
     publish = publish.replace("localhost:6789", shell.address.replace("127.0.0.1", "localhost"))
     backlog = "for body in bad one two; do bbq publish jobs $body; done\n"
     (shell.directory / "worker").write_text(publish + backlog + worker.replace("cat; echo;", "grep -v bad;"))
