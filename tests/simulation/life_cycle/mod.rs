@@ -40,6 +40,7 @@ const EVENTS_SHOWN: usize = 25;
 const EXPECTED: &[&str] = &[
     "acked",
     "acked and published again",
+    "acked in the grace",
     "acked late",
     "acked while withdrawn",
     "acks from before an opening",
@@ -238,6 +239,14 @@ fn a_single_active_consumer_that_ignores_a_cancel_loses_its_turn() {
     let mut log = Log::default();
     assert!(log.run(&plan_with_max_in_flight(52), 52));
     assert_eq!(log.tally.missing(&["cancel deadlines reached"]), None);
+}
+
+/// The few seeds of a short run restart no server while a plain stream holds a job.
+#[test]
+fn plain_streams_keep_their_leases_through_restarts() {
+    let mut log = Log::default();
+    assert!(log.run(&plan_of(27), 27));
+    assert_eq!(log.tally.missing(&["acked in the grace", "streams drained"]), None);
 }
 
 /// The queues of random plans are too short to show this.

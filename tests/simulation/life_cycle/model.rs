@@ -444,6 +444,10 @@ impl Model {
         lease.holder.is_stream && lease.epoch < self.epoch
     }
 
+    fn is_of_old_session(&self, lease: &Lease) -> bool {
+        self.is_of_old_stream(lease) && lease.holder.session.is_some()
+    }
+
     /// The next time at which a lease or a delay ends, or flow control allows a delivery.
     pub fn next_deadline(&self, now: u64) -> Option<u64> {
         let deadlines = self.entries.values().map(|entry| entry.lease_end().unwrap_or(entry.ready.1));
@@ -471,7 +475,7 @@ impl Model {
                 log.count("cancel deadlines reached");
             }
             let end = match lease.at_deadline {
-                _ if self.is_of_old_stream(&lease) && now < self.grace_end && !is_cut_off => {
+                _ if self.is_of_old_session(&lease) && now < self.grace_end && !is_cut_off => {
                     self.entry(sequence).lease = Some(Lease { deadline: self.grace_end, ..lease });
                     continue;
                 }
@@ -482,11 +486,14 @@ impl Model {
             self.end(sequence, end, log);
         }
         if self.grace_end <= now {
-            self.release_old_streams(|_| true, log);
+            let old: Vec<_> = self.leases().filter(|(_, lease)| self.is_of_old_session(lease)).collect();
+            for (sequence, _) in old {
+                self.end(sequence, End::Unclaimed, log);
+            }
         }
     }
 
-    /// The server has started again, and waits `grace` for sessions.
+    /// The server has started again, and waits `grace` for the workers of its streams.
     pub fn restart(&mut self, grace: u64, log: &mut Log) {
         (self.epoch, self.grace_end) = (self.epoch + 1, log.now + grace);
         self.dropped = Dropped::default();
@@ -498,13 +505,11 @@ impl Model {
         if self.open_circuit(log.now).is_some() {
             log.count("restarts with an open circuit");
         }
-        self.release_old_streams(|holder| holder.session.is_none(), log);
-    }
-
-    fn release_old_streams(&mut self, selects: impl Fn(&Holder) -> bool, log: &mut Log) {
-        let old = self.leases().filter(|(_, lease)| self.is_of_old_stream(lease) && selects(&lease.holder));
-        for (sequence, _) in old.collect::<Vec<_>>() {
-            self.end(sequence, End::Unclaimed, log);
+        for (sequence, lease) in self.leases().collect::<Vec<_>>() {
+            if lease.holder.is_stream && lease.holder.session.is_none() {
+                let deadline = self.timeout(lease.granted).min(self.grace_end);
+                self.entry(sequence).lease = Some(Lease { deadline, ..lease });
+            }
         }
     }
 
@@ -657,7 +662,7 @@ impl Model {
         entry
     }
 
-    /// A stream has ended. `wait` is how long the server waits for its session after such an end.
+    /// A stream has ended. `wait` is how long the server waits for its worker after such an end.
     pub fn disconnect(&mut self, holder: &Holder, how: Disconnect, wait: u64, log: &mut Log) {
         let mut groups = BTreeSet::new();
         let held = self.entries.iter().filter(|(_, entry)| entry.is_held_by(holder));
@@ -671,7 +676,7 @@ impl Model {
                 1 => End::CrashAlone,
                 _ => End::Crash,
             };
-            if holder.session.is_none() {
+            if holder.session.is_none() && how != Disconnect::Server {
                 self.end(sequence, end, log);
             } else if let Some(lease) = &mut self.entry(sequence).lease {
                 (lease.deadline, lease.at_deadline) = (lease.deadline.min(log.now.saturating_add(wait)), end);
@@ -726,6 +731,12 @@ impl Model {
                 }
                 let entry = self.remove(sequence, OutcomeKind::Acked, (now, now));
                 log.count(if entry.lease.is_some() { "acked" } else { "acked late" });
+                if entry
+                    .lease
+                    .is_some_and(|lease| self.is_of_old_stream(&lease) && lease.holder.session.is_none())
+                {
+                    log.count("acked in the grace");
+                }
                 if entry.withdrawn_as.is_some() {
                     log.count("acked while withdrawn");
                 }

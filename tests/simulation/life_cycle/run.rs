@@ -278,7 +278,7 @@ impl Run<'_> {
         self.log.note("restarts", format_args!(""));
         for worker in &mut self.workers {
             worker.connection = None;
-            worker.on_break(now, &mut self.rng);
+            worker.on_break(Disconnect::Server, now, &mut self.rng);
             let longest = pick(&mut self.rng, &[300, 300, 2 * grace]);
             worker.connect_at = now + self.rng.random_range(0..longest);
             if self.rng.random() {
@@ -664,7 +664,7 @@ impl Run<'_> {
     /// Ends a worker's stream or Receive call, if it has one.
     fn disconnect(&mut self, index: usize, how: Disconnect) {
         let worker = &mut self.workers[index];
-        worker.on_break(self.log.now, &mut self.rng);
+        worker.on_break(how, self.log.now, &mut self.rng);
         let Some(Connection { holder, source: Source::Stream(mut stream) }) = worker.connection.take() else {
             return;
         };

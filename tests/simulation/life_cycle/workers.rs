@@ -6,7 +6,7 @@
 
 use std::task::{Context, Poll};
 
-use bbq_broker::{BrokerError, Delivery, LeaseGuard, Subscription, SubscriptionEvent};
+use bbq_broker::{BrokerError, Delivery, Disconnect, LeaseGuard, Subscription, SubscriptionEvent};
 use bbq_types::{Millis, QueueSettings, Receipt, ReceiptFailure, Retry};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
@@ -227,10 +227,12 @@ impl Worker {
     }
 
     /// The connection has broken. The last deliveries may not have reached the worker.
-    pub fn on_break(&mut self, now: u64, rng: &mut SmallRng) {
+    pub fn on_break(&mut self, how: Disconnect, now: u64, rng: &mut SmallRng) {
         self.time_out_at = None;
         match self.options.style {
             Style::Session => while self.tasks.pop_if(|task| task.end.is_none() && rng.random()).is_some() {},
+            // Its receipts stay valid for the grace.
+            Style::Stream if how == Disconnect::Server => {}
             Style::Stream => {
                 self.receipts().into_iter().for_each(|it| self.lose(it, ReceiptFailure::Gone, now, rng));
             }
