@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn only_commas_outside_of_strings_count() {
-        assert_eq!(json_separators(br#"{"a,":"\",\\",  "b":[1,2]}"#), 2);
+    fn only_commas_and_brackets_outside_of_strings_count() {
+        assert_eq!(json_separators(br#"{"a,":"\",\\",  "b":[1,2]}"#), 4);
     }
 }

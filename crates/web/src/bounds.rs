@@ -101,7 +101,7 @@ impl<'de> Visitor<'de> for Expected<'_> {
         while let Some(field) = entries.next_key_seed(Key(self))? {
             match field {
                 Some(field) => {
-                    entries.next_value_seed(Expected { name: field.name(), kind: &field.kind(), ..self })?
+                    entries.next_value_seed(Expected { name: field.name(), kind: &field.kind(), ..self })?;
                 }
                 // The conversion fails before it reads this value.
                 None => _ = entries.next_value::<IgnoredAny>()?,

@@ -25,7 +25,7 @@ async fn server_limits_and_queue_descriptions_are_shown() {
     assert_eq!((&info["version"], &info["grants"]), (&json!(env!("CARGO_PKG_VERSION")), &json!(["admin"])));
     assert_eq!((&info["batch_items"], &info["message_bytes"]), (&json!(10_000), &json!(4000 << 10)));
     let text = server.run(&["server"]).await.ok();
-    assert!(text.contains("message_bytes           4.00 MiB"), "{text}");
+    assert!(text.contains("message_bytes           3.91 MiB"), "{text}");
 
     server.run(&["queue", "create", "q", "--description", "resized images"]).await.ok();
     assert_eq!(show_queue(&server).await["settings"]["description"], "resized images");
