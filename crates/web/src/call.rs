@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use bbq_api::buffers::{BufferPool, Reservation};
-use bbq_api::local::{LocalClient, ResponseReader};
+use bbq_api::local::{LocalClient, PREFIX_LEN, ResponseReader};
 use bbq_api::reason::Reason;
 use bbq_api::status::{self, InvalidField};
 use bbq_auth::Authenticator;
@@ -30,6 +30,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::buffers::CallBuffers;
+use super::escape;
 use super::response::{EnvelopeCache, end_of_stream_envelope, envelope, error_json, error_response};
 use super::schema::{Schema, protobuf_to_json};
 use super::upload::{Codec, ConnectRequest, ErrorSlot, Framing, to_grpc_body};
@@ -262,7 +263,7 @@ impl ConnectResponse {
     /// Returns the next piece of the body, with `self` unless it is the last. An error resets the call.
     async fn next_chunk(mut self: Box<Self>) -> Result<Option<(Bytes, Option<Box<Self>>)>, Status> {
         if let Some(chunk) = self.next_unsent().await? {
-            return Ok(Some((chunk, Some(self))));
+            return Ok(Some((self.finish(chunk, 0), Some(self))));
         }
         match (self.next_message().await, self.framing) {
             (Ok(Some(chunk)), _) => Ok(Some((chunk, Some(self)))),
@@ -287,13 +288,23 @@ impl ConnectResponse {
             (Codec::Proto, Framing::None) => Some(bytes),
             (Codec::Proto, Framing::Envelope) => Some(envelope(0, &bytes)),
         };
-        match (self.reader.next(convert).await?, permit) {
+        let first = match (self.reader.next(convert).await?, permit) {
             (Some(message), Some(permit)) => {
                 let length = message.len();
                 self.unsent = Some((self.buffers.send_in_chunks(message, permit), length));
-                self.next_unsent().await
+                self.next_unsent().await?
             }
-            (message, _) => Ok(message),
+            (message, _) => message,
+        };
+        let start = if self.framing == Framing::Envelope { PREFIX_LEN } else { 0 };
+        Ok(first.map(|chunk| self.finish(chunk, start)))
+    }
+
+    /// Makes a chunk ready to send. Its part of the message begins at `start`.
+    fn finish(&self, chunk: Bytes, start: usize) -> Bytes {
+        match self.codec {
+            Codec::Json => escape::finish(chunk, start),
+            Codec::Proto => chunk,
         }
     }
 

@@ -10,6 +10,7 @@
 mod bounds;
 mod buffers;
 mod call;
+mod escape;
 mod files;
 mod guard;
 mod login;

@@ -21,6 +21,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
+use super::escape;
 use super::schema::{Schema, protobuf_to_json};
 
 const END_OF_STREAM_FLAG: u8 = 2;
@@ -40,8 +41,7 @@ impl EnvelopeCache {
     /// Returns the envelope for a message, or `None` if the message cannot be decoded.
     pub(super) fn get_or_build(&self, descriptor: &MessageDescriptor, bytes: Bytes) -> Option<Bytes> {
         if !CACHEABLE_SIZES.contains(&bytes.len()) {
-            return protobuf_to_json(descriptor.clone(), &bytes, PREFIX_LEN)
-                .map(|json| finish_envelope(0, json));
+            return protobuf_to_json(descriptor.clone(), &bytes, PREFIX_LEN).map(json_envelope);
         }
         let is_match = |(cached_descriptor, cached_bytes, _): &&(_, Bytes, _)| {
             cached_descriptor == descriptor && *cached_bytes == bytes
@@ -51,7 +51,7 @@ impl EnvelopeCache {
         if cached_envelope.is_some() {
             return cached_envelope;
         }
-        let envelope = finish_envelope(0, protobuf_to_json(descriptor.clone(), &bytes, PREFIX_LEN)?);
+        let envelope = json_envelope(protobuf_to_json(descriptor.clone(), &bytes, PREFIX_LEN)?);
         let mut cache = lock_cache();
         cache.truncate(CACHE_ENTRIES_MAX - 1);
         cache.push_front((descriptor.clone(), bytes, envelope.clone()));
@@ -66,12 +66,17 @@ pub(super) fn end_of_stream_envelope(json: &serde_json::Value) -> Bytes {
 
 /// Copies `message` into an envelope. With `flags` 0, that is also a gRPC message.
 pub(super) fn envelope(flags: u8, message: &[u8]) -> Bytes {
-    finish_envelope(flags, [&[0; PREFIX_LEN], message].concat())
+    finish_envelope(flags, message.len(), [&[0; PREFIX_LEN], message].concat())
+}
+
+/// Makes an envelope of the result of [`protobuf_to_json`]. Its length is the one that the client will see.
+fn json_envelope(json: Vec<u8>) -> Bytes {
+    finish_envelope(0, escape::finished_len(&json[PREFIX_LEN..]), json)
 }
 
 /// Fills in the prefix that was reserved at the start of `envelope`.
-fn finish_envelope(flags: u8, mut envelope: Vec<u8>) -> Bytes {
-    let length = u32::try_from(envelope.len() - PREFIX_LEN).unwrap_or(u32::MAX);
+fn finish_envelope(flags: u8, length: usize, mut envelope: Vec<u8>) -> Bytes {
+    let length = u32::try_from(length).unwrap_or(u32::MAX);
     envelope[0] = flags;
     envelope[1..PREFIX_LEN].copy_from_slice(&length.to_be_bytes());
     envelope.into()
@@ -146,6 +151,18 @@ mod tests {
         let response = |status| error_response(&status, &Schema::new().unwrap());
         assert_eq!(response(bbq_api::status::no_leader("electing")).headers()[RETRY_AFTER], "1");
         assert!(!response(bbq_api::status::oversize(1)).headers().contains_key(RETRY_AFTER));
+    }
+
+    #[test]
+    fn control_characters_grow_only_when_they_are_sent() {
+        let report = Schema::new().unwrap().method("/bbq.v1.AdminService/WatchStats").unwrap().output();
+        let name = ('\0'..='"').collect::<String>().repeat(100);
+        let queues = vec![proto::QueueReport { queue: name.clone(), ..Default::default() }];
+        let bytes = proto::WatchStatsResponse { queues, ..Default::default() }.encode_to_vec();
+        let held = EnvelopeCache::default().get_or_build(&report, bytes.into()).unwrap();
+        assert!(held.len() < 2 * name.len());
+        let expected = json!({ "queues": [{ "queue": name }] }).to_string();
+        assert_eq!(escape::finish(held, PREFIX_LEN), envelope(0, expected.as_bytes()));
     }
 
     #[test]

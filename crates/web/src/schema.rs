@@ -10,6 +10,8 @@ use prost_reflect::{
 use serde_json::Value;
 use tonic::Status;
 
+use crate::escape::DeferredEscapes;
+
 /// The descriptors of the services and of the error details.
 pub(super) struct Schema {
     services: [DescriptorPool; 4],
@@ -72,7 +74,8 @@ pub(super) fn invalid_json(descriptor: &MessageDescriptor, error: &serde_json::E
     InvalidField::new("request", problem).into()
 }
 
-/// Converts a response to JSON. The result starts with `prefix_len` zero bytes that the caller fills in.
+/// Converts a response to JSON with [`DeferredEscapes`]. The result starts with `prefix_len` zero bytes that
+/// the caller fills in.
 ///
 /// Returns `None` if `bytes` does not match the descriptor, as can happen if the leader runs another version.
 pub(super) fn protobuf_to_json(
@@ -83,7 +86,10 @@ pub(super) fn protobuf_to_json(
     let message = DynamicMessage::decode(descriptor, bytes).ok()?;
     let mut json = vec![0; prefix_len];
     message
-        .serialize_with_options(&mut serde_json::Serializer::new(&mut json), &SerializeOptions::new())
+        .serialize_with_options(
+            &mut serde_json::Serializer::with_formatter(&mut json, DeferredEscapes),
+            &SerializeOptions::new(),
+        )
         .ok()?;
     Some(json)
 }

@@ -312,3 +312,13 @@ async fn closing_a_connection_of_http1_requeues_the_messages_of_its_stream() {
     drop(connection);
     server.until_counts("q", 1, 0).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn control_characters_are_escaped_in_every_chunk_of_a_response() {
+    let server = server_with_queue(&[]).await;
+    let connection = Connection::H2(channel(&server).await);
+    let message = json!({ "attributes": { "key": "\x01\n\x1f".repeat(20_000) } });
+    connection.call(as_admin(&server, "Publish"), &json!({ "queue": "q", "messages": [message] })).await;
+    let (_, received) = connection.call(as_admin(&server, "Receive"), &json!({ "queue": "q" })).await;
+    assert_eq!(received["deliveries"][0]["message"], message);
+}
