@@ -33,7 +33,7 @@ const DECODING_BYTES_MAX: u64 = 320 << 10;
 /// How long a request waits before it is refused, so that its caller learns why it is slow.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// What a request does, as far as that decides which memory it may use.
+/// The kinds of requests, by the memory that they may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
     /// Refused while memory is low.

@@ -26,7 +26,7 @@ const DELIVERY_BYTES: u64 = 128;
 const TINY_BYTES: u64 = 1 << 10;
 /// A first message of up to this size needs no fair share, only room.
 const SMALL_BYTES: u64 = 64 << 10;
-/// What a caller may hold even while another one's large response has overdrawn the limit.
+/// The memory that a caller gets even while another one's large response has overdrawn the limit.
 const GUARANTEED_BYTES: u64 = 256 << 10;
 /// The bounds of how long a transport may take nothing before its call can be evicted.
 const STALL_SECONDS_MIN: u64 = 2;
