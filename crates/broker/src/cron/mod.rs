@@ -6,6 +6,7 @@
 //! Invariants:
 //! - A message and the schedule's progress are logged in the same entry, so no time fires twice or is lost.
 //! - A time that does not fire is counted and logged.
+//! - A change of the message reaches the unfinished run with its id, but never repeats a run that succeeds.
 //! - A clock that was wrong and is corrected makes no time fire that was not due by the right clock.
 
 pub(super) mod row;
@@ -15,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, Command, Content, DelayCause, EngineRecord, FoundIds, IdKey, Millis, QueueName, RowChange,
-    RowKey, RowKind, ScheduleName, Timestamp, WallTime,
+    Attributes, ClusterVersion, Command, Content, DelayCause, EngineRecord, FoundIds, IdClaim, IdKey, Millis,
+    QueueName, RowChange, RowKey, RowKind, ScheduleName, Timestamp, WallTime,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -40,6 +41,10 @@ const MISSED_COUNT_MAX: u64 = 100;
 /// The bounds of the pause before a schedule tries again to publish. It grows with the time's lateness.
 const RETRY_PAUSE_MIN: u64 = 500;
 const RETRY_PAUSE_MAX: u64 = 10_000;
+/// Milliseconds between checks of a leased run that has an older message than its schedule.
+const OUTDATED_RUN_POLL: u64 = 250;
+/// The first version whose rows have the fields for [`replace_outdated_run`].
+const OUTDATED_RUNS_SINCE: ClusterVersion = ClusterVersion(19);
 /// After the wall clock steps back by up to this many milliseconds, schedules wait for it, so that no time
 /// fires twice. A larger step corrects a wrong clock, and they go on from the new time. Vixie cron has the same
 /// limit.
@@ -131,7 +136,8 @@ pub(crate) fn start(index: &mut CronIndex, state: &mut State) {
             tracing::error!(schedule = %name, "cannot decode a schedule, so it does not fire; create it again");
             continue;
         };
-        index.insert(&name, &schedule, schedule.next_run);
+        let visit_at = if schedule.outdated_before.is_some() { Some(WallTime(0)) } else { schedule.next_run };
+        index.insert(&name, &schedule, visit_at);
     }
 }
 
@@ -156,15 +162,19 @@ fn find(state: &State, name: &ScheduleName) -> Option<CronSchedule> {
     CronSchedule::decode(stored_row(state, name)?)
 }
 
-/// Logs a schedule, and has it looked at again at `visit_at`.
+/// Logs a schedule, and has it looked at again at `visit_at`, or sooner while it may have an outdated run.
 fn save(
     index: &mut CronIndex,
     state: &mut State,
     batch: &mut Batch,
     name: &ScheduleName,
     schedule: &CronSchedule,
-    visit_at: Option<WallTime>,
+    mut visit_at: Option<WallTime>,
 ) {
+    if schedule.outdated_before.is_some() {
+        let poll_at = WallTime(wall_now(state, batch).0 + OUTDATED_RUN_POLL);
+        visit_at = Some(visit_at.map_or(poll_at, |at| at.min(poll_at)));
+    }
     let row = schedule.encode();
     if stored_row(state, name) != Some(&row) {
         write_row(state, batch, name, Some(row));
@@ -218,13 +228,60 @@ pub(crate) fn resume(
     name: &ScheduleName,
     found: &FoundIds,
 ) -> u64 {
-    let Some(schedule) = find(state, name) else { return 0 };
+    let Some(mut schedule) = find(state, name) else { return 0 };
     if batch.now < index.rests_until {
         // The clock was stepped during the lookup. The schedule is visited as soon as it has settled.
         index.insert(name, &schedule, Some(WallTime(0)));
         return 0;
     }
+    if replace_outdated_run(state, batch, name, &mut schedule, found) {
+        // `found` describes the old run, so a time that is due needs another lookup.
+        save(index, state, batch, name, &schedule, schedule.next_run);
+        return 0;
+    }
     visit(index, state, batch, name, schedule, found)
+}
+
+/// Replaces a waiting run that has an older message than its schedule. Returns whether it has done so.
+fn replace_outdated_run(
+    state: &mut State,
+    batch: &mut Batch,
+    name: &ScheduleName,
+    schedule: &mut CronSchedule,
+    found: &FoundIds,
+) -> bool {
+    let Some(outdated_before) = schedule.outdated_before.take() else { return false };
+    let Some(key) = id_key(state, name) else { return false };
+    let (Some(queue), Some(record)) = (state.engine().queue(key.queue), found.get(&key)) else {
+        return false;
+    };
+    let run = record.holder;
+    if run.sequence >= outdated_before || record.outcome.is_some() || !queue.is_unfinished(run) {
+        return false;
+    }
+    if !queue.is_waiting(run) {
+        // Its attempt may still succeed, and a replacement would then do the work twice.
+        schedule.outdated_before = Some(outdated_before);
+        return false;
+    }
+    let stored_at = state.engine().record().clock_offset.wall(run.stored_at);
+    let was_run_by_hand = schedule.last_fired_at.is_none_or(|at| at < stored_at);
+    let due = if was_run_by_hand { stored_at } else { schedule.last_fired_for.unwrap_or(stored_at) };
+    let message = message_for(name, &schedule.spec.message, due);
+    let mut envelope = message.envelope().unwrap_or_default();
+    if let Some(id) = &mut envelope.id {
+        id.claim = IdClaim::ReplaceAny;
+    }
+    let message = Content::new(&envelope, &message.message());
+    if publish::publish_for(state, batch, &schedule.spec.queue, message, found).is_err() {
+        // There is no room for it, so the next visit tries again.
+        schedule.outdated_before = Some(outdated_before);
+        return false;
+    }
+    schedule.last_fired_at = Some(wall_now(state, batch));
+    schedule.last_fired_for = Some(due);
+    tracing::info!(schedule = %name, "a schedule's unfinished run was replaced, because its message has changed");
+    true
 }
 
 /// The message that a schedule would publish now, if it still publishes to `queue`.
@@ -248,8 +305,11 @@ fn visit(
     mut schedule: CronSchedule,
     found: &FoundIds,
 ) -> u64 {
-    // A paused schedule has no next run.
-    let Some(due) = schedule.next_run else { return 0 };
+    let Some(due) = schedule.next_run else {
+        // The schedule is paused.
+        save(index, state, batch, name, &schedule, None);
+        return 0;
+    };
     let now = wall_now(state, batch);
     let timetable = match Timetable::parse(&schedule.spec.cron, &schedule.spec.time_zone) {
         Ok(timetable) => timetable,
@@ -309,6 +369,9 @@ fn visit(
         if fires {
             schedule.fired += 1;
             schedule.last_fired_at = Some(now);
+            if tracks_runs(state, &schedule.spec) {
+                schedule.last_fired_for = Some(due);
+            }
             count_times("fired", 1);
         } else {
             // The publish was a duplicate: the previous run still holds the message's id.
@@ -322,6 +385,12 @@ fn visit(
     schedule.next_run = next_run;
     save(index, state, batch, name, &schedule, next_run);
     skipped
+}
+
+/// Whether the schedule's unfinished run can be found and replaced.
+fn tracks_runs(state: &State, spec: &ScheduleSpec) -> bool {
+    let has_id = spec.message.envelope().is_some_and(|envelope| envelope.id.is_some());
+    has_id && state.engine().version() >= OUTDATED_RUNS_SINCE
 }
 
 /// Whether `run` was chosen by a clock that was more than [`CLOCK_STEP_BACK_MAX`] ahead of `now`.
@@ -482,12 +551,19 @@ pub(crate) fn put(
             replaced_run: None,
             next_run,
             last_fired_at: None,
+            last_fired_for: None,
+            outdated_before: None,
             fired: 0,
             skipped: 0,
             last_skipped_at: None,
             problem,
         },
     };
+    let has_new_message =
+        replaces.is_some_and(|old| old.message.message() != schedule.spec.message.message());
+    if has_new_message && tracks_runs(state, &schedule.spec) {
+        schedule.outdated_before = Some(state.queue_by_name(&schedule.spec.queue)?.record().next_sequence);
+    }
     let memory_bytes = |row: &Bytes| RowKind::Schedule.memory_bytes(name.as_str(), row);
     let old_bytes = stored_row(state, &name).map_or(0, memory_bytes);
     let growth = memory_bytes(&schedule.encode()).saturating_sub(old_bytes);

@@ -5,7 +5,7 @@
 //! Setting a new field needs a new [`ClusterVersion`](bbq_types::ClusterVersion), because an older leader would ignore
 //! the field, and drop it when the schedule fires.
 
-use bbq_types::{Content, Millis, QueueName, WallTime};
+use bbq_types::{Content, Millis, QueueName, Sequence, WallTime};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -45,6 +45,10 @@ pub struct CronSchedule {
     /// The value of `next_run` before the clock was set back. It applies again if the clock jumps forward.
     pub replaced_run: Option<WallTime>,
     pub last_fired_at: Option<WallTime>,
+    /// The time that it last fired for, if its message has an id. Since cluster version 19.
+    pub last_fired_for: Option<WallTime>,
+    /// A run below this sequence has an older message. `None` once there is no such run. Since cluster version 19.
+    pub outdated_before: Option<Sequence>,
     pub fired: u64,
     pub skipped: u64,
     pub last_skipped_at: Option<WallTime>,
@@ -86,6 +90,10 @@ struct Row {
     author: String,
     #[prost(uint64, optional, tag = "17")]
     replaced_run: Option<u64>,
+    #[prost(uint64, optional, tag = "18")]
+    last_fired_for: Option<u64>,
+    #[prost(uint64, optional, tag = "19")]
+    outdated_before: Option<u64>,
 }
 
 impl CronSchedule {
@@ -109,6 +117,8 @@ impl CronSchedule {
             problem: self.problem.clone(),
             author: self.author.clone(),
             replaced_run: self.replaced_run.map(|at| at.0),
+            last_fired_for: self.last_fired_for.map(|at| at.0),
+            outdated_before: self.outdated_before.map(|sequence| sequence.0),
         };
         row.encode_to_vec().into()
     }
@@ -136,6 +146,8 @@ impl CronSchedule {
             problem: row.problem,
             author: row.author,
             replaced_run: row.replaced_run.map(WallTime),
+            last_fired_for: row.last_fired_for.map(WallTime),
+            outdated_before: row.outdated_before.map(Sequence),
         })
     }
 }
@@ -154,5 +166,13 @@ mod tests {
         assert_eq!((schedule.spec.missed, schedule.next_run), (MissedPolicy::Skip, Some(WallTime(4))));
         assert_eq!((schedule.fired, schedule.skipped, schedule.problem.as_str()), (6, 7, "p"));
         assert_eq!(schedule.encode(), golden);
+
+        let newer = CronSchedule {
+            last_fired_for: Some(WallTime(1)),
+            outdated_before: Some(Sequence(2)),
+            ..schedule
+        };
+        assert_eq!(newer.encode(), [&golden[..], b"\x90\x01\x01\x98\x01\x02"].concat());
+        assert_eq!(CronSchedule::decode(&newer.encode()), Some(newer));
     }
 }
