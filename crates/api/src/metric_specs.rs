@@ -108,6 +108,12 @@ sections! {
             "Messages stored, including those dead-lettered or redriven into the queue.";
         Counter bbq_queue_delivered_total(queue) "Deliveries, including redeliveries.";
         Counter bbq_queue_redelivered_total(queue) "Deliveries after a failed attempt or a consumer's crash.";
+        Histogram bbq_queue_wait_seconds(queue)
+            "Time from becoming ready until the delivery, in seconds. It excludes delays and backoffs. Absent until \
+             the first delivery.";
+        Histogram bbq_queue_processing_seconds(queue)
+            "Time from the delivery until the ack or nack, in seconds. It includes the time in a worker's prefetch \
+             buffer. Absent until the first of those.";
         Counter bbq_queue_acked_total(queue) "Messages acked.";
         Counter bbq_queue_failed_total(queue)
             "Failed attempts, whether or not they count towards `max_attempts`.";

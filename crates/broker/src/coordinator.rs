@@ -593,6 +593,8 @@ impl Coordinator {
     pub(crate) fn on_checkpoint_tick(&mut self) {
         let (_, statistics) = self.state.engine_and_statistics();
         statistics.start_totals_refresh();
+        let (engine, latencies) = self.state.engine_and_latencies();
+        latencies.select(engine.queues_from("").map(|queue| queue.record().id));
         self.state.waits_mut().wake(Wake::Tick);
         self.state.watchers_mut().remove_closed();
         self.outcome_budget.request_check();

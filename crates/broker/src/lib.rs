@@ -38,6 +38,7 @@ mod gauges;
 mod history;
 mod inbox;
 mod jobs;
+mod latency;
 mod leases;
 mod limits;
 mod maintenance;

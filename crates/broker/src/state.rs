@@ -20,6 +20,7 @@ use super::batch::Batch;
 use super::dispatch::consumers::Consumers;
 use super::error::BrokerError;
 use super::jobs::watchers::Watchers;
+use super::latency::Latencies;
 use super::recent::{QueueEvent, RecentEvent, RecentEvents, RecentPast};
 use super::removals::{RemovalLog, RemovalReason};
 use super::settings::BrokerSettings;
@@ -33,6 +34,7 @@ pub(crate) struct State {
     waits: Waits,
     accounts: Accounts,
     statistics: Statistics,
+    latencies: Latencies,
     removals: RemovalLog,
     recent: RecentEvents,
     watchers: Watchers,
@@ -49,6 +51,7 @@ impl State {
         Self {
             accounts: Accounts::new(&replica.engine, replica.store.id_usages(), &settings),
             statistics: Statistics::new(&replica.engine),
+            latencies: Latencies::new(settings.queues_in_metrics),
             replica,
             settings,
             waits: Waits::default(),
@@ -86,6 +89,7 @@ impl State {
         let changed = effects.changed_queues.iter().copied().map(Item::Queue).chain(named);
         self.accounts.update(&self.replica.engine, changed, self.consumers.len());
         self.statistics.record_effects(&effects);
+        self.latencies.record_settlements(&effects.ended_leases);
         for failures in effects.failures.chunk_by(|a, b| a.queue == b.queue && a.kind == b.kind) {
             let Some(last) = failures.last() else { continue };
             self.record_event(batch.now, last.queue, last.into(), failures.len() as u64);
@@ -368,6 +372,15 @@ impl State {
 
     pub(crate) fn statistics(&self) -> &Statistics {
         &self.statistics
+    }
+
+    pub(crate) fn latencies(&self) -> &Latencies {
+        &self.latencies
+    }
+
+    /// Borrows the histograms mutably while the engine is being read.
+    pub(crate) fn engine_and_latencies(&mut self) -> (&Engine, &mut Latencies) {
+        (&self.replica.engine, &mut self.latencies)
     }
 
     pub(crate) fn removals(&self) -> &RemovalLog {

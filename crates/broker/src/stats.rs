@@ -28,6 +28,7 @@ use super::activity::Activity;
 use super::admin::peek::{delay_of, first_ready_at};
 use super::clock::ClockView;
 use super::error::BrokerError;
+use super::latency::QueueLatency;
 use super::removals::{RemovalReason, UNROUTABLE};
 use super::state::State;
 use super::types::CircuitView;
@@ -302,6 +303,7 @@ pub(super) struct QueueRow {
     rate_limit: Option<f64>,
     max_in_flight: Option<f64>,
     head: Option<HeadFingerprint>,
+    latency: QueueLatency,
 }
 
 /// A hash of the positions of the messages that may be a queue's oldest. It changes whenever that message
@@ -376,6 +378,7 @@ impl QueueMetrics {
         let head_times = self.head_times();
         let ages = snapshot.iter().filter_map(|row| Some((row, self.age(row, &head_times)?)));
         write_metric(&mut text, "bbq_queue_oldest_message_age_seconds", ages);
+        write_latency_metrics(&mut text, &snapshot);
         write_removal_metrics(&mut text, &snapshot, &topics);
         write_disk_share_metrics(&mut text, &backlogs);
         for (metric, value) in [("bbq_schedules", schedules.0), ("bbq_schedules_blocked", schedules.1)] {
@@ -459,6 +462,19 @@ fn write_metric<'a>(text: &mut String, metric: &str, values: impl Iterator<Item 
     }
 }
 
+fn write_latency_metrics(text: &mut String, queues: &[QueueRow]) {
+    let metric = "bbq_queue_wait_seconds";
+    write_header(text, metric);
+    for row in queues {
+        row.latency.wait.write(text, metric, &row.stats.name);
+    }
+    let metric = "bbq_queue_processing_seconds";
+    write_header(text, metric);
+    for row in queues {
+        row.latency.processing.write(text, metric, &row.stats.name);
+    }
+}
+
 fn write_removal_metrics(text: &mut String, queues: &[QueueRow], topics: &[(TopicName, u64)]) {
     let metric = "bbq_queue_dropped_total";
     write_header(text, metric);
@@ -500,6 +516,7 @@ pub(super) fn publish_metrics(state: &State, schedules: (u64, u64), sender: &Que
             .map(|limit| f64::from(limit.messages) / Duration::from(limit.period).as_secs_f64()),
         max_in_flight: queue.settings().max_in_flight.map(|limit| f64::from(limit.get())),
         head: head_fingerprint(queue),
+        latency: state.latencies().get(queue.record().id),
     });
     let topics = engine.topics_from("").take(state.settings().queues_in_metrics);
     let topics = topics.map(|(name, _)| (name.clone(), state.removals().unroutable(name)));

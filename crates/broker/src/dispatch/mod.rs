@@ -46,6 +46,7 @@ use self::read_ahead::ReadAhead;
 use crate::batch::Batch;
 use crate::error::Stopped;
 use crate::gauges;
+use crate::latency::{Histogram, wait_of};
 use crate::maintenance::expiry::expire;
 use crate::paging::{BodyCache, Pager};
 use crate::removals::WarningLimiter;
@@ -291,6 +292,9 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
         (terms.duration, deadline, terms.is_final)
     };
     let timings: Vec<_> = terms.iter().map(timing).collect();
+    // A lease erases the time at which its message became ready.
+    let waits: Vec<_> =
+        messages.iter().map(|(sub_queue, message)| wait_of(queue, *sub_queue, message, batch.now)).collect();
     let outcome = state.apply(batch, Command::Lease { queue: id, terms, candidates: candidates.clone() });
     let mut granted = match outcome {
         Outcome::Leased(granted) => granted.into_iter().peekable(),
@@ -299,8 +303,9 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
     let epoch = state.engine().record().epoch;
     let mut delivered = 0;
     let mut redelivered = 0;
+    let mut waited = Histogram::default();
     let mut by_owner: Vec<Vec<Delivery>> = owners.iter().map(|_| Vec::new()).collect();
-    for (candidate, (_, message)) in candidates.into_iter().zip(messages) {
+    for ((candidate, (_, message)), wait) in candidates.into_iter().zip(messages).zip(waits) {
         // A candidate without terms was only set aside, for example behind its ordering key.
         let Some(index) = candidate.terms_index else { continue };
         let index = usize::try_from(index).unwrap_or(usize::MAX);
@@ -315,6 +320,9 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
             continue;
         };
         delivered += 1;
+        if let Some(wait) = wait {
+            waited.record(wait);
+        }
         // A message that was only returned or snoozed has no history.
         let has_history = || state.engine().queue(id)?.delivery_state(sequence)?.history.as_ref();
         redelivered += u64::from(attempt > Attempt(1) && has_history().is_some());
@@ -341,6 +349,10 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
     let activity = state.activity_mut(id);
     activity.delivered += delivered;
     activity.redelivered += redelivered;
+    let (_, latencies) = state.engine_and_latencies();
+    if let Some(latency) = latencies.get_mut(id) {
+        latency.wait.merge(&waited);
+    }
     for (owner, deliveries) in owners.into_iter().zip(by_owner) {
         if !deliveries.is_empty() {
             state.consumers_mut().deliver(batch, owner, deliveries);

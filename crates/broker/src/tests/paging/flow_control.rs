@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
-use bbq_types::{CircuitBreaker, FairnessKey, RateLimit, RetryBackoff, ScheduleName};
+use bbq_types::{
+    CircuitBreaker, FairnessKey, IdClaim, MessageId, PublisherId, RateLimit, RetryBackoff, ScheduleName,
+};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -363,5 +365,81 @@ async fn overdue_times_that_a_pause_or_new_times_drop_are_counted() {
         let changed =
             test.rig.handle.put_schedule(name, spec, String::new(), Some(old), RunMode::Real).await.unwrap();
         assert_eq!((changed.fired, changed.skipped), (0, 3));
+    }
+}
+
+/// Creates or changes a schedule whose runs do not overlap, and have an attribute "version".
+async fn put_version(test: &Paging, queue: &QueueName, version: u8) {
+    let name: ScheduleName = "tick".parse().unwrap();
+    let id = MessageId { hash: 1.into(), publisher: PublisherId::default(), claim: IdClaim::Keep };
+    let encoded = [&b"\x12\x0c\x0a\x07version\x12\x01"[..], &[b'0' + version]].concat();
+    let message = Content::new(&Envelope { id: Some(id), ..Envelope::default() }, &encoded);
+    let spec = ScheduleSpec { message, ..schedule_spec("27 20 * * *", queue) };
+    let old = test.rig.handle.schedule(name.clone()).await.ok().map(|old| old.spec);
+    test.rig.handle.put_schedule(name, spec, String::new(), old, RunMode::Real).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_changed_message_replaces_a_failing_run_but_does_not_repeat_one_that_succeeds() {
+    let mut test = Paging::new(THRESHOLD);
+    let queue = test.rig.create(QueueSettings::default()).await;
+    let next_run = async |test: &Paging, version: &str| {
+        let run = test.rig.receive(&queue, 1).await;
+        let message = run[0].message.content.message();
+        assert_eq!(attribute(&message, "version").as_deref(), Some(version));
+        assert_eq!(attribute(&message, "bbq-scheduled-at").as_deref(), Some("2026-05-28T20:27:00Z"));
+        run
+    };
+    let back_off = || nack(Retry::After(Millis::seconds(3600)));
+    put_version(&test, &queue, 1).await;
+    advance(21_000).await;
+    let run = next_run(&test, "1").await;
+
+    test.rig.settle(&queue, run[0].receipt, back_off()).await;
+    put_version(&test, &queue, 2).await;
+    advance(1000).await;
+    let run = next_run(&test, "2").await;
+
+    // This change comes during an attempt, which fails after a restart.
+    put_version(&test, &queue, 3).await;
+    test.restart(1000).await;
+    test.rig.settle(&queue, run[0].receipt, back_off()).await;
+    advance(1000).await;
+    let run = next_run(&test, "3").await;
+
+    put_version(&test, &queue, 4).await;
+    advance(1000).await;
+    test.rig.settle(&queue, run[0].receipt, Settlement::Ack).await;
+    advance(1000).await;
+    assert_eq!(test.rig.depth(&queue).await.messages(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_histograms_measure_waits_without_backoffs_and_attempts_until_their_settlement() {
+    let test = Paging::new(THRESHOLD);
+    let queue = test.rig.create(QueueSettings::default()).await;
+    test.publish_keys(&queue, [0]).await;
+    advance(2000).await;
+    let first = test.rig.receive(&queue, 1).await;
+    advance(500).await;
+    test.rig.settle(&queue, first[0].receipt, nack(Retry::After(Millis::seconds(60)))).await;
+    advance(65_000).await;
+    let second = test.rig.receive(&queue, 1).await;
+    advance(200).await;
+    test.rig.settle(&queue, second[0].receipt, Settlement::Ack).await;
+
+    let metrics = test.rig.handle.queue_metrics();
+    while !metrics.text().contains(&format!("bbq_queue_acked_total{{queue=\"{queue}\"}} 1")) {
+        assert!(!test.clock_holder.1.is_finished(), "the metrics were not refreshed");
+        advance(1000).await;
+        test.rig.depth(&queue).await;
+    }
+    let text = metrics.text();
+    for (name, bounds) in [("wait", ["1", "2.5", "10"]), ("processing", ["0.1", "0.25", "1"])] {
+        for (count, bound) in bounds.into_iter().enumerate() {
+            let line =
+                format!("bbq_queue_{name}_seconds_bucket{{queue=\"{queue}\",le=\"{bound}\"}} {count}\n");
+            assert!(text.contains(&line), "{line} is not in\n{text}");
+        }
     }
 }
