@@ -347,7 +347,7 @@ func (d *Delivery) callSettlement(ctx context.Context, own *settlement) {
 func (d *Delivery) transact(
 	ctx context.Context, publish *bbqv1.PublishRequest,
 ) (*bbqv1.PublishResponse, error) {
-	own := &settlement{done: make(chan struct{})}
+	own := &settlement{disposition: disposition{ack: true}, done: make(chan struct{})}
 	if d.claim(own) != nil {
 		return nil, errSettled
 	}

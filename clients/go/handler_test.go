@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"regexp"
 	"runtime"
 	"strings"
 	"testing"
@@ -154,7 +155,48 @@ func TestAFailureAfterAnAckPromisesNoRetry(t *testing.T) {
 	reason := workOnce(t, func(ctx context.Context, job *Delivery) error {
 		return errors.Join(job.Ack(ctx), errors.New("late"))
 	})
-	if reason != "" || logs.lines("after its own ack") != 1 || logs.lines("retried") != 0 {
+	if reason != "" || logs.lines("outcome=succeeded error=") != 1 || logs.lines("level=ERROR") != 0 {
 		t.Fatal(reason, logs.text.String())
 	}
+}
+
+func TestEachFailedAttemptHasOneRecord(t *testing.T) {
+	returns := func(err error) Handler { return func(context.Context, *Delivery) error { return err } }
+	rejects := func(ctx context.Context, job *Delivery) error { return job.DeadLetter(ctx, "no") }
+	forwards := func(ctx context.Context, job *Delivery) error { return job.AckAndPublish(ctx, job.Queue, Message{}) }
+	for name, c := range map[string]struct {
+		attempts   MaxAttempts
+		handler    Handler
+		level, end string
+	}{
+		"retry":        {2, returns(errors.New("no")), "WARN", `retrying error="*errors.errorString: no"`},
+		"last attempt": {1, returns(errors.New("no")), "ERROR", `dead error="*errors.errorString: no"`},
+		"permanent":    {2, returns(Permanent("no")), "ERROR", `dead error="bbq.Permanent: no"`},
+		"own nack":     {2, rejects, "ERROR", "dead"},
+		"success":      {1, returns(nil), "", ""},
+		"transaction":  {1, forwards, "", ""},
+		"snooze":       {1, returns(Snooze(time.Hour)), "", ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			logs, client := logged(t), direct(t)
+			queue := newQueue(t, client, c.attempts)
+			must(client.Publish(t.Context(), queue, Message{ID: "a b", Kind: "greet"}))
+			process(t.Context(), must(client.Receive(t.Context(), queue, 1, 20*time.Second))[0], c.handler)
+			check(client.Close())
+			expected := "^$"
+			if c.level != "" {
+				expected = `^\S+ level=` + c.level + ` .* queue=` + queue + ` task=greet id="a b" sequence=1 ` +
+					`attempt=1 duration_ms=\d+ outcome=` + regexp.QuoteMeta(c.end) + "\n$"
+			}
+			if !regexp.MustCompile(expected).MatchString(logs.text.String()) {
+				t.Fatal(logs.text.String())
+			}
+		})
+	}
+}
+
+func TestAnAtMostOnceFailureIsFinal(t *testing.T) {
+	logs := logged(t)
+	process(t.Context(), new(Delivery), func(context.Context, *Delivery) error { return Snooze(time.Second) })
+	is(t, "records", logs.lines("outcome=dead"), 1)
 }

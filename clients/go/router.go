@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	unknownKindWait        = 24 * time.Hour
+	unknownKindWait        = time.Hour
 	unknownKindSnoozeMin   = 5 * time.Second
 	unknownKindSnoozeMax   = 5 * time.Minute
 	unknownKindLogInterval = time.Minute
@@ -47,7 +47,8 @@ func (r *Router) On(kind string, handler Handler) {
 }
 
 // Handle is a [Handler] that runs the one for the message's kind. A message of an unknown kind is snoozed for
-// 5 s to 5 min, and its kind is logged once a minute. A day after it was due, it fails like any other message.
+// 5 s to 5 min, and its kind is logged as an error once a minute. An hour after it was due, it fails like any
+// other message.
 func (r *Router) Handle(ctx context.Context, job *Delivery) error {
 	if handler := r.handlers[job.Kind]; handler != nil {
 		return handler(ctx, job)
@@ -57,8 +58,8 @@ func (r *Router) Handle(ctx context.Context, job *Delivery) error {
 		return fmt.Errorf("this worker has no handler for the kind %q; add one with Router.On", job.Kind)
 	}
 	if r.shouldLog(job.Kind) {
-		slog.WarnContext(ctx, "bbq: a kind has no handler, so its messages wait up to a day for another worker",
-			"queue", job.Queue, "kind", job.Kind)
+		slog.ErrorContext(ctx, "bbq: a kind has no handler, so its messages wait up to an hour for another worker",
+			"queue", job.Queue, "task", job.Kind)
 	}
 	return Snooze(min(max(waited/10, unknownKindSnoozeMin), unknownKindSnoozeMax))
 }

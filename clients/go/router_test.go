@@ -30,7 +30,7 @@ func TestAKindCannotHaveTwoHandlers(t *testing.T) {
 	router.On("greet", handler)
 }
 
-func TestAKindWithoutAHandlerIsSnoozedForADayAndLoggedOnceAMinute(t *testing.T) {
+func TestAKindWithoutAHandlerIsSnoozedForAnHourAndLoggedOnceAMinute(t *testing.T) {
 	logs := logged(t)
 	// Time is simulated in here.
 	synctest.Test(t, func(t *testing.T) {
@@ -41,12 +41,12 @@ func TestAKindWithoutAHandlerIsSnoozedForADayAndLoggedOnceAMinute(t *testing.T) 
 		}
 		is(t, "at first", handle("new", 0), error(Snooze(5*time.Second)))
 		is(t, "later", handle("new", 10*time.Minute), error(Snooze(time.Minute)))
-		is(t, "at last", handle("other", 24*time.Hour), error(Snooze(5*time.Minute)))
-		is(t, "the warnings", logs.lines("no handler"), 2)
+		is(t, "at last", handle("other", time.Hour), error(Snooze(5*time.Minute)))
+		is(t, "the errors", logs.lines(`ERROR msg="bbq: a kind has no handler`), 2)
 		time.Sleep(time.Minute)
 		_ = handle("new", 0)
-		is(t, "the warnings", logs.lines("no handler"), 3)
-		is(t, "the failure", fmt.Sprint(handle("new", 25*time.Hour)),
+		is(t, "the errors", logs.lines(`ERROR msg="bbq: a kind has no handler`), 3)
+		is(t, "the failure", fmt.Sprint(handle("new", time.Hour+time.Second)),
 			`this worker has no handler for the kind "new"; add one with Router.On`)
 	})
 }
@@ -58,7 +58,7 @@ func TestTheWaitForAHandlerStartsAfterTheDelay(t *testing.T) {
 	must(client.Publish(t.Context(), queue, Message{Delay: 50 * time.Millisecond}))
 	job := must(client.Receive(t.Context(), queue, 1, 20*time.Second))[0]
 	synctest.Test(t, func(t *testing.T) {
-		job.PublishedAt = time.Now().Add(-24*time.Hour - 40*time.Millisecond)
+		job.PublishedAt = time.Now().Add(-time.Hour - 40*time.Millisecond)
 		is(t, "the result", new(Router).Handle(t.Context(), job), error(Snooze(5*time.Minute)))
 	})
 }

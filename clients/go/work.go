@@ -292,6 +292,7 @@ func process(ctx context.Context, job *Delivery, handler Handler) {
 	}
 	job.onStop(onLoss, interrupt)
 	var failure *report
+	started := time.Now()
 	if err := handler(handlerCtx, job); err != nil {
 		failure = newReport(err)
 		if !job.CancelRequested() {
@@ -299,60 +300,36 @@ func process(ctx context.Context, job *Delivery, handler Handler) {
 		}
 	}
 	span.End()
-	switch {
-	case ctx.Err() != nil:
-		log(ctx, slog.LevelWarn, "bbq: a cancelled handler ended, and its result is ignored", job, failure)
-	case failure != nil:
-		job.settleLater(ctx, handleFailure(ctx, job, failure))
+	result := dispositionFor(failure)
+	isLost := ctx.Err() != nil
+	record := attemptRecord{job: job, duration: time.Since(started), failure: failure}
+	switch own := job.settlement(); {
+	case own != nil:
+		record.outcome = outcomeAfter(job, own.disposition)
+	case isLost:
+		record.outcome = outcomeLost
 	default:
-		job.settleLater(ctx, disposition{ack: true})
+		record.outcome = outcomeAfter(job, result)
+	}
+	record.log(ctx)
+	if !isLost {
+		job.settleLater(ctx, result)
 	}
 }
 
-// handleFailure logs a handler's error and chooses the nack for it.
-func handleFailure(ctx context.Context, job *Delivery, err *report) disposition {
-	nack := disposition{reason: err.reason()}
-	if err.isPermanent {
-		nack = deadLetterDisposition(nack.reason)
-	}
+// dispositionFor chooses the settlement for a handler's error, which is nil on success.
+func dispositionFor(err *report) disposition {
 	switch {
-	case job.CancelRequested():
-		// Any nack ends the message as cancelled.
-	case job.Settled():
-		log(ctx, slog.LevelError, "bbq: a handler failed after its own ack or nack, so no nack follows", job,
-			err)
+	case err == nil:
+		return disposition{ack: true}
 	case err.isPermanent:
-		log(ctx, slog.LevelError, "bbq: a handler failed permanently", job, err)
-	case job.Receipt == "":
-		log(ctx, slog.LevelError, "bbq: a handler failed, and its at-most-once message is lost", job, err)
+		return deadLetterDisposition(err.reason())
 	case err.snooze != nil:
 		return nackDisposition([]NackOption{*err.snooze})
-	case job.LastAttempt:
-		log(ctx, slog.LevelError, "bbq: a handler failed at the last attempt", job, err)
-	default:
-		if err.retryAfter != nil {
-			Delay(*err.retryAfter).nack(&nack)
-		}
-		log(ctx, slog.LevelWarn, "bbq: a handler failed, and its message will be retried", job, err)
+	}
+	nack := disposition{reason: err.reason()}
+	if err.retryAfter != nil {
+		Delay(*err.retryAfter).nack(&nack)
 	}
 	return nack
-}
-
-func log(ctx context.Context, level slog.Level, what string, job *Delivery, err error) {
-	attrs := job.logAttrs()
-	if report, ok := err.(*report); !ok {
-		attrs = append(attrs, "error", err)
-	} else if report != nil {
-		attrs = append(attrs, report.logAttrs()...)
-	}
-	slog.Log(ctx, level, what, attrs...)
-}
-
-// logAttrs names the delivery, for slog.
-func (d *Delivery) logAttrs() []any {
-	attrs := []any{"queue", d.Queue, "sequence", d.Sequence, "attempt", d.Attempt}
-	if d.Kind != "" {
-		attrs = append(attrs, "kind", d.Kind)
-	}
-	return attrs
 }

@@ -175,6 +175,7 @@ func TestALostLeaseIsTheCauseOfTheHandlersContext(t *testing.T) {
 	is(t, "the cause", errors.Is(receive(t, causes), ErrLeaseLost), true)
 	until(t, "it is logged", func() bool { return logs.lines("a lease was lost") == 1 })
 	end()
+	is(t, "records", logs.lines("outcome=lost"), 1)
 }
 
 func TestClosingTheClientLetsAHandlerFinishAndPublish(t *testing.T) {

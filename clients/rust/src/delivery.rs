@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::message::proto_duration;
 use crate::proto::publish_request::Target;
-use crate::settlement::{AckHandle, Disposition, Settlement, Signals, Source, by_receipt};
+use crate::settlement::{AckHandle, Disposition, Settled, Settlement, Signals, Source, by_receipt};
 use crate::spans::MessageTrace;
 use crate::{CallError, Error, FailedReceipt, Message, Nack, Published, proto, spans};
 
@@ -31,7 +31,6 @@ pub const PROGRESS_BYTES_MAX: usize = 1 << 10;
 #[derive(Debug)]
 pub struct Delivery {
     handle: Arc<AckHandle>,
-    last_attempt: bool,
     published_at: Option<SystemTime>,
     lease_expires_at: Option<SystemTime>,
     message: Message,
@@ -46,7 +45,6 @@ impl Delivery {
         let trace = MessageTrace::new(delivery.sequence, &message);
         Self {
             handle: Arc::new(AckHandle::new(source, &delivery, message.kind.clone(), trace, signals)),
-            last_attempt: delivery.last_attempt,
             published_at: delivery.published_at.and_then(to_system_time),
             lease_expires_at: delivery.lease_expires_at.and_then(to_system_time),
             message,
@@ -114,7 +112,7 @@ impl Delivery {
     /// circuit breaker repeats the attempt.
     #[must_use]
     pub fn last_attempt(&self) -> bool {
-        self.last_attempt
+        self.handle.last_attempt
     }
 
     /// A token that is cancelled when work on the message should stop: the server has reported the lease as
@@ -290,7 +288,7 @@ impl Delivery {
             ack_span.end(&result);
         }
         let mut results = result?.into_iter().flat_map(|response| response.results);
-        self.handle.mark_settled();
+        self.handle.mark_settled(Settled::Acked);
         // A delivery of the test helpers has no server, and so no result.
         Ok(results.next().unwrap_or_default())
     }

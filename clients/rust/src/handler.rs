@@ -9,10 +9,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::failure::HandlerError;
-use crate::report::Failure;
+use crate::record::{Outcome, Record};
+use crate::report::{Failure, Report};
 use crate::settlement::Disposition;
 use crate::{Delivery, Nack, panic, spans};
 
@@ -83,7 +85,8 @@ impl Next {
         shutdown: &CancellationToken,
     ) -> impl Future<Output = ()> + Send + 'static + use<> {
         let handle = Arc::clone(delivery.handle());
-        let last_attempt = delivery.last_attempt();
+        let id = delivery.message().id.clone();
+        let started = Instant::now();
         let shutdown = shutdown.clone();
         let span = spans::start_process(handle.source.queue(), &handle.trace);
         let handler = span.enter(|| self.clone().run(delivery));
@@ -91,13 +94,19 @@ impl Next {
             // If this future is dropped, notify the tasks that the handler has spawned.
             let cancel_on_drop = handle.lost.clone().drop_guard();
             // The handler is polled first, so that one which watches `lost` sees it before it is dropped.
-            let outcome = tokio::select! {
+            let result = tokio::select! {
                 biased;
                 result = span.instrument(handler) => Some(result),
                 () = handle.lost.cancelled() => None,
                 () = handle.until_cancel_requested() => None,
             };
-            let disposition = match outcome {
+            let log = |outcome, error: Option<&str>, stack: Option<&str>| {
+                // The handler's own settlement takes precedence.
+                let outcome = handle.settled().map_or(outcome, |own| Outcome::of(&handle, own));
+                Record { handle: &handle, id: &id, duration: started.elapsed(), outcome, error, stack }.log();
+            };
+            let mut failure = None;
+            let disposition = match result {
                 Some(Ok(())) if !handle.lost.is_cancelled() && handle.has_invalid_nack() => {
                     Disposition::Nack(Nack { reason: "the handler's nack was invalid".into(), ..Nack::new() })
                 }
@@ -106,13 +115,7 @@ impl Next {
                     let Failure { nack, report } = Failure::of(error);
                     if !nack.snooze && !handle.is_cancel_requested() {
                         span.fail("handler", &report.summary());
-                        let consequence = match (handle.is_settled(), nack.dead_letter || last_attempt) {
-                            (true, _) => "but it had already settled the message",
-                            (false, true) => "so the message will not be retried",
-                            (false, false) => "so the message will be redelivered",
-                        };
-                        let text = format!("the handler failed, {consequence}: {}", report.full());
-                        handle.warn(&text);
+                        failure = Some(report);
                     }
                     Disposition::Nack(nack)
                 }
@@ -126,9 +129,12 @@ impl Next {
                         ("lease_lost", "the lease was lost")
                     };
                     span.fail(kind, &cause);
-                    return handle.warn(&format!("{cause}, so the handler was cancelled"));
+                    return log(Outcome::Lost, Some(cause), None);
                 }
             };
+            let error = failure.as_ref().map(Report::summary);
+            let stack = failure.as_ref().and_then(Report::stack);
+            log(Outcome::of(&handle, disposition.settled()), error.as_deref(), stack);
             cancel_on_drop.disarm();
             span.finish();
             if !handle.is_settled() {

@@ -54,6 +54,7 @@ mod publish;
 mod publisher;
 mod receipts;
 mod receive;
+mod record;
 mod report;
 mod retry;
 mod router;

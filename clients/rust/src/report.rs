@@ -91,9 +91,9 @@ impl Report {
         self.messages.join(": ")
     }
 
-    /// The text for the log.
-    pub(crate) fn full(&self) -> String {
-        format!("{}\n{}", self.summary(), self.backtrace).trim_end().to_owned()
+    /// The whole backtrace, if the error has one.
+    pub(crate) fn stack(&self) -> Option<&str> {
+        Some(self.backtrace.trim_end()).filter(|stack| !stack.is_empty())
     }
 
     /// The reason of the nack.
@@ -263,6 +263,6 @@ mod tests {
         let report = Report { messages, backtrace: backtrace.to_owned() };
         let trace = "\n  at shop::price (/shop/src/shop.rs:7:5)\n  at shop::order";
         assert_eq!(report.reason(), "x".repeat(512) + trace);
-        assert!(report.full().starts_with(&"x".repeat(600)) && report.full().ends_with(backtrace));
+        assert!(report.summary().starts_with(&"x".repeat(600)) && report.stack() == Some(backtrace));
     }
 }

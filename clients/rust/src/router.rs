@@ -10,17 +10,17 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use tokio::time::Instant;
 
-use crate::{Delivery, HandlerError, Next, Snooze};
+use crate::{Delivery, HandlerError, Next, Snooze, warnings};
 
-const UNKNOWN_KIND_WAIT: Duration = Duration::from_hours(24);
+const UNKNOWN_KIND_WAIT: Duration = Duration::from_hours(1);
 const SNOOZE_MIN: Duration = Duration::from_secs(5);
 const SNOOZE_MAX: Duration = Duration::from_mins(5);
 const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 /// A handler for each [kind](Delivery::kind) of message on a queue.
 ///
-/// A message of an unknown kind is snoozed for 5 s to 5 min, and its kind is logged once a minute. A day after
-/// it was due, it fails like any other message.
+/// A message of an unknown kind is snoozed for 5 s to 5 min, and its kind is logged as an error once a minute.
+/// An hour after it was due, it fails like any other message.
 #[derive(Debug, Default)]
 #[must_use = "pass `into_handler()` to `Client::work`"]
 pub struct Router {
@@ -70,7 +70,10 @@ impl Router {
         logged_at.retain(|_, time| time.elapsed() < LOG_INTERVAL);
         if !logged_at.contains_key(job.kind()) {
             logged_at.insert(job.kind().to_owned(), Instant::now());
-            job.handle().warn(&format!("{problem}; its messages wait up to a day for a worker that has one"));
+            warnings::error(&format!(
+                "{}: {problem}; its messages wait up to an hour for a worker that has one",
+                job.queue()
+            ));
         }
         Snooze::new((waited / 10).clamp(SNOOZE_MIN, SNOOZE_MAX)).into()
     }

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -53,7 +53,26 @@ pub(crate) enum Disposition {
     Nack(Nack),
 }
 
+/// A [`Disposition`] without its reason and delay.
+#[derive(Clone, Copy)]
+pub(crate) enum Settled {
+    Acked,
+    /// Also for an unstarted message, whose attempt does not count either.
+    Snoozed,
+    Nacked,
+    DeadLettered,
+}
+
 impl Disposition {
+    pub(crate) fn settled(&self) -> Settled {
+        match self {
+            Self::Ack => Settled::Acked,
+            Self::Nack(nack) if nack.dead_letter => Settled::DeadLettered,
+            Self::Nack(nack) if nack.snooze || nack.unstarted => Settled::Snoozed,
+            Self::Nack(_) => Settled::Nacked,
+        }
+    }
+
     fn name(&self) -> &'static str {
         match self {
             Self::Ack => "ack",
@@ -98,13 +117,14 @@ pub(crate) struct AckHandle {
     pub(crate) sequence: u64,
     pub(crate) kind: String,
     pub(crate) attempt: u32,
+    pub(crate) last_attempt: bool,
     pub(crate) trace: MessageTrace,
     /// Cancelled when work on the message should stop.
     pub(crate) lost: CancellationToken,
     /// See [`Signals::cancel_requested`].
     pub(crate) cancel_requested: Option<CancellationToken>,
     reported: Mutex<Reported>,
-    is_settled: AtomicBool,
+    settled: OnceLock<Settled>,
     has_invalid_nack: AtomicBool,
     is_released: AtomicBool,
 }
@@ -123,11 +143,12 @@ impl AckHandle {
             sequence: delivery.sequence,
             kind,
             attempt: delivery.attempt,
+            last_attempt: delivery.last_attempt,
             trace,
             lost,
             cancel_requested,
             reported: Mutex::default(),
-            is_settled: AtomicBool::new(false),
+            settled: OnceLock::new(),
             has_invalid_nack: AtomicBool::new(false),
             is_released: AtomicBool::new(false),
         }
@@ -156,7 +177,7 @@ impl AckHandle {
             Disposition::Nack(nack) => nack.validate(),
         };
         if validity.is_ok() {
-            self.mark_settled();
+            self.mark_settled(disposition.settled());
             if self.receipt.is_empty() {
                 // The server has deleted an at-most-once message already.
                 return drop(result.map(|result| result.send(Ok(()))));
@@ -200,12 +221,16 @@ impl AckHandle {
         }
     }
 
-    pub(crate) fn mark_settled(&self) {
-        self.is_settled.store(true, Ordering::Release);
+    pub(crate) fn mark_settled(&self, how: Settled) {
+        self.settled.get_or_init(|| how);
+    }
+
+    pub(crate) fn settled(&self) -> Option<Settled> {
+        self.settled.get().copied()
     }
 
     pub(crate) fn is_settled(&self) -> bool {
-        self.is_settled.load(Ordering::Acquire)
+        self.settled().is_some()
     }
 
     /// Whether a nack was asked for, but was not sent because of its options.

@@ -46,6 +46,15 @@ pub(crate) fn warn(text: &str) {
     }
 }
 
+/// Like [`warn`], for an error.
+pub(crate) fn error(text: &str) {
+    if has_subscriber() {
+        tracing::error!("{text}");
+    } else {
+        print(text);
+    }
+}
+
 /// Like [`warn`], about one delivery.
 pub(crate) fn warn_about(queue: &str, sequence: u64, kind: &str, attempt: u32, text: &str) {
     if has_subscriber() {
@@ -61,11 +70,11 @@ pub(crate) fn label(sequence: u64, kind: &str) -> String {
     if kind.is_empty() { format!("message {sequence}") } else { format!("message {sequence} [{kind}]") }
 }
 
-fn has_subscriber() -> bool {
+pub(crate) fn has_subscriber() -> bool {
     !tracing::dispatcher::get_default(tracing::Dispatch::is::<tracing::subscriber::NoSubscriber>)
 }
 
 /// Unlike `eprintln!`, this does not panic if standard error is closed.
-fn print(text: &str) {
+pub(crate) fn print(text: &str) {
     let _ = writeln!(std::io::stderr(), "bbq: {text}");
 }

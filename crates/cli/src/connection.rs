@@ -12,6 +12,9 @@ use bbq_client::{Client, Pem, Profile, ProfileSource, Transport};
 use bbq_os::files::{self, Content, Origin};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::global_args::GlobalArgs;
 
@@ -41,6 +44,9 @@ fn prepare(global: &GlobalArgs) -> Result<Profile> {
         .with_ansi(io::stderr().is_terminal())
         .with_max_level(tracing::Level::WARN)
         .with_target(false)
+        .finish()
+        // `--exec` reports its failed commands itself.
+        .with(filter_fn(|event| event.target() != "bbq_client::attempt::failed"))
         .try_init()
         .ok();
     let mut profile = load_profile(global.profile.as_deref())?;

@@ -204,7 +204,7 @@ pub async fn failure_report(context: &Context) -> Outcome {
             &failure,
         )?;
         let entry =
-            log.split("the handler failed").find(|entry| entry.contains(&format!("retried: {summary}")));
+            log.split("queue=").find(|entry| entry.contains(&format!("outcome=\"dead\" error={summary:?}")));
         expect(entry.is_some_and(|entry| entry.contains("look_up_price")), "the log has no stack", &log)?;
     }
     Ok(())

@@ -14,6 +14,7 @@ mod ports;
 mod publisher;
 mod publishing;
 mod raw;
+mod records;
 mod renewing;
 mod routing;
 mod sessions;

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use bbq_client::testing::{Outcome, TestDelivery};
 use bbq_client::{Delivery, Message, Permanent, Router};
 
+const MINUTE: Duration = Duration::from_mins(1);
 const HOUR: Duration = Duration::from_hours(1);
 
 fn of_kind(kind: &str) -> Message {
@@ -43,16 +44,16 @@ fn a_kind_cannot_have_two_handlers() {
 }
 
 #[tokio::test]
-async fn an_unknown_kind_is_snoozed_until_a_day_after_it_was_due() {
+async fn an_unknown_kind_is_snoozed_until_an_hour_after_it_was_due() {
     let snoozed = |seconds| Outcome::Snoozed { delay: Duration::from_secs(seconds) };
-    assert_eq!(outcome_after(23 * HOUR, of_kind("new")).await, snoozed(300));
-    assert_eq!(outcome_after(25 * HOUR, of_kind("new").delay(2 * HOUR)).await, snoozed(300));
+    assert_eq!(outcome_after(55 * MINUTE, of_kind("new")).await, snoozed(300));
+    assert_eq!(outcome_after(2 * HOUR + 55 * MINUTE, of_kind("new").delay(2 * HOUR)).await, snoozed(300));
     assert_eq!(
-        outcome_after(25 * HOUR, of_kind("new").deliver_at(SystemTime::now() + HOUR)).await,
+        outcome_after(61 * MINUTE, of_kind("new").deliver_at(SystemTime::now() + HOUR)).await,
         snoozed(5)
     );
     let reason = "this worker has no handler for the kind \"new\"; add one with `Router::on`".into();
-    assert_eq!(outcome_after(25 * HOUR, of_kind("new")).await, Outcome::Nacked { reason, delay: None });
+    assert_eq!(outcome_after(61 * MINUTE, of_kind("new")).await, Outcome::Nacked { reason, delay: None });
 }
 
 /// Prints its stack as `anyhow` does, whatever `RUST_BACKTRACE` says.

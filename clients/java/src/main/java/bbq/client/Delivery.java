@@ -28,6 +28,8 @@ public final class Delivery {
   private final Origin origin;
   /** The settlement that counts. It is replaced only if its call failed. */
   private volatile CompletableFuture<Void> settlement;
+  /** The nack of {@link #settlement}; null for an ack. */
+  private volatile Nack sentNack;
   /** Why the lease has ended, or null. It is lost only if no settlement is the cause. */
   private String leaseEnd;
   private boolean isLost;
@@ -247,6 +249,7 @@ public final class Delivery {
       TRACING.settle("ack", this).endWith(done);
     }
     synchronized (this) {
+      sentNack = null;
       settlement = done;
     }
     try {
@@ -333,6 +336,10 @@ public final class Delivery {
     }
   }
 
+  Nack sentNack() {
+    return sentNack;
+  }
+
   ByteString result() {
     return result;
   }
@@ -375,6 +382,7 @@ public final class Delivery {
       if (isSettled()) {
         return settlement;
       }
+      sentNack = nack.orElse(null);
       settlement = result;
     }
     Tracing.Span span = TRACING.settle(nack.isEmpty() ? "ack" : "nack", this);

@@ -1,5 +1,6 @@
 package bbq.client;
 
+import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.Arrays;
 import java.util.Collection;
@@ -179,20 +180,12 @@ final class Endings {
   }
 
   /** Settles a message whose handler has ended; {@code failure} is null on success. */
-  static void settle(Delivery delivery, Throwable failure) {
+  static void settle(Delivery delivery, Throwable failure, Duration duration) {
+    Nack nack = failure == null ? null : Nack.forFailure(failure);
+    new AttemptRecord(delivery, duration, failure, nack).log();
     if (delivery.isLost()) {
       // The server has taken the message back, or will when the lease expires or the session ends.
-      log(delivery, "ended after it was cancelled, so its outcome is ignored", failure);
       return;
-    }
-    Nack nack = failure == null ? null : Nack.forFailure(failure);
-    // A handler that was asked to stop is expected to throw.
-    boolean hasFailed = nack != null && !delivery.isCancelRequested();
-    if (hasFailed && delivery.isSettled()) {
-      log(delivery, "failed after its own ack or nack, so no nack follows", failure);
-    } else if (hasFailed && (!nack.snooze() || delivery.receipt().isEmpty())) {
-      // An at-most-once message cannot be snoozed, and is lost.
-      log(delivery, nack.deadLetter() ? "failed permanently" : "failed", failure);
     }
     // If the handler has settled the message itself, this returns the outcome of that settlement.
     delivery.settle(Optional.ofNullable(nack)).whenComplete((done, error) -> {

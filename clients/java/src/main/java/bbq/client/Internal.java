@@ -7,6 +7,7 @@ import bbq.v1.PublishResponse;
 import bbq.v1.PublishResult;
 import bbq.v1.TransactRequest;
 import io.grpc.Status;
+import java.time.Duration;
 import java.util.Optional;
 
 /**
@@ -34,9 +35,10 @@ public final class Internal {
 
   /** Runs a handler and settles its message as a worker does. Returns what it has thrown, or null. */
   public static Throwable run(Delivery delivery, Handler handler, WorkOptions options) {
+    long startedAtNanos = System.nanoTime();
     Throwable failure = Endings.run(Endings.wrap(handler, options.middleware()), delivery);
     Thread.interrupted();
-    Endings.settle(delivery, failure);
+    Endings.settle(delivery, failure, Duration.ofNanos(System.nanoTime() - startedAtNanos));
     return failure;
   }
 

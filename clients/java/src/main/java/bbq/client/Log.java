@@ -18,8 +18,17 @@ final class Log {
 
   /** Logs a warning, with the stack trace of {@code error} unless that is null. */
   static void warn(String message, Throwable error) {
+    log(Level.WARNING, message, error);
+  }
+
+  /** Logs an error, with the stack trace of {@code error} unless that is null. */
+  static void error(String message, Throwable error) {
+    log(Level.ERROR, message, error);
+  }
+
+  private static void log(Level level, String message, Throwable error) {
     if (!Threads.isJvmExiting()) {
-      LOGGER.log(Level.WARNING, message, error);
+      LOGGER.log(level, message, error);
       return;
     }
     System.err.println("bbq: " + message);

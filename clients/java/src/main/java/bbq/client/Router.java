@@ -11,11 +11,12 @@ import java.util.Objects;
  * {@code new Router().on("welcome", this::welcome).on("invoice", this::invoice)}. Immutable.
  *
  * <p>A message of an unknown kind is snoozed for 5 s to 5 min, because during a deployment a newer worker may
- * know it, and its kind is logged once a minute. A day after it was due, it fails like any other message.
+ * know it, and its kind is logged as an error once a minute. An hour after it was due, it fails like any other
+ * message.
  */
 @SuppressWarnings("overloads") // See Handler.Async.
 public final class Router implements Handler {
-  private static final Duration UNKNOWN_KIND_WAIT = Duration.ofDays(1);
+  private static final Duration UNKNOWN_KIND_WAIT = Duration.ofHours(1);
   private static final Duration LOG_INTERVAL = Duration.ofMinutes(1);
   private static final long SNOOZE_SECONDS_MIN = 5;
   private static final long SNOOZE_SECONDS_MAX = 300;
@@ -66,7 +67,7 @@ public final class Router implements Handler {
       return new IllegalStateException(problem + "; add one with Router.on");
     }
     if (shouldLog(job.kind())) {
-      Log.warn(job.queue() + ": " + problem + "; its messages wait up to a day for a worker that has one");
+      Log.error(job.queue() + ": " + problem + "; its messages wait up to an hour for a worker that has one", null);
     }
     long seconds = Math.min(Math.max(waited.toSeconds() / 10, SNOOZE_SECONDS_MIN), SNOOZE_SECONDS_MAX);
     return new Snooze(Duration.ofSeconds(seconds));

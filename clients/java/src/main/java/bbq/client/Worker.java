@@ -247,6 +247,7 @@ final class Worker {
     Delivery delivery;
     /** Null unless the handler is running. */
     volatile Thread thread;
+    private volatile long startedAtNanos;
 
     Attempt(Handler handler, Delivery delivery) {
       this.handler = handler;
@@ -277,6 +278,7 @@ final class Worker {
       }
       Tracing.Span span = TRACING.process(delivery);
       span.within(() -> {
+        startedAtNanos = System.nanoTime();
         setThread(Thread.currentThread());
         delivery.onLost(why -> {
           Endings.log(
@@ -288,7 +290,7 @@ final class Worker {
         delivery.onLost(null);
         setThread(null);
         span.end(failure);
-        Endings.settle(delivery, failure);
+        Endings.settle(delivery, failure, Duration.ofNanos(System.nanoTime() - startedAtNanos));
         return null;
       });
     }
@@ -323,7 +325,7 @@ final class Worker {
       if (fromExit.length > 0) {
         Throwable failure = new IllegalStateException("the handler called System.exit");
         failure.setStackTrace(fromExit);
-        Endings.settle(delivery, failure);
+        Endings.settle(delivery, failure, Duration.ofNanos(System.nanoTime() - startedAtNanos));
       }
       return fromExit.length > 0;
     }

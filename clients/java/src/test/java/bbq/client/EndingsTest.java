@@ -13,6 +13,7 @@ import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
@@ -96,19 +97,53 @@ class EndingsTest {
   }
 
   @Test
+  void eachFailedAttemptHasOneRecord() {
+    String fields = " queue=recorded task=greet id=\"a\\n\\\"b\" sequence=7 attempt=2 duration_ms=N outcome=";
+    String error = " error=\"java.io.IOException: no\"";
+    Handler fails = job -> {
+      throw new IOException("no");
+    };
+    assertEquals("WARNING" + fields + "retrying" + error, logOf(greeting(), fails));
+    assertEquals("SEVERE" + fields + "dead" + error, logOf(greeting().lastAttempt(), fails));
+    assertEquals("SEVERE" + fields + "dead", logOf(greeting(), job -> job.deadLetter("no")));
+    assertEquals("WARNING" + fields + "lost", logOf(greeting(), job -> job.markLost("it expired")));
+    assertEquals("", logOf(greeting(), job -> {}));
+    assertEquals("", logOf(greeting().lastAttempt(), job -> job.snooze(DELAY)));
+    assertEquals("", logOf(greeting().requestCancel(), fails));
+  }
+
+  @Test
   void aFailureAfterAnAckIsNotLoggedAsADeadLetter() {
+    TestDelivery delivery = greeting();
+    String log = logOf(delivery, job -> {
+      job.ack();
+      throw new Permanent("late");
+    });
+    assertEquals(Kind.ACKED, delivery.outcome().kind());
+    assertTrue(log.matches("WARNING .* outcome=succeeded error=.*late\""), log);
+  }
+
+  @Test
+  void aJobThatWaitsForAHandlerIsLoggedAsAnErrorWithoutARecord() {
+    String log = logOf(greeting().publishedAt(Instant.now()), new Router());
+    assertTrue(log.matches("SEVERE .* no handler .*"), log);
+  }
+
+  private static TestDelivery greeting() {
+    return TestDelivery.of(Message.of("").kind("greet").id("a\n\"b")).queue("recorded").sequence(7).attempt(2);
+  }
+
+  private static String logOf(TestDelivery delivery, Handler handler) {
     List<String> logged = new CopyOnWriteArrayList<>();
     Logger logger = Logger.getLogger("bbq.client");
-    logger.setFilter(record -> logged.add(record.getMessage()));
+    logger.setFilter(record -> logged.add(record.getLevel() + " " + record.getMessage()));
     try {
-      assertEquals(Kind.ACKED, TestDelivery.of("x").run(job -> {
-        job.ack();
-        throw new Permanent("late");
-      }).kind());
+      delivery.run(handler);
     } finally {
       logger.setFilter(null);
     }
-    assertTrue(logged.stream().anyMatch(line -> line.contains("after its own ack")), logged.toString());
+    logged.removeIf(line -> !line.contains("recorded"));
+    return String.join("\n", logged).replaceAll("duration_ms=\\d+", "duration_ms=N");
   }
 
   @Test

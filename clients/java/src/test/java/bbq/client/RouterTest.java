@@ -24,7 +24,7 @@ class RouterTest {
     TestDelivery greeting = TestDelivery.of(Message.of("").id("a").kind("greet"));
     assertEquals(Kind.ACKED, greeting.run(router).kind());
     assertEquals("hello", new String(greeting.result(), UTF_8));
-    assertEquals(Kind.DEAD_LETTERED, afterHours(0, Message.of("").kind("refuse")).kind());
+    assertEquals(Kind.DEAD_LETTERED, afterMinutes(0, Message.of("").kind("refuse")).kind());
   }
 
   @Test
@@ -33,17 +33,17 @@ class RouterTest {
   }
 
   @Test
-  void anUnknownKindIsSnoozedUntilADayAfterItWasDue() {
+  void anUnknownKindIsSnoozedUntilAnHourAfterItWasDue() {
     Message unknown = Message.of("").kind("new");
-    assertEquals(Duration.ofMinutes(5), afterHours(23, unknown).delay());
-    assertEquals(Kind.SNOOZED, afterHours(25, unknown.delay(Duration.ofHours(2))).kind());
-    assertEquals(Duration.ofSeconds(5), afterHours(25, unknown.deliverAt(Instant.now().plusSeconds(3600))).delay());
-    Outcome late = afterHours(25, unknown);
+    assertEquals(Duration.ofMinutes(5), afterMinutes(55, unknown).delay());
+    assertEquals(Kind.SNOOZED, afterMinutes(61, unknown.delay(Duration.ofMinutes(30))).kind());
+    assertEquals(Duration.ofSeconds(5), afterMinutes(61, unknown.deliverAt(Instant.now().plusSeconds(3600))).delay());
+    Outcome late = afterMinutes(61, unknown);
     assertEquals(Kind.NACKED, late.kind());
     assertTrue(late.reason().contains("\"new\"; add one with Router.on"), late.reason());
   }
 
-  private Outcome afterHours(int hours, Message message) {
-    return TestDelivery.of(message).publishedAt(Instant.now().minus(Duration.ofHours(hours))).run(router);
+  private Outcome afterMinutes(int minutes, Message message) {
+    return TestDelivery.of(message).publishedAt(Instant.now().minus(Duration.ofMinutes(minutes))).run(router);
   }
 }

@@ -1,0 +1,69 @@
+package bbq.client;
+
+import com.fasterxml.jackson.core.io.JsonStringEncoder;
+import java.time.Duration;
+import java.util.Locale;
+import java.util.regex.Pattern;
+
+/**
+ * The log record of a failed attempt, in logfmt. Its keys and outcomes are the same in all clients.
+ *
+ * @param failure what the handler has thrown, or null
+ * @param nack the nack for {@code failure}, or null
+ */
+record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Nack nack) {
+  private static final Pattern UNQUOTED = Pattern.compile("[^\\p{Z}\\p{Cc}\"=]+");
+
+  private enum Outcome { SUCCEEDED, SNOOZED, CANCELLED, RETRYING, LOST, DEAD }
+
+  /** Writes the record, unless nothing has failed. */
+  void log() {
+    Outcome outcome = outcome();
+    // An error after the handler's own ack is reported nowhere else. One after a cancel request is expected.
+    boolean hasError = nack != null && !nack.snooze() && !delivery.isCancelRequested();
+    if (outcome == Outcome.DEAD) {
+      Log.error(line(outcome), printableFailure());
+    } else if (outcome == Outcome.RETRYING || outcome == Outcome.LOST || hasError) {
+      Log.warn(line(outcome), printableFailure());
+    }
+  }
+
+  private Outcome outcome() {
+    Nack effective = delivery.isSettled() ? delivery.sentNack() : nack;
+    if (delivery.isLost()) {
+      return Outcome.LOST;
+    } else if (effective == null) {
+      return Outcome.SUCCEEDED;
+    } else if (delivery.isCancelRequested()) {
+      return Outcome.CANCELLED;
+    } else if (delivery.receipt().isEmpty()) {
+      // An at-most-once message does not come back, even after a snooze.
+      return Outcome.DEAD;
+    } else if (effective.snooze() || effective.unstarted()) {
+      return Outcome.SNOOZED;
+    }
+    return effective.deadLetter() || delivery.isLastAttempt() ? Outcome.DEAD : Outcome.RETRYING;
+  }
+
+  private String line(Outcome outcome) {
+    return "queue=" + quote(delivery.queue())
+        + " task=" + quote(delivery.kind())
+        + " id=" + quote(delivery.id())
+        + " sequence=" + delivery.sequence()
+        + " attempt=" + delivery.attempt()
+        + " duration_ms=" + duration.toMillis()
+        + " outcome=" + outcome.name().toLowerCase(Locale.ROOT)
+        + (failure == null ? "" : " error=" + quote(Failures.headline(failure)));
+  }
+
+  private Throwable printableFailure() {
+    return failure == null ? null : Failures.printable(failure);
+  }
+
+  private static String quote(String value) {
+    if (UNQUOTED.matcher(value).matches()) {
+      return value;
+    }
+    return '"' + new String(JsonStringEncoder.getInstance().quoteAsString(value)) + '"';
+  }
+}
