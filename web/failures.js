@@ -7,7 +7,8 @@ import { hasPermission, managesAny } from "./api.js";
 import { age, count, since } from "./format.js";
 import { Listing } from "./listing.js";
 import { routes } from "./navigation.js";
-import { RESCAN_INTERVAL, Scan, failedAt, summaryOf } from "./queue/failures.js";
+import { RESCAN_INTERVAL, Scan, failedAt, summaryOf, tasksOf } from "./queue/failures.js";
+import { NO_FILTER, filterFields, isChange } from "./queue/filter.js";
 import { Catalog, deadLetterQueueOf, depthOf, isDeadLetterQueue } from "./queues/catalog.js";
 import { dimmed, scrollContainer, table } from "./ui.js";
 
@@ -19,6 +20,7 @@ export class FailuresView {
   readAt = 0;
   /** Whether the scan left out queues, messages or errors. */
   #isPartial = false;
+  #filter = NO_FILTER;
   #groups = new Listing({
     load: (signal) => this.#scan(signal),
     interval: RESCAN_INTERVAL,
@@ -35,7 +37,18 @@ export class FailuresView {
   }
 
   keys() {
-    return { Escape: { description: "show all failures again", run: () => this.#groups.filter("") } };
+    return { Escape: { description: "show all failures again", run: () => this.#showAll() } };
+  }
+
+  #filterBy(change) {
+    if (!isChange(this.#filter, change)) return;
+    this.#filter = { ...this.#filter, ...change };
+    this.#groups.restart();
+  }
+
+  #showAll() {
+    this.#groups.filter("");
+    this.#filterBy(NO_FILTER);
   }
 
   async #scan(signal) {
@@ -44,8 +57,8 @@ export class FailuresView {
     let isPartial = names.length > QUEUES_MAX;
     for (const queue of names.slice(0, QUEUES_MAX)) {
       try {
-        const scan = await new Scan(queue, {}).advance(signal);
-        groups.push(...scan.groups.map((group) => ({ ...group, queue })));
+        const scan = await new Scan(queue, this.#filter).advance(signal);
+        groups.push(...scan.groups.map((group) => ({ ...group, queue, filter: scan.filter })));
         isPartial ||= scan.hasMore || scan.isTruncated;
       } catch (error) {
         // The queue may have been deleted since it was listed.
@@ -66,6 +79,7 @@ export class FailuresView {
       <header class="bar">
         <h1>Failures</h1>
         ${this.#groups.filterField("Filter by error or queue")}
+        ${filterFields(this.#filter, (change) => this.#filterBy(change))}
         <span class="gap"></span>
         <span class="hint">${readAt ? `Scanned ${age(Date.now() - readAt)} ago` : nothing}</span>
         <button type="button" @click=${() => this.#groups.refresh()}>Reload</button>
@@ -124,8 +138,11 @@ const COLUMNS = [
     header: "error",
     class: "wraps",
     cell: (group) =>
-      html`<a data-open href=${routes.failure(group.queue, group.id)}><bdi>${summaryOf(group)}</bdi></a>`,
+      html`<a data-open href=${routes.failure(group.queue, group.id, group.filter)}
+        ><bdi>${summaryOf(group)}</bdi></a
+      >`,
   },
+  { header: "task", class: "wraps own-line", cell: (group) => tasksOf(group, group.filter) },
   { header: "queue", class: "wraps own-line", cell: ({ queue }) => queue },
   { header: "retrying", class: "numeric", cell: ({ retrying }) => countOf(retrying, "warning") },
   { header: "dead", class: "numeric", cell: ({ dead }) => countOf(dead, "alarm") },

@@ -9,7 +9,7 @@ const PAGE_SIZE = 1000;
 /** The number of rows shown at first, and added by the "more" button. */
 const ROWS_STEP = 100;
 
-async function loadPages(method, request, field, signal) {
+export async function loadPages(method, request, field, signal) {
   let [pageToken, items] = ["", []];
   do {
     const page = await call(method, { ...request, pageToken, pageSize: PAGE_SIZE }, signal);
@@ -58,6 +58,13 @@ export class Listing {
     this.#poller?.refresh();
   }
 
+  /** Like `refresh`, for when the loaded items no longer apply. */
+  restart() {
+    [this.items, this.readAt, this.#error] = [[], 0, ""];
+    this.refresh();
+    requestRender();
+  }
+
   async #read(signal) {
     const { load, compare } = this.#source;
     const from = performance.now();
@@ -72,6 +79,12 @@ export class Listing {
     this.#text = text;
     this.#rowsMax = ROWS_STEP;
     requestRender();
+  }
+
+  /** Those of `items` that pass the filter. */
+  matching(items) {
+    const text = this.#text.trim().toLowerCase();
+    return items.filter((item) => this.#source.textOf(item).toLowerCase().includes(text));
   }
 
   filterField(label) {
@@ -90,8 +103,7 @@ export class Listing {
     if (this.#error) return errorMessage(this.#error);
     if (!this.readAt) return html`<p class="empty">Loading…</p>`;
     if (!this.items.length) return html`<p class="empty">${empty}</p>`;
-    const text = this.#text.trim().toLowerCase();
-    const found = this.items.filter((item) => this.#source.textOf(item).toLowerCase().includes(text));
+    const found = this.matching(this.items);
     if (!found.length) return html`<p class="empty">Nothing matches the filter.</p>`;
     const more = () => ((this.#rowsMax += ROWS_STEP), requestRender());
     return html`

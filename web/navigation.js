@@ -16,14 +16,15 @@ export const routes = {
   cluster: "#/cluster",
   queue: (name, section = "") => `#/queues/${encode(name)}${section && `/${section}`}`,
   job: (queue, id) => `${routes.queue(queue, "jobs")}/${encode(id)}`,
-  failure: (queue, groupId) => `${routes.queue(queue, "failures")}/${encode(groupId)}`,
+  failure: (queue, groupId, { kind, search }) =>
+    [routes.queue(queue, "failures"), ...[groupId, kind, search].map(encode)].join("/").replace(/\/+$/, ""),
 };
 
-/** `{ view: "queues", queue: "shop/mails", section: "jobs", item: "receipt-1041" }` */
+/** `{ view: "queues", queue: "shop/mails", section: "jobs", item: "receipt-1041", filter }` */
 export function currentRoute() {
   const parts = location.hash.replace(/^#\//, "").split("/").map(decoded);
-  const [view = "", queue = "", section = "", item = ""] = parts;
-  return { view: view || "queues", queue, section, item };
+  const [view = "", queue = "", section = "", item = "", kind = "", search = ""] = parts;
+  return { view: view || "queues", queue, section, item, filter: { kind, search } };
 }
 
 function decoded(text) {

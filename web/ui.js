@@ -91,6 +91,8 @@ export const errorMessage = (text) => (text ? html`<p class="error" role="alert"
 /** Text that matters less than its neighbours, such as a placeholder. */
 export const dimmed = (text) => html`<span class="dimmed">${text}</span>`;
 
+export const workerName = (name) => (name ? html`<bdi>${oneLine(name)}</bdi>` : dimmed("no name"));
+
 /** How long a success notice is shown, in milliseconds. */
 const NOTICE_DURATION = 8000;
 

@@ -1,16 +1,25 @@
 // The connected workers, idle ones too, and what each holds: the view of all, and the list that a queue's
 // tab shares with it.
+//
+// Only ListLeases names the jobs, and it covers one queue. A load makes a bounded number of these calls, for the
+// first busy workers that pass the filter.
 
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { managesAny } from "./api.js";
-import { age, count, oneLine, plural, since, size } from "./format.js";
-import { Listing } from "./listing.js";
+import { call, managesAny } from "./api.js";
+import { age, count, plural, since, size } from "./format.js";
+import { Listing, loadPages } from "./listing.js";
 import { routes } from "./navigation.js";
-import { dimmed, scrollContainer, table } from "./ui.js";
+import { jobLink } from "./queue/message.js";
+import { dimmed, scrollContainer, table, workerName } from "./ui.js";
+
+/** The limits on ListLeases calls in one load: in total, and for one queue. */
+const LEASE_CALLS_MAX = 20;
+const LEASE_PAGES_MAX = 4;
+const LEASE_PAGE_SIZE = 500;
+/** A row shows this many jobs, those held longest. */
+const JOBS_MAX = 3;
 
 const TRANSPORTS = { h3: "HTTP/3", h2: "HTTP/2", h2c: "HTTP/2 without TLS", h1: "HTTP/1.1", web: "JSON" };
-
-export const workerName = (name) => (name ? html`<bdi>${oneLine(name)}</bdi>` : dimmed("no name"));
 
 /** The workers of one queue, or of all. */
 export class Workers extends Listing {
@@ -18,12 +27,23 @@ export class Workers extends Listing {
 
   constructor(queue = "") {
     super({
-      method: "AdminService/ListConsumers",
-      request: { queue },
-      field: "consumers",
+      load: (signal) => this.#load(queue, signal),
       textOf: ({ consumerName = "", queue, peer = "" }) => `${consumerName} ${queue} ${peer}`,
     });
     this.#columns = COLUMNS.filter(({ header }) => !queue || header !== "queue");
+  }
+
+  async #load(queue, signal) {
+    const consumers = await loadPages("AdminService/ListConsumers", { queue }, "consumers", signal);
+    const workers = consumers.map((consumer) => ({ ...consumer, leases: [] }));
+    const busy = this.matching(workers).filter(({ leased }) => leased);
+    assignLeases(workers, await loadLeases(new Set(busy.map(({ queue }) => queue)), signal));
+    return workers;
+  }
+
+  filter(text) {
+    super.filter(text);
+    if (this.matching(this.items).some(({ leased, leases }) => leased && !leases.length)) this.refresh();
   }
 
   /** `3 workers, 1 idle` */
@@ -72,7 +92,8 @@ export class WorkersView {
         ${this.#workers.template()}
         <p class="hint">
           These are the workers of the queues that you may manage. One that polls with Receive is listed only
-          while its call waits.
+          while its call waits. Jobs are named for up to ${LEASE_CALLS_MAX} queues; filter to see those of
+          others.
         </p>
       `)}
     `;
@@ -85,9 +106,59 @@ function holds({ leased, maxInFlight = 0, leasedBytes = 0, throttled }) {
   return html`${count(leased)} of ${count(maxInFlight)} ${dimmed(`(${note})`)}`;
 }
 
-function messages({ leased = 0, sequences = [] }) {
+/** The first leases of the first queues, oldest first, each with its `queue`. */
+async function loadLeases(queues, signal) {
+  const leases = [];
+  let calls = 0;
+  for (const queue of queues) {
+    let pageToken = "";
+    for (let pages = 0; pages < LEASE_PAGES_MAX && calls < LEASE_CALLS_MAX; pages++) {
+      calls++;
+      const request = { queue, pageToken, pageSize: LEASE_PAGE_SIZE };
+      const page = await call("AdminService/ListLeases", request, signal).catch((error) => {
+        // The queue may have been deleted since its workers were listed.
+        if (error.code !== "not_found") throw error;
+        return {};
+      });
+      leases.push(...(page.leases ?? []).map((lease) => ({ ...lease, queue })));
+      pageToken = page.nextPageToken;
+      if (!pageToken) break;
+    }
+  }
+  return leases.sort((one, other) => Date.parse(one.leasedAt) - Date.parse(other.leasedAt));
+}
+
+/**
+ * Adds each lease to its worker. `sequences` has at most 10 entries and is soon outdated, so any other lease
+ * goes by name and address, unless several workers share both.
+ */
+function assignLeases(workers, leases) {
+  const keyOf = ({ queue, consumerName, viaReceive }, detail) =>
+    JSON.stringify([queue, consumerName, viaReceive, detail]);
+  const [bySequence, byAddress] = [new Map(), new Map()];
+  for (const worker of workers) {
+    for (const sequence of worker.sequences ?? []) bySequence.set(keyOf(worker, sequence), worker);
+    const address = keyOf(worker, worker.peer);
+    byAddress.set(address, byAddress.has(address) ? null : worker);
+  }
+  for (const lease of leases) {
+    const holder = bySequence.get(keyOf(lease, lease.sequence)) ?? byAddress.get(keyOf(lease, lease.peer));
+    holder?.leases.push(lease);
+  }
+}
+
+/** A leased message by its kind and ID, or by its number if it has neither. */
+export const leasedJob = (queue, lease) =>
+  lease.kind || lease.id ? jobLink(queue, lease) : `message ${lease.sequence}`;
+
+function jobs({ queue, leased, leases }) {
   if (!leased) return nothing;
-  return sequences.join(", ") + (leased > sequences.length ? ", …" : "");
+  if (!leases.length) return dimmed(plural(leased, "message"));
+  const line = (lease) =>
+    html`<div>${leasedJob(queue, lease)} ${dimmed(`for ${age(since(lease.leasedAt))}`)}</div>`;
+  const shown = leases.slice(0, JOBS_MAX);
+  const rest = leased - shown.length;
+  return html`${shown.map(line)} ${rest > 0 ? dimmed(`and ${count(rest)} more`) : nothing}`;
 }
 
 const COLUMNS = [
@@ -98,7 +169,7 @@ const COLUMNS = [
     cell: ({ queue }) => html`<a data-open href=${routes.queue(queue, "consumers")}>${queue}</a>`,
   },
   { header: "holds", cell: holds },
-  { header: "messages", class: "wraps", cell: messages },
+  { header: "jobs", class: "wraps", cell: jobs },
   {
     header: "transport",
     cell: ({ transport, viaReceive }) =>

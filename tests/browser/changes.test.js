@@ -46,7 +46,7 @@ test("the selected messages are deleted, and those that match a filter", async (
     await button(page.getByRole("dialog"), "Delete").click();
     await waitForStatus(page, "Deleted 2 messages.");
     assert.deepEqual(await bodies("sorted-out"), ["a", "b", "b"]);
-    await page.getByRole("searchbox").fill("kind=b");
+    await page.getByRole("searchbox", { name: "attributes" }).fill("kind=b");
     await page.keyboard.press("Enter");
     await button(page, "Delete all that match").click();
     await button(page.getByRole("dialog", { name: "Delete all messages with kind=b?" }), "Delete").click();

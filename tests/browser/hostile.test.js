@@ -106,6 +106,33 @@ test("a job's ID, kind, progress, error and result stay text, and fit a phone", 
   });
 });
 
+test("a hostile kind and ID stay text in workers, failures and filters, and fit a phone", async (t) => {
+  const [queue, kind] = ["hostile-kinds", ATTACK.slice(0, 60) + "W".repeat(60)];
+  await createQueue(queue);
+  await fail(queue, "refused", [{ body: "x", kind }]);
+  await publish(queue, { body: "x", kind, id: `\u202e${ATTACK}` });
+  t.after(await subscribe(queue, "holder"));
+  for (const path of [
+    "/workers",
+    "/failures",
+    ...["/consumers", "/failures", ""].map((tab) => `/queues/${queue}${tab}`),
+  ]) {
+    await open(path, async (page) => {
+      await page.setViewportSize(PHONE);
+      await page.getByText(kind).first().waitFor();
+      if (path.endsWith(queue)) {
+        await page.getByRole("searchbox", { name: "Exact kind" }).fill(kind);
+        await page.keyboard.press("Enter");
+        await page.getByRole("button", { name: "Delete all that match" }).click();
+        await page.getByRole("dialog", { name: kind }).waitFor();
+      }
+      assert.equal(await page.locator("img, body script, [href^=javascript]").count(), 0);
+      assert.doesNotMatch(await page.getByRole("main").innerText(), /\u202e/);
+      assert.deepEqual(await sidewaysScrollers(page), [], path);
+    });
+  }
+});
+
 test("an unknown queue name in the URL is rendered as text", async () => {
   await open(`/queues/${encodeURIComponent(ATTACK)}`, async (page) => {
     await page.getByRole("alert").filter({ hasText: "name" }).waitFor();

@@ -12,6 +12,7 @@ import {
   publish,
   receive,
   reportProgress,
+  subscribe,
   succeed,
   tokenFor,
 } from "./server.js";
@@ -22,6 +23,11 @@ const statusOf = async (queue, id) => (await call("QueueService/GetMessage", { q
 
 const story = (page) => page.getByRole("region", { name: "Job" });
 
+async function filterBy(page, name, text) {
+  await page.getByRole("searchbox", { name }).fill(text);
+  await page.keyboard.press("Enter");
+}
+
 const inState = (page, state) => story(page).getByText(state, { exact: true }).waitFor();
 
 test("a job is found by its ID, and followed through a failure and its progress to its result", async () => {
@@ -29,7 +35,7 @@ test("a job is found by its ID, and followed through a failure and its progress 
   await createQueue(queue);
   await publish(queue, job(id));
   await open(`/queues/${encodeURIComponent(queue)}/jobs`, async (page) => {
-    await page.getByRole("searchbox").fill(id);
+    await page.getByRole("searchbox", { name: "Find a job" }).fill(id);
     await page.keyboard.press("Enter");
     await inState(page, "ready");
 
@@ -140,6 +146,91 @@ test("the failures of one kind are deleted, and the others stay", async () => {
     await button(page.getByRole("dialog").filter({ hasText: "of the kind “mail”" }), "Delete").click();
     await waitForStatus(page, "Deleted 1 message.");
     assert.deepEqual(await bodies("mixed"), ["resize"]);
+  });
+});
+
+for (const [verb, done, queue, nack, left] of [
+  ["Delete", "Deleted", "sift-delete", undefined, ["mail bob", "resize ada"]],
+  ["Promote", "Promoted", "sift-promote", undefined, ["mail ada", "mail bob", "resize ada"]],
+  ["Retry", "Retried", "sift-retry", DEAD_LETTER, ["mail ada"]],
+]) {
+  test(`${verb} acts only on the messages that match the kind and the text`, async () => {
+    await createQueue(queue);
+    const messages = ["mail ada", "mail bob", "resize ada"].map((body) => ({
+      body,
+      kind: body.split(" ")[0],
+    }));
+    await fail(queue, "timeout", messages, nack);
+    await open(`/queues/${queue}${nack ? ".dead" : ""}`, async (page) => {
+      await row(page, "3", "resize ada");
+      await filterBy(page, "Exact kind", "mail");
+      await filterBy(page, "Search", "ADA");
+      await page
+        .getByRole("table")
+        .filter({ hasText: "mail ada", hasNotText: /bob|resize/ })
+        .waitFor();
+      await button(page, `${verb} all that match`).click();
+      await button(page.getByRole("dialog", { name: /of the kind “mail”.* contains “ADA”/ }), verb).click();
+      await waitForStatus(page, `${done} 1 message.`);
+      assert.deepEqual(await bodies(queue), left);
+    });
+  });
+}
+
+test("a search that the server rejects leaves no messages to act on", async () => {
+  await createQueue("overlong");
+  await publish("overlong", "a");
+  await open("/queues/overlong", async (page) => {
+    await row(page, "1", "a");
+    await filterBy(page, "Search", "x".repeat(257));
+    await page.getByRole("alert").filter({ hasText: "256" }).waitFor();
+    assert.equal(await button(page, "1").or(button(page, "Delete all that match")).count(), 0);
+  });
+});
+
+test("outcomes are filtered by kind and text, beyond the first page", async () => {
+  await createQueue("combed");
+  await fail("combed", "No Mailbox", [job("a", { kind: "mail" }), job("b", { kind: "sms" })], DEAD_LETTER);
+  const newer = Array.from({ length: 60 }, (_, number) => job(`new-${number}`, { kind: "mail" }));
+  await fail("combed", "timeout", newer, DEAD_LETTER);
+  await open("/queues/combed/jobs", async (page) => {
+    await filterBy(page, "Search", "mailbox");
+    await row(page, "sms b", "dead");
+    await filterBy(page, "Exact kind", "mail");
+    await page
+      .getByRole("table")
+      .filter({ hasText: "mail a", hasNotText: /sms|timeout/ })
+      .waitFor();
+    await page.getByText("Searched the latest 62 outcomes").waitFor();
+  });
+});
+
+test("a group of failures names its tasks, and its link keeps the filter", async () => {
+  await createQueue("named");
+  const ofKinds = (...kinds) => kinds.map((kind) => ({ kind, body: "x" }));
+  await fail("named", "disk is full", ofKinds("pdf/a", "crop", "crop"));
+  await fail("named", "line is busy", ofKinds("fax", "fax", "fax", "fax"));
+  await open("/failures", async (page) => {
+    await row(page, "disk is full", "crop, pdf/a");
+    await row(page, "line is busy", "latest: fax");
+    await filterBy(page, "Exact kind", "pdf/a");
+    await (await row(page, "disk is full", "pdf/a", "1")).getByRole("link").click();
+    await page.locator(".group", { hasText: "1 retrying" }).getByText("pdf/a").waitFor();
+  });
+});
+
+test("each worker shows its own jobs and their age", async (t) => {
+  await createQueue("crewed");
+  await publish("crewed", ...[..."abcde"].map((id) => job(id, { kind: "crop" })));
+  t.after(await subscribe("crewed", "first", 1));
+  await open("/queues/crewed/consumers", async (page) => {
+    await row(page, "first", /^crop a for \d/);
+    await row(page, "crop a", "first");
+    t.after(await subscribe("crewed", "second", 4));
+    await page.getByRole("navigation", { name: "Main" }).getByRole("link", { name: "Workers" }).click();
+    await row(page, "second", "crewed", /^crop b for .* crop d for .* and 1 more$/);
+    await page.getByRole("link", { name: "crop b" }).click();
+    await inState(page, "running");
   });
 });
 

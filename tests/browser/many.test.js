@@ -1,9 +1,9 @@
-// More queues than the live report covers (1,000).
+// More queues than the live report covers (1,000), or than the list of workers reads leases of (20).
 
 import test from "node:test";
 import assert from "node:assert/strict";
 import { open, row } from "./browser.js";
-import { createQueue, publish } from "./server.js";
+import { createQueue, publish, subscribe } from "./server.js";
 
 const COUNT = 1200;
 const name = (number) => `tenant-${String(number).padStart(4, "0")}`;
@@ -32,5 +32,19 @@ test("only the visible rows of many queues are rendered, and all can be found", 
     await page.locator(".frame").evaluate((frame) => frame.scrollTo(0, frame.scrollHeight));
     await row(page, name(1199), "0");
     assert.ok((await page.getByRole("row").count()) < 60);
+  });
+});
+
+test("jobs are read for 20 queues, and the filter reaches the others", async (t) => {
+  for (let number = 0; number < 21; number++) {
+    await createQueue(name(number));
+    await publish(name(number), { body: "x", kind: "crop", id: `photo-${number}` });
+    t.after(await subscribe(name(number), `worker-${number}`));
+  }
+  await open("/workers", async (page) => {
+    await row(page, "worker-19", /^crop photo-19 for/);
+    await row(page, "worker-20", "1 message");
+    await page.getByRole("searchbox").fill("worker-20");
+    await row(page, "worker-20", /^crop photo-20 for/);
   });
 });

@@ -39,8 +39,11 @@ async function fillJobs() {
 
 async function fill() {
   for (const name of ["invoices", "reports", "shop/orders"]) await createQueue(name);
-  await createQueue("thumbnails");
-  await publish("thumbnails", ...Array(12).fill("cat.png"));
+  await createQueue("thumbnails", { leaseDuration: "3600s" });
+  await publish(
+    "thumbnails",
+    ...Array.from({ length: 12 }, (_, at) => ({ body: "cat.png", kind: "resize", id: `photo-${310 + at}` })),
+  );
   await receive("thumbnails", 4);
   await publish("reports", "weekly", "monthly");
   await call("AdminService/UpdateQueue", {
@@ -49,7 +52,10 @@ async function fill() {
     updateMask: "paused",
   });
   await publish("shop/orders", ...Array.from({ length: 40 }, (_, id) => JSON.stringify({ id })));
-  const mail = (name, order) => JSON.stringify({ to: `${name}@example.org`, template: "receipt", order });
+  const mail = (name, order) => ({
+    kind: "receipt",
+    body: JSON.stringify({ to: `${name}@example.org`, template: "receipt", order }),
+  });
   const mails = ["ada", "bob", "eve", "joe"].map((name, at) => mail(name, 1041 + at));
   await deadLetter("mails", "mails-failed", "550 no such mailbox", ...mails);
   const timeout =
@@ -125,7 +131,7 @@ for (const colorScheme of ["light", "dark"]) {
   await page.goto(`${address}/#/queues/mails/failures`);
   await page.getByRole("button", { name: "TimeoutError" }).click();
   await page.getByText("smtp.js:88").waitFor();
-  await page.setViewportSize({ width: 1080, height: 880 });
+  await page.setViewportSize({ width: 1080, height: 910 });
   await take("failures");
   await page.setViewportSize({ width: 360, height: 720 });
   await page.locator(".tabs").evaluate((tabs) => tabs.scrollIntoView());
@@ -134,7 +140,7 @@ for (const colorScheme of ["light", "dark"]) {
     ["jobs", "queues/exports/jobs", "export-1038", 620],
     ["job", "queues/exports/jobs/export-1042", "4,200", 420],
     ["all-failures", "failures", "TimeoutError", 280],
-    ["workers", "workers", "reporter-1", 280],
+    ["workers", "workers", "reporter-1", 380],
     ["schedules", "schedules", "weekly-report", 280],
   ]) {
     await page.setViewportSize({ width: 1080, height });

@@ -40,7 +40,7 @@ test("a lease shows who holds the message", async () => {
   await publish("held", "a");
   await receive("held");
   await open("/queues/held/consumers", async (page) => {
-    const held = await row(page, "1", "resizer-3", "when the lease ends");
+    const held = await row(page, "message 1", "resizer-3", "when the lease ends");
     await held.getByText("127.0.0.1").waitFor();
   });
 });
@@ -167,7 +167,7 @@ test("busy and idle workers are listed, for their queue and overall", async (t) 
   await publish("staffed", "a", "b");
   t.after(await subscribe("staffed", "busy-1"));
   await open("/queues/staffed/consumers", async (page) => {
-    await row(page, "busy-1", "1, 2");
+    await row(page, "busy-1", /^message 1 for .* message 2 for /);
     t.after(await subscribe("staffed", "idle-1"));
     await page.getByRole("navigation", { name: "Main" }).getByRole("link", { name: "Workers" }).click();
     await row(page, "idle-1", "staffed", "idle");

@@ -6,6 +6,7 @@
 import { call, session } from "../api.js";
 import { count, plural } from "../format.js";
 import { confirmAction, showError, showProgress, showSuccess } from "../ui.js";
+import { conditionsOf, isFiltered } from "./filter.js";
 import { PROMOTABLE_STATES, stateName } from "./message.js";
 
 const ACTIONS = {
@@ -67,14 +68,16 @@ function describe({ sequences, filter }, anyState = "") {
   if (sequences) return plural(sequences.length, "message");
   const attributes = Object.entries(filter.attributes ?? {}).map(([name, value]) => `${name}=${value}`);
   const state = filter.state ? `${stateName(filter.state)} ` : anyState;
-  return `all ${state}messages${attributes.length ? ` with ${attributes.join(", ")}` : ""}`;
+  const conditions = conditionsOf(filter);
+  if (attributes.length) conditions.unshift(`with ${attributes.join(", ")}`);
+  return `all ${state}messages ${conditions.join(", and ")}`.trim();
 }
 
 /** The number of sequences per request. */
 const batchSize = () => Math.min(1000, Number(session.server.limits.batchItems));
 
-export const hasFilter = ({ state, attributes }) =>
-  Boolean(state) || Object.keys(attributes ?? {}).length > 0;
+export const hasFilter = (filter) =>
+  Boolean(filter.state) || isFiltered(filter) || Object.keys(filter.attributes ?? {}).length > 0;
 
 /** The `MessageSelector`s of a selection: several if it has more sequences than one request may. */
 function selectorsOf({ sequences, filter }) {

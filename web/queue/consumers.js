@@ -3,9 +3,8 @@
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission } from "../api.js";
 import { age, count, plural, since, until } from "../format.js";
-import { errorMessage, requestRender, table } from "../ui.js";
-import { Workers, workerName } from "../workers.js";
-import { jobLink } from "./message.js";
+import { errorMessage, requestRender, table, workerName } from "../ui.js";
+import { Workers, leasedJob } from "../workers.js";
 
 const PAGE_SIZE = 200;
 
@@ -80,8 +79,7 @@ export class Consumers {
 }
 
 const columns = (queue) => [
-  { header: "message", cell: ({ sequence }) => sequence },
-  { header: "job", class: "wraps", cell: (lease) => jobLink(queue, lease) },
+  { header: "job", class: "wraps", cell: (lease) => leasedJob(queue, lease) },
   { header: "worker", class: "wraps", cell: ({ consumerName }) => workerName(consumerName) },
   { header: "address", class: "wraps", cell: ({ peer }) => peer ?? nothing },
   { header: "attempt", class: "numeric", cell: ({ attempt }) => attempt },

@@ -10,9 +10,9 @@ import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission } from "../api.js";
 import { age, count, dateTime, oneLine, plural, since, until } from "../format.js";
 import { currentRoute, routes } from "../navigation.js";
-import { confirmAction, dimmed, errorMessage, requestRender, showError } from "../ui.js";
-import { workerName } from "../workers.js";
+import { confirmAction, dimmed, errorMessage, requestRender, showError, workerName } from "../ui.js";
 import { Actions, applyAction } from "./actions.js";
+import { NO_FILTER, conditionsOf, filterFields, isChange, isFiltered } from "./filter.js";
 import { jobLink, jobName, preview, reasonText } from "./message.js";
 
 /** The least time between two scans that the user did not ask for, in milliseconds. */
@@ -87,7 +87,7 @@ export const failedAt = ({ failure }) => Date.parse(failure?.failedAt) || 0;
 export class Failures {
   #queue;
   #changed;
-  #filter = { search: "", kind: "" };
+  #filter = NO_FILTER;
   #scan = null;
   #scannedAt = 0;
   #scanTime = 0;
@@ -108,8 +108,8 @@ export class Failures {
   open() {
     if (!hasPermission("MANAGE", this.#queue)) return;
     this.#isRequested = true;
-    const { item } = currentRoute();
-    if (item) this.#open = { id: item };
+    const { item, filter } = currentRoute();
+    if (item) [this.#open, this.#filter] = [{ id: item }, filter];
     const onError = (error) => {
       [this.#error, this.#scan, this.#isRequested] = [error.message, null, false];
       requestRender();
@@ -162,9 +162,9 @@ export class Failures {
     requestRender();
   }
 
-  #filterBy(field, text) {
-    if (text.trim() === this.#filter[field]) return;
-    this.#filter = { ...this.#filter, [field]: text.trim() };
+  #filterBy(change) {
+    if (!isChange(this.#filter, change)) return;
+    this.#filter = { ...this.#filter, ...change };
     this.refresh();
   }
 
@@ -192,11 +192,8 @@ export class Failures {
   #selection(group) {
     const { filter, totals, hasMore, isTruncated } = this.#scan;
     const counts = group ?? totals;
-    const conditions = [
-      filter.kind && `of the kind “${oneLine(filter.kind)}”`,
-      group && `with the error “${summaryOf(group)}”`,
-      filter.search && `whose error, body or key contains “${oneLine(filter.search)}”`,
-    ].filter(Boolean);
+    const conditions = conditionsOf(filter);
+    if (group) conditions.unshift(`with the error “${summaryOf(group)}”`);
     return {
       filter: { ...filter, groupId: group?.id, failed: true },
       number: `${hasMore || isTruncated ? "at least " : ""}${plural(sizeOf(counts), "failed message")}`,
@@ -229,7 +226,7 @@ export class Failures {
     }
     return html`
       <div class="bar">
-        ${this.#filterField("search", "Search errors and bodies")} ${this.#filterField("kind", "Exact kind")}
+        ${filterFields(this.#filter, (change) => this.#filterBy(change))}
         ${this.#scan?.groups.length ? this.#buttons() : nothing}
         <span class="gap"></span>
         <span class="hint">
@@ -240,21 +237,6 @@ export class Failures {
       ${errorMessage(this.#error)}
       ${this.#scan ? this.#groups() : this.#error ? nothing : html`<p class="empty">Loading…</p>`}
     `;
-  }
-
-  #filterField(field, label) {
-    return html`<input
-      type="search"
-      name=${field}
-      aria-label=${label}
-      placeholder=${label}
-      enterkeyhint="search"
-      spellcheck="false"
-      autocapitalize="off"
-      .value=${this.#filter[field]}
-      @change=${(event) => this.#filterBy(field, event.target.value)}
-      @input=${(event) => event.target.value || this.#filterBy(field, "")}
-    />`;
   }
 
   /** The server deletes only by a filter, so there is no "Delete all". */
@@ -314,6 +296,7 @@ export class Failures {
         >
           <bdi>${summaryOf(group)}</bdi>
         </button>
+        <span class="tasks">${tasksOf(group, this.#scan.filter)}</span>
         <span class="share" aria-hidden="true"
           ><span .style=${`width: ${(100 * sizeOf(group)) / total}%`}></span
         ></span>
@@ -403,7 +386,16 @@ export class Failures {
   }
 }
 
-const isFiltered = ({ search, kind }) => Boolean(search || kind);
+/** The kinds in a group. The server names only those of its examples, so a larger group may have others. */
+export function tasksOf(group, filter) {
+  const kinds = [...new Set(group.examples.map(({ kind }) => kind).filter(Boolean))].sort();
+  if (!kinds.length) return nothing;
+  const isComplete = filter.kind || group.examples.length === sizeOf(group);
+  const names = kinds.map(
+    (kind, index) => html`${index ? ", " : ""}<bdi class="kind">${oneLine(kind)}</bdi>`,
+  );
+  return html`${isComplete ? nothing : dimmed("latest: ")}${names}`;
+}
 
 const keyOf = (example) => `${example?.queue} ${example?.sequence}`;
 

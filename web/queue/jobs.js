@@ -1,15 +1,20 @@
 // The jobs tab of a queue: finds a message by its ID, and lists the outcomes of those that finished last.
+//
+// ListOutcomes has no selector, so the tab filters a bounded number of the latest outcomes itself.
 
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
 import { Poller, call, hasPermission } from "../api.js";
-import { age, dateTime, oneLine, since } from "../format.js";
+import { age, dateTime, oneLine, plural, since } from "../format.js";
 import { navigate, routes } from "../navigation.js";
 import { errorMessage, requestRender, table } from "../ui.js";
+import { NO_FILTER, filterFields, isChange, isFiltered } from "./filter.js";
 import { runTime, stateBadge } from "./job.js";
 import { jobLink, reasonText } from "./message.js";
 
 /** The number of outcomes shown at first, and added by the "more" button. */
 const ROWS_STEP = 50;
+/** With a filter, the tab reads up to this many outcomes for each row that it may show. */
+const SCANNED_PER_ROW = 20;
 const PAGE_SIZE_MAX = 1000;
 /** The list shows this many characters of an error. The job's view has all of it. */
 const ERROR_LENGTH_MAX = 120;
@@ -19,6 +24,8 @@ export class Jobs {
   /** Null until they are loaded. */
   #outcomes = null;
   #rowsMax = ROWS_STEP;
+  #filter = NO_FILTER;
+  #scanned = 0;
   #hasMore = false;
   #error = "";
   #poller = null;
@@ -33,7 +40,7 @@ export class Jobs {
     this.#poller = new Poller(
       (signal) => this.#read(signal),
       // A longer list is reloaded less often.
-      () => (3000 * this.#rowsMax) / ROWS_STEP,
+      () => (3000 * Math.max(this.#rowsMax, this.#scanned)) / ROWS_STEP,
       onError,
     );
   }
@@ -53,18 +60,31 @@ export class Jobs {
 
   async #read(signal) {
     const outcomes = [];
+    const scannedMax = this.#rowsMax * (isFiltered(this.#filter) ? SCANNED_PER_ROW : 1);
+    let scanned = 0;
     let pageToken = "";
     // A page may be short without being the last.
     do {
-      const pageSize = Math.min(PAGE_SIZE_MAX, this.#rowsMax - outcomes.length);
+      const pageSize = Math.min(PAGE_SIZE_MAX, scannedMax - scanned);
       const request = { queue: this.#queue, pageSize, pageToken };
       const page = await call("AdminService/ListOutcomes", request, signal);
-      outcomes.push(...(page.outcomes ?? []));
+      scanned += page.outcomes?.length ?? 0;
+      outcomes.push(...(page.outcomes ?? []).filter((outcome) => matches(outcome, this.#filter)));
       pageToken = page.nextPageToken ?? "";
-    } while (pageToken && outcomes.length < this.#rowsMax);
-    this.#outcomes = outcomes;
-    this.#hasMore = pageToken !== "";
+    } while (pageToken && scanned < scannedMax && outcomes.length < this.#rowsMax);
+    this.#outcomes = outcomes.slice(0, this.#rowsMax);
+    this.#scanned = scanned;
+    this.#hasMore = pageToken !== "" || outcomes.length > this.#rowsMax;
     this.#error = "";
+    requestRender();
+  }
+
+  #filterBy(change) {
+    if (!isChange(this.#filter, change)) return;
+    this.#filter = { ...this.#filter, ...change };
+    this.#outcomes = null;
+    this.#rowsMax = ROWS_STEP;
+    this.refresh();
     requestRender();
   }
 
@@ -89,8 +109,18 @@ export class Jobs {
         <button type="submit">Find</button>
       </form>
       <h2 class="bar">Recent outcomes</h2>
-      ${this.#list()}
+      ${hasPermission("MANAGE", this.#queue) ? this.#filterBar() : nothing} ${this.#list()}
     `;
+  }
+
+  #filterBar() {
+    const isSearched = this.#outcomes && isFiltered(this.#filter);
+    return html`<div class="bar">
+      ${filterFields(this.#filter, (change) => this.#filterBy(change), "Search IDs and errors")}
+      <span class="hint"
+        >${isSearched ? `Searched the latest ${plural(this.#scanned, "outcome")}` : nothing}</span
+      >
+    </div>`;
   }
 
   #list() {
@@ -102,7 +132,7 @@ export class Jobs {
     }
     if (this.#error) return errorMessage(this.#error);
     if (!this.#outcomes) return html`<p class="empty">Loading…</p>`;
-    if (!this.#outcomes.length) {
+    if (!this.#scanned) {
       return html`<p class="empty">
         No job has finished recently. A job is a message that was published with an ID.
       </p>`;
@@ -110,11 +140,16 @@ export class Jobs {
     const more = () => ((this.#rowsMax += ROWS_STEP), this.refresh());
     return html`
       <div class="compact">
-        ${table("Outcomes", columns(this.#queue), this.#outcomes, ({ sequence }) => sequence)}
+        ${this.#outcomes.length ? table("Outcomes", columns(this.#queue), this.#outcomes, ({ sequence }) => sequence) : html`<p class="empty">No outcome matches.</p>`}
       </div>
       ${this.#hasMore ? html`<button type="button" class="more" @click=${more}>More outcomes</button>` : nothing}
     `;
   }
+}
+
+function matches({ kind, id = "", lastError = "" }, filter) {
+  if (filter.kind && kind !== filter.kind) return false;
+  return [id, lastError].some((text) => text.toLowerCase().includes(filter.search.toLowerCase()));
 }
 
 function errorStart({ lastError }) {

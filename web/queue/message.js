@@ -18,8 +18,7 @@ import {
   until,
 } from "../format.js";
 import { routes } from "../navigation.js";
-import { explanation, requestRender } from "../ui.js";
-import { workerName } from "../workers.js";
+import { explanation, requestRender, workerName } from "../ui.js";
 
 /** The states in which a message waits for a time. */
 export const PROMOTABLE_STATES = ["MESSAGE_STATE_SCHEDULED", "MESSAGE_STATE_RETRYING"];

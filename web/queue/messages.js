@@ -1,4 +1,6 @@
 // The messages tab of a queue: browse, filter and select messages, and retry, promote or delete them.
+//
+// Invariant: the list holds only messages that were read with the current filter, which bulk actions use.
 
 import { repeat } from "../vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "../vendor/lit-html/lit-html.js";
@@ -6,6 +8,7 @@ import { Poller, call, hasPermission } from "../api.js";
 import { age, count, oneLine, parseAttributes, since } from "../format.js";
 import { afterRender, errorMessage, requestRender, showError } from "../ui.js";
 import { Actions, hasFilter } from "./actions.js";
+import { NO_FILTER, filterFields, isChange } from "./filter.js";
 import {
   MessageDetails,
   attemptsOf,
@@ -32,6 +35,8 @@ export class Messages {
   #state = "";
   #text = "";
   #attributes = {};
+  #jobFilter = NO_FILTER;
+  #loadTime = 0;
   /** Whether the filter text is valid. If not, the bulk action buttons are hidden. */
   #isFilterValid = true;
   #list = [];
@@ -56,7 +61,8 @@ export class Messages {
     const onError = (error) => ((this.#error = error.message), (this.readAt ||= Date.now()), requestRender());
     this.#poller = new Poller(
       (signal) => this.#read(signal),
-      () => (this.#autoReloads ? 3000 : 3_600_000),
+      // A filter that matches little scans the whole queue.
+      () => (this.#autoReloads ? Math.max(3000, 20 * this.#loadTime) : 3_600_000),
       onError,
     );
   }
@@ -101,6 +107,7 @@ export class Messages {
   get #filter() {
     const hasAttributes = Object.keys(this.#attributes).length > 0;
     return {
+      ...this.#jobFilter,
       ...(this.#state && { state: this.#state }),
       ...(hasAttributes && { attributes: this.#attributes }),
     };
@@ -127,7 +134,10 @@ export class Messages {
   }
 
   async #read(signal) {
-    this.#list = await this.#page("", signal);
+    const from = performance.now();
+    const page = await this.#page("", signal);
+    [this.#list, this.#nextPageToken] = [page.messages, page.nextPageToken];
+    this.#loadTime = performance.now() - from;
     const listed = new Set(this.#list.map((message) => message.sequence));
     this.#selected.forEach((sequence) => listed.has(sequence) || this.#selected.delete(sequence));
     this.readAt = Date.now();
@@ -140,20 +150,24 @@ export class Messages {
 
   /** Reads the next non-empty page, if there is one. With a filter, the server may return empty pages. */
   async #page(pageToken, signal) {
+    const selector = this.#filter;
     let messages = [];
     do {
-      const request = { queue: this.#queue, selector: this.#filter, pageToken, pageSize: PAGE_SIZE };
+      const request = { queue: this.#queue, selector, pageToken, pageSize: PAGE_SIZE };
       const page = await call("AdminService/PeekMessages", request, signal);
       messages = page.messages ?? [];
       pageToken = page.nextPageToken ?? "";
     } while (pageToken && !messages.length);
-    this.#nextPageToken = pageToken;
-    return messages;
+    return { messages, nextPageToken: pageToken };
   }
 
   async #loadMore() {
     try {
-      this.#list = [...this.#list, ...(await this.#page(this.#nextPageToken))];
+      const [filter, pageToken] = [JSON.stringify(this.#filter), this.#nextPageToken];
+      const page = await this.#page(pageToken);
+      // The page no longer continues the list if either has changed meanwhile.
+      if (filter !== JSON.stringify(this.#filter) || pageToken !== this.#nextPageToken) return;
+      [this.#list, this.#nextPageToken] = [[...this.#list, ...page.messages], page.nextPageToken];
     } catch (error) {
       showError("Loading more messages failed", error);
     }
@@ -196,6 +210,20 @@ export class Messages {
       this.#error = error.message;
       return requestRender();
     }
+    this.#restart();
+  }
+
+  #filterJobsBy(change) {
+    if (!isChange(this.#jobFilter, change)) return;
+    this.#jobFilter = { ...this.#jobFilter, ...change };
+    this.#restart();
+  }
+
+  /** Drops what was read with the previous filter. */
+  #restart() {
+    this.#list = [];
+    this.#details = null;
+    this.readAt = 0;
     this.#error = "";
     this.#selected.clear();
     this.refresh();
@@ -218,10 +246,12 @@ export class Messages {
           <option value="">every state</option>
           ${STATES.map(option)}
         </select>
+        ${filterFields(this.#jobFilter, (change) => this.#filterJobsBy(change))}
         <input
           type="search"
+          name="attributes"
           aria-label="Filter by attributes"
-          placeholder="Filter: name=value, name=value"
+          placeholder="Attributes: name=value, …"
           spellcheck="false"
           .value=${this.#text}
           @change=${(event) => this.#filterBy({ text: event.target.value })}
@@ -241,6 +271,7 @@ export class Messages {
   }
 
   #buttons(stats) {
+    if (!this.#list.length) return nothing;
     const which = this.#selected.size
       ? `${count(this.#selected.size)} selected`
       : hasFilter(this.#filter)
