@@ -201,7 +201,11 @@ async fn plan_schedules(
             listed => listed.with_context(|| format!("the schedules of queue {queue}"))?,
         };
         for schedule in existing.into_iter().filter(|schedule| !declared.contains_key(&schedule.name)) {
-            let settings = spec_json(&schedule.spec.unwrap_or_default());
+            let spec = schedule.spec.unwrap_or_default();
+            if is_declared_by_task(&spec) {
+                continue;
+            }
+            let settings = spec_json(&spec);
             let removal = vec![("schedule".to_owned(), Value::Object(settings), Value::Null)];
             let step = |operation| ApplyStep::new("schedule", schedule.name, operation);
             steps.push(match undeclared {
@@ -211,6 +215,11 @@ async fn plan_schedules(
         }
     }
     Ok(steps)
+}
+
+/// Whether a worker maintains the schedule; see "Periodic tasks" in `docs/reference/tasks.md`.
+fn is_declared_by_task(spec: &proto::ScheduleSpec) -> bool {
+    spec.message.as_ref().is_some_and(|message| message.id.strip_prefix("cron:") == Some(&message.kind))
 }
 
 fn schedule_step(

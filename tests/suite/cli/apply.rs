@@ -348,6 +348,17 @@ async fn schedules_are_created_with_their_queue_updated_and_pruned() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pruning_leaves_the_schedules_of_periodic_tasks_alone() {
+    let server = Server::start().await;
+    let (_directory, path) = file("[queues.q]\n");
+    let prune = ["apply", "-f", &path, "--prune"];
+    server.run(&prune).await.ok();
+    let create = ["schedule", "create", "q.cron.sync", "--cron", "@yearly", "--queue", "q"];
+    server.cli(&create).args(&["--kind", "sync", "--id", "cron:sync"]).run().await.ok();
+    assert_eq!(server.run(&prune).await.ok(), "= queue q\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pruning_resumes_nothing_that_an_operator_has_paused() {
     let server = Server::start().await;
     let (_directory, path) = file("[queues.q]\n[schedules.s]\nqueue = 'q'\ncron = '@yearly'\n");
