@@ -14,9 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bbq_client import JobContext, Permanent, Snooze, Tasks, current_job
+from bbq_client.tasks import _processes, _runner
 
 # Longer than any wait of a test, in seconds. It bounds the life of what a failed test leaves behind.
 FOREVER = 200
+
+if "STOP_TIMEOUT" in os.environ:
+    for module in (_processes, _runner):
+        vars(module)["STOP_TIMEOUT"] = float(os.environ["STOP_TIMEOUT"])
 
 
 def note(event: object) -> None:
@@ -99,12 +104,15 @@ def waits() -> int:
     return os.getpid()
 
 
-@tasks.task(attempts=4, backoff=0, timeout=0.2, on_failure=note_failure)
+@tasks.task(attempts=4, backoff=0, timeout=1, on_failure=note_failure)
 def hangs() -> None:
-    time.sleep(FOREVER)
+    try:
+        time.sleep(FOREVER)
+    finally:
+        note("finally")
 
 
-@tasks.task(attempts=1, timeout=0.2, on_failure=note_failure)
+@tasks.task(attempts=1, timeout=1, on_failure=note_failure)
 async def hangs_async() -> None:
     await asyncio.sleep(FOREVER)
 
@@ -130,3 +138,27 @@ def slow_hook(job: JobContext, error: BaseException) -> None:
 def returns_at_timeout() -> None:
     while not current_job().is_cancelled:
         time.sleep(0.01)
+
+
+@tasks.task(attempts=1, timeout=1)
+def outlives_timeout() -> None:
+    """Ignores its timeout until the test releases it."""
+    job, deadline = current_job(), time.monotonic() + FOREVER
+    try:
+        while not job.is_cancelled:
+            time.sleep(0.01)
+    finally:
+        job.report_progress("timed out")
+        while not Path(f"{job.id}.released").exists() and time.monotonic() < deadline:
+            time.sleep(0.01)
+
+
+@tasks.task(attempts=1, timeout=1, on_failure=note_failure)
+def ignores_signals() -> None:
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    holds_gil(FOREVER)
+
+
+@tasks.task(attempts=1)
+def segfaults() -> None:
+    ctypes.string_at(0)

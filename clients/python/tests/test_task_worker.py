@@ -1,6 +1,7 @@
 """The worker command runs the tasks of task_app.py against a real server, in threads and in processes."""
 
 import os
+import re
 import secrets
 import shlex
 import signal
@@ -91,6 +92,13 @@ class Worker:
         file = self._directory / job.id
         return file.read_text().splitlines() if file.exists() else []
 
+    def outcomes(self, job: Job[Any]) -> list[str]:
+        """Waits for the job's first record, and returns the level and the outcome of each."""
+        until(lambda: job.id in self.log.read_text())
+        fields = rf"queue={self.queue} task=\w+ id={job.id} sequence=\d+ attempt=\d+ duration_ms=\d+"
+        records = re.findall(rf"(\w+) bbq_client: {fields} outcome=(\w+)", self.log.read_text())
+        return [" ".join(record) for record in records]
+
     def pid_of_next_job(self) -> int:
         return self.enqueue(app.pid).result(TIMEOUT)
 
@@ -99,7 +107,7 @@ class Worker:
         until(lambda: self.events(job))
         return job
 
-    def release(self, job: Job[int]) -> None:
+    def release(self, job: Job[Any]) -> None:
         (self._directory / f"{job.id}.released").touch()
 
 
@@ -202,12 +210,29 @@ def test_a_running_task_reports_progress_and_stops_at_a_cancel_without_its_hook(
 def test_a_timeout_frees_the_slot_of_an_async_task(running: Worker) -> None:
     job = running.enqueue(app.hangs_async)
     assert error_of(job).startswith("TaskTimeout")
+    assert ", in hangs_async" in error_of(job)
     assert "hook TaskTimeout []" in running.events(job)
     running.pid_of_next_job()
 
 
 def test_a_task_that_returns_after_its_timeout_is_not_acked(running: Worker) -> None:
     assert error_of(running.enqueue(app.returns_at_timeout)).startswith("TaskTimeout")
+
+
+def test_each_attempt_ends_in_one_record(running: Worker) -> None:
+    dead, done = running.enqueue(app.raises, "os", "key"), running.enqueue(app.raises, "snooze")
+    error_of(dead)
+    done.result(TIMEOUT)
+    running.pid_of_next_job()
+    assert running.outcomes(dead) == ["WARNING retrying", "ERROR dead"]
+    assert running.outcomes(done) == ["INFO snoozed", "INFO succeeded"]
+
+
+def test_a_call_of_a_newer_version_waits_without_an_attempt(running: Worker) -> None:
+    job = running.publish("waits", '{"kwargs": {"newer": 1}}')
+    until(lambda: (status := job.status()).ready_at and status.attempts == 0)
+    assert re.search("ERROR .* 'waits' cannot take the call: .*'newer'", running.log.read_text())
+    assert running.events(job) == [] and job.id not in running.log.read_text()
 
 
 def test_an_unknown_kind_is_snoozed_and_logged(running: Worker) -> None:
@@ -244,19 +269,61 @@ def test_a_worker_that_starts_before_its_server_waits_for_it(
         assert worker.pid_of_next_job() == worker.process.pid
 
 
-def test_the_retries_of_a_hanging_job_do_not_fill_the_threads(worker: Worker) -> None:
+def test_the_retry_of_a_hanging_job_takes_no_thread_and_no_attempt(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("STOP_TIMEOUT", "0")
     worker.start("--concurrency", "2")
     job = worker.enqueue(app.hangs)
-    assert error_of(job).startswith("TaskTimeout")
-    assert (job.status().attempts, worker.events(job)) == (4, ["attempt 1", "hook TaskTimeout []"])
+    until(lambda: (status := job.status()).ready_at and status.attempts == 1)
+    assert ", in hangs" in job.status().last_error
     assert worker.pid_of_next_job() == worker.process.pid
+    assert (worker.events(job), worker.outcomes(job)) == (["attempt 1"], ["WARNING retrying"])
 
 
-def test_a_child_is_killed_at_its_time_limit(worker: Worker) -> None:
+def test_a_timeout_raises_in_a_child_which_is_then_replaced(worker: Worker) -> None:
     worker.start("--processes", "1")
     child, job = worker.pid_of_next_job(), worker.enqueue(app.hangs)
     until(lambda: job.status().last_error.startswith("TaskTimeout"))
+    assert ", in hangs" in job.status().last_error
+    assert worker.events(job)[:2] == ["attempt 1", "finally"]
     assert has_ended(child)
+
+
+def test_a_child_that_is_killed_or_crashes_says_where(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("STOP_TIMEOUT", "0")
+    worker.start("--processes", "1")
+    job = worker.enqueue(app.ignores_signals)
+    assert re.fullmatch(r"TaskTimeout: .*, in holds_gil\n.*, in ignores_signals.*", error_of(job), re.DOTALL)
+    assert worker.events(job) == ["attempt 1", "hook TaskTimeout []"]
+    assert re.match(
+        r"TaskCrashed: .* signal 11 .*\n.*, in segfaults", error_of(worker.enqueue(app.segfaults))
+    )
+
+
+@in_both_modes
+def test_a_timed_out_job_keeps_its_lease_until_its_task_returns(worker: Worker, mode: str) -> None:
+    worker.start(mode, "2", max_in_flight=1)
+    job, behind = worker.enqueue(app.outlives_timeout), worker.enqueue(app.pid)
+    until(lambda: job.status().progress == b"timed out" or job.status().finished)
+    assert (job.status().state, behind.status().state) == ("running", "ready")
+    worker.release(job)
+    assert error_of(job).startswith("TaskTimeout")
+    behind.result(TIMEOUT)
+
+
+def test_a_plain_dict_config_hides_no_failure_and_quiet_hides_successes(
+    worker: Worker, tmp_path: Path
+) -> None:
+    (tmp_path / "configured.py").write_text(
+        "import logging.config; logging.config.dictConfig({'version': 1})"
+    )
+    worker.start("configured", "--quiet")
+    worker.pid_of_next_job()
+    assert worker.outcomes(worker.enqueue(app.raises, "key")) == ["ERROR dead"]
+    assert "succeeded" not in worker.log.read_text()
 
 
 @pytest.mark.parametrize("cause", ["lost lease", "cancel deadline", "end of grace", "killed parent"])

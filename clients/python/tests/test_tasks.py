@@ -3,12 +3,14 @@
 Strict mypy reports an unused `type: ignore`, so each one here proves that it sees a wrong call.
 """
 
+import asyncio
 import secrets
 import socket
 import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import date
@@ -22,6 +24,7 @@ from bbq_client import (
     Job,
     JobFailed,
     Message,
+    MessageNotFound,
     NotFound,
     Profile,
     Snooze,
@@ -60,15 +63,25 @@ assert set(events) <= {"socket.gethostname"} and not _thread._count(), events
     )
 
 
-def test_two_tasks_cannot_share_a_name(tasks: Tasks) -> None:
+def test_two_tasks_with_one_name_stop_only_a_worker(tasks: Tasks) -> None:
     tasks.task(greet)
-    with pytest.raises(ValueError, match="two tasks are named 'greet'"):
-        tasks.task(name="greet", queue="other")(lambda: None)
+    tasks.task(name="greet", queue="other")(lambda: None)
+    with pytest.raises(BbqError, match="two tasks are named 'greet'"):
+        tasks.work()
 
 
 @pytest.mark.parametrize(
     ("option", "value"),
-    dict(name="", attempts=0, timeout=0, backoff=-1, retry_on="OSError", on_failure=greet, retries=3).items(),
+    dict(
+        name="",
+        attempts=0,
+        timeout=0,
+        backoff=-1,
+        retry_on="OSError",
+        on_failure=greet,
+        cron="@daily",
+        retries=3,
+    ).items(),
 )
 def test_a_bad_option_fails_the_declaration(tasks: Tasks, option: str, value: Any) -> None:
     with pytest.raises((TypeError, ValueError), match=option):
@@ -144,8 +157,8 @@ def test_an_enqueue_gives_up_at_the_enqueue_timeout(port: str) -> None:
             assert time.monotonic() - started_at < 9
 
 
-@pytest.mark.parametrize(("age", "snooze"), [(0, 5), (1000, 100), (DAY - 1000, 300), (DAY + 1000, None)])
-def test_an_unknown_kind_is_snoozed_for_a_day(tasks: Tasks, age: int, snooze: int | None) -> None:
+@pytest.mark.parametrize(("age", "snooze"), [(0, 5), (1000, 100), (3300, 300), (3700, None)])
+def test_an_unknown_kind_is_snoozed_for_an_hour(tasks: Tasks, age: int, snooze: int | None) -> None:
     tasks.client.ensure_queue(queue := tasks.task(greet).queue)
     tasks.client.publish(queue, Message(b"", kind="newer"))
     (delivery,) = tasks.client.receive(queue, wait=10)
@@ -234,3 +247,49 @@ def test_a_hanging_hook_does_not_prevent_the_dead_letter(
     with closing(ThreadRunner(tasks._definitions)) as runner:
         assert run_handler(runner.handle, RecordingDelivery(task.message())).kind == "dead_lettered"
     released.set()
+
+
+def test_every_first_call_works_on_a_new_server(tasks: Tasks) -> None:
+    asked, scheduled, bulk = (
+        tasks.task(name=name, queue=f"q{secrets.token_hex(4)}")(greet) for name in "abc"
+    )
+    for call in (asked.job("x").status, asked.job("x").cancel, asked.job("x").result):
+        with pytest.raises(MessageNotFound):
+            call()
+    name = scheduled.queue
+    schedule = tasks.client.ensure_schedule(name, cron="@daily", queue=name, message=scheduled.message(7))
+    assert schedule.spec.message.id == f"schedule:{name}"
+    tasks.client.publish_all(bulk.queue, messages := [bulk.message(7), bulk.message(7)])
+    assert [bulk.job(message.id).status().sequence for message in messages] == [1, 2]
+
+
+def test_async_calls_need_no_thread_of_the_application(tasks: Tasks) -> None:
+    task, released = tasks.task(greet), threading.Event()
+
+    async def main() -> None:
+        await task.enqueue_async(0)
+        asyncio.get_running_loop().set_default_executor(executor := ThreadPoolExecutor(1))
+        executor.submit(released.wait)
+        try:
+            async with asyncio.timeout(TIMEOUT):
+                jobs = await asyncio.gather(*map(task.enqueue_async, range(40)))
+                await jobs[0].cancel_async()
+                assert (await jobs[0].status_async()).state == "cancelled"
+        finally:
+            released.set()
+
+    asyncio.run(main())
+
+
+def test_inline_async_tasks_run_on_their_callers_loop() -> None:
+    tasks, loops = Tasks(middleware=[lambda job, run: run()]), []
+
+    @tasks.task
+    async def nested(depth: int) -> None:
+        loops.append(asyncio.get_running_loop())
+        if depth:
+            await nested.enqueue_async(depth - 1)
+
+    with run_inline(tasks), asyncio.Runner() as runner:
+        runner.run(nested.enqueue_async(1))
+        assert loops == [runner.get_loop()] * 2

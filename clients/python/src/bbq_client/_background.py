@@ -16,6 +16,13 @@ from .errors import BbqError, Internal
 _running: set[asyncio.Task[None]] = set()
 
 
+def start_task(
+    loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, None], context: Context
+) -> asyncio.Task[None]:
+    """Bypasses the loop's task factory. An eager one would run the coroutine before this call returns."""
+    return asyncio.Task(coroutine, loop=loop, context=context)
+
+
 class Background:
     """Runs `function` in a task, and again whenever anything but `cancel` cancels that task.
 
@@ -41,7 +48,7 @@ class Background:
 
     def _start(self) -> None:
         # An empty context, because the task serves more callers than the one that started it.
-        self._task = self._loop.create_task(self._function(), context=Context())
+        self._task = start_task(self._loop, self._function(), Context())
         self._task.add_done_callback(self._on_done)
         _running.add(self._task)
 

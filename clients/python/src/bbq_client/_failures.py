@@ -21,7 +21,7 @@ MESSAGE_BYTES_MAX = 512
 # The limit on the message of a cause, in bytes.
 CAUSE_BYTES_MAX = 200
 # More causes and frames than this would not fit into a reason.
-CAUSES_MAX, FRAMES_MAX = 4, 30
+CAUSES_MAX, FRAMES_MAX, DUMPED_FRAMES_MAX = 4, 30, 8
 # A longer path of a file keeps only its end, in characters.
 PATH_MAX = 100
 # The depth to which causes and exception groups are searched. Causes may form a cycle.
@@ -144,11 +144,7 @@ def _frames(error: BaseException, tier: int) -> list[_Line]:
     # The innermost frame that the client has called is the handler or its decorator. Middleware is further out.
     is_client = (frame.f_code.co_filename.startswith(_PACKAGE) for frame, _ in stack)
     called = next((len(list(run)) for skipped, run in groupby(is_client) if not skipped), 0) - 1
-    own = [
-        at
-        for at, path in enumerate(paths)
-        if not path.startswith(_STANDARD_LIBRARY) and not _INSTALLED.match(path)
-    ]
+    own = [at for at, path in enumerate(paths) if _is_application(path)]
     if not own and tier == 0:
         # The application is installed like a library, so each package's innermost frame could be the handler's.
         packages = [package for _, _, package in frames]
@@ -158,11 +154,27 @@ def _frames(error: BaseException, tier: int) -> list[_Line]:
     lines = []
     for at, (code, line, _) in enumerate(frames):
         rank = (tier, essential.index(at)) if at in essential else (2 if at in own else 3, at)
-        path = _INSTALLED.sub("", code.co_filename)
-        path = path if len(path) <= PATH_MAX else f"...{path[-PATH_MAX:]}"
-        lines.append(_Line(f'  File "{path}", line {line}, in {code.co_name}', rank))
+        lines.append(_Line(_frame_line(code.co_filename, line, code.co_name), rank))
     kept = sorted(line.rank for line in lines)[:FRAMES_MAX]
     return [line for line in lines if line.rank in kept]
+
+
+def frames_of_dump(dump: str) -> str:
+    """The lines for a reason from the output of `faulthandler`: a few frames, preferably the application's."""
+    frames = re.findall(r'^  File "(.*)", line (\d+) in (.*)$', dump, re.MULTILINE)
+    outside = [frame for frame in frames if not frame[0].startswith(_PACKAGE)]
+    own = [frame for frame in outside if _is_application(frame[0])]
+    return "\n".join(_frame_line(*frame) for frame in (own or outside)[:DUMPED_FRAMES_MAX])
+
+
+def _is_application(path: str) -> bool:
+    return not path.startswith(_STANDARD_LIBRARY) and not _INSTALLED.match(path)
+
+
+def _frame_line(path: str, line: object, function: str) -> str:
+    path = _INSTALLED.sub("", path)
+    path = path if len(path) <= PATH_MAX else f"...{path[-PATH_MAX:]}"
+    return f'  File "{path}", line {line}, in {function}'
 
 
 def _causes(error: BaseException, seen: set[int]) -> Iterator[BaseException]:

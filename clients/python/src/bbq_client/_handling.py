@@ -21,10 +21,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
+from time import monotonic
 from typing import Any, NamedTuple, TypeVar
 
-from . import _exit, _log, _signals, _tracing
-from ._failures import headline, nack_for
+from . import _attempts, _exit, _signals, _tracing
+from ._failures import nack_for
 from ._handlers import check_handler, finish, is_async, may_hold_work
 from ._threads import Bridge, HandlerThreads
 from .delivery import AsyncDelivery, Delivery
@@ -87,6 +88,7 @@ class Handling:
         # The coroutines that steps got from the client, and may have forgotten to await.
         self._calls: list[Call] = []
         delivery._on_cancel = self._cancel
+        delivery._started_at = monotonic()
 
     async def run(self) -> BaseException | None:
         """Runs the steps and starts the settlement. Returns the exception that ended them, if any.
@@ -126,21 +128,23 @@ class Handling:
         delivery._on_cancel = None
         self._has_result, self._span = not delivery.is_lost, span
         # Under gevent, the other handlers go on in a forked child, and fail there.
-        if error is None or self._threads.bridge.process.is_inherited:
+        if self._threads.bridge.process.is_inherited:
             return
-        self._nack = nack_for(error)
-        if not self._nack.snooze and not delivery.is_cancelled:
-            span.fail(error)
-            if self._has_result:
-                _warn(delivery, "failed", headline(error), error)
+        failure = None
+        if error is not None:
+            self._nack = nack_for(error)
+            if not self._nack.snooze and not delivery.is_cancelled:
+                failure = error
+                span.fail(error)
+            if self._blocking_delivery is not None and self._blocking_delivery._is_acked:
+                # The handler's `ack_later` came first, but may still be on its way to the event loop.
+                self._nack = None
+        _attempts.record(delivery, self._nack, failure if self._has_result else None)
 
     def settle(self) -> None:
         """Starts the ack or nack that the steps' ending asks for. Runs on the event loop."""
         if not self._has_result:
             return
-        if self._blocking_delivery is not None and self._blocking_delivery._is_acked:
-            # The handler's `ack_later` came first, but may still be on its way to the event loop.
-            self._nack = None
         if self._span.context is None:
             return self.delivery._settle_untraced(self._nack)
         with _tracing.use_context(self._span.context):
@@ -149,7 +153,8 @@ class Handling:
     def _cancel(self, why: str) -> None:
         for task in self._tasks:
             task.cancel()
-        _warn(self.delivery, "is cancelled", f"{why}; a handler that ignores this keeps its slot")
+        reason = f"{why}; a handler that ignores this keeps its slot"
+        _attempts.record(self.delivery, Nack(reason=reason), None)
 
     async def _capture(self, work: Coroutine[Any, Any, None]) -> BaseException | None:
         """Returns the exception of `work`. Raised in a task, SystemExit would end the event loop."""
@@ -358,8 +363,3 @@ class _HandlerDelivery(Delivery):
             return super()._run(call)
         self._calls.append(call)
         return call
-
-
-def _warn(job: AsyncDelivery, event: str, why: str, error: BaseException | None = None) -> None:
-    line = "%s: %s %s at attempt %d: %s"
-    _log.warning(line, job.queue, job._label, event, job.attempt, why, error=error)

@@ -25,6 +25,10 @@ from uuid import UUID
 CONTENT_TYPE = {"content-type": "application/json"}
 
 
+class UnsupportedAnnotation(TypeError):
+    """No conversion to this type is known."""
+
+
 def encode(value: object) -> bytes:
     """Raises ValueError, TypeError or RecursionError for a value that JSON cannot represent."""
     return _ENCODER.encode(value).encode()
@@ -81,7 +85,9 @@ def convert(value: Any, kind: Any, path: str) -> Any:
         return _convert_object(_expect(value, dict, path), origin, path)
     if isinstance(origin, type) and issubclass(origin, tuple) and hasattr(origin, "_fields"):
         hints = typing.get_type_hints(origin)
-        plain = GenericAlias(tuple, tuple(hints.get(name, Any) for name in origin._fields))
+        required = len(origin._fields) - len(getattr(origin, "_field_defaults", ()))
+        names = origin._fields[: max(len(_expect(value, list, path)), required)]
+        plain = GenericAlias(tuple, tuple(hints.get(name, Any) for name in names))
         return origin(*convert(value, plain, path))
     if origin in (list, tuple, Sequence):
         items = _expect(value, list, path)
@@ -137,7 +143,8 @@ def _fields(kind: Any) -> tuple[dict[str, Any], set[str]]:
         return hints, required | {name for name in hints if markers[name] is typing.Required}
     fields = [field for field in dataclasses.fields(kind) if field.init]
     required = {field.name for field in fields if field.default is field.default_factory}
-    return {field.name: hints[field.name] for field in fields}, required
+    init_only = {name: hint.type for name, hint in hints.items() if isinstance(hint, dataclasses.InitVar)}
+    return {field.name: hints[field.name] for field in fields} | init_only, required
 
 
 def _convert_scalar(value: Any, kind: Any, path: str) -> Any:
@@ -157,7 +164,9 @@ def _convert_scalar(value: Any, kind: Any, path: str) -> Any:
             return kind(value)
     except (ValueError, InvalidOperation):
         raise ValueError(f"{path} is not a valid {kind.__name__}") from None
-    raise TypeError(f"cannot decode JSON as {kind!r}; use a dataclass, a pydantic model or built-in types")
+    raise UnsupportedAnnotation(
+        f"cannot decode JSON as {kind!r}; use a dataclass, a pydantic model or built-in types"
+    )
 
 
 def _expect(value: Any, kind: type, path: str) -> Any:

@@ -11,6 +11,7 @@ import asyncio
 import math
 import random
 import secrets
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from google.protobuf.descriptor_pb2 import MethodOptions
@@ -24,7 +25,16 @@ from ._grpc import Code, Status
 from ._http2 import Connection
 from ._namespaces import NAMESPACE_HEADER, namespace_of
 from ._status import status_error
-from .errors import BbqError, Closed, DeadlineExceeded, NotFound, Unauthenticated
+from .errors import (
+    AlreadyExists,
+    BbqError,
+    Closed,
+    DeadlineExceeded,
+    MessageNotFound,
+    NotFound,
+    PermissionDenied,
+    Unauthenticated,
+)
 from .profile import Profile
 from .proto import admin_service_pb2, cluster_service_pb2, queue_service_pb2
 
@@ -87,7 +97,8 @@ class Backoff:
 class Rpc:
     """A client's calls on one event loop. Deadlines are times by the loop's clock."""
 
-    def __init__(self, profile: Profile, credentials: Credentials) -> None:
+    def __init__(self, profile: Profile, credentials: Credentials, declared_queues: set[str]) -> None:
+        self.declared_queues = declared_queues
         self.channel, self.credentials = Channel(profile, credentials), credentials
         self.loop = asyncio.get_running_loop()
         self._warn_at = -math.inf
@@ -223,6 +234,21 @@ class Call:
         return self._uncertain_since < math.inf
 
     async def run(self) -> Any:
+        """Returns the response. The queue of a task behaves as if it had always existed."""
+        try:
+            return await self._repeat()
+        except NotFound as error:
+            queue = _queue_of(self._request)
+            if error.reason != "QUEUE_NOT_FOUND" or queue not in self._rpc.declared_queues:
+                raise
+        if isinstance(self._request, proto.GetMessageRequest | proto.CancelMessageRequest):
+            problem = f"queue {queue} has no message {self._request.id!r}"
+            raise MessageNotFound(problem, reason="MESSAGE_NOT_FOUND")
+        with suppress(AlreadyExists, PermissionDenied):
+            await Call(self._rpc, proto.CreateQueueRequest(name=queue), self._deadline).run()
+        return await self._repeat()
+
+    async def _repeat(self) -> Any:
         """Repeats the call until it succeeds, fails for good or runs out of time."""
         rpc, backoff = self._rpc, Backoff()
         while True:
@@ -278,3 +304,19 @@ class Call:
         if self.is_uncertain and self._method.idempotency != MethodOptions.NO_SIDE_EFFECTS:
             error._append("it is not known whether the call had an effect")
         return error
+
+
+def _queue_of(request: Message) -> str:
+    """The queue that must exist for a request to succeed, if any."""
+    if isinstance(request, proto.CreateScheduleRequest | proto.UpdateScheduleRequest):
+        return request.spec.queue
+    if isinstance(request, proto.GetQueueRequest):
+        return request.name
+    if isinstance(request, proto.TransactRequest) and request.publishes:
+        return request.publishes[0].queue
+    if isinstance(
+        request, proto.HeartbeatRequest | proto.AckRequest | proto.NackRequest | proto.ExtendRequest
+    ):
+        # A consumer must learn that its queue was deleted.
+        return ""
+    return getattr(request, "queue", "")

@@ -19,7 +19,7 @@ from time import monotonic
 from typing import NamedTuple, cast
 
 from . import _log
-from ._background import Condition
+from ._background import Condition, start_task
 from ._handling import Handling, Step
 from ._session import ConsumerOptions, Session, SubscribeOptions
 from ._stub import QueueStub
@@ -131,7 +131,7 @@ class Slots:
             if self._is_threaded:
                 self._threads.start(self._work_in_thread, self._on_thread_done)
             else:
-                task = loop.create_task(self._work_in_task(), context=self._context.copy())
+                task = start_task(loop, self._work_in_task(), self._context.copy())
                 task.add_done_callback(self._on_task_done)
                 self._tasks.add(task)
             self._taken += 1

@@ -40,6 +40,8 @@ class Identity:
         self.is_closed = False
         # A forked child keeps them, because it may have dropped the privilege to read their files.
         self.credentials: Credentials | None = None
+        # The queues of tasks. A call creates one of them if it is missing.
+        self.declared_queues: set[str] = set()
         _identities[self.id] = self
         weakref.finalize(self, _release, self.id).atexit = False
 
@@ -83,7 +85,7 @@ class LoopState:
         self.loop, self.process = asyncio.get_running_loop(), _process.current()
         self._key = identity.id, self.loop
         identity.credentials = identity.credentials or Credentials(identity.profile)
-        self.rpc = Rpc(identity.profile, identity.credentials)
+        self.rpc = Rpc(identity.profile, identity.credentials, identity.declared_queues)
         self.stub = QueueStub(self.rpc, _exit.FLUSH_TIMEOUT)
         # The batchers of `publish`. A target without pending messages has none.
         self._batchers: dict[Target, Batcher] = {}

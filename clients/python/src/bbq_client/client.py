@@ -30,7 +30,18 @@ from ._threads import Bridge
 from .delivery import AsyncDelivery, Settler
 from .errors import AlreadyExists, Closed, ReceiptError
 from .jobs import Cancellation, MessageDetails, MessageStatus
-from .message import Message, Nack, Published, Routes, Seconds, all_to_wire, duration, routes, to_wire
+from .message import (
+    GeneratedId,
+    Message,
+    Nack,
+    Published,
+    Routes,
+    Seconds,
+    all_to_wire,
+    duration,
+    routes,
+    to_wire,
+)
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline
 from .subscription import AsyncSubscription
@@ -42,6 +53,8 @@ DEADLINE = 30.0
 BYTES_MAX = 256 * 1024
 # The server's limit on the items of a page.
 PAGE_SIZE_MAX = 1_000
+# The server's limit on the id of a message.
+ID_BYTES_MAX = 256
 
 
 class AsyncClient:
@@ -456,6 +469,8 @@ class AsyncClient:
         ResourceExhausted (TOO_MANY_SCHEDULES) at the server's limit.
         """
         spec = settings.schedule_to_wire(cron, queue, given)
+        if isinstance(getattr(given.get("message"), "id", None), GeneratedId):
+            spec.message.id = f"schedule:{name}"[:ID_BYTES_MAX]
         response: proto.CreateScheduleResponse | proto.UpdateScheduleResponse
         try:
             response = await self.call(proto.CreateScheduleRequest(name=name, spec=spec))

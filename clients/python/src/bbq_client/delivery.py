@@ -8,6 +8,7 @@ Invariant: a delivery is settled once. Later acks and nacks report the outcome o
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
@@ -99,6 +100,10 @@ class AsyncDelivery(Received):
     _error: BbqError | None = None
     # Exists only once somebody waits for the settlement.
     _resolved: asyncio.Future[None] | None = None
+    # When its handler started, on the monotonic clock. None unless the attempt still needs its record.
+    _started_at: float | None = None
+    # The level of that record, unless the attempt fails.
+    _success_level = logging.DEBUG
     # Whether its worker is done with it.
     _is_abandoned = False
     # Cancels the handler that is working on this delivery, and takes the reason.
@@ -348,9 +353,7 @@ class AsyncDelivery(Received):
 
 
 def _log_unsettled(delivery: Received, error: BaseException) -> None:
-    _log.warning(
-        "%s: cannot settle %s, so it may be redelivered: %s", delivery.queue, delivery._label, error
-    )
+    _log.warning("%s: cannot settle %s, so it may be redelivered: %s", delivery.queue, delivery._label, error)
 
 
 class Delivery(Received):

@@ -382,3 +382,9 @@ class Received:
 
     def __repr__(self) -> str:
         return f"<{self._label} of {self.queue}, attempt {self.attempt}: {self.body[:40]!r}>"
+
+
+class GeneratedId(str):
+    """The random id that a task's message has by default. A schedule replaces it by one that stays the same."""
+
+    __slots__ = ()

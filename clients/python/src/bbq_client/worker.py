@@ -14,7 +14,7 @@ import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from . import _log
+from . import _attempts, _log
 from ._background import Condition
 from ._handling import Handler, Middleware, steps_of
 from ._native import Hub
@@ -65,6 +65,7 @@ class Worker:
 
         `bridge` leads to the running loop. With a `hub`, blocking handlers run in its greenlets.
         """
+        _attempts.find_meter_provider()
         shared = Shared(
             stub=stub,
             session_id=secrets.token_hex(16),

@@ -11,18 +11,22 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import inspect
 import json
 import math
 import re
 import secrets
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import datetime
+from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import Any, cast
 
+from asgiref.sync import sync_to_async
 from django.apps import apps
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.tasks import Task, TaskContext, TaskResultStatus
 from django.tasks.backends.base import BaseTaskBackend
@@ -34,15 +38,19 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string, module_has_submodule
 
 from .. import _process
+from .._handlers import may_hold_work
 from ..blocking import Client
 from ..errors import NotFound
+from ..jobs import MessageStatus
 from ..tasks import JobContext, Tasks, current_job
 from ..tasks import Task as BbqTask
-from ..tasks._definition import NAME_BYTES_MAX, Failure
+from ..tasks._definition import NAME_BYTES_MAX, Failure, wait_for
 from .results import Result, as_configured, error_of, new_result, result_of, update
 
 DEFAULT_OPTIONS: dict[str, Any] = {
+    "CRON": {},
     "ENQUEUE_TIMEOUT": 10,
+    "MIDDLEWARE": (),
     "PROFILE": None,
     "QUEUE_PREFIX": "django.",
     "RETRY_ON": ("django.db.OperationalError", "django.db.InterfaceError"),
@@ -64,7 +72,9 @@ class BbqBackend(BaseTaskBackend):
     """The BACKEND of an entry in the setting TASKS. Its calls raise `BbqError` if the server cannot answer.
 
     OPTIONS:
+        CRON: A cron expression in TIME_ZONE for each periodic task, by its dotted path. Default: none.
         ENQUEUE_TIMEOUT: The seconds for which `enqueue` and `get_result` try to reach the server. Default: 10.
+        MIDDLEWARE: The dotted paths of functions around each attempt; see `Tasks`. Default: none.
         PROFILE: The path of a profile. Default: that of `Profile.find()`.
         QUEUE_PREFIX: Precedes a name in QUEUES to form that of the BBQ queue. Default: "django.".
         RETRY_ON: The dotted paths of the exceptions after which a task is retried. Default: Django's
@@ -87,9 +97,15 @@ class BbqBackend(BaseTaskBackend):
             known = ", ".join(DEFAULT_OPTIONS)
             raise ImproperlyConfigured(f"TASKS[{alias!r}] has no option {min(unknown)!r}; there are {known}")
         self.options = {**DEFAULT_OPTIONS, **params.get("OPTIONS", {})}
-        if isinstance(self.options["TASK_MODULES"], str):
-            raise ImproperlyConfigured(f"TASK_MODULES of TASKS[{alias!r}] is a string; make it a list")
-        tasks = Tasks(profile=self.options["PROFILE"], enqueue_timeout=self.options["ENQUEUE_TIMEOUT"])
+        for name in ("MIDDLEWARE", "TASK_MODULES"):
+            if isinstance(self.options[name], str):
+                raise ImproperlyConfigured(f"{name} of TASKS[{alias!r}] is a string; make it a list")
+        middleware = [partial(_call_middleware, path) for path in self.options["MIDDLEWARE"]]
+        tasks = Tasks(
+            middleware=middleware,
+            profile=self.options["PROFILE"],
+            enqueue_timeout=self.options["ENQUEUE_TIMEOUT"],
+        )
         tasks.queues.update(map(self.bbq_queue, self.queues))
         self._tasks, self._declared = _shared.setdefault(repr((alias, params)), (tasks, {}))
 
@@ -105,7 +121,10 @@ class BbqBackend(BaseTaskBackend):
     def validate_task(self, task: Task) -> None:
         """Django calls this for each task that is declared."""
         super().validate_task(task)
-        _django_tasks[_kind_for(task.module_path)] = task
+        # `using` calls this too, but a schedule belongs to the queue that the task declares.
+        kind = _kind_for(task.module_path)
+        if kind not in _django_tasks or _django_tasks[kind].func is not task.func:
+            _django_tasks[kind] = task
 
     def load_tasks(self) -> Tasks:
         """Imports each app's `tasks` and the TASK_MODULES, and returns all tasks for a worker."""
@@ -118,10 +137,36 @@ class BbqBackend(BaseTaskBackend):
                     _django_tasks.setdefault(_kind_for(value.module_path), value)
         for task in list(_django_tasks.values()):
             self._declare(task)
+        for path in self.options["MIDDLEWARE"]:
+            import_string(path)
+        for path in self.options["CRON"]:
+            if _kind_for(path) not in _django_tasks:
+                raise ImproperlyConfigured(
+                    f"CRON names no known task {path!r}; add its module to TASK_MODULES"
+                )
         return self._tasks
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Result:
         """Returns once the server has stored the task. It does not wait for a database transaction."""
+        result, enqueueable = self._prepare(task, args, kwargs)
+        args, kwargs = _as_json(result)
+        enqueueable.enqueue(*args, **kwargs)
+        update(result, enqueued_at=timezone.now())
+        task_enqueued.send(type(self), task_result=result)
+        return result
+
+    async def aenqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Result:
+        """Like `enqueue`, on the caller's event loop."""
+        result, enqueueable = self._prepare(task, args, kwargs)
+        args, kwargs = _as_json(result)
+        await enqueueable.enqueue_async(*args, **kwargs)
+        update(result, enqueued_at=timezone.now())
+        await task_enqueued.asend(type(self), task_result=result)
+        return result
+
+    def _prepare(
+        self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[Result, BbqTask[..., Any]]:
         self.validate_task(task)
         priority = int(task.priority) - TASK_MIN_PRIORITY
         id = f"{_digest(task.queue_name)}-{priority:02x}-{secrets.token_hex(16)}"
@@ -130,36 +175,50 @@ class BbqBackend(BaseTaskBackend):
         if run_after is not None:
             run_after = timezone.make_aware(run_after) if timezone.is_naive(run_after) else run_after
             attributes["django-run-after"] = run_after.isoformat()
-        # Django lets JSON turn the key 1 into "1", which a plain task would refuse.
-        args, kwargs = json.loads(json.dumps([result.args, result.kwargs]))
-        self._declare(task).using(
+        return result, self._declare(task).using(
             queue=self.bbq_queue(task.queue_name),
             id=id,
             priority=_bbq_priority(task.priority),
             deliver_at=run_after,
             attributes=attributes,
-        ).enqueue(*args, **kwargs)
-        update(result, enqueued_at=timezone.now())
-        task_enqueued.send(type(self), task_result=result)
-        return result
+        )
 
     def get_result(self, result_id: str) -> Result:
         """Returns a result whose `args` and `kwargs` are None, because the server does not keep them.
 
         Raises TaskResultDoesNotExist if the id is unknown, or older than the queue's `outcome_retention`.
         """
-        if not (match := _RESULT_ID.fullmatch(result_id)):
-            raise TaskResultDoesNotExist(result_id)
-        queue_name = next((name for name in self.queues if _digest(name) == match[1]), None)
-        priority = int(match[2], 16) + TASK_MIN_PRIORITY
-        if queue_name is None or priority > TASK_MAX_PRIORITY:
-            raise TaskResultDoesNotExist(result_id)
+        queue_name, priority = self._parse_id(result_id)
         try:
             status = self._tasks._prompt_client.get_message(self.bbq_queue(queue_name), result_id)
         except NotFound:
             raise TaskResultDoesNotExist(result_id) from None
         if status.kind not in _django_tasks:
             self.load_tasks()
+        return self._result_of(status, queue_name, priority)
+
+    async def aget_result(self, result_id: str) -> Result:
+        """Like `get_result`, on the caller's event loop."""
+        queue_name, priority = self._parse_id(result_id)
+        try:
+            status = await self._tasks._prompt_async_client.get_message(self.bbq_queue(queue_name), result_id)
+        except NotFound:
+            raise TaskResultDoesNotExist(result_id) from None
+        if status.kind not in _django_tasks:
+            await sync_to_async(self.load_tasks)()
+        return self._result_of(status, queue_name, priority)
+
+    def _parse_id(self, result_id: str) -> tuple[str, int]:
+        """Returns the name of its queue, and its priority."""
+        if not (match := _RESULT_ID.fullmatch(result_id)):
+            raise TaskResultDoesNotExist(result_id)
+        queue_name = next((name for name in self.queues if _digest(name) == match[1]), None)
+        priority = int(match[2], 16) + TASK_MIN_PRIORITY
+        if queue_name is None or priority > TASK_MAX_PRIORITY:
+            raise TaskResultDoesNotExist(result_id)
+        return queue_name, priority
+
+    def _result_of(self, status: MessageStatus, queue_name: str, priority: int) -> Result:
         if status.kind not in _django_tasks:
             raise TaskResultDoesNotExist(f"no task {status.kind!r} is known; add its module to TASK_MODULES")
         return result_of(self._django_task(status.kind, queue_name, priority, None), status)
@@ -172,6 +231,7 @@ class BbqBackend(BaseTaskBackend):
     def _declare(self, task: Task) -> BbqTask[..., Any]:
         """Not part of `validate_task`, because RETRY_ON may name a class of the module that is being imported."""
         kind, retry_on = _kind_for(task.module_path), tuple(map(import_string, self.options["RETRY_ON"]))
+        task = _django_tasks[kind]
         # A task of another backend may name a queue that this one lacks.
         queue_name = task.queue_name if task.queue_name in self.queues else min(self.queues)
         with _declaring:
@@ -182,7 +242,9 @@ class BbqBackend(BaseTaskBackend):
                     timeout=self.options["TIMEOUT"],
                     retry_on=retry_on,
                     on_failure=self._on_failure,
-                )(self._run)
+                    cron=self.options["CRON"].get(task.module_path),
+                    time_zone=settings.TIME_ZONE or "UTC",
+                )(_with_parameters_of(task, self._run))
             return self._declared[kind]
 
     def _run(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -190,14 +252,16 @@ class BbqBackend(BaseTaskBackend):
         result = self._running_result(job)
         task_started.send_robust(type(self), task_result=result)
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
-        value = result.task.call(*context, *args, **kwargs)
+        value = result.task.func(*context, *args, **kwargs)
+        if may_hold_work(value):
+            value = wait_for(value, job)
         try:
             stored = value = normalize_json(value)
         except Exception:
             # The job succeeds, and the worker logs that its result is not JSON.
             stored = object()
-        # A thread outlives its timeout, but the attempt has failed by then.
-        if not job._is_timed_out:
+        # An attempt fails if it returns after its timeout.
+        if job._timeout is None:
             self._finish(result, status=TaskResultStatus.SUCCESSFUL, _return_value=value)
         return stored
 
@@ -231,6 +295,26 @@ class BbqBackend(BaseTaskBackend):
         )
         _attempt.set((job.receipt, result))
         return result
+
+
+def _call_middleware(path: str, job: JobContext, run: Callable[[], Any]) -> object:
+    """Imports it late, because its module may declare tasks, and that creates the backend."""
+    return import_string(path)(job, run)
+
+
+def _as_json(result: Result) -> Any:
+    """Its `args` and `kwargs`. Django lets JSON turn the key 1 into "1", which a plain task would refuse."""
+    return json.loads(json.dumps([result.args, result.kwargs]))
+
+
+def _with_parameters_of(task: Task, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Lets a worker check a call against the task. Django converts no arguments, so there are no annotations."""
+    function = partial(task.func, None) if task.takes_context else task.func
+    parameters = inspect.signature(function, follow_wrapped=False).parameters.values()
+    wrapper: Any = partial(run)
+    wrapper.__signature__ = inspect.Signature([each.replace(annotation=each.empty) for each in parameters])
+    wrapper.__wrapped__ = task.func
+    return cast(Callable[..., Any], wrapper)
 
 
 def _digest(name: str) -> str:

@@ -21,13 +21,14 @@ from django.tasks.base import TaskError
 from django.utils import timezone
 
 from ..jobs import MessageStatus
-from ..tasks import TaskCrashed, TaskTimeout
+from ..tasks import IncompatibleCall, TaskCrashed, TaskTimeout
 
 _CLASS_NAME = re.compile(r"(\w+(?:\.[\w<>]+)*)(?:: |\n|$)")
 # The paths of the classes that a reason names without their module.
-_UNQUALIFIED = {kind.__name__: f"bbq_client.tasks.{kind.__name__}" for kind in (TaskCrashed, TaskTimeout)} | {
-    name: f"builtins.{name}" for name in vars(builtins) if name[0].isupper()
-}
+_UNQUALIFIED = {
+    kind.__name__: f"bbq_client.tasks.{kind.__name__}"
+    for kind in (IncompatibleCall, TaskCrashed, TaskTimeout)
+} | {name: f"builtins.{name}" for name in vars(builtins) if name[0].isupper()}
 
 
 class TaskAborted(Exception):

@@ -1,34 +1,38 @@
 """A task's arguments and result as JSON; see "Wire format" in docs/reference/tasks.md.
 
 Invariant: an argument reaches the task as it was passed, or the enqueue fails. Only a tuple may become a list.
+A worker with another version of the task takes the whole call, or none of it.
 """
 
 from __future__ import annotations
 
 import inspect
 import json
+import traceback
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from datetime import datetime
+from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any
 
 from .. import _json
 from ..errors import InvalidArgument, InvalidJson
 from ..message import parse_json
+from ._context import IncompatibleCall
 
 Arguments = tuple[list[Any], dict[str, Any]]
 
 
-def parse_arguments(body: bytes) -> Arguments:
-    """Raises InvalidJson if the body is not in the wire format."""
+def parse_call(body: bytes) -> tuple[list[Any], dict[str, Any], Any]:
+    """Returns `args`, `kwargs` and `names`. Raises InvalidJson if the body is not in the wire format."""
     call = parse_json("body", body, object) if body else {}
     if isinstance(call, dict) and (not call or "args" in call or "kwargs" in call):
         args, kwargs = call.get("args"), call.get("kwargs")
         if (args is None or isinstance(args, list)) and (kwargs is None or isinstance(kwargs, dict)):
-            return args or [], kwargs or {}
+            return args or [], kwargs or {}, call.get("names")
     raise InvalidJson(
         'the body of a task must be empty, or look like {"args": [7], "kwargs": {"name": "Ada"}}'
     )
@@ -44,7 +48,9 @@ class Codec:
         self._result = _resolve(annotated.return_annotation, function)
         self._positional: list[tuple[str, Any]] = []
         self._named: dict[str, Any] = {}
-        self._more_positional: tuple[str, Any] = ("args", Any)
+        # The number of positional parameters without a default.
+        self._required = 0
+        self._more_positional: tuple[str, Any] | None = None
         self._more_named: Any = Any
         for key, parameter in annotated.parameters.items():
             kind = _resolve(parameter.annotation, function)
@@ -56,33 +62,81 @@ class Codec:
                 self._named[key] = kind
                 if parameter.kind is not parameter.KEYWORD_ONLY:
                     self._positional.append((key, kind))
+                    self._required += parameter.default is parameter.empty
+        self._undecorated = inspect.unwrap(function)
+        # `Signature.bind` would cost more than the rest of a small job.
+        self._check_shape = lru_cache(maxsize=64)(self._bind)
 
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+        call: dict[str, object] = {"args": args}
+        if kwargs:
+            call["kwargs"] = kwargs
+        if self._required < len(args) <= len(self._positional):
+            # Another version of the task may have its optional parameters at other positions.
+            call["names"] = [key for key, _ in self._positional[self._required : len(args)]]
         try:
-            self._signature.bind(*args, **kwargs)
-            body = _json.encode({"args": args, "kwargs": kwargs} if kwargs else {"args": args})
-            _check_unchanged((args, kwargs), self.convert(*parse_arguments(body)))
+            body = _json.encode(call)
+            _check_unchanged((args, kwargs), self._convert(*parse_call(body)))
         except (ValueError, TypeError, RecursionError) as error:
             raise InvalidArgument(
                 f"bad arguments for task {self._name}: {error}; nothing was stored"
             ) from error
         return body
 
-    def convert(self, args: list[Any], kwargs: dict[str, Any]) -> Arguments:
-        """Converts in place. Raises ValueError if an argument does not fit its annotation."""
+    def decode(self, body: bytes) -> Arguments:
+        """Raises IncompatibleCall, or InvalidJson if the body is not in the wire format."""
+        args, kwargs, names = parse_call(body)
+        try:
+            return self._convert(args, kwargs, names)
+        except (ValueError, TypeError) as error:
+            raise self._incompatible(error) from None
+
+    def check_refusal(self, error: TypeError) -> None:
+        """Raises IncompatibleCall if `error` means that the function behind a decorator refused its arguments.
+
+        A decorator may add or remove arguments, so only the call itself can tell.
+        """
+        code = getattr(self._undecorated, "__code__", None)
+        if code is None or not str(error).startswith(f"{self._undecorated.__qualname__}() "):
+            return
+        if not any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__)):
+            raise self._incompatible(error) from None
+
+    def _incompatible(self, error: Exception) -> IncompatibleCall:
+        return IncompatibleCall(f"this worker's task {self._name!r} cannot take the call: {error}")
+
+    def _bind(self, count: int, *keywords: str) -> None:
+        self._signature.bind(*range(count), **dict.fromkeys(keywords))
+
+    def _convert(self, args: list[Any], kwargs: dict[str, Any], names: Any) -> Arguments:
+        """Converts in place. Raises TypeError or ValueError if the arguments do not fit the function."""
+        if isinstance(names, list) and len(names) <= len(args):
+            self._follow_names(args, kwargs, names)
+        self._check_shape(len(args), *kwargs)
         for index, value in enumerate(args):
-            key, kind = self._positional[index] if index < len(self._positional) else self._more_positional
+            if index < len(self._positional):
+                key, kind = self._positional[index]
+            else:
+                key, kind = self._more_positional or ("args", Any)
             if type(value) is not kind:
-                args[index] = _convert(value, kind, key)
+                args[index] = _convert_whole(value, kind, key)
         for key, value in kwargs.items():
-            kwargs[key] = _convert(value, self._named.get(key, self._more_named), key)
+            kwargs[key] = _convert_whole(value, self._named.get(key, self._more_named), key)
         return args, kwargs
+
+    def _follow_names(self, args: list[Any], kwargs: dict[str, Any], names: list[Any]) -> None:
+        """Passes the last arguments by keyword, if this function has other parameters at their positions."""
+        first = len(args) - len(names)
+        own = [key for key, _ in self._positional[first : len(args)]]
+        if own != (names[: len(own)] if self._more_positional else names):
+            kwargs.update(zip(names, args[first:]))
+            del args[first:]
 
     def decode_result(self, result: bytes) -> Any:
         """Raises ValueError if it is not JSON."""
         value = json.loads(result) if result else None
         # The work is done, so a wrong annotation must not hide its result.
-        with suppress(ValueError):
+        with suppress(ValueError, TypeError):
             return _convert(value, self._result, "result")
         return value
 
@@ -103,9 +157,54 @@ def _convert(value: Any, kind: Any, name: str) -> Any:
         return value
     try:
         return _json.convert(value, kind, name)
-    except (TypeError, NameError):
+    except (_json.UnsupportedAnnotation, NameError):
         # An annotation such as `Iterable[int]` names no conversion.
         return value
+
+
+def _convert_whole(value: Any, kind: Any, name: str) -> Any:
+    converted = _convert(value, kind, name)
+    _check_whole(value, converted, name)
+    return converted
+
+
+def _check_whole(sent: Any, converted: Any, path: str) -> None:
+    """Raises ValueError if the conversion has dropped a key of the JSON value `sent`, at any depth."""
+    if sent is converted or not isinstance(sent, list | dict):
+        return
+    if getattr(converted, "__pydantic_root_model__", False):
+        _check_whole(sent, converted.root, path)
+    elif isinstance(sent, list):
+        if isinstance(converted, Sequence):
+            for index, (item, result) in enumerate(zip(sent, converted)):
+                _check_whole(item, result, f"{path}[{index}]")
+    elif (members := _members(sent, converted)) is not None:
+        for key, item in sent.items():
+            if key not in members:
+                raise ValueError(f"{path} has no field {key!r}")
+            _check_whole(item, members[key], f"{path}.{key}")
+
+
+def _members(sent: dict[str, Any], converted: Any) -> Mapping[str, Any] | None:
+    """The values in `converted`, by the keys that it accepts. None if that is not known."""
+    if is_dataclass(converted):
+        return {name: getattr(converted, name, None) for name in converted.__dataclass_fields__}
+    if hasattr(converted, "model_dump"):
+        # The dump adds computed and extra fields, and those of a custom serializer.
+        dump = converted.model_dump(mode="json", by_alias=True)
+        members = dict.fromkeys(dump) if isinstance(dump, dict) else {}
+        for name, field in getattr(type(converted), "model_fields", {}).items():
+            choices = getattr(field.validation_alias, "choices", [field.validation_alias])
+            for key in (name, *choices):
+                if isinstance(key, str):
+                    members[key] = getattr(converted, name, None)
+        return members
+    if not isinstance(converted, Mapping):
+        return None
+    if converted.keys() <= sent.keys():
+        return converted
+    # The keys were converted too, for example to integers.
+    return dict(zip(sent, converted.values())) if len(sent) == len(converted) else None
 
 
 def _check_unchanged(sent: Any, received: Any) -> None:

@@ -17,6 +17,14 @@ class TaskCrashed(Exception):
     """The failure of an attempt whose process has died, or whose lease has ended."""
 
 
+class IncompatibleCall(Exception):
+    """The failure of a job that has waited in vain for a worker whose task can take its arguments."""
+
+
+class ChildError(Exception):
+    """Stands for an exception in the worker's log, if the task has raised it in a child process."""
+
+
 class Lease(Protocol):
     """The part of a `Delivery` that changes while a task runs."""
 
@@ -37,12 +45,15 @@ class JobContext(Received):
         kwargs: The keyword arguments, likewise.
     """
 
-    __slots__ = ("_attempts", "_is_timed_out", "_lease", "args", "kwargs")
+    __slots__ = ("_attempts", "_is_blocking", "_lease", "_timeout", "args", "kwargs")
 
     def __init__(self, message: Received, lease: Lease, attempts: int | None) -> None:
         self._wire, self.body, self.queue = message._wire, message.body, message.queue
         self.receipt, self._lease, self._attempts = message.receipt, lease, attempts
-        self._is_timed_out = False
+        # Set once the time is up. Its traceback is where the task was then.
+        self._timeout: TaskTimeout | None = None
+        # Whether the task's own code is running in the thread that took the job.
+        self._is_blocking = False
         self.args: list[Any] = []
         self.kwargs: dict[str, Any] = {}
 
@@ -54,7 +65,7 @@ class JobContext(Received):
     @property
     def is_cancelled(self) -> bool:
         """Whether the task should stop: its job was cancelled, its time is up, or its lease is lost."""
-        return self._is_timed_out or self._lease.is_lost or self._lease.is_cancelled
+        return self._timeout is not None or self._lease.is_lost or self._lease.is_cancelled
 
     def raise_if_cancelled(self) -> None:
         """Raises `asyncio.CancelledError` if `is_cancelled`. An async task gets that without asking."""

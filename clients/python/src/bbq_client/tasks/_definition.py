@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
+from types import FrameType, TracebackType
 from typing import Any, NamedTuple, TypedDict
 
 from .. import _json, _log, proto
@@ -21,8 +22,8 @@ from .._handlers import check_handler, finish, may_hold_work
 from ..errors import FailedPrecondition
 from ..message import Nack, Seconds, seconds
 from ..settings import RetryBackoff
-from ._codec import Codec, parse_arguments
-from ._context import CURRENT, JobContext
+from ._codec import Codec, parse_call
+from ._context import CURRENT, IncompatibleCall, JobContext, TaskTimeout
 from ._django import run_coroutine
 
 # The server's limit on a kind.
@@ -46,11 +47,19 @@ class TaskOptions(TypedDict, total=False):
     backoff: Seconds | RetryBackoff | None
     """The delay before the first retry, which then doubles, or a `RetryBackoff`. Default: the queue's."""
     timeout: Seconds | None
-    """The time after which an attempt fails with `TaskTimeout`. Default: none."""
+    """The time after which a task is asked to stop. It fails with `TaskTimeout` within 30 s. Default: none."""
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
     """Any other exception of the task fails the job at once. Default: all are retried."""
     on_failure: Callable[[JobContext, BaseException], object] | None
     """Called before a job becomes a dead letter. It may be async; its exceptions are only logged."""
+    cron: str | None
+    """Also runs the task at these times, without arguments; see `Client.ensure_schedule`. Default: never."""
+    time_zone: str
+    """The IANA time zone of `cron`. Default: "UTC"."""
+
+
+class Interrupt(KeyboardInterrupt):
+    """Ends a blocking task at its timeout. Libraries clean up for its base class: psycopg cancels its query."""
 
 
 class Failure(NamedTuple):
@@ -81,6 +90,8 @@ class Definition:
     timeout: Seconds | None = None
     retry_on: type[BaseException] | tuple[type[BaseException], ...] = BaseException
     on_failure: Callable[[JobContext, BaseException], object] | None = None
+    cron: str | None = None
+    time_zone: str = "UTC"
 
     def __post_init__(self) -> None:
         check_handler(self.function, f"task {self.name}")
@@ -101,6 +112,13 @@ class Definition:
                 inspect.signature(self.on_failure, follow_wrapped=False).bind(None, None)
             except TypeError:
                 raise TypeError(f"on_failure of task {self.name} must take the job and the error") from None
+        if self.cron is not None:
+            if not isinstance(self.cron, str) or not isinstance(self.time_zone, str):
+                raise TypeError(f"cron and time_zone of task {self.name} must be strings")
+            try:
+                inspect.signature(self.function, follow_wrapped=False).bind()
+            except TypeError:
+                raise TypeError(f"task {self.name} has cron, so all its parameters need defaults") from None
 
     @cached_property
     def codec(self) -> Codec:
@@ -135,13 +153,26 @@ class Definition:
         delay = initial * (backoff.multiplier or 2) ** min(attempt - 1, 100)
         return min(delay * random.uniform(1, 1.5), longest)
 
+    def timeout_error(self, frame: FrameType | None = None) -> TaskTimeout:
+        """The failure of an attempt whose thread is in `frame` when its time is up."""
+        trace = None
+        while frame is not None and frame.f_code is not Definition._call.__code__:
+            trace = TracebackType(trace, frame, frame.f_lasti, frame.f_lineno or 0)
+            frame = frame.f_back
+        error = TaskTimeout(f"task {self.name} exceeded its timeout of {self.time_limit:g} s")
+        return error.with_traceback(trace)
+
     def run(self, job: JobContext) -> bytes | None | Failure:
         """Runs one attempt. Returns its encoded result, or its failure."""
         token = CURRENT.set(job)
         try:
-            self._load_arguments(job)
+            job.args, job.kwargs = self.codec.decode(job.body)
             value = self._call_wrapped(job, 0) if self.middleware else self._call(job)
+            if job._timeout is not None:
+                raise job._timeout
         except BaseException as error:
+            if job._timeout is not None or isinstance(error, IncompatibleCall):
+                return Failure.of(job._timeout or error)
             failure = Failure.of(error)
             # RetryAfter and Snooze have a delay, and ask for a retry whatever `retry_on` says.
             if failure.nack.delay is None and not isinstance(error, self.retry_on):
@@ -160,7 +191,9 @@ class Definition:
     def run_hook(self, job: JobContext, error: BaseException) -> None:
         assert self.on_failure is not None
         with suppress(Exception):
-            self._load_arguments(job)
+            # If the arguments do not fit the task, the hook gets them as plain JSON.
+            job.args, job.kwargs, _ = parse_call(job.body)
+            job.args, job.kwargs = self.codec.decode(job.body)
         token = CURRENT.set(job)
         try:
             try:
@@ -168,19 +201,33 @@ class Definition:
             except BaseException:
                 # In this block, `logging.exception` and error trackers find the error by themselves.
                 if may_hold_work(value := self.on_failure(job, error)):
-                    _wait_for(value, None)
+                    wait_for(value, None)
         except BaseException as raised:
             _log.warning("%s: on_failure of %s has failed", job.queue, job._label, error=raised)
         finally:
             CURRENT.reset(token)
 
-    def _load_arguments(self, job: JobContext) -> None:
-        job.args, job.kwargs = parse_arguments(job.body)
-        self.codec.convert(job.args, job.kwargs)
-
     def _call(self, job: JobContext) -> object:
-        value = self.function(*job.args, **job.kwargs)
-        return _wait_for(value, job) if may_hold_work(value) else value
+        """Raises TaskTimeout however the function ends after its timeout, so that middleware sees that."""
+        try:
+            job._is_blocking = True
+            if job._timeout is None:
+                value = self.function(*job.args, **job.kwargs)
+                if may_hold_work(value):
+                    value = wait_for(value, job)
+        except BaseException as error:
+            if job._timeout is None:
+                if isinstance(error, TypeError):
+                    self.codec.check_refusal(error)
+                raise
+            if not isinstance(error, Interrupt):
+                # It shows where an async task was cancelled.
+                job._timeout.__context__ = error
+        finally:
+            job._is_blocking = False
+        if job._timeout is not None:
+            raise job._timeout
+        return value
 
     def _call_wrapped(self, job: JobContext, depth: int) -> object:
         """Returns the task's value, whatever the middleware returns."""
@@ -197,11 +244,13 @@ class Definition:
         return value
 
 
-def _wait_for(value: object, job: JobContext | None) -> object:
+def wait_for(value: object, job: JobContext | None) -> object:
     """Awaits what an async function has returned, and cancels it with `job`.
 
     It does not run on the client's loop, where a task that blocks would stop the heartbeats.
     """
+    if job is not None:
+        job._is_blocking = False
     return run_coroutine(_supervise(value, job)).result()
 
 

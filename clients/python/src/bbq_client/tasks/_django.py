@@ -5,16 +5,21 @@ Invariant: a task or a hook starts with database connections that have just answ
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar
 
 from .. import _native
-from .._threads import shared_loop
+from .._threads import in_thread, shared_loop
 
 Result = TypeVar("Result")
+
+# The event loop that awaits this thread in `run_blocking`.
+_caller_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("bbq_caller_loop", default=None)
 
 
 def set_up() -> None:
@@ -40,12 +45,25 @@ def with_fresh_connections(function: Callable[..., Result], *arguments: Any) -> 
             sys.modules["django.db"].close_old_connections()
 
 
+async def run_blocking(function: Callable[[], object]) -> None:
+    """Calls `function` in another thread. Its calls of `run_coroutine` come back to the running loop."""
+    if "django.db" in sys.modules:
+        # That thread has the transaction of a test, and `async_to_sync` finds this loop by itself.
+        await sys.modules["asgiref.sync"].sync_to_async(function)()
+        return
+    loop, context = asyncio.get_running_loop(), copy_context()
+    context.run(_caller_loop.set, loop)
+    await in_thread(loop, lambda: context.run(function))
+
+
 def run_coroutine(coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Runs a task's coroutine: under Django on a loop of its own, as Django does, and else on a shared one.
 
     With `async_to_sync`, its queries run in this thread. They then use the connections that
     `with_fresh_connections` has checked, or those of a test's transaction.
     """
+    if (loop := _caller_loop.get()) is not None and not _native.running_loop():
+        return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
     # `async_to_sync` refuses a thread with a running loop, and its locks are not native under gevent.
     if "django.db" not in sys.modules or _native.running_loop() or _native.is_patched():
         return shared_loop(__name__).run(coroutine)

@@ -7,11 +7,15 @@ Invariants:
 - A child is a new interpreter, never a fork of the parent, which has threads.
 - A child leads a process group. Whatever ends the child or the parent ends that group.
 - A child that has not answered a request is killed, so an answer always belongs to the latest request.
+- A child that was interrupted runs no further job, because the exception may have broken its state.
+
+SIGUSR1 tells a child that its time is up, and SIGINT that its lease is lost. SIGUSR2 ends it with a stack dump.
 """
 
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import io
 import math
 import os
@@ -26,24 +30,28 @@ from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, Pipe
 from queue import SimpleQueue
+from types import FrameType
 from typing import Any
 
 from .. import _exit, _log, _tracing, proto
-from .._failures import Snooze, headline
+from .._failures import frames_of_dump, headline
 from ..blocking import Client
 from ..delivery import Delivery
 from ..errors import Aborted
 from ..jobs import encode_progress
-from ..message import Received
-from ._context import JobContext, TaskCrashed
-from ._definition import POLL_INTERVAL, Definition, Failure
+from ..message import Nack, Received
+from ._context import ChildError, IncompatibleCall, JobContext, TaskCrashed
+from ._definition import POLL_INTERVAL, Definition, Failure, Interrupt
 from ._django import with_fresh_connections
-from ._runner import HOOK_TIMEOUT, SNOOZE_MIN, Runner, exhausted, fail, timed_out
+from ._runner import HOOK_TIMEOUT, SNOOZE_MIN, STOP_TIMEOUT, Runner, exhausted, fail, put_back
 
 # Seconds that a child gets to import the application, and to run its exit handlers.
 START_TIMEOUT, EXIT_TIMEOUT = 300.0, 2.0
+# Seconds that a task gets to clean up once its lease is lost. Another worker may already be running its job.
+LOST_TIMEOUT = 1.0
+DUMP_BYTES_MAX = 65_536
 
-_BOOTSTRAP = f"import sys; sys.path[:] = sys.argv[3:]; from {__name__} import serve; serve()"
+_BOOTSTRAP = f"import sys; sys.path[:] = sys.argv[4:]; from {__name__} import serve; serve()"
 
 
 @dataclass(frozen=True)
@@ -57,10 +65,6 @@ class Processes:
 
     load: Callable[[], Any]
     max_jobs: int = 0
-
-
-class ChildError(Exception):
-    """Stands for a task's exception in the parent's log. Exceptions cannot be pickled reliably."""
 
 
 class ProcessRunner(Runner):
@@ -91,13 +95,20 @@ class ProcessRunner(Runner):
         child = self._idle.get()
         try:
             outcome = exhausted(task, delivery) or _run(child, task, delivery)
-            if isinstance(outcome, Failure):
-                raise fail(task, delivery, outcome, lambda: _run_hook(child, delivery, outcome.error))
-            return outcome
+            was_interrupted = child.is_interrupted
+            if was_interrupted:
+                # Before the nack, so that the programs that the task has started cannot run beside its retry.
+                child.stop(EXIT_TIMEOUT)
+            if not isinstance(outcome, Failure):
+                return outcome
+            if isinstance(outcome.error, IncompatibleCall):
+                self._wait_for_deploy(delivery, str(outcome.error))
+            cause = task.timeout_error() if was_interrupted else outcome.error
+            raise fail(task, delivery, outcome, lambda: _run_hook(child, delivery, cause))
         except Aborted as error:
             # No child could run it, for example because the code on disk is broken. The job is not at fault.
-            _log.warning("%s: %s is put back: %s", delivery.queue, delivery._label, error)
-            raise Snooze(SNOOZE_MIN) from None
+            _log.error("%s: %s is put back: %s", delivery.queue, delivery._label, error)
+            raise put_back(delivery, SNOOZE_MIN) from None
         finally:
             if child.jobs >= self._max_jobs:
                 child.stop(EXIT_TIMEOUT)
@@ -106,17 +117,23 @@ class ProcessRunner(Runner):
 
 def _run(child: _Child, task: Definition, delivery: Delivery) -> bytes | None | Failure:
     try:
-        outcome: bytes | None | Failure = child.call(delivery, None, task.time_limit)
+        outcome: bytes | None | Failure = child.run_task(delivery, task.time_limit)
     except TimeoutError:
-        return timed_out(task)
+        return _with_dump(task.timeout_error(), child.dump)
     except TaskCrashed as error:
-        return Failure.of(error.with_traceback(None))
+        return _with_dump(error.with_traceback(None), child.dump)
     return outcome
+
+
+def _with_dump(error: Exception, dump: str) -> Failure:
+    if dump:
+        error.add_note(dump.rstrip())
+    return Failure(error, Nack(reason=f"{headline(error)}\n{frames_of_dump(dump)}".rstrip()))
 
 
 def _run_hook(child: _Child, delivery: Delivery, error: BaseException) -> None:
     try:
-        child.call(delivery, error, HOOK_TIMEOUT)
+        child.run_hook(delivery, error)
     except (TimeoutError, TaskCrashed, Aborted) as raised:
         _log.warning("%s: on_failure of %s has failed: %s", delivery.queue, delivery._label, raised)
 
@@ -131,11 +148,17 @@ class _Child:
         # The tasks that the process has loaded.
         self._names: set[str] = set()
         self.jobs = 0
+        self.is_interrupted = False
+        # The stack of the last process at its end. Empty unless it crashed or was killed at a timeout.
+        self.dump = ""
 
     def spawn(self) -> None:
         (self._socket, socket), (lifeline, self._lifeline) = Pipe(), Pipe(duplex=False)
-        with socket, lifeline:
-            inherited = socket.fileno(), lifeline.fileno()
+        self._dumps, dumps = Pipe(duplex=False)
+        for end in (self._dumps, dumps):
+            os.set_blocking(end.fileno(), False)
+        with socket, lifeline, dumps:
+            inherited = socket.fileno(), lifeline.fileno(), dumps.fileno()
             command = [sys.executable, "-P", "-c", _BOOTSTRAP, *map(str, inherited), *map(str, sys.path)]
             # In its own session, it does not get the terminal's Ctrl+C.
             self._process = subprocess.Popen(
@@ -151,28 +174,55 @@ class _Child:
             if self._process is None and not self._is_closed:
                 self.spawn()
             if not self._is_ready:
-                self._names = self._answer(None, START_TIMEOUT)
+                self._names = self._answer_or_kill(None, START_TIMEOUT)
                 self._is_ready = True
         except (OSError, TaskCrashed) as error:
             raise Aborted(f"cannot start a child process: {error}; see the log for its error") from None
 
-    def call(self, delivery: Delivery, error: BaseException | None, timeout: float) -> Any:
-        """Runs the task or, with an `error`, its hook. Raises TimeoutError, TaskCrashed or Aborted."""
+    def run_task(self, delivery: Delivery, timeout: float) -> Any:
+        """Returns the outcome. Raises TimeoutError if the child had to be killed, TaskCrashed or Aborted."""
+        self._send(delivery, None)
+        self.jobs += 1
+        with suppress(TimeoutError):
+            return self._answer(delivery, timeout)
+        self.is_interrupted = True
+        self._signal(signal.SIGUSR1)
+        return self._answer_or_kill(delivery, STOP_TIMEOUT)
+
+    def run_hook(self, delivery: Delivery, error: BaseException) -> None:
+        """Raises like `run_task`."""
+        self._send(delivery, error)
+        self._answer_or_kill(delivery, HOOK_TIMEOUT)
+
+    def _signal(self, number: int) -> None:
+        if (process := self._process) is not None:
+            process.send_signal(number)
+
+    def _send(self, delivery: Delivery, error: BaseException | None) -> None:
         self.ensure_ready()
         if delivery.is_lost:
             raise asyncio.CancelledError
         if delivery.kind not in self._names:
             raise Aborted(f"the code on disk no longer has the task {delivery.kind}; restart the worker")
-        if error is None:
-            self.jobs += 1
         # `_answer` finds out why the child does not read.
         with suppress(OSError):
             self._socket.send((delivery.queue, delivery._wire.SerializeToString(), _tracing.headers(), error))
-        return self._answer(delivery, timeout)
+
+    def _answer_or_kill(self, delivery: Delivery | None, timeout: float) -> Any:
+        try:
+            return self._answer(delivery, timeout)
+        except TimeoutError:
+            self._signal(signal.SIGUSR2)
+            self.stop(EXIT_TIMEOUT)
+            raise
 
     def _answer(self, delivery: Delivery | None, timeout: float) -> Any:
         deadline = time.monotonic() + timeout
-        while time.monotonic() < deadline and not (delivery and delivery.is_lost):
+        while time.monotonic() < deadline:
+            if delivery is not None and delivery.is_lost:
+                self._signal(signal.SIGINT)
+                self.stop(LOST_TIMEOUT)
+                raise asyncio.CancelledError
             try:
                 if not self._socket.poll(POLL_INTERVAL):
                     # A process that the task has forked can keep the socket of a dead child open.
@@ -194,7 +244,6 @@ class _Child:
                     else f"got signal {-code} ({signal.strsignal(-code)})"
                 )
                 raise TaskCrashed(f"the child process {how}") from None
-        self.stop(0)
         raise TimeoutError(f"no answer within {timeout:g} s")
 
     def close(self) -> None:
@@ -206,6 +255,7 @@ class _Child:
     def stop(self, patience: float) -> int:
         """Kills the process and its group, once it has exited or after `patience` seconds. Returns its code."""
         process, self._process, self._is_ready, self.jobs = self._process, None, False, 0
+        self.is_interrupted = False
         if process is None:
             return 0
         if patience > 0:
@@ -216,6 +266,9 @@ class _Child:
             os.killpg(process.pid, signal.SIGKILL)
         self._socket.close()
         self._lifeline.close()
+        self.dump = ""
+        with self._dumps, suppress(BlockingIOError):
+            self.dump = os.read(self._dumps.fileno(), DUMP_BYTES_MAX).decode(errors="replace")
         return process.wait()
 
 
@@ -229,11 +282,11 @@ class _RemoteLease:
 
     @property
     def is_cancelled(self) -> bool:
-        with self._lock:
-            if self.is_lost:
-                return True
-            self._parent.send(("is_cancelled", None))
-            return bool(self._parent.recv())
+        with self._lock, suppress(EOFError, OSError):
+            if not self.is_lost:
+                self._parent.send(("is_cancelled", None))
+                return bool(self._parent.recv())
+        return True
 
     def report_progress(self, value: object) -> None:
         with self._lock:
@@ -246,9 +299,37 @@ class _RemoteLease:
             self._parent.send(("done", outcome))
 
 
+class _Timeout:
+    """The child's handler of the signal that its task's time is up."""
+
+    def __init__(self) -> None:
+        self._has_passed = self.has_interrupted = False
+        self._running: tuple[Definition, JobContext] | None = None
+        signal.signal(signal.SIGUSR1, self._on_signal)
+
+    def run(self, task: Definition, job: JobContext) -> bytes | None | Failure:
+        self._running = task, job
+        if self._has_passed:
+            # The signal has overtaken the start of the job.
+            job._timeout = task.timeout_error()
+        try:
+            return task.run(job)
+        finally:
+            self._running, self.has_interrupted = None, job._timeout is not None
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        self._has_passed = True
+        if self._running is not None:
+            task, job = self._running
+            job._timeout = task.timeout_error(frame)
+            # An async task is cancelled instead, and middleware is left to finish.
+            if job._is_blocking:
+                raise Interrupt(str(job._timeout))
+
+
 def serve() -> None:
     """The main function of a child."""
-    socket, lifeline = map(int, sys.argv[1:3])
+    socket, lifeline, dumps = map(int, sys.argv[1:4])
     del sys.argv[1:]
     _tie_to_parent(lifeline)
     os.set_inheritable(socket, False)
@@ -256,16 +337,21 @@ def serve() -> None:
     load, client = parent.recv()
     tasks = load()
     tasks.client = client
+    # After the import, which may have installed other handlers.
+    timeout = _Timeout()
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    faulthandler.enable(dumps, all_threads=False)
+    faulthandler.register(signal.SIGUSR2, dumps, chain=True)
     parent.send(("done", set(tasks._definitions)))
-    with suppress(EOFError):
-        while True:
+    with suppress(EOFError, ConnectionError, KeyboardInterrupt):
+        while not timeout.has_interrupted:
             queue, wire, trace, error = parent.recv()
             message, lease = Received(queue, proto.Delivery.FromString(wire)), _RemoteLease(parent)
             task: Definition = tasks._definitions[message.kind]
             job, outcome = JobContext(message, lease, task.attempts), None
             with _tracing.use_context(_tracing.context_of(proto.Message(attributes=dict(trace)))):
                 if error is None:
-                    outcome = with_fresh_connections(task.run, job)
+                    outcome = with_fresh_connections(timeout.run, task, job)
                 else:
                     # The hook gets the task's own exception, which has stayed in this process.
                     is_own = raised is not None and isinstance(error, ChildError)
@@ -277,6 +363,9 @@ def serve() -> None:
 
 
 def _portable(failure: Failure) -> Failure:
+    """Exceptions cannot be pickled reliably."""
+    if type(failure.error) is IncompatibleCall:
+        return failure
     error = ChildError(headline(failure.error))
     error.add_note("".join(traceback.format_exception(failure.error)).rstrip())
     return Failure(error, failure.nack)

@@ -5,24 +5,25 @@ Invariant: declaring a task reads no profile, opens no connection and starts no 
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import os
 import secrets
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from datetime import datetime
 from typing import Any, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
 from .. import _json, _log, proto
 from .._handlers import check_handler, is_async
 from ..blocking import Client
-from ..errors import DeadlineExceeded, FailedPrecondition, NotFound, PermissionDenied, Unavailable
+from ..client import AsyncClient
+from ..errors import DeadlineExceeded, FailedPrecondition, Unavailable
 from ..jobs import Cancellation, MessageStatus
-from ..message import Message, Seconds, seconds
+from ..message import GeneratedId, Message, Seconds, seconds
 from ..profile import Profile
 from ..worker import CONCURRENCY, GRACE, concurrency_by_queue
+from . import _schedules
 from ._definition import Definition, TaskMiddleware, TaskOptions
 from ._processes import Processes, ProcessRunner
 from ._runner import Runner, ThreadRunner
@@ -74,7 +75,7 @@ class Job(Generic[Result]):
     """
 
     def __init__(self, task: Task[..., Result], id: str) -> None:
-        self._task, self.id, self.queue, self.duplicate = task, id, task.queue, False
+        self._task, self.id, self.queue, self.duplicate = task, str(id), task.queue, False
 
     def __repr__(self) -> str:
         return f"<job {self.id} [{self._task.name}] of {self.queue}>"
@@ -93,6 +94,14 @@ class Job(Generic[Result]):
         Raises JobFailed, ResultLost, or TimeoutError after `timeout` seconds, which does not cancel the job.
         """
         return self._value_of(self._task._tasks.client.wait_for_message(self.queue, self.id, timeout))
+
+    async def status_async(self) -> MessageStatus:
+        """Like `status`, under asyncio."""
+        return await self._task._tasks._prompt_async_client.get_message(self.queue, self.id)
+
+    async def cancel_async(self) -> Cancellation:
+        """Like `cancel`, under asyncio."""
+        return await self._task._tasks._prompt_async_client.cancel_message(self.queue, self.id)
 
     async def result_async(self, timeout: Seconds | None = None) -> Result:
         """Like `result`, under asyncio."""
@@ -137,10 +146,17 @@ class Task(Generic[Parameters, Result]):
         return Task(self._tasks, self._definition, {**self._options, **options})
 
     def message(self, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Message:
-        """Returns the call as a message, for `publish_all` or a schedule. It has an id only from `using`."""
+        """Returns the call as a message, for `publish_all` or a schedule. Raises like `enqueue`.
+
+        It has an id like an enqueued job, for `Task.job`. So one message is one job, even if a batch has it twice.
+        """
         options: dict[str, Any] = {**self._options}
         options.pop("queue", None)
         options["attributes"] = {**_json.CONTENT_TYPE, **options.get("attributes", {})}
+        # With `replace`, a missing id is a mistake, which the server reports.
+        if "id" not in options and not options.get("replace"):
+            # A duplicate is not stored, so a random id would name no job.
+            options["id"] = options.get("deduplication_id") or GeneratedId(secrets.token_hex(16))
         return Message(self._definition.codec.encode(args, kwargs), kind=self.name, **options)
 
     def enqueue(self, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Job[Result]:
@@ -150,16 +166,20 @@ class Task(Generic[Parameters, Result]):
         `Client.publish`, at the latest after the `enqueue_timeout`.
         """
         message = self.message(*args, **kwargs)
-        # With `replace`, a missing id is a mistake, which the server reports.
-        if "id" not in self._options and not message.replace:
-            # A duplicate is not stored, so a random id would name no job.
-            message.id = message.deduplication_id or secrets.token_hex(16)
-        recorder = self._tasks._recorder
-        return self._tasks._publish(self, message) if recorder is None else recorder.publish(self, message)
+        if (recorder := self._tasks._recorder) is not None:
+            return recorder.publish(self, message)
+        job = Job(self, message.id)
+        job.duplicate = self._tasks._prompt_client.publish(self.queue, message).duplicate
+        return job
 
     async def enqueue_async(self, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Job[Result]:
-        """Like `enqueue`, under asyncio."""
-        return await asyncio.to_thread(self.enqueue, *args, **kwargs)
+        """Like `enqueue`, on the caller's event loop."""
+        message = self.message(*args, **kwargs)
+        if (recorder := self._tasks._recorder) is not None:
+            return await recorder.publish_async(self, message)
+        job = Job(self, message.id)
+        job.duplicate = (await self._tasks._prompt_async_client.publish(self.queue, message)).duplicate
+        return job
 
     def job(self, id: str) -> Job[Result]:
         """Returns the job with this id in the task's queue, without asking the server."""
@@ -171,6 +191,8 @@ class Recorder(Protocol):
     """Takes the server's place in a test."""
 
     def publish(self, task: Task[..., Result], message: Message) -> Job[Result]: ...
+
+    async def publish_async(self, task: Task[..., Result], message: Message) -> Job[Result]: ...
 
     def job(self, task: Task[..., Result], id: str) -> Job[Result]: ...
 
@@ -212,6 +234,8 @@ class Tasks:
         self._profile, self._middleware = profile, tuple(middleware)
         self._defaults: TaskOptions = {"queue": queue, **(defaults or TaskOptions())}
         _check_options(self._defaults, TaskOptions)
+        if "cron" in self._defaults:
+            raise TypeError("cron cannot be a default; give it to each periodic task")
         self._enqueue_timeout = seconds(enqueue_timeout)
         if not self._enqueue_timeout > 0:
             raise ValueError(f"enqueue_timeout is {enqueue_timeout}; it must be positive")
@@ -224,11 +248,29 @@ class Tasks:
         self.queues: set[str] = set()
         self._definitions: dict[str, Definition] = {}
         self._recorder: Recorder | None = None
+        self._client: Client | None = None
+        self._name_conflict = ""
+        self._has_worked = False
 
-    @functools.cached_property
+    @property
     def client(self) -> Client:
         """The client that all threads share. Assign another one to use that, as for an `EphemeralServer`."""
-        return Client._unconnected(self._profile)
+        if self._client is None:
+            self.client = Client._unconnected(self._profile)
+        return cast(Client, self._client)
+
+    @client.setter
+    def client(self, client: Client) -> None:
+        client._client._identity.declared_queues.update(self.queues)
+        self._client = client
+
+    @client.deleter
+    def client(self) -> None:
+        self._client = None
+
+    @property
+    def _prompt_async_client(self) -> AsyncClient:
+        return self.client._client.with_deadline(self._enqueue_timeout)
 
     @property
     def _prompt_client(self) -> Client:
@@ -248,7 +290,7 @@ class Tasks:
     def task(self, function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]) -> Any:
         """Declares a task: `@tasks.task`, or `@tasks.task(attempts=3)`. See `TaskOptions`.
 
-        Raises ValueError if another task has its name, and TypeError or ValueError for a bad option.
+        Raises TypeError or ValueError for a bad option. If another task has its name, `work` raises.
         """
         _check_options(options, TaskOptions)
         if function is None:
@@ -257,11 +299,16 @@ class Tasks:
         options = {**self._defaults, **options}
         definition = Definition(function, self._middleware, **options)
         if (first := self._definitions.setdefault(definition.name, definition)) is not definition:
-            raise ValueError(
+            # A development server or a test may only be loading the module again.
+            self._name_conflict = (
                 f"two tasks are named {first.name!r}, in {first.function.__module__} and {function.__module__}; "
                 "give one of them another `name`"
             )
+            if self._has_worked:
+                raise ValueError(self._name_conflict)
         self.queues.add(definition.queue)
+        if self._client is not None:
+            self._client._client._identity.declared_queues.add(definition.queue)
         return Task(self, definition, {})
 
     def work(
@@ -270,17 +317,30 @@ class Tasks:
         concurrency: int | Mapping[str, int] = CONCURRENCY,
         grace: float = GRACE,
         processes: Processes | None = None,
+        prune_schedules: bool = False,
     ) -> None:
         """Runs the tasks of `queues`, by default of all, until SIGTERM or SIGINT. See `Client.work`.
 
-        `concurrency` is the number of threads for each queue or, with `processes`, of children. Raises
-        FailedPrecondition at the start if a queue cannot honour the options of one of its tasks.
+        `concurrency` is the number of threads for each queue or, with `processes`, of children.
+
+        It first ensures the schedules of the tasks with `cron`. It names those that no task declares any more,
+        and deletes them with `prune_schedules`. Raises FailedPrecondition if two tasks have one name, or if a
+        queue cannot honour the options of a task, and InvalidArgument or PermissionDenied for a schedule.
         """
         if not self._definitions:
             raise FailedPrecondition("no task is declared; import the modules of the tasks first")
+        if self._name_conflict:
+            raise FailedPrecondition(self._name_conflict)
+        self._has_worked = True
         counts = concurrency_by_queue(sorted(queues or self.queues), concurrency)
         for queue in counts:
-            self._check_queue(queue)
+            _await_server(self._check_queue, queue)
+        for definition in self._definitions.values():
+            if definition.queue in counts:
+                _await_server(_schedules.ensure, self.client, definition)
+        handle_undeclared = _schedules.prune if prune_schedules else _schedules.report_undeclared
+        for queue in counts:
+            _await_server(handle_undeclared, self.client, queue, self._definitions)
         with ExitStack() as stack:
             runners: dict[str, Runner] = {}
             for queue, count in counts.items():
@@ -293,14 +353,7 @@ class Tasks:
             self.client.work(handlers, concurrency=counts, grace=grace)
 
     def _check_queue(self, queue: str) -> None:
-        request = proto.GetQueueRequest(name=queue)
-        client, settings = self.client, None
-        while settings is None:
-            try:
-                settings = self._creating(client, queue, lambda: client.call(request)).queue.settings
-            except (Unavailable, DeadlineExceeded) as error:
-                _log.warning("%s: waiting for the server: %s", queue, error)
-                time.sleep(1)
+        settings = self.client.call(proto.GetQueueRequest(name=queue)).queue.settings
         if settings.delivery == proto.DELIVERY_MODE_AT_MOST_ONCE:
             raise FailedPrecondition(
                 f"the queue {queue} is at-most-once, so it has no attempts, results or hooks; "
@@ -310,24 +363,15 @@ class Tasks:
             if definition.queue == queue:
                 definition.check_queue(settings)
 
-    def _publish(self, task: Task[..., Result], message: Message) -> Job[Result]:
-        client, job = self._prompt_client, Job(task, message.id)
-        job.duplicate = self._creating(
-            client, job.queue, lambda: client.publish(job.queue, message)
-        ).duplicate
-        return job
 
-    def _creating(self, client: Client, queue: str, call: Callable[[], Result]) -> Result:
-        """Makes a call, and repeats it after creating its queue if that is missing."""
+def _await_server(step: Callable[..., None], *arguments: object) -> None:
+    """Repeats a step of a worker's start until the server answers."""
+    while True:
         try:
-            return call()
-        except NotFound:
-            # A name that no task declares may be a typo, and no worker would serve that queue.
-            if queue not in self.queues:
-                raise
-        with suppress(PermissionDenied):
-            client.ensure_queue(queue)
-        return call()
+            return step(*arguments)
+        except (Unavailable, DeadlineExceeded) as error:
+            _log.warning("waiting for the server: %s", error)
+            time.sleep(1)
 
 
 def _check_options(given: Iterable[str], known: Any) -> None:

@@ -3,34 +3,41 @@
 Invariants:
 - A message only selects among the declared tasks. It never causes an import.
 - The server counts the attempts, so a crash uses one like any other failure.
+- A job that this worker cannot start yet is snoozed. That is no attempt, and has no record.
 - The hook runs before the dead letter is made. A crash between them repeats the hook, and does not skip it.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextvars
+import logging
 import math
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
-from .. import _log
+from .. import _attempts, _log
 from .._failures import Snooze
 from ..delivery import Delivery
 from ..errors import BbqError
 from ..message import seconds
-from ._context import JobContext, TaskCrashed, TaskTimeout
+from ._context import IncompatibleCall, JobContext, TaskCrashed
 from ._definition import POLL_INTERVAL, Definition, Failure
 from ._django import with_fresh_connections
 
-# Seconds after its due time for which a message of an unknown kind waits for a newer worker.
-UNKNOWN_KIND_WAIT = 86_400
+# Seconds after its due time for which a job waits for a worker that has its task, and can take its arguments.
+DEPLOY_WAIT = 3600
 # Its snooze is a tenth of the time that it has waited, within these bounds in seconds.
 SNOOZE_MIN, SNOOZE_MAX = 5, 300
 # Seconds after which a job becomes a dead letter although its hook has not returned.
 HOOK_TIMEOUT = 60.0
+# Seconds after its timeout for which a job keeps its lease while its task does not return.
+STOP_TIMEOUT = 30.0
+# Seconds for which a job is snoozed while an earlier attempt of it still runs in this worker.
+PREDECESSOR_SNOOZE = 1
 
 
 class Runner:
@@ -38,34 +45,43 @@ class Runner:
 
     def __init__(self, tasks: Mapping[str, Definition]) -> None:
         self._tasks = tasks
-        # The unknown kinds that were logged in the current minute.
+        # The kinds of the waiting jobs that were logged in the current minute.
         self._logged: set[str] = set()
         self._logged_minute = 0.0
 
     def handle(self, delivery: Delivery) -> bytes | None:
+        delivery._delivery._success_level = logging.INFO
         if (task := self._tasks.get(delivery.kind)) is None:
-            raise self._unknown_kind(delivery)
+            problem = f"this worker has no task {delivery.kind!r}"
+            self._wait_for_deploy(delivery, problem)
+            raise LookupError(f"{problem}; import its module in the worker")
         return self._attempt(task, delivery)
 
     def _attempt(self, task: Definition, delivery: Delivery) -> bytes | None:
         raise NotImplementedError
 
-    def _unknown_kind(self, delivery: Delivery) -> Exception:
+    def _wait_for_deploy(self, delivery: Delivery, problem: str) -> None:
+        """Raises Snooze, unless the job has waited long enough for another worker."""
         message = delivery._wire.message
         due_at = max(
             delivery.published_at.timestamp() + max(seconds(message.delay), 0), message.deliver_at.seconds
         )
-        waited, problem = time.time() - due_at, f"this worker has no task {delivery.kind!r}"
-        if waited > UNKNOWN_KIND_WAIT:
-            return LookupError(f"{problem}; import its module in the worker")
+        waited = time.time() - due_at
+        if waited > DEPLOY_WAIT:
+            return
         if (minute := time.monotonic() // 60) != self._logged_minute:
             self._logged, self._logged_minute = set(), minute
         if delivery.kind not in self._logged:
             self._logged.add(delivery.kind)
-            _log.warning(
-                "%s: %s; its jobs wait up to a day for a worker that has it", delivery.queue, problem
-            )
-        return Snooze(min(max(waited / 10, SNOOZE_MIN), SNOOZE_MAX))
+            line = "%s: %s; such jobs wait up to an hour for a worker that can run them"
+            _log.error(line, delivery.queue, problem)
+        raise put_back(delivery, min(max(waited / 10, SNOOZE_MIN), SNOOZE_MAX))
+
+
+def put_back(delivery: Delivery, delay: float) -> Snooze:
+    """The exception for a job that has not started."""
+    delivery._delivery._started_at = None
+    return Snooze(delay)
 
 
 def exhausted(task: Definition, delivery: Delivery) -> Failure | None:
@@ -73,10 +89,6 @@ def exhausted(task: Definition, delivery: Delivery) -> Failure | None:
     if task.attempts is None or delivery.attempt <= task.attempts:
         return None
     return Failure.of(TaskCrashed(f"attempt {task.attempts}, the last, ended with a crash or a lost lease"))
-
-
-def timed_out(task: Definition) -> Failure:
-    return Failure.of(TaskTimeout(f"task {task.name} exceeded its timeout of {task.time_limit:g} s"))
 
 
 def fail(
@@ -104,10 +116,18 @@ def fail(
     return error
 
 
+class _TimedAttempt(NamedTuple):
+    deadline: float
+    thread: int
+    task: Definition
+    delivery: Delivery
+
+
 class ThreadRunner(Runner):
     """Runs each task in the worker's thread that took its message.
 
-    A thread cannot be killed. At a timeout, a watchdog fails the attempt, and the thread keeps its slot.
+    A thread cannot be killed. At a timeout, a watchdog asks the task to stop. If it has not returned after
+    STOP_TIMEOUT, the watchdog fails the attempt, and the thread keeps its slot.
     """
 
     def __init__(self, tasks: Mapping[str, Definition]) -> None:
@@ -115,7 +135,7 @@ class ThreadRunner(Runner):
         # The attempt whose function is running, by the id of its job, or else the sequence.
         self._running: dict[str | int, JobContext] = {}
         # Whoever removes an attempt from here settles it: its own thread, or the watchdog.
-        self._deadlines: dict[JobContext, tuple[float, Definition, Delivery]] = {}
+        self._timed: dict[JobContext, _TimedAttempt] = {}
         self._closed = threading.Event()
         threading.Thread(target=self._watch, name="bbq-timeouts", daemon=True).start()
 
@@ -124,28 +144,31 @@ class ThreadRunner(Runner):
 
     def _attempt(self, task: Definition, delivery: Delivery) -> bytes | None:
         job = JobContext(delivery, delivery, task.attempts)
-        self._deadlines[job] = time.monotonic() + task.time_limit, task, delivery
-        outcome = exhausted(task, delivery) or self._run_alone(task, job)
-        if self._deadlines.pop(job, None) is None:
+        outcome = exhausted(task, delivery) or self._run(task, delivery, job)
+        if isinstance(outcome, Failure):
+            if isinstance(outcome.error, IncompatibleCall):
+                self._wait_for_deploy(delivery, str(outcome.error))
+            raise self._fail(task, delivery, job, outcome)
+        return outcome
+
+    def _run(self, task: Definition, delivery: Delivery, job: JobContext) -> bytes | None | Failure:
+        key = job.id or job.sequence
+        if self._running.setdefault(key, job) is not job:
+            # Otherwise the retries of one hanging job would take every thread.
+            raise put_back(delivery, PREDECESSOR_SNOOZE)
+        if task.timeout is not None:
+            deadline = time.monotonic() + task.time_limit
+            self._timed[job] = _TimedAttempt(deadline, threading.get_ident(), task, delivery)
+        try:
+            outcome = with_fresh_connections(task.run, job)
+        finally:
+            del self._running[key]
+        if task.timeout is not None and self._timed.pop(job, None) is None:
             # The watchdog is failing this attempt. Returning before it is done would ack the message.
             while not delivery.is_lost:
                 time.sleep(POLL_INTERVAL)
             return None
-        if isinstance(outcome, Failure):
-            raise self._fail(task, delivery, job, outcome)
         return outcome
-
-    def _run_alone(self, task: Definition, job: JobContext) -> bytes | None | Failure:
-        """Waits for an earlier attempt that still runs, or one hanging job would take every thread."""
-        key = job.id or job.sequence
-        while self._running.setdefault(key, job) is not job:
-            time.sleep(POLL_INTERVAL)
-            if job.is_cancelled:
-                return Failure.of(asyncio.CancelledError())
-        try:
-            return with_fresh_connections(task.run, job)
-        finally:
-            del self._running[key]
 
     def _fail(self, task: Definition, delivery: Delivery, job: JobContext, failure: Failure) -> BaseException:
         def run_hook() -> None:
@@ -163,17 +186,20 @@ class ThreadRunner(Runner):
     def _watch(self) -> None:
         while not self._closed.wait(POLL_INTERVAL):
             now = time.monotonic()
-            for job, (deadline, task, delivery) in self._deadlines.copy().items():
-                if now >= deadline and self._deadlines.pop(job, None) is not None:
-                    job._is_timed_out = True
+            for job, (deadline, thread, task, delivery) in self._timed.copy().items():
+                if now >= deadline and job._timeout is None:
+                    job._timeout = task.timeout_error(sys._current_frames().get(thread))
+                elif now >= deadline + STOP_TIMEOUT and self._timed.pop(job, None) is not None:
                     # In its own thread, because the hook may be slow.
-                    threading.Thread(target=self._time_out, args=(task, delivery, job), daemon=True).start()
+                    threading.Thread(target=self._abandon, args=(task, delivery, job), daemon=True).start()
 
-    def _time_out(self, task: Definition, delivery: Delivery, job: JobContext) -> None:
+    def _abandon(self, task: Definition, delivery: Delivery, job: JobContext) -> None:
+        assert job._timeout is not None
+        job._timeout.add_note("The task still runs. Only --processes can stop one that blocks.")
         try:
-            error = self._fail(task, delivery, job, timed_out(task))
-            line = "%s: %s failed at attempt %d: %s; only --processes can stop a task that blocks"
-            _log.warning(line, job.queue, job._label, job.attempt, error)
+            failure = Failure.of(job._timeout)
+            self._fail(task, delivery, job, failure)
+            _attempts.record(delivery._delivery, failure.nack, failure.error)
         finally:
             # The worker now treats the slot like that of a lost lease, and stops if all its slots are stuck.
             delivery._delivery.is_lost = True

@@ -10,9 +10,9 @@ from .. import proto
 from ..errors import MessageNotFound
 from ..jobs import RESULT_BYTES_MAX, Cancellation, MessageStatus, encode_progress, status_of
 from ..message import Message, Received, Seconds, to_wire
-from ._codec import parse_arguments
 from ._context import JobContext
 from ._definition import Failure
+from ._django import run_blocking
 from ._registry import Job, Result, Task, Tasks
 
 
@@ -29,7 +29,7 @@ class RecordedJob(Job[Result]):
     def __init__(self, task: Task[..., Result], message: Message) -> None:
         super().__init__(task, message.id)
         self.name, self.message, self._wire = task.name, message, to_wire(message)
-        self.args, self.kwargs = task._definition.codec.convert(*parse_arguments(self._wire.body))
+        self.args, self.kwargs = task._definition.codec.decode(self._wire.body)
         self._status = proto.MessageStatus(id=self.id, kind=self.name, state=proto.JOB_STATE_READY)
 
     def run(self) -> None:
@@ -55,6 +55,10 @@ class RecordedJob(Job[Result]):
                     task.run_hook(job, outcome.error)
                 raise outcome.error
 
+    async def run_async(self) -> None:
+        """Like `run`, but an async task runs on the caller's event loop."""
+        await run_blocking(self.run)
+
     def status(self) -> MessageStatus:
         return status_of(self._status)
 
@@ -67,6 +71,12 @@ class RecordedJob(Job[Result]):
         if not self.status().finished:
             raise TimeoutError(f"{self} is only recorded; call its `run`, or use `run_inline`")
         return self._value_of(self.status())
+
+    async def status_async(self) -> MessageStatus:
+        return self.status()
+
+    async def cancel_async(self) -> Cancellation:
+        return self.cancel()
 
     async def result_async(self, timeout: Seconds | None = None) -> Result:
         return self.result()
@@ -90,6 +100,9 @@ class _Recorder:
         self.jobs.append(job := RecordedJob(task, message))
         return job
 
+    async def publish_async(self, task: Task[..., Result], message: Message) -> RecordedJob[Result]:
+        return self.publish(task, message)
+
     def job(self, task: Task[..., Result], id: str) -> Job[Any]:
         for job in self.jobs[::-1]:
             if (job.queue, job.id) == (task.queue, id):
@@ -109,6 +122,11 @@ class _InlineRecorder(_Recorder):
     def publish(self, task: Task[..., Result], message: Message) -> RecordedJob[Result]:
         job = super().publish(task, message)
         job.run()
+        return job
+
+    async def publish_async(self, task: Task[..., Result], message: Message) -> RecordedJob[Result]:
+        job = super().publish(task, message)
+        await job.run_async()
         return job
 
 

@@ -11,11 +11,14 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from .. import _log
 from ..errors import BbqError
 from ..worker import CONCURRENCY, GRACE
 from . import _django
 from ._processes import Processes
 from ._registry import Task, Tasks
+
+LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
 def main() -> None:
@@ -59,6 +62,14 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
         metavar="SECONDS",
         help="The time that running tasks get to finish at shutdown. Default: %(default)g.",
     )
+    parser.add_argument(
+        "--prune-schedules",
+        action="store_true",
+        help="Delete the schedules of tasks that no longer have cron.",
+    )
+    parser.add_argument(
+        "--quiet", action="store_true", help="Log only warnings and errors, not each success."
+    )
 
 
 def run_worker(load: Callable[[], Tasks], queues: Sequence[str], options: Mapping[str, Any]) -> None:
@@ -66,11 +77,26 @@ def run_worker(load: Callable[[], Tasks], queues: Sequence[str], options: Mappin
     if options["max_jobs_per_child"] and not options["processes"]:
         sys.exit("--max-jobs-per-child needs --processes")
     tasks = load()
+    if not _log.logger.hasHandlers():
+        # Django configures only its own loggers.
+        handler = logging.StreamHandler()
+        handler.setFormatter(logging.Formatter(LOG_FORMAT))
+        _log.logger.addHandler(handler)
+    if options["quiet"]:
+        _log.logger.setLevel(max(_log.logger.level, logging.WARNING))
+    elif _log.logger.level == logging.NOTSET:
+        _log.logger.setLevel(logging.INFO)
     processes = Processes(load, options["max_jobs_per_child"] or 0) if options["processes"] else None
     count = options["processes"] or options["concurrency"] or CONCURRENCY
     names, slots = ", ".join(sorted(queues or tasks.queues)), "processes" if processes else "threads"
     print(f"Running the tasks of {names}; {slots} for each queue: {count}.", file=sys.stderr)
-    tasks.work(*queues, concurrency=count, grace=options["grace"], processes=processes)
+    tasks.work(
+        *queues,
+        concurrency=count,
+        grace=options["grace"],
+        processes=processes,
+        prune_schedules=options["prune_schedules"],
+    )
 
 
 def _count(text: str) -> int:
@@ -85,7 +111,7 @@ def _load(modules: Sequence[str]) -> Tasks:
     # One of the modules may have set DJANGO_SETTINGS_MODULE.
     _django.set_up()
     # This has no effect if the application has configured logging.
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    logging.basicConfig(level=logging.INFO, format=LOG_FORMAT)
     # `isinstance` would evaluate lazy objects, such as Django's.
     found = {value._tasks for value in values if issubclass(type(value), Task)}
     found |= {value for value in values if issubclass(type(value), Tasks) and value.queues}

@@ -1,0 +1,85 @@
+"""Keeps the server's schedules in line with the tasks that have `cron`.
+
+Such a schedule is recognized by the id of its message. The id also keeps its runs from overlapping.
+
+Invariant: a schedule is deleted only on request, because a newer worker may have created it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+
+from .. import _json, _log, proto
+from ..blocking import Client
+from ..errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
+from ..message import Message
+from ._definition import Definition
+
+ID_PREFIX = "cron:"
+# The server's limit on a name without its namespace.
+NAME_BYTES_MAX = 128
+
+
+def schedule_name(task: Definition) -> str:
+    namespace, slash, queue = task.queue.rpartition("/")
+    name = f"{queue}.cron.{task.name}"
+    allowed = re.sub(r"[^A-Za-z0-9._-]", "-", name)
+    if allowed != name or len(name) > NAME_BYTES_MAX:
+        suffix = f"-{hashlib.sha256(name.encode()).hexdigest()[:12]}"
+        name = allowed[: NAME_BYTES_MAX - len(suffix)] + suffix
+    return namespace + slash + name
+
+
+def ensure(client: Client, task: Definition) -> None:
+    """Creates or updates the task's schedule, if it has one. A pause by an operator stays."""
+    if task.cron is None:
+        return
+    body, attributes = task.codec.encode((), {}), dict(_json.CONTENT_TYPE)
+    message = Message(body, kind=task.name, id=ID_PREFIX + task.name, attributes=attributes)
+    try:
+        # Another worker that starts at the same time may win the update.
+        with suppress(AlreadyExists):
+            client.ensure_schedule(
+                schedule_name(task),
+                cron=task.cron,
+                time_zone=task.time_zone,
+                queue=task.queue,
+                message=message,
+            )
+    except InvalidArgument as error:
+        raise InvalidArgument(f"task {task.name} has a bad schedule: {error}") from None
+    except PermissionDenied:
+        raise PermissionDenied(
+            f"task {task.name} has cron, so its worker needs the grant manage:{task.queue}; "
+            "add that to the token, or remove cron and declare the schedule with `bbq apply`"
+        ) from None
+
+
+def report_undeclared(client: Client, queue: str, tasks: Mapping[str, Definition]) -> None:
+    with suppress(PermissionDenied):
+        if names := [schedule.name for schedule in _undeclared(client, queue, tasks)]:
+            line = "%s: no task of this worker declares the schedules %s; --prune-schedules deletes them"
+            _log.warning(line, queue, ", ".join(names))
+
+
+def prune(client: Client, queue: str, tasks: Mapping[str, Definition]) -> None:
+    for schedule in _undeclared(client, queue, tasks):
+        with suppress(NotFound):
+            client.delete_schedule(schedule.name)
+            _log.warning("%s: deleted the schedule %s, which no task declares", queue, schedule.name)
+            if schedule.spec.message.kind not in tasks:
+                # Its last run would wait for a worker, and then fail.
+                client.cancel_message(queue, schedule.spec.message.id)
+
+
+def _undeclared(client: Client, queue: str, tasks: Mapping[str, Definition]) -> list[proto.Schedule]:
+    declared = {schedule_name(task) for task in tasks.values() if task.cron is not None}
+    return [
+        schedule
+        for schedule in client.list_schedules(queue)
+        if schedule.spec.message.id == ID_PREFIX + schedule.spec.message.kind
+        and schedule.name not in declared
+    ]

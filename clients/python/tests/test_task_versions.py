@@ -1,0 +1,139 @@
+"""What a worker does with the jobs and schedules of another version of its application."""
+
+import functools
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import InitVar, make_dataclass
+from enum import Enum
+from types import GenericAlias
+from typing import Any, NamedTuple, TypedDict
+
+import pytest
+from bbq_client import Client, InvalidArgument, Tasks
+from bbq_client.tasks._runner import ThreadRunner
+from bbq_client.testing import RecordingDelivery, run_handler
+from pydantic import create_model
+from servers import server
+
+Function = Callable[..., Any]
+
+
+def deliver(sender: Function, receiver: Function, *args: Any, age: int = 0, **kwargs: Any) -> Any:
+    """Returns the receiver's value, or else how its job was settled."""
+    delivery = RecordingDelivery(Tasks().task(name="task")(sender).message(*args, **kwargs))
+    delivery._wire.published_at.FromSeconds(int(time.time()) - age)
+    values = []
+    tasks = Tasks(middleware=[lambda job, run: values.append(run())])
+    tasks.task(name="task", attempts=1)(receiver)
+    with closing(ThreadRunner(tasks._definitions)) as runner:
+        outcome = run_handler(runner.handle, delivery)
+    return values[0] if values else outcome.kind
+
+
+def decorated(function: Function) -> Function:
+    return functools.wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))
+
+
+def taking(kind: Any) -> Function:
+    def function(value: Any) -> Any:
+        return value
+
+    function.__annotations__ = {"value": kind}
+    return function
+
+
+@pytest.mark.parametrize("wrap", [lambda function: function, decorated], ids=["plain", "decorated"])
+def test_a_new_parameter_waits_for_a_new_worker_wherever_it_stands(wrap: Function) -> None:
+    old = wrap(lambda order, note="": (order, note))
+    new = wrap(lambda order, cents=0, note="": (order, cents, note))
+    assert deliver(new, old, 7) == (7, "")
+    assert deliver(new, old, 7, 100) == deliver(new, old, 7, cents=100) == "snoozed"
+    assert deliver(new, old, 7, 100, age=3700) == "dead_lettered"
+    assert deliver(old, new, 7, "late") == (7, 0, "late")
+    assert deliver(new, wrap(lambda order, note="", **_: note), 7, 100, "late") == "late"
+
+
+def test_a_type_error_of_the_task_itself_is_a_failure() -> None:
+    def recursive(depth: int) -> None:
+        recursive()  # type: ignore[call-arg]
+
+    assert deliver(recursive, recursive, 1) == "dead_lettered"
+
+
+class OldTuple(NamedTuple):
+    order: int
+
+
+class NewTuple(NamedTuple):
+    order: int
+    cents: int = 0
+
+
+class OldDict(TypedDict):
+    order: int
+
+
+class NewDict(OldDict, total=False):
+    cents: int
+
+
+OldClass = make_dataclass("Refund", [("order", int)])
+NewClass = make_dataclass("Refund", [("order", int), ("cents", int, 0)])
+OldModel = create_model("Refund", order=(int, ...))
+NewModel = create_model("Refund", order=(int, ...), cents=(int, 0))
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(OldClass, NewClass), (OldModel, NewModel), (OldTuple, NewTuple), (OldDict, NewDict)]
+)
+def test_a_new_field_is_never_dropped(old: Any, new: Any) -> None:
+    def nested(kind: Any) -> Function:
+        return taking(GenericAlias(dict, (int, GenericAlias(list, kind))) | None)
+
+    assert deliver(taking(old), taking(new), old(order=7)) == new(order=7)
+    assert deliver(taking(new), taking(old), new(order=7, cents=100)) == "snoozed"
+    assert deliver(nested(new), nested(old), {1: [new(order=7, cents=100)]}) == "snoozed"
+
+
+def test_a_field_is_removed_by_way_of_an_init_var() -> None:
+    between = make_dataclass("Refund", [("order", int), ("cents", InitVar[int], 0)])
+    assert deliver(taking(NewClass), taking(between), NewClass(7, 100)) == between(7)
+    assert deliver(taking(between), taking(OldClass), between(7)) == OldClass(7)
+
+
+def test_a_new_enum_member_waits() -> None:
+    Old = Enum("Old", "CARD")
+    New = Enum("New", "CARD CASH")
+    assert deliver(taking(New), taking(Old), New.CASH) == "snoozed"
+
+
+def test_workers_ensure_their_schedules_and_delete_others_only_on_request(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    client, queue = server().client, f"q{secrets.token_hex(4)}"
+    monkeypatch.setattr(Client, "work", lambda *arguments, **options: None)
+
+    def start(crons: dict[str, str], **options: Any) -> dict[str, str]:
+        tasks = Tasks(queue)
+        tasks.client = client
+        for name, cron in crons.items():
+            tasks.task(name=name, cron=cron)(lambda: None)
+        tasks.work(**options)
+        return {each.spec.message.kind: each.spec.cron for each in client.list_schedules(queue)}
+
+    new = {"report": "@daily", "sync": "@yearly", "ж/" * 40: "@yearly"}
+    assert start(new) == new
+    assert [client.run_schedule(f"{queue}.cron.sync").duplicate for _ in range(2)] == [False, True]
+    client.ensure_schedule(f"{queue}.cron.report", cron="@daily", queue=queue, paused=True)
+    client.ensure_schedule(f"{queue}.by-hand", cron="@yearly", queue=queue)
+
+    old = {"report": "@weekly"}
+    assert start(old) == {**new, **old, "": "@yearly"}
+    assert f"{queue}.cron.sync" in caplog.text and "by-hand" not in caplog.text
+    assert client.get_schedule(f"{queue}.cron.report").spec.paused
+    assert start(old, prune_schedules=True) == {**old, "": "@yearly"}
+    assert client.get_message(queue, "cron:sync").state == "cancelled"
+    with pytest.raises(InvalidArgument, match="task report has a bad schedule"):
+        start({"report": "sometimes"})
