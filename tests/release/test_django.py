@@ -22,6 +22,7 @@ TASKS = """
 import os, time
 from asgiref.sync import sync_to_async
 from django.db import connection
+from bbq_client import current_job
 from django.tasks.signals import task_enqueued, task_finished, task_started
 
 def sql(statement, *values):
@@ -56,12 +57,16 @@ def produce(kind):
 @task
 def wait_for(path):
     print("waiting", flush=True)
-    while not os.path.exists(path):
+    while not os.path.exists(path) and not current_job().is_cancelled:
         time.sleep(0.01)
 
 @task(takes_context=True)
 def options(context, **kwargs):
     return [context.task_result.task.priority, str(context.task_result.task.run_after), kwargs]
+
+@task
+def query_for(seconds):
+    sql("SELECT pg_sleep(%s)", seconds)
 
 @task
 def crash():
@@ -167,7 +172,7 @@ class Inline(TestCase):
     async def test_async(self):
         await Done.objects.acreate(name="uncommitted")
         with run_inline(tasks):
-            await sync_to_async(record_async.enqueue)()
+            await record_async.enqueue_async()
         self.assertEqual(await Done.objects.acount(), 2)
 """
 IN_THREADS_AND_PROCESSES = pytest.mark.parametrize("slots", ["--concurrency 1", "--processes 1"])
@@ -395,12 +400,52 @@ def test_a_django_task_fails_at_its_timeout(shell, site, slots):
     site.run("""
 from bbq_client.tasks import TaskTimeout
 assert finish(wait_for.enqueue("go")).errors[0].exception_class is TaskTimeout
-open("go", "w").close()
-# The only slot takes this one after `wait_for` has ended.
-finish(total.enqueue([]))
 """)
     assert "signal wait_for FAILED" in worker.output()
     assert "signal wait_for SUCCESSFUL" not in worker.output()
+
+
+def test_a_timeout_in_a_child_cancels_its_query(shell, site, postgres):
+    site.configure(TIMEOUT=3)
+    shell.run("bbq queue create django.default --max-attempts 1")
+    site.start_worker("default --processes 1")
+    site.run("assert 'in query_for' in finish(query_for.enqueue(600)).errors[0].traceback")
+    assert postgres("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'") == "0"
+
+
+def test_a_django_worker_runs_periodic_tasks_and_leaves_a_newer_call_waiting(site):
+    site.configure(CRON={"shop.tasks.secret_key": "* * * * * *"})
+    worker = site.start_worker()
+    worker.wait_for_output("id=cron:shop.tasks.secret_key")
+    site.run("""
+message = Message.json({"args": [[1]], "kwargs": {"tax": 2}}, kind="shop.tasks.total", id="newer")
+backend.client.publish("django.default", message)
+for status in backend.client.watch_message("django.default", "newer"):
+    if status.ready_at:
+        break
+assert (status.finished, status.attempts) == (False, 0)
+""")
+    assert "cannot take the call" in worker.output() and "signal total" not in worker.output()
+
+
+def test_a_worker_runs_under_the_eager_task_factory(site):
+    """It is here because it needs Python 3.12, like Django."""
+    site.run("""
+import asyncio
+from bbq_client import AsyncClient
+
+async def main():
+    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    async with AsyncClient.connect() as client:
+        await client.ensure_queue("eager")
+        await asyncio.gather(*(client.publish("eager", "") for _ in range(2000)))
+        handled = asyncio.Queue()
+        worker = asyncio.create_task(client.work("eager", handled.put))
+        assert [(await handled.get()).attempt for _ in range(2000)] == [1] * 2000
+    await worker
+
+asyncio.run(main())
+""")
 
 
 def test_a_django_enqueue_gives_up_after_its_timeout(site):

@@ -23,7 +23,7 @@ def test_the_tutorial_ends_with_a_deployed_worker(shell):
 @pytest.fixture
 def insert(shell, postgres):
     """Sets up the outbox guide's table and relay.py. Returns its INSERT statement."""
-    table, insert, relay = blocks("guides/outbox.md")
+    table, insert, _, relay = blocks("guides/outbox.md")
     shell.serve()
     postgres(table)
     (shell.directory / "relay.py").write_text(relay)
@@ -52,6 +52,18 @@ def test_the_outbox_publishes_each_commit_once_wherever_its_relay_dies(shell, po
     eventually("an empty outbox", lambda: postgres("SELECT count(*) FROM outbox") == "0")
     bodies = [job["body"] for job in shell.json("bbq peek orders --count 1000")]
     assert sorted(bodies) == sorted(['{"order": 7}', *map(str, range(1, 501))])
+
+
+def test_the_outbox_carries_a_task(shell, postgres, insert):
+    shell.run("bbq queue create orders --deduplication-window 5m")
+    (shell.directory / "mails.py").write_text(blocks("guides/tasks.md")[0])
+    prelude = "import psycopg; from mails import welcome; database = psycopg.connect(autocommit=True)\n"
+    (shell.directory / "order.py").write_text(prelude + blocks("guides/outbox.md")[2])
+    shell.run("python order.py")
+    id = postgres("SELECT id FROM outbox")
+    shell.start("exec python relay.py")
+    shell.start("exec bbq-worker mails --queue orders", until=f"task=welcome id={id}")
+    assert "welcomed user 7" in shell.run(f"bbq message show orders {id} --wait")
 
 
 def test_published_rows_leave_the_outbox_although_the_queue_is_full(shell, postgres, insert):

@@ -5,6 +5,7 @@ Three guides differ: that of tasks has a separate worker, the testing guide show
 reports, and test_django.py runs Django's.
 """
 
+import json
 import os
 import re
 import shlex
@@ -147,3 +148,69 @@ def test_the_first_task_of_a_page_passes_the_tests_of_the_reference_without_a_se
 def test_the_reference_lists_the_flags_of_the_worker_command(shell):
     listed = re.findall(r"^\| `(--[\w-]+)", (ROOT / "docs/reference/tasks.md").read_text(), re.MULTILINE)
     assert listed == re.findall(r"^  (--[\w-]+)", shell.run("bbq-worker --help"), re.MULTILINE)
+
+
+# Replaces only the transport of Sentry's SDK, and lets a task read the histogram.
+OBSERVED = """
+import functools, json, sentry_sdk
+
+class ToFile(sentry_sdk.Transport):
+    def capture_envelope(self, envelope):
+        if event := envelope.get_event():
+            with open("events", "a") as file:
+                file.write(json.dumps(event) + "\\n")
+
+sentry_sdk.init = functools.partial(sentry_sdk.init, "http://key@127.0.0.1/1", transport=ToFile)
+{guide}
+import ctypes, time
+from bbq_client import current_job
+from opentelemetry import metrics
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+
+metrics.set_meter_provider(MeterProvider([reader := InMemoryMetricReader()]))
+
+@tasks.task(attempts=1)
+async def raises():
+    sentry_sdk.set_tag("customer", "ada")
+    raise KeyError(8)
+
+@tasks.task
+def snoozes():
+    raise Snooze(3600)
+
+@tasks.task(attempts=1, timeout=0.1)
+def hangs():
+    while not current_job().is_cancelled:
+        time.sleep(0.01)
+
+@tasks.task(attempts=1)
+def segfaults():
+    ctypes.string_at(0)
+
+@tasks.task
+def samples():
+    (histogram,) = reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics
+    return [histogram.name, *(point.attributes["messaging.bbq.outcome"] for point in histogram.data.data_points)]
+"""
+
+
+@pytest.mark.parametrize("slots", ["--concurrency", "--processes"])
+def test_sentry_hears_of_each_dead_job_once_and_the_histogram_of_each_attempt(shell, slots):
+    shell.serve()
+    (guide,) = blocks("guides/tasks-in-production.md")
+    (shell.directory / "observed.py").write_text(OBSERVED.format(guide=guide))
+    last = "segfaults" if slots == "--processes" else "samples"
+    shell.run(f"bbq queue create tasks; for k in raises snoozes hangs {last}; do bbq publish tasks --kind $k --id $k ''; done")
+    worker = shell.start(f"exec bbq-worker observed {slots} 1", until=f"task={last}")
+    assert worker.stop(signal.SIGTERM) == 0
+
+    events = [json.loads(line) for line in (shell.directory / "events").read_text().splitlines()]
+    errors = [event["exception"]["values"][-1]["type"] for event in events]
+    assert [(event["tags"]["job"], event["tags"].get("customer")) for event in events[:2]] == [("raises", "ada"), ("hangs", None)]
+    if slots == "--processes":
+        assert errors == ["KeyError", "TaskTimeout", "TaskCrashed"]
+    else:
+        assert errors == ["KeyError", "TaskTimeout"]
+        with Client.connect(shell.directory / "bbq-data/client.toml") as client:
+            assert client.get_message("tasks", last).result_json() == ["messaging.process.duration", "dead", "snoozed", "dead"]
