@@ -131,6 +131,11 @@ export class Client implements AsyncDisposable {
     return new Client(this.stub.withTimeout(deadlineMs), this.shared);
   }
 
+  /** @internal Makes the calls of this connection create the queue when they find it missing. */
+  declareQueue(name: string): void {
+    this.stub.connection.declaredQueues.add(name);
+  }
+
   /** The profile's URL. */
   get url(): string {
     return this.stub.connection.url;

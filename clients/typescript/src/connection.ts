@@ -26,7 +26,7 @@ import { Credentials } from "./credentials.js";
 import { BbqError, closed, deadlineBeforeSend, deadlineExceeded, invalidArgument } from "./error.js";
 import { AdminService } from "./gen/bbq/v1/admin_service_pb.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
-import { NAMESPACE_HEADER, requestNamespace } from "./namespace.js";
+import { NAMESPACE_HEADER, requestNamespace, requestQueues } from "./namespace.js";
 import { checkProfile, type Profile } from "./profile.js";
 import { statusError } from "./status.js";
 import { after, Backoff, now } from "./time.js";
@@ -42,6 +42,15 @@ const DELETES = new Set<DescMethod>(
     (name) => AdminService.method[name],
   ),
 );
+/** The calls that leave a missing queue missing. A consumer must learn that its queue was deleted. */
+const CREATE_NO_QUEUE = new Set<DescMethod>([
+  ...DELETES,
+  AdminService.method.createQueue,
+  QueueService.method.heartbeat,
+  QueueService.method.ack,
+  QueueService.method.nack,
+  QueueService.method.extend,
+]);
 /** Lets the server refuse an attempt that arrives after a later one. */
 const ATTEMPT_HEADER = "bbq-attempt";
 /** With less time left than this, a deadline counts as passed. */
@@ -62,6 +71,8 @@ const dropped = new FinalizationRegistry<Channels>((channels) => channels.close(
 /** A client's connection to a server or cluster. It reconnects on demand. */
 export class Connection {
   readonly url: string;
+  /** The queues that a unary call creates if it finds them missing. */
+  readonly declaredQueues = new Set<string>();
   readonly #credentials: Credentials;
   readonly #channels: Channels;
   /** Cancels each running call and wait. A listener on one AbortSignal per call would be much slower. */
@@ -122,6 +133,7 @@ export class Connection {
     let uncertainSince = Infinity;
     const id = needsAttemptHeader(method) ? randomUUID() : undefined;
     const backoff = new Backoff();
+    let mayCreateQueues = !CREATE_NO_QUEUE.has(method);
     for (let attempt = 1; ; attempt++) {
       if (id !== undefined) encoded.attempt = `${id}.${attempt}`;
       const startedAt = now();
@@ -133,6 +145,12 @@ export class Connection {
         const error = BbqError.from(reason);
         if (error.code === "NOT_FOUND" && DELETES.has(method) && uncertainSince < Infinity)
           return create(method.output);
+        if (error.reason === "QUEUE_NOT_FOUND" && mayCreateQueues) {
+          mayCreateQueues = false;
+          const declared = requestQueues(request).filter((name) => this.declaredQueues.has(name));
+          for (const name of new Set(declared)) await this.#createQueue(name, deadline, signal);
+          if (declared.length > 0) continue;
+        }
         if (isRefusal(error)) refusal = error;
         if (!error.unprocessed) uncertainSince = Math.min(uncertainSince, startedAt);
         const leftMs = Math.min(deadline, uncertainSince + windowMs) - now() - ATTEMPT_TIME_MIN_MS;
@@ -213,6 +231,13 @@ export class Connection {
     this.#isClosed = true;
     for (const cancel of this.#running) cancel();
     this.#channels.close();
+  }
+
+  /** Creates a queue with default settings, unless it exists or the token may not. */
+  async #createQueue(name: string, deadline: number, signal?: AbortSignal): Promise<void> {
+    await this.unary(AdminService.method.createQueue, { name }, deadline, signal).catch((error: BbqError) => {
+      if (error.reason !== "QUEUE_EXISTS" && error.code !== "PERMISSION_DENIED") throw error;
+    });
   }
 
   /** Throws if one attempt on each address fails, or at `deadline`. */

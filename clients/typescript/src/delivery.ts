@@ -88,6 +88,8 @@ export class Delivery {
   readonly #acksFirst: WireDelivery | undefined;
   /** The latest settlement, even if it has failed. */
   #settlement: Promise<void> | undefined;
+  #settledNack: Nack | undefined;
+  #isReceiptRejected = false;
   #isSettled = false;
   #aborter: AbortController | undefined;
   #cancelled: BbqError | undefined;
@@ -222,7 +224,7 @@ export class Delivery {
    * deadline has passed.
    */
   ack(): Promise<void> {
-    return this.#settle("ack", (span) =>
+    return this.#settle(undefined, (span) =>
       this.#withDeadline(this.settler.settle(this.receipt, undefined, span, this.#result)),
     );
   }
@@ -230,7 +232,7 @@ export class Delivery {
   /** Requeues the message after `delayMs`, by default the queue's backoff. See `ack`. */
   nack(options: Nack = {}): Promise<void> {
     checkNack(options);
-    return this.#settle("nack", (span) =>
+    return this.#settle(options, (span) =>
       this.#withDeadline(this.settler.settle(this.receipt, options, span)),
     );
   }
@@ -238,9 +240,7 @@ export class Delivery {
   /** @internal Acks or nacks for a worker, which waits without a deadline and needs no stack. */
   settleForWorker(nack: Nack | undefined): Promise<void> {
     const result = nack ? undefined : this.#result;
-    return this.#settle(nack ? "nack" : "ack", (span) =>
-      this.settler.settle(this.receipt, nack, span, result),
-    );
+    return this.#settle(nack, (span) => this.settler.settle(this.receipt, nack, span, result));
   }
 
   /** @internal Whether the message is from an at-most-once queue, and must go through `ackBeforeStart`. */
@@ -303,7 +303,7 @@ export class Delivery {
       [confirmations = []] = await withCallerStack(this.settler.stub.transact({ acks, publishes }));
     };
     if (this.receipt === "") return commit().then(() => confirmations);
-    const published = this.#settle("ack", commit).then(() => (this.#confirmations = confirmations));
+    const published = this.#settle(undefined, commit).then(() => (this.#confirmations = confirmations));
     published.catch(() => {});
     return published;
   }
@@ -326,6 +326,16 @@ export class Delivery {
   /** @internal The latest settlement, even if it has failed. */
   get settlement(): Promise<void> | undefined {
     return this.#settlement;
+  }
+
+  /** @internal The latest settlement's options, if it is a nack. */
+  get settledNack(): Nack | undefined {
+    return this.#settledNack;
+  }
+
+  /** @internal Whether the consumer has lost the message before it could settle it. */
+  get isLost(): boolean {
+    return this.#isSettled ? this.#isReceiptRejected : this.#cancelled !== undefined;
   }
 
   /** @internal Why the handler's outcome no longer settles the message, if that is so. */
@@ -352,17 +362,20 @@ export class Delivery {
     (this.#aborter ??= new AbortController()).abort(reason);
   }
 
-  #settle(operation: "ack" | "nack", begin: (span: Span) => Promise<void>): Promise<void> {
+  /** Starts an ack, or a nack if there is a `nack`. */
+  #settle(nack: Nack | undefined, begin: (span: Span) => Promise<void>): Promise<void> {
     if (this.receipt === "") return Promise.resolve();
     if (this.#isSettled) return this.#settlement!;
-    const span = settle(operation, this);
+    const span = settle(nack ? "nack" : "ack", this);
+    this.#settledNack = nack;
     this.#isSettled = true;
     this.#settlement = span.endWith(begin(span));
     // This also handles the rejection for a caller that does not await it.
     this.#settlement.then(
       () => this.settler.release(this),
       (error: BbqError) => {
-        if (error instanceof ReceiptError || error.reason === "STALE_RECEIPT") this.settler.release(this);
+        this.#isReceiptRejected = error instanceof ReceiptError || error.reason === "STALE_RECEIPT";
+        if (this.#isReceiptRejected) this.settler.release(this);
         else this.#isSettled = false;
       },
     );

@@ -2,6 +2,8 @@
 //
 // Every error says whether the call may have had an effect. status.ts converts gRPC's errors.
 
+import { types } from "node:util";
+
 /** The gRPC status codes, plus `PROFILE` for an unusable profile and `RECEIPT` for a rejected receipt. */
 export type ErrorCode =
   | "CANCELLED"
@@ -217,8 +219,17 @@ export function deadlineExceeded(cause?: unknown): BbqError {
 /** The message of the root cause, on one line. */
 export function rootMessage(error: unknown): string {
   let root = error;
-  for (let depth = 0; depth < 16 && root instanceof Error && root.cause instanceof Error; depth++)
-    root = root.cause;
-  const message = root instanceof Error ? root.message : String(root);
+  for (let depth = 0; depth < 16 && isError(root) && isError(root.cause); depth++) root = root.cause;
+  const message = isError(root) ? root.message : String(root);
   return message.replace(/\s+/g, " ").trim();
+}
+
+/** Whether `value` is an error of any realm. Under Jest, Node's own errors are no `instanceof Error`. */
+export function isError(value: unknown): value is Error {
+  try {
+    return types.isNativeError(value) || value instanceof Error;
+  } catch {
+    // A proxy can refuse to give its prototype.
+    return false;
+  }
 }

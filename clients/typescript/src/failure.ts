@@ -2,9 +2,9 @@
 //
 // Invariant: nothing here throws, whatever was thrown: any value, hostile getters, proxies, cyclic causes.
 
-import { inspect, types } from "node:util";
+import { inspect } from "node:util";
 
-import { BbqError } from "./error.js";
+import { BbqError, isError } from "./error.js";
 import { type Nack, REASON_BYTES_MAX } from "./stub.js";
 import { truncate } from "./validation.js";
 
@@ -44,6 +44,22 @@ export class Snooze extends Error {
   }
 }
 
+/** The snooze of a job that this worker cannot start yet. It is no attempt, so it leaves no record. */
+export class Deferral extends Snooze {}
+
+/** Unlike `instanceof`, this matches across copies of the package. Next.js bundles several. */
+const BRAND = Symbol.for("bbq-client.failure");
+for (const [value, type] of Object.entries({ Permanent, RetryAfter, Snooze, Deferral }))
+  Object.defineProperty(type.prototype, BRAND, { value });
+
+function brandOf(thrown: unknown): unknown {
+  return orElse(undefined, () => Object(thrown)[BRAND]);
+}
+
+export function isDeferral(thrown: unknown): boolean {
+  return brandOf(thrown) === "Deferral";
+}
+
 /** The nack for what a handler has thrown. */
 export function nackFor(thrown: unknown): Nack {
   const nack = orElse({}, () => requestedNack(thrown, 0));
@@ -52,10 +68,12 @@ export function nackFor(thrown: unknown): Nack {
 
 /** The nack that the outermost error of a chain asks for. The members of an AggregateError must agree. */
 function requestedNack(error: unknown, depth: number): Nack {
-  if (error instanceof Permanent) return { deadLetter: true };
+  const brand = brandOf(error);
+  if (brand === "Permanent") return { deadLetter: true };
   // Without a compiler, a delay may be of any type.
-  if (error instanceof RetryAfter) return { delayMs: Number(error.delayMs) };
-  if (error instanceof Snooze) return { delayMs: Number(error.delayMs), snooze: true };
+  if (brand === "RetryAfter") return { delayMs: Number((error as RetryAfter).delayMs) };
+  if (brand === "Snooze" || brand === "Deferral")
+    return { delayMs: Number((error as Snooze).delayMs), snooze: true };
   if (depth >= CHAIN_MAX) return {};
   // Aggregates that contain themselves must not take exponential time.
   const causes = causesOf(error);
@@ -143,11 +161,6 @@ export function describe(thrown: unknown): string {
   return oneLine(headline(thrown));
 }
 
-/** Whether `value` is an error, of any realm. */
-export function isError(value: unknown): value is Error {
-  return types.isNativeError(value) || orElse(false, () => value instanceof Error);
-}
-
 function headline(thrown: unknown, messageBytesMax = Infinity): string {
   if (!isError(thrown)) {
     const print = () => (typeof thrown === "string" ? thrown : inspect(thrown, { breakLength: Infinity }));
@@ -163,7 +176,7 @@ function oneLine(text: string): string {
   return text.replace(/\s+/g, " ");
 }
 
-function framesOf(thrown: unknown): string[] {
+export function framesOf(thrown: unknown): string[] {
   const stack = orElse("", () => String((thrown as Error).stack));
   // The message may quote another stack trace.
   const message = orElse("", () => String((thrown as Error).message));

@@ -12,8 +12,7 @@ import { types } from "node:util";
 import { Worker } from "node:worker_threads";
 
 import type { Delivery } from "./delivery.js";
-import { invalidArgument } from "./error.js";
-import { isError } from "./failure.js";
+import { invalidArgument, isError } from "./error.js";
 import { isThenable } from "./validation.js";
 
 /**

@@ -29,6 +29,7 @@ export type { Message, Publishable, Published, Target } from "./message.js";
 export type { FailureFilter } from "./pages.js";
 export { findProfile, loadProfile, type Profile, PROFILE_PATH, PROFILE_VARIABLE } from "./profile.js";
 export type { Publisher, PublisherOptions } from "./publisher.js";
+export type { AttemptOutcome, AttemptRecord, Logger } from "./records.js";
 export type { ScheduleSettings } from "./schedules.js";
 export type { SubscribeOptions } from "./session.js";
 export type { Nack, Transaction } from "./stub.js";

@@ -5,6 +5,7 @@
 
 import { create, toBinary } from "@bufbuild/protobuf";
 import { timestampDate, timestampFromDate } from "@bufbuild/protobuf/wkt";
+import { randomUUID } from "node:crypto";
 import { types } from "node:util";
 
 import { invalidArgument } from "./error.js";
@@ -67,6 +68,20 @@ const MESSAGE: Shape<Message> = {
   replace: "a boolean",
   kind: "a string",
 };
+
+/** Holds a copy of a generated id. A symbol key survives `{ ...message }`, and JSON leaves it out. */
+const GENERATED_ID = Symbol.for("bbq-client.generatedId");
+
+/** Gives the message a random id. */
+export function generateId(message: Message): void {
+  message.id = randomUUID();
+  Reflect.set(message, GENERATED_ID, message.id);
+}
+
+/** Whether the message's id is from `generateId`, and not the application's choice. */
+export function hasGeneratedId(message: Message): boolean {
+  return GENERATED_ID in message && message[GENERATED_ID] === message.id;
+}
 
 /** A whole message, or its body alone. */
 export type Publishable = Message | string | Uint8Array;

@@ -1,4 +1,4 @@
-// The namespace of a call, by which a proxy can route it to one of several clusters.
+// The names in a request, and its namespace, by which a proxy can route it to one of several clusters.
 //
 // Invariant: the header is either absent or equal to the namespace of the request's first name. The server
 // rejects any other with NAMESPACE_MISMATCH.
@@ -16,6 +16,8 @@ interface Names {
   name?: unknown;
   prefix?: unknown;
   target?: { value?: unknown };
+  spec?: Names;
+  binding?: Names;
   acks?: Names[];
   publishes?: Names[];
 }
@@ -29,6 +31,14 @@ export function namespaceOf(name: unknown): string {
 export function requestNamespace(method: DescMethod, request: unknown): string {
   // The name of a token may contain a slash too.
   return method === AdminService.method.createToken ? "" : namespaceOf(firstName(request as Names));
+}
+
+/** The names in a request that may be those of queues. */
+export function requestQueues(request: unknown): string[] {
+  if (!request) return [];
+  const { target, queue, name, spec, binding, publishes = [] } = request as Names;
+  const own = [target?.value, queue, name].filter((value) => typeof value === "string");
+  return [...own, ...[spec, binding, ...publishes].flatMap(requestQueues)];
 }
 
 function firstName(request: Names | undefined): unknown {

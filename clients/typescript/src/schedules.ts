@@ -5,7 +5,7 @@
 import type { AdminClient } from "./admin.js";
 import { BbqError, invalidArgument } from "./error.js";
 import { MissedPolicy, type Schedule, ScheduleSpecSchema } from "./gen/bbq/v1/admin_service_pb.js";
-import { type Publishable, wireMessage } from "./message.js";
+import { checkMessage, hasGeneratedId, type Publishable, wireMessage } from "./message.js";
 import { duration } from "./time.js";
 import { checkShape, type Shape } from "./validation.js";
 
@@ -18,6 +18,7 @@ export interface ScheduleSettings {
   /**
    * At most 16 KiB, without a `deduplicationId` or `deliverAt`. With an `id`, runs never overlap: a time is
    * skipped while the last run is unfinished or, with `replace`, one run waits. Default: an empty message.
+   * The random id of `Task.message` becomes `schedule:NAME`, so that a restart does not change the schedule.
    */
   message?: Publishable;
   /** An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. */
@@ -57,6 +58,7 @@ export async function ensureSchedule(
     ...(missed === undefined ? {} : { missed: MISSED[missed] }),
     ...(missedAfterMs === undefined ? {} : { missedAfter: duration(missedAfterMs) }),
   };
+  if (message !== undefined && hasGeneratedId(checkMessage(message))) spec.message!.id = `schedule:${name}`;
   try {
     return (await admin.createSchedule({ name, spec })).schedule!;
   } catch (error) {

@@ -3,6 +3,7 @@
 // Clients, publishers, subscriptions and deliveries all make these calls through a `QueueStub`. It numbers
 // publishes and transactions for deduplication, and counts the running calls for `Client.close`.
 
+import type { Duration } from "@bufbuild/protobuf/wkt";
 import { randomBytes } from "node:crypto";
 
 import type { Connection } from "./connection.js";
@@ -218,7 +219,7 @@ export class QueueStub {
 }
 
 /** The fields of a NackRequest that say what happens to its messages. */
-export function wireNack(nack: Nack) {
+export function wireNack(nack: Nack): { action: NackAction; reason: string; delay?: Duration } {
   const { reason = "", delayMs = NaN } = nack;
   const clamped = Math.min(Math.max(delayMs, 0), DELAY_MAX_MS);
   const delay = Number.isNaN(clamped) ? {} : { delay: duration(clamped) };
@@ -233,7 +234,7 @@ function nackAction({ deadLetter, snooze, unstarted }: Nack): NackAction {
 }
 
 /** A request's `lease_duration`. Without it, the queue's applies. */
-export function wireLease(leaseDurationMs: number | undefined) {
+export function wireLease(leaseDurationMs: number | undefined): { leaseDuration?: Duration } {
   return leaseDurationMs === undefined ? {} : { leaseDuration: duration(leaseDurationMs) };
 }
 

@@ -33,6 +33,7 @@ import { runJob } from "./worker.js";
 
 /** How long a server may take to start, and to stop before it is killed. */
 const SERVER_TIMEOUT_MS = 60_000;
+const SILENT = { info() {}, warn() {}, error() {} };
 
 /**
  * How a delivery was settled. A nack without `delayMs` is retried after the queue's backoff. Only a message
@@ -152,7 +153,8 @@ export async function runHandler(
   options: { middleware?: Middleware[]; onError?: (error: unknown, job: Delivery) => void } = {},
 ): Promise<Outcome> {
   checkShape("the options of runHandler", options, { middleware: "an array", onError: "a function" });
-  await runJob(withMiddleware(handler, options.middleware), job, options.onError ?? (() => {}));
+  const reporting = { logger: SILENT, logSuccess: false, onError: options.onError };
+  await runJob(withMiddleware(handler, options.middleware), job, reporting);
   return job.outcome;
 }
 
@@ -188,7 +190,9 @@ export class RecordedJob extends Job {
   async run(): Promise<void> {
     const status = this.#status;
     while (status.state === JobState.READY) {
-      const job = new TestDelivery(this.message, { queue: this.queue, attempt: status.attempts + 1 });
+      // The job is long overdue, so surplus arguments fail instead of waiting for a newer worker.
+      const fields = { queue: this.queue, attempt: status.attempts + 1, publishedAt: new Date(0) };
+      const job = new TestDelivery(this.message, fields);
       let error: unknown;
       const outcome = await runHandler(this.#runner.handle, job, { onError: (thrown) => (error = thrown) });
       if (outcome.kind === "snoozed") throw new Snooze(outcome.delayMs ?? 0);

@@ -6,6 +6,8 @@
 import * as api from "@opentelemetry/api";
 import type { Attributes, Context, Link, SpanContext, SpanKind } from "@opentelemetry/api";
 
+import { isError } from "./error.js";
+
 /** The server's limits per message. */
 const ATTRIBUTES_MAX = 64;
 const ATTRIBUTE_BYTES_MAX = 64 * 1024;
@@ -75,7 +77,7 @@ export class Span {
     if (this.#span === undefined) return;
     let [type, message]: [string, string] = [typeof error, ""];
     try {
-      if (error instanceof Error)
+      if (isError(error))
         [type, message] = [
           String((error as { reason?: string }).reason || error.name),
           String(error.message),
@@ -174,7 +176,7 @@ function messageSpan(kind: SpanKind, type: string, name: string, message: Incomi
   );
 }
 
-function kindAttribute(kind: string | undefined): Record<string, string> {
+export function kindAttribute(kind: string | undefined): Record<string, string> {
   return kind ? { "messaging.bbq.message.kind": kind } : {};
 }
 

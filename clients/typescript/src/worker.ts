@@ -4,6 +4,7 @@
 // - Each queue has its own slots. A handler owns its slot until it returns, even if it was cancelled.
 // - A message is acked only after its handler, and the work that the handler returned, has finished.
 // - The worker does not settle the message of a cancelled handler, which may have returned unfinished.
+// - Each attempt has one record: at its handler's end or, since that may never come, at its cancellation.
 // - Every handler failure and every cancellation is reported to `onError`.
 // - CancelMessage is only a request: the handler's outcome still settles, and its error is no failure.
 
@@ -12,9 +13,10 @@ import { randomUUID } from "node:crypto";
 import type { Delivery } from "./delivery.js";
 import { BbqError, invalidArgument } from "./error.js";
 import { forgetAtExit, reportAtExit, type Unfinished } from "./exit.js";
-import { deepenStackTraces, nackFor, stackTrace } from "./failure.js";
+import { deepenStackTraces, isDeferral, nackFor } from "./failure.js";
 import { type Handler, type Middleware, type Run, withMiddleware } from "./handlers.js";
 import { isTurnOver, nextTurn } from "./pacing.js";
+import { Attempt, type Logger, type Reporting, safeLogger } from "./records.js";
 import { Session, SUBSCRIBE_OPTIONS, type SubscribeOptions } from "./session.js";
 import type { Nack, QueueStub } from "./stub.js";
 import { after, Condition, now } from "./time.js";
@@ -36,8 +38,6 @@ const HEAD_START = 8;
 const RESOLVED = Promise.resolve();
 const GRACE_OVER = "the worker is stopping, and its grace period has ended";
 
-type OnError = (error: unknown, job: Delivery) => void;
-
 /** Options of `Client.work`. */
 export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExtend" | "concurrency"> {
   /**
@@ -57,16 +57,26 @@ export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExte
    * cancelled handlers hold all slots of a queue for this long.
    */
   graceMs?: number;
-  /** Receives handler errors, lost leases and failed settlements. Default: they go to standard error. */
-  onError?: OnError;
+  /**
+   * Gets one record for each attempt: `error` if the job is dead, `warn` if it is retried or its lease is
+   * lost, and else `info`. Default: standard error.
+   */
+  logger?: Logger;
+  /** Whether to log attempts that succeed, snooze or are cancelled. Default: true only in `Tasks.work`. */
+  logSuccess?: boolean;
+  /** Receives handler errors, lost leases and failed settlements, which are also logged. Default: none. */
+  onError?: (error: unknown, job: Delivery) => void;
   /** Wrappers around the handler, the first outermost. Default: none. */
   middleware?: Middleware[];
 }
 
-const OPTIONS: Shape<WorkOptions> = {
+/** The runtime types of `WorkOptions`. */
+export const WORK_OPTIONS: Shape<WorkOptions> = {
   ...SUBSCRIBE_OPTIONS,
   concurrency: "checked by the caller",
   graceMs: "a number",
+  logger: "checked by the caller",
+  logSuccess: "a boolean",
   onError: "a function",
   middleware: "an array",
 };
@@ -87,7 +97,7 @@ export class Worker implements Unfinished {
   readonly finished: Promise<void>;
   readonly #changed = new Condition();
   readonly #graceMs: number;
-  readonly #onError: OnError;
+  readonly #reporting: Reporting;
   readonly #queues: Queue[];
   #isStopping = false;
   #isGraceOver = false;
@@ -95,8 +105,8 @@ export class Worker implements Unfinished {
 
   /** Starts to work. Throws INVALID_ARGUMENT for an unusable handler or option. */
   constructor(stub: QueueStub, handlers: Record<string, Handler>, options: WorkOptions) {
-    checkShape("the worker options", options, OPTIONS);
-    const { signal, graceMs = GRACE_MS, onError = logFailure, middleware, ...rest } = options;
+    checkShape("the worker options", options, WORK_OPTIONS);
+    const { signal, graceMs = GRACE_MS, logger, logSuccess = false, onError, middleware, ...rest } = options;
     if (!isRecord(handlers) || Object.keys(handlers).length === 0)
       throw invalidArgument("pass a queue and a handler, or an object with a handler for each queue");
     for (const name of isRecord(options.concurrency) ? Object.keys(options.concurrency) : [])
@@ -109,7 +119,7 @@ export class Worker implements Unfinished {
       concurrency: concurrencyOf(name, options),
     }));
     this.#graceMs = graceMs;
-    this.#onError = onError;
+    this.#reporting = { logger: safeLogger(logger), logSuccess, onError };
     const maxPrefetch = options.maxInFlight === undefined ? PREFETCH_MAX : 0;
     const sessionId = randomUUID();
     this.#queues = checked.map(({ name, run, concurrency }) => {
@@ -156,7 +166,9 @@ export class Worker implements Unfinished {
     const reason = new BbqError("CANCELLED", GRACE_OVER);
     for (const job of this.#running) job.cancel(reason);
     if (!(await this.#changed.until(() => this.#running.length === 0, CLEANUP_TIMEOUT_MS)))
-      console.error(`bbq: the worker has stopped, but the handlers of ${describe(this.#running)} still run`);
+      this.#reporting.logger.error(
+        `the worker has stopped, but the handlers of ${describe(this.#running)} still run`,
+      );
 
     await Promise.all(sessions.map((session) => session.leave()));
     this.#stopSlotsTimer?.();
@@ -197,9 +209,12 @@ export class Worker implements Unfinished {
         running.delete(job);
         return this.#handle(queue, acked);
       }
-      if (acked !== undefined)
-        reportSafely(this.#onError, new BbqError("CANCELLED", `it is lost unstarted: ${GRACE_OVER}`), acked);
-    } else await runJob(run, job, this.#onError);
+      if (acked !== undefined) {
+        const attempt = new Attempt(acked, this.#reporting);
+        attempt.fail(new BbqError("CANCELLED", `it is lost unstarted: ${GRACE_OVER}`));
+        attempt.end({ unstarted: true });
+      }
+    } else await runJob(run, job, this.#reporting);
     running.delete(job);
     queue.stopStuckTimer?.();
     queue.stopStuckTimer = undefined;
@@ -258,50 +273,41 @@ function describe(jobs: Iterable<Delivery>): string {
 }
 
 /** Runs a handler on one delivery, and starts its settlement. Never rejects. */
-export function runJob(run: Run, job: Delivery, onError: OnError): Promise<void> {
+export function runJob(run: Run, job: Delivery, reporting: Reporting): Promise<void> {
   const span = processing(job);
-  const report = (error: unknown) => reportSafely(onError, error, job);
-  job.onCancel = report;
+  const attempt = new Attempt(job, reporting);
+  job.onCancel = (reason) => {
+    attempt.fail(reason);
+    attempt.end();
+  };
   const handle = async () => {
     let nack: Nack | undefined;
+    let isDeferred = false;
     try {
       await run(job);
       // A settlement that the handler has started is part of its work, even if it did not await it.
       if (job.settlement !== undefined) await job.settlement;
     } catch (error) {
       nack = nackFor(error);
+      isDeferred = isDeferral(error);
       const isFailure = !nack.snooze && !job.cancelRequested;
       if (isFailure) span.fail(error);
-      if (isFailure && job.cancelled === undefined) report(error);
+      if (isFailure && job.cancelled === undefined) attempt.fail(error);
+      // A failed task has started its nack. Its record must not wait for a server that may be down.
+      if (job.settled && job.settledNack !== undefined) attempt.end();
       // If a settlement of the handler's own is pending and fails, the message still needs the nack.
       if (job.settled)
-        await job.settlement?.catch((failure: unknown) => failure !== error && report(failure));
+        await job.settlement?.catch((failure: unknown) => {
+          if (failure !== error) attempt.failSettlement(failure);
+        });
     }
     job.onCancel = undefined;
+    if (job.cancelled !== undefined) return;
+    if (!isDeferred) attempt.end(nack);
     // In the background, so that the next message can start.
-    if (!job.settled && job.cancelled === undefined) job.settleForWorker(nack).catch(report);
+    if (!job.settled) job.settleForWorker(nack).catch((error: unknown) => attempt.failSettlement(error));
   };
   return span.endWith(span.run(handle));
-}
-
-function reportSafely(onError: OnError, error: unknown, job: Delivery): void {
-  const failed = (callbackError: unknown) => {
-    logFailure(error, job);
-    logFailure(callbackError, job);
-  };
-  try {
-    // An async callback that rejects would end the process.
-    Promise.resolve(onError(error, job)).catch(failed);
-  } catch (callbackError) {
-    failed(callbackError);
-  }
-}
-
-/** Writes the failure to standard error, with its stack trace. */
-function logFailure(error: unknown, { label, attempt, cancelled }: Delivery): void {
-  let text = stackTrace(error);
-  if (cancelled && error === cancelled) text += "; a handler that ignores `job.signal` keeps its slot";
-  console.error(`bbq: ${label}, attempt ${attempt}: ${text}`);
 }
 
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;

@@ -17,7 +17,8 @@ import { promisify } from "node:util";
 
 import { isPem } from "../src/credentials.js";
 import { ErrorInfoSchema, RetryInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
-import { Client, loadProfile, type Profile, type QueueSettings } from "../src/index.js";
+import { type AttemptRecord, Client, loadProfile, type Profile, type QueueSettings } from "../src/index.js";
+import { Permission } from "../src/proto.js";
 import { TestServer } from "../src/testing.js";
 
 export const TIMEOUT = { timeout: 120_000 };
@@ -243,4 +244,22 @@ export function gate(): { opened: Promise<void>; open: () => void } {
   let open = () => {};
   const opened = new Promise<void>((resolve) => (open = resolve));
   return { opened, open };
+}
+
+/** A logger that keeps its lines as `LEVEL MESSAGE`, and its records. */
+export function keptLog() {
+  const lines: string[] = [];
+  const records: (AttemptRecord & { level: string })[] = [];
+  const keep = (level: string) => (message: string, fields?: AttemptRecord) => {
+    lines.push(`${level} ${message}`);
+    if (fields !== undefined) records.push({ level, ...fields });
+  };
+  return { lines, records, logger: { info: keep("info"), warn: keep("warn"), error: keep("error") } };
+}
+
+/** A profile whose token may publish and consume, but not manage. */
+export async function profileWithoutManage(): Promise<Profile> {
+  const grants = [Permission.PUBLISH, Permission.CONSUME].map((permission) => ({ permission, queuePattern: "*" }));
+  const { secret } = await server.client.admin.createToken({ name: "application", grants });
+  return { ...profile, token: secret };
 }

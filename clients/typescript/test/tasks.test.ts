@@ -4,18 +4,22 @@ import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { syncBuiltinESMExports } from "node:module";
 import { test, type TestContext } from "node:test";
+import { setImmediate as turn } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
 import * as bbq from "../src/index.js";
 import { currentJob, JobFailed, type QueueSettings, Tasks } from "../src/index.js";
 import { Runner } from "../src/tasks/runner.js";
+import { parameterCount } from "../src/tasks/signature.js";
 import { recordJobs, runHandler, runInline, TestDelivery } from "../src/testing.js";
-import { createQueue, gate, NOWHERE, profile, server, TIMEOUT, until } from "./server.js";
+import { runJob } from "../src/worker.js";
+import { createQueue, gate, keptLog, NOWHERE, profile, profileWithoutManage, server, TIMEOUT, until } from "./server.js";
 
 const HOUR_MS = 3_600_000;
-const QUIET = { onError() {} };
+const QUIET = { logger: keptLog().logger };
 const INVALID = { code: "INVALID_ARGUMENT" };
 const nothing = () => {};
 const broken = () => Promise.reject(new Error("broken"));
@@ -25,6 +29,20 @@ async function setUp(context: TestContext, settings: QueueSettings = {}) {
   const tasks = new Tasks({ queue, profile });
   context.after(() => tasks.close());
   return { tasks, queue };
+}
+
+/** Stops the client's timers until the test ends. The result advances them. */
+function fakeTimers(context: TestContext): (ms: number) => Promise<void> {
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  syncBuiltinESMExports();
+  context.after(() => {
+    context.mock.timers.reset();
+    syncBuiltinESMExports();
+  });
+  return (ms) => {
+    context.mock.timers.tick(ms);
+    return turn();
+  };
 }
 
 test("the compiler sees a wrong call", async () => {
@@ -48,7 +66,7 @@ test("the compiler sees a wrong call", async () => {
 test("a bad declaration or argument fails without a connection", async () => {
   const tasks = new Tasks({ profile: "/no/such/profile" });
   const task = tasks.task("a", (..._: unknown[]) => {});
-  for (const name of ["a", "", "\n", "é".repeat(65)]) assert.throws(() => tasks.task(name, nothing), INVALID);
+  for (const name of ["", "\n", "é".repeat(65)]) assert.throws(() => tasks.task(name, nothing), INVALID);
   for (const options of [{ attempts: 0 }, { timeoutMs: 0 }, { backoff: { initialMs: -1 } }, { retries: 1 }])
     assert.throws(() => tasks.task("b", nothing, options as never), INVALID);
 
@@ -143,14 +161,13 @@ test("a hanging hook gives up its slot after a minute, and the job is dead", TIM
     started.open();
     return gate().opened;
   };
-  const task = { name: "a", queue: "q", run: broken, attempts: 1, onFailure };
+  const task = { name: "a", queue: "q", parameters: 0, run: broken, attempts: 1, onFailure };
   const { handle } = new Runner(new Map([["a", task]]));
-  context.mock.timers.enable({ apis: ["setTimeout"] });
+  const advance = fakeTimers(context);
   // A worker frees the slot when the handler ends.
   const ended = runHandler(handle, new TestDelivery({ body: "", kind: "a" }));
   await started.opened;
-  context.mock.timers.tick(60_000);
-  context.mock.timers.reset();
+  await advance(60_000);
   assert.equal((await ended).kind, "dead-lettered");
   assert(log.mock.calls.some((call) => /onFailure .* still runs/.test(String(call.arguments))));
 });
@@ -167,7 +184,7 @@ test("a lost lease uses an attempt", TIMEOUT, async (context) => {
 });
 
 test("the backoff grows, also after a middleware's error, and RetryAfter overrules it", async () => {
-  const task = { name: "a", queue: "q", run: nothing, backoff: { initialMs: 100, maxMs: 1_000 } };
+  const task = { name: "a", queue: "q", parameters: 0, run: nothing, backoff: { initialMs: 100, maxMs: 1_000 } };
   const delay = async (attempt: number, error = new Error()) => {
     const { handle } = new Runner(new Map([["a", task]]), [() => Promise.reject(error)]);
     const outcome = await runHandler(handle, new TestDelivery({ body: "", kind: "a" }, { attempt }));
@@ -187,16 +204,45 @@ test("a task that returns at its timeout has still failed", TIMEOUT, async (cont
   await assert.rejects(job.result(), /TaskTimeout/);
 });
 
-test("a hanging job takes one slot, and the worker fails once all hang", TIMEOUT, async (context) => {
-  context.mock.method(console, "error", nothing);
+test("a timeout names the place where the task has thrown", TIMEOUT, async (context) => {
   const { tasks } = await setUp(context);
-  const run = context.mock.fn(() => gate().opened);
-  const hang = tasks.task("hang", run, { attempts: 4, timeoutMs: 10 });
-  const failed = assert.rejects(tasks.work({ ...QUIET, concurrency: 2, graceMs: 0 }), { code: "ABORTED" });
-  await assert.rejects((await hang.enqueue()).result(), /TaskTimeout/);
-  assert.equal(run.mock.callCount(), 1);
-  await hang.enqueue();
-  await failed;
+  async function exportRows(checksSignal: boolean) {
+    await once(currentJob().signal, "abort");
+    if (checksSignal) currentJob().signal.throwIfAborted();
+    throw new bbq.Snooze(HOUR_MS);
+  }
+  const task = tasks.task("a", exportRows, { attempts: 1, timeoutMs: 10 });
+  void tasks.work(QUIET);
+  for (const checksSignal of [true, false])
+    await assert.rejects((await task.enqueue(checksSignal)).result(), /TaskTimeout.*\n +at exportRows/);
+});
+
+test("a hanging job keeps its lease for 30 s, and its retry waits without an attempt", async (context) => {
+  const finish = gate();
+  const run = context.mock.fn(() => finish.opened);
+  const { handle } = new Runner(new Map([["a", { name: "a", queue: "q", parameters: 0, run, timeoutMs: 10 }]]));
+  const { logger, records } = keptLog();
+  const errors: unknown[] = [];
+  const reporting = { logger, logSuccess: true, onError: (error: unknown) => errors.push(error) };
+  const message = { body: "", kind: "a", id: "7" };
+  const [first, retry] = [new TestDelivery(message), new TestDelivery(message, { attempt: 2 })];
+  const advance = fakeTimers(context);
+
+  const ended = runJob(handle, first, reporting);
+  await advance(10);
+  await advance(29_999);
+  assert.deepEqual([first.signal.aborted, first.outcome.kind], [true, "unsettled"]);
+  await advance(1);
+  assert.equal(first.outcome.kind, "nacked");
+  assert(first.cancelled, "the worker counts the slot as stuck");
+  assert(errors[0] instanceof bbq.TaskTimeout);
+
+  const retried = runJob(handle, retry, reporting);
+  finish.open();
+  await Promise.all([ended, retried]);
+  assert.deepEqual(retry.outcome, { kind: "snoozed", delayMs: 1_000 });
+  assert.deepEqual([run.mock.callCount(), errors.length], [1, 1]);
+  assert.deepEqual(records.map(({ outcome }) => outcome), ["retrying"]);
 });
 
 test("a cancel aborts the signal and skips the hook", TIMEOUT, async (context) => {
@@ -208,15 +254,17 @@ test("a cancel aborts the signal and skips the hook", TIMEOUT, async (context) =
     currentJob().signal.throwIfAborted();
   };
   const job = await tasks.task("a", run, { attempts: 1, onFailure }).enqueue();
-  void tasks.work();
+  const { logger, records } = keptLog();
+  void tasks.work({ logger });
   await until(async () => (await job.status()).progressJson() === 50);
   await job.cancel();
   await assert.rejects(job.result(), /is cancelled/);
   assert.equal(onFailure.mock.callCount(), 0);
+  assert.deepEqual(records.map(({ level, outcome }) => `${level} ${outcome}`), ["info cancelled"]);
   assert.throws(currentJob, /no job is running/);
 });
 
-test("an unknown kind is snoozed until a day after it was due", async (context) => {
+test("an unknown kind is snoozed until an hour after it was due", async (context) => {
   const log = context.mock.method(console, "error", nothing);
   context.mock.timers.enable({ apis: ["Date"], now: 25 * HOUR_MS });
   const { handle } = new Runner(new Map());
@@ -224,9 +272,85 @@ test("an unknown kind is snoozed until a day after it was due", async (context) 
     runHandler(handle, new TestDelivery({ body: "", kind: "new", ...options }, { publishedAt: new Date(0) }));
   assert.deepEqual(await run({ deliverAt: new Date() }), { kind: "snoozed", delayMs: 5_000 });
   assert.deepEqual(await run({ delayMs: 24.5 * HOUR_MS }), { kind: "snoozed", delayMs: 180_000 });
-  assert.deepEqual(await run({ delayMs: 2 * HOUR_MS }), { kind: "snoozed", delayMs: 300_000 });
-  assert.equal((await run({})).kind, "nacked");
+  assert.deepEqual(await run({ delayMs: 24 * HOUR_MS }), { kind: "snoozed", delayMs: 300_000 });
+  assert.equal((await run({ delayMs: 24 * HOUR_MS - 1 })).kind, "nacked");
   assert.equal(log.mock.calls.filter((call) => /no task "new"/.test(String(call.arguments))).length, 1);
+});
+
+test("a call with surplus arguments waits for a newer worker, for an hour", TIMEOUT, async (context) => {
+  const { tasks, queue } = await setUp(context);
+  const { logger, lines } = keptLog();
+  const run = (id: number, cents = 0) => [id, cents];
+  const refund = tasks.task("refund", run, { attempts: 1 });
+  const middleware = context.mock.fn<bbq.Middleware>((_, next) => next());
+  void tasks.work({ logger, logSuccess: false, middleware: [middleware] });
+  const message = { kind: "refund", id: "new", body: '{"args":[7,100,"EUR"]}' };
+  await server.client.publish(queue, message);
+  assert.deepEqual(await (await refund.enqueue(7, 100)).result(), [7, 100]);
+  await tasks.close();
+  const { attempts, finished } = await server.client.getMessage(queue, "new");
+  assert.deepEqual([attempts, finished, middleware.mock.callCount()], [0, false, 1]);
+  assert.match(lines[0]!, /^error .*task refund got 3 arguments, but takes 2/);
+
+  const { handle } = new Runner(new Map([["refund", { name: "refund", queue, parameters: 2, run, attempts: 1 }]]));
+  const overdue = new TestDelivery(message, { publishedAt: new Date(0) });
+  assert.equal((await runHandler(handle, overdue)).kind, "dead-lettered");
+});
+
+test("parameters are counted only where the source leaves no doubt", () => {
+  const counts = {
+    "() => f(1, 2)": 0,
+    "async a => f(1, 2)": 1,
+    "async function f(a, b = g(1, 2), c,) {}": 3,
+    "({ a, ...b } = {}, [c, d] = []) => {}": 2,
+    "(a = ')\\'', /* ) */ b = \",\", // )\n c) => {}": 3,
+    "({ send(a, b = (c, d) => c) {} }).send": 2,
+    "({ [String(1)](a, b) {} })[1]": Infinity,
+    "(a, ...b) => {}": Infinity,
+    "function () { return arguments[0]; }": Infinity,
+    "(a = /[)]\\)/, b) => {}": Infinity,
+    "(a = `)`, b) => {}": Infinity,
+    "((a) => {}).bind(null)": Infinity,
+  };
+  for (const [source, count] of Object.entries(counts))
+    assert.equal(parameterCount(eval(`(${source})`)), count, source);
+});
+
+test("a task can be declared again, as in a hot reload, but not in a worker", TIMEOUT, async (context) => {
+  const { tasks } = await setUp(context);
+  tasks.task("welcome", nothing);
+  await tasks.task("welcome", nothing).enqueue();
+  await assert.rejects(tasks.work({ signal: AbortSignal.abort() }), /two tasks are named welcome/);
+});
+
+test("any first call creates a declared queue, and a missing queue has no jobs", TIMEOUT, async (context) => {
+  const { tasks } = await setUp(context);
+  const { client } = tasks;
+  const calls: Record<string, (queue: string) => Promise<unknown>> = {
+    status: (queue) => assert.rejects(client.getMessage(queue, "a"), bbq.MessageNotFoundError),
+    batch: (queue) => client.publishAll(queue, ["a"]),
+    transaction: (to) => client.transact({ publishes: [{ to, messages: ["a"] }] }),
+    schedule: (queue) => client.ensureSchedule("first", { queue, cron: "0 0 1 1 *" }),
+  };
+  for (const [queue, call] of Object.entries(calls)) {
+    tasks.task(queue, nothing, { queue });
+    await call(queue);
+  }
+
+  await using limited = new Tasks({ queue: "missing", profile: await profileWithoutManage() });
+  const job = limited.task("a", nothing).job("a");
+  for (const method of ["status", "cancel", "result"] as const)
+    await assert.rejects(job[method](), bbq.MessageNotFoundError);
+});
+
+test("a message gets an id, which a schedule replaces unless it was chosen", TIMEOUT, async (context) => {
+  const { tasks, queue } = await setUp(context);
+  const task = tasks.task("a", nothing);
+  assert.notEqual(task.message().id, task.message().id);
+  const scheduledId = async (message: bbq.Message) =>
+    (await tasks.client.ensureSchedule("yearly", { queue, cron: "0 0 1 1 *", message })).spec!.message!.id;
+  assert.equal(await scheduledId({ ...task.message(), priority: 1 }), "schedule:yearly");
+  assert.equal(await scheduledId({ ...task.message(), id: "chosen" }), "chosen");
 });
 
 test("tests record jobs, or run them inline", async () => {
@@ -246,13 +370,13 @@ test("tests record jobs, or run them inline", async () => {
   assert.equal(await task.job(job.id).result(), 1);
 });
 
-/** Runs a program of the README inside the package, where it can import `bbq-client` by name. */
-function runFromReadme(context: TestContext, marker: string) {
+/** Runs a program of the README, and `rest`, inside the package, where it can import `bbq-client` by name. */
+function runFromReadme(context: TestContext, marker: string, rest = "") {
   const readme = readFileSync(new URL("../../README.md", import.meta.url), "utf8");
   const block = (name: string) => readme.split(`<!-- test:${name} -->\n\`\`\`js`)[1]!.split("```")[0]!;
   const cwd = mkdtempSync(fileURLToPath(new URL("../readme-", import.meta.url)));
   writeFileSync(`${cwd}/fibonacci.mjs`, block("thread"));
-  writeFileSync(`${cwd}/main.mjs`, block(marker));
+  writeFileSync(`${cwd}/main.mjs`, block(marker) + rest);
   const env = { BBQ_PROFILE: server.profile };
   const program = promisify(execFile)(process.execPath, ["main.mjs"], { cwd, env });
   context.after(() => {
@@ -278,4 +402,37 @@ test("the README's pool recovers after all of its threads have hung", TIMEOUT, a
   assert.equal(await (await fibonacci.enqueue(10)).result(), 55);
   program.child.kill("SIGTERM");
   await program;
+});
+
+test("with the README's middleware, Sentry gets each dead job in its own scope", TIMEOUT, async (context) => {
+  const application = `
+    import { once } from "node:events";
+    import { currentJob, Snooze, Tasks } from "bbq-client";
+    function beforeSend({ tags, user, exception }) {
+      console.log(tags.task, exception.values[0].type, user?.id);
+      return null;
+    }
+    Sentry.init({ dsn: "http://key@127.0.0.1:1/1", beforeSend });
+    const tasks = new Tasks({ queue: "sentry", defaults: { attempts: 1 } });
+    await tasks.task("crashes", () => {}).using({ id: "a" }).enqueue();
+    await tasks.client.receive("sentry", { leaseDurationMs: 1_000 });
+    let snoozes = 0;
+    const declared = [
+      tasks.task("throws", () => { Sentry.setUser({ id: "ada" }); throw new RangeError(); }),
+      tasks.task("snoozes", () => { throw snoozes++ === 0 ? new Snooze(1) : new TypeError(); }),
+      tasks.task("slow", () => { Sentry.setUser({ id: "bob" }); return once(currentJob().signal, "abort"); },
+        { timeoutMs: 10 }),
+    ];
+    void tasks.work(sentry);
+    for (const task of declared) await (await task.enqueue()).result().catch(() => {});
+    await tasks.client.waitForMessage("sentry", "a");
+    await tasks.close();
+    await Sentry.close();`;
+  const { stdout } = await runFromReadme(context, "sentry", application);
+  assert.deepEqual(stdout.trim().split("\n").sort(), [
+    "crashes TaskCrashed undefined",
+    "slow TaskTimeout bob",
+    "snoozes TypeError undefined",
+    "throws RangeError ada",
+  ]);
 });

@@ -17,7 +17,7 @@ import {
   type WorkOptions,
 } from "../src/index.js";
 import { NackAction, QueueService } from "../src/proto.js";
-import { createQueue, gate, page, peek, server, setUp, TIMEOUT, until, untilCounts } from "./server.js";
+import { createQueue, gate, keptLog, page, peek, server, setUp, TIMEOUT, until, untilCounts } from "./server.js";
 
 const EMPTY = { ready: 0, leased: 0 };
 const forever = () => new Promise(() => {});
@@ -34,12 +34,13 @@ async function working(
   const reported: string[] = [];
   const onError = (error: unknown, job: Delivery) => void reported.push(`${job.text()} ${String(error)}`);
   const stopper = new AbortController();
-  const done = client.work(queue, handler, { onError, signal: stopper.signal, ...options });
+  const { logger, lines, records } = keptLog();
+  const done = client.work(queue, handler, { logger, onError, signal: stopper.signal, ...options });
   const stop = () => {
     stopper.abort();
     return done;
   };
-  return { proxy, client, queue, reported, done, stop };
+  return { proxy, client, queue, reported, lines, records, done, stop };
 }
 
 test("the handler's outcome decides the settlement", TIMEOUT, async (context) => {
@@ -95,11 +96,9 @@ test("the handler's outcome decides the settlement", TIMEOUT, async (context) =>
 });
 
 test("an async `onError` that rejects is logged and does not end the process", TIMEOUT, async (context) => {
-  const logged = gate();
-  context.mock.method(console, "error", (line: string) => line.includes("logger is down") && logged.open());
   const onError = () => Promise.reject(new Error("logger is down"));
-  await working(context, ["a"], () => Promise.reject(new Permanent()), { onError });
-  await logged.opened;
+  const { lines } = await working(context, ["a"], () => Promise.reject(new Permanent()), { onError });
+  await until(() => lines.some((line) => line.includes("logger is down")));
 });
 
 test("each queue has its own slots, and a deleted one ends the worker", TIMEOUT, async (context) => {
@@ -248,18 +247,20 @@ test(
 );
 
 test("after the grace period, handlers are cancelled and never acked", TIMEOUT, async (context) => {
-  const { mock: log } = context.mock.method(console, "error", () => {});
   let started = 0;
   const handler = (job: Delivery) => (
     started++,
     job.text() === "deaf" ? forever() : once(job.signal, "abort")
   );
-  const { queue, reported, stop } = await working(context, ["returns", "deaf"], handler, { graceMs: 10 });
+  const { queue, reported, lines, records, stop } = await working(context, ["returns", "deaf"], handler, {
+    graceMs: 10,
+  });
   await until(() => started === 2);
   await stop();
   const reason = "BbqError: the worker is stopping, and its grace period has ended";
   assert.deepEqual(reported, [`returns ${reason}`, `deaf ${reason}`]);
-  assert.match(log.calls[0]!.arguments[0], /message 2 of \S+ still run/);
+  assert.deepEqual(records.map(({ level, outcome }) => `${level} ${outcome}`), ["warn lost", "warn lost"]);
+  assert.match(lines.at(-1)!, /message 2 of \S+ still run/);
   const again = await server.client.receive(queue, { maxMessages: 2 });
   assert.deepEqual(
     again.map((job) => job.attempt),

@@ -7,9 +7,15 @@ import { invalidArgument, rootMessage } from "../error.js";
 import { Permanent } from "../failure.js";
 import { isPlainObject } from "../handlers.js";
 import { parseJson } from "../json.js";
+import type { Message } from "../message.js";
 import { isRecord, typeName } from "../validation.js";
 
-export function encodeArguments(task: string, given: unknown[]): string {
+export function encodeCall(task: string, args: unknown[], options: Omit<Message, "body" | "kind">): Message {
+  const attributes = { "content-type": "application/json", ...options.attributes };
+  return { body: encodeArguments(task, args), kind: task, ...options, attributes };
+}
+
+function encodeArguments(task: string, given: unknown[]): string {
   const args = [...given];
   while (args.length > 0 && args.at(-1) === undefined) args.pop();
   try {

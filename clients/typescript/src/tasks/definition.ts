@@ -26,10 +26,17 @@ export interface TaskOptions<Args extends unknown[] = unknown[]> {
   /** The delay before a retry, which doubles up to 1 h unless set otherwise. Default: the queue's. */
   backoff?: { initialMs: number; multiplier?: number; maxMs?: number };
   /**
-   * The time after which the job's `signal` aborts, and the attempt fails with `TaskTimeout`. A task that
-   * ignores the signal keeps its slot. Default: no limit.
+   * The time after which the job's `signal` aborts. The attempt fails with `TaskTimeout` when the task ends,
+   * or 30 s later at most. A task that runs on keeps its slot. Default: no limit.
    */
   timeoutMs?: number;
+  /**
+   * Runs the task on a schedule, such as `0 3 * * *`, without arguments and without overlap. A worker ensures
+   * the schedule at its start, which needs the grant `manage`. Default: none.
+   */
+  cron?: string;
+  /** The IANA time zone of `cron`, such as `Europe/Berlin`. Default: `UTC`. */
+  timeZone?: string;
   /**
    * Called and awaited before a job becomes a dead letter. Its errors are only logged. It is missed if the
    * server ends the job: at a cancel, an expiry, or a crash in the last attempt that the queue allows.
@@ -42,6 +49,8 @@ const OPTIONS: Shape<TaskOptions> = {
   attempts: "a number",
   backoff: "checked by the caller",
   timeoutMs: "a number",
+  cron: "a string",
+  timeZone: "a string",
   onFailure: "a function",
 };
 const BACKOFF = { initialMs: "a number", multiplier: "a number", maxMs: "a number" } as const;
@@ -49,6 +58,8 @@ const BACKOFF = { initialMs: "a number", multiplier: "a number", maxMs: "a numbe
 export interface Definition extends TaskOptions {
   name: string;
   queue: string;
+  /** The most arguments that `run` takes; Infinity if that is unknown. */
+  parameters: number;
   run(...args: unknown[]): unknown;
 }
 
@@ -58,6 +69,8 @@ export function checkDeclaration(name: string, run: unknown, options: TaskOption
   if (typeof run !== "function" || types.isGeneratorFunction(run))
     throw invalidArgument(`task ${name} must be a function, and not a generator`);
   checkShape(`the options of task ${name}`, options, OPTIONS);
+  if (options.cron !== undefined && run.length > 0)
+    throw invalidArgument(`task ${name} has \`cron\`, which passes no arguments; give each parameter a default`);
   const { attempts = 1, timeoutMs = Infinity, backoff = { initialMs: 0 } } = options;
   checkShape(`the backoff of task ${name}`, backoff, BACKOFF, ["initialMs"]);
   if (!Number.isInteger(attempts) || attempts < 1)
@@ -134,11 +147,14 @@ export class JobContext<Args extends unknown[] = unknown[]> {
   }
 }
 
+// All copies of the package share the storage, because Next.js bundles several into one process.
+const globals = globalThis as Record<symbol, AsyncLocalStorage<JobContext> | undefined>;
+
 // The explicit type keeps node:async_hooks out of the declarations, which must compile without Node's types.
 export const current: {
   getStore(): JobContext | undefined;
   run<R, A extends unknown[]>(job: JobContext, callback: (...args: A) => R, ...args: A): R;
-} = new AsyncLocalStorage<JobContext>();
+} = (globals[Symbol.for("bbq-client.currentJob")] ??= new AsyncLocalStorage());
 
 /** Returns the job of the running task or hook. Throws FAILED_PRECONDITION elsewhere. */
 export function currentJob(): JobContext {

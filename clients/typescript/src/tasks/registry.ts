@@ -2,20 +2,22 @@
 //
 // Invariant: declaring a task reads no profile and opens no connection.
 
-import { randomUUID } from "node:crypto";
 import { setTimeout } from "node:timers/promises";
 
 import { Client } from "../client.js";
-import { BbqError, invalidArgument } from "../error.js";
+import { BbqError, invalidArgument, MessageNotFoundError } from "../error.js";
 import { DeliveryMode } from "../gen/bbq/v1/queue_pb.js";
 import type { Cancellation, MessageStatus, WaitOptions } from "../jobs.js";
-import { checkMessage, type Message } from "../message.js";
+import { checkMessage, generateId, type Message } from "../message.js";
 import type { Profile } from "../profile.js";
+import { safeLogger } from "../records.js";
 import { checkShape, isRecord, type Shape } from "../validation.js";
-import type { WorkOptions } from "../worker.js";
-import { encodeArguments } from "./codec.js";
+import { WORK_OPTIONS, type WorkOptions } from "../worker.js";
+import { encodeCall } from "./codec.js";
+import { syncSchedules } from "./cron.js";
 import { checkDeclaration, checkQueue, type Definition, type TaskOptions } from "./definition.js";
 import { Runner } from "./runner.js";
+import { parameterCount } from "./signature.js";
 
 /** Options of `new Tasks`. */
 export interface TasksOptions {
@@ -26,7 +28,7 @@ export interface TasksOptions {
   /** How long `enqueue`, `status` and `cancel` try to reach the server. Default: 10 s. */
   enqueueTimeoutMs?: number;
   /** Options for the tasks that do not set them, such as `{ attempts: 3 }`. */
-  defaults?: TaskOptions;
+  defaults?: Omit<TaskOptions, "cron">;
 }
 
 const OPTIONS: Shape<TasksOptions> = {
@@ -46,7 +48,15 @@ export interface EnqueueOptions extends Omit<Message, "body" | "kind"> {
 export interface TaskWorkOptions extends WorkOptions {
   /** The queues to serve. Default: all that the tasks name. */
   queues?: string[];
+  /** Deletes the served queues' schedules from a `cron` that no task has any more. Default: only warns. */
+  pruneSchedules?: boolean;
 }
+
+const TASK_WORK_OPTIONS: Shape<TaskWorkOptions> = {
+  ...WORK_OPTIONS,
+  queues: "checked by the caller",
+  pruneSchedules: "a boolean",
+};
 
 /** Takes the server's place in a test. */
 export interface Recorder {
@@ -59,6 +69,8 @@ export class Tasks implements AsyncDisposable {
   /** @internal */
   recorder: Recorder | undefined;
   readonly #definitions = new Map<string, Definition>();
+  /** The names that were declared twice. Only a worker refuses them, because a hot reload does that too. */
+  readonly #duplicates = new Set<string>();
   readonly #queues = new Set<string>();
   readonly #options: TasksOptions;
   #client: Client | undefined;
@@ -67,16 +79,23 @@ export class Tasks implements AsyncDisposable {
   constructor(options: TasksOptions = {}) {
     checkShape("the options of Tasks", options, OPTIONS);
     if (!((options.enqueueTimeoutMs ?? 1) > 0)) throw invalidArgument("`enqueueTimeoutMs` must be positive");
+    if ((options.defaults as TaskOptions | undefined)?.cron !== undefined)
+      throw invalidArgument("`cron` cannot be in `defaults`; set it on each periodic task");
     this.#options = { ...options };
   }
 
-  /** The client of all tasks. Assign another one to use that, such as a `TestServer`'s. */
+  /**
+   * The client of all tasks. Its calls create a missing queue that a task declares. Assign another one to use
+   * that, such as a `TestServer`'s.
+   */
   get client(): Client {
-    return (this.#client ??= Client.connectLazily(this.#options.profile));
+    return this.#client ?? (this.client = Client.connectLazily(this.#options.profile));
   }
 
   set client(client: Client) {
     this.#client = client;
+    // A name that no task declares may be a typo, and no worker would serve that queue.
+    for (const queue of this.#queues) client.declareQueue(queue);
   }
 
   /** @internal The client for calls that a web request may wait for. The default outlasts an election. */
@@ -85,8 +104,8 @@ export class Tasks implements AsyncDisposable {
   }
 
   /**
-   * Declares a task. `name` is the `kind` of its messages: 1 to 128 bytes. Throws INVALID_ARGUMENT if another
-   * task has that name, or for a bad option.
+   * Declares a task. `name` is the `kind` of its messages: 1 to 128 bytes. Throws INVALID_ARGUMENT for a bad
+   * option. If another task has that name, `work` refuses to start.
    */
   task<Args extends unknown[], Result>(
     name: string,
@@ -95,35 +114,46 @@ export class Tasks implements AsyncDisposable {
   ): Task<Args, Awaited<Result>> {
     for (const given of [this.#options.defaults ?? {}, options]) checkDeclaration(name, run, given);
     options = { ...this.#options.defaults, ...options };
-    if (this.#definitions.has(name)) throw invalidArgument(`two tasks are named ${name}; rename one of them`);
-    const definition = { ...options, name, run, queue: options.queue ?? this.#options.queue ?? "tasks" };
+    const queue = options.queue ?? this.#options.queue ?? "tasks";
+    const definition = { ...options, name, run, queue, parameters: parameterCount(run) };
+    if (this.#definitions.has(name)) this.#duplicates.add(name);
     this.#definitions.set(name, definition);
-    this.#queues.add(definition.queue);
-    return new Task(this, definition, definition.queue, {});
+    this.#queues.add(queue);
+    this.#client?.declareQueue(queue);
+    return new Task(this, definition, queue, {});
   }
 
   /**
-   * Runs the tasks until SIGTERM, SIGINT or `close`; see `Client.work`. Throws FAILED_PRECONDITION at the
-   * start if a queue cannot honour the options of one of its tasks.
+   * Runs the tasks until SIGTERM, SIGINT or `close`; see `Client.work`. At the start, it throws
+   * FAILED_PRECONDITION if a queue cannot honour the options of one of its tasks, INVALID_ARGUMENT for two
+   * tasks with one name or a bad `cron`, and PERMISSION_DENIED if it may not ensure or prune a schedule.
    */
   async work(options: TaskWorkOptions = {}): Promise<void> {
-    const { queues = [...this.#queues], middleware, ...rest } = options;
+    const { queues = [...this.#queues], middleware, pruneSchedules = false, ...rest } = options;
     if (this.#definitions.size === 0) throw invalidArgument("no task is declared; import their modules first");
+    const [duplicate] = this.#duplicates;
+    if (duplicate !== undefined) throw invalidArgument(`two tasks are named ${duplicate}; rename one of them`);
     if (typeof options !== "object" || !Array.isArray(queues) || queues.length === 0)
       throw invalidArgument('name one or more queues, as in work({ queues: ["mails"] })');
+    checkShape("the worker options", options, TASK_WORK_OPTIONS);
+    rest.logSuccess ??= true;
+    const logger = safeLogger(rest.logger);
     const { client } = this;
-    const handlers = queues.map((queue) => [queue, new Runner(this.#definitions, middleware).handle]);
+    const handlers = queues.map((queue) => [queue, new Runner(this.#definitions, middleware, logger).handle]);
     // A stop during the checks is an ordinary one.
     const isStopped = () => client === this.#closedClient || rest.signal?.aborted;
     for (;;) {
       try {
         await Promise.all(queues.map((queue) => this.#checkQueue(queue)));
+        for (const queue of queues)
+          await syncSchedules(client, queue, this.#definitions, { logger, pruneSchedules });
         break;
       } catch (error) {
         if (client === this.#closedClient) return;
         if (!(error instanceof BbqError && error.retryable) || error.transport === "misconfigured") throw error;
+        if (error.reason === "TOO_MANY_SCHEDULES") throw error;
         if (isStopped()) return;
-        console.error(`bbq: waiting for the server: ${error.message}`);
+        logger.warn(`waiting for the server: ${error.message}`);
         await setTimeout(1_000);
       }
     }
@@ -142,23 +172,13 @@ export class Tasks implements AsyncDisposable {
   }
 
   async #checkQueue(name: string): Promise<void> {
-    const get = () => this.client.admin.getQueue({ name });
-    const { queue } = await get().catch((error) => this.createMissingQueue(name, error).then(get));
+    const { queue } = await this.client.admin.getQueue({ name });
     const settings = queue!.settings!;
     if (settings.delivery === DeliveryMode.AT_MOST_ONCE) {
       const problem = `the queue ${name} is at-most-once, so it has no attempts, results or hooks`;
       throw new BbqError("FAILED_PRECONDITION", `${problem}; use another queue, or a plain handler`);
     }
     for (const task of this.#definitions.values()) if (task.queue === name) checkQueue(task, settings);
-  }
-
-  /** @internal Tries to create the queue if `error` says that it is missing, and else throws `error`. */
-  async createMissingQueue(queue: string, error: BbqError): Promise<void> {
-    // A name that no task declares may be a typo, and no worker would serve that queue.
-    if (error.code !== "NOT_FOUND" || !this.#queues.has(queue)) throw error;
-    await this.promptClient.ensureQueue(queue).catch((refusal: BbqError) => {
-      if (refusal.code !== "PERMISSION_DENIED") throw refusal;
-    });
   }
 }
 
@@ -187,10 +207,15 @@ export class Task<Args extends unknown[], Result> {
     return new Task(this.tasks, this.definition, queue, { ...this.options, ...rest });
   }
 
-  /** Returns the call as a message, for `publishAll` or a schedule. It has an id only from `using`. */
-  message(...args: Args): Message {
-    const attributes = { "content-type": "application/json", ...this.options.attributes };
-    return { body: encodeArguments(this.name, args), kind: this.name, ...this.options, attributes };
+  /** Returns the call as a message, for `publishAll` or a schedule. It gets an id as in `enqueue`. */
+  message(...args: Args): Message & { id: string } {
+    const message = { ...encodeCall(this.name, args, this.options), id: this.options.id ?? "" };
+    // With `replace`, a missing id is a mistake, which the server reports.
+    if (this.options.id !== undefined || message.replace) return message;
+    // A duplicate is not stored, so a random id would name no job.
+    if (message.deduplicationId) message.id = message.deduplicationId;
+    else generateId(message);
+    return message;
   }
 
   /**
@@ -200,13 +225,9 @@ export class Task<Args extends unknown[], Result> {
   async enqueue(...args: Args): Promise<Job<Result>> {
     const { tasks, queue } = this;
     const message = this.message(...args);
-    // With `replace`, a missing id is a mistake, which the server reports. A duplicate is not stored, so a
-    // random id would name no job.
-    message.id ??= message.replace ? "" : message.deduplicationId || randomUUID();
     if (tasks.recorder) return (await tasks.recorder.publish(this.definition, queue, message)) as Job<Result>;
-    const publish = () => tasks.promptClient.publish(queue, message);
-    const stored = await publish().catch((error) => tasks.createMissingQueue(queue, error).then(publish));
-    return new Job(tasks, { queue, id: message.id, duplicate: stored.duplicate });
+    const { duplicate } = await tasks.promptClient.publish(queue, message);
+    return new Job(tasks, { queue, id: message.id, duplicate });
   }
 
   /** Returns the job with this id in the task's queue, without asking the server. */
@@ -235,12 +256,12 @@ export class Job<Result = unknown> {
 
   /** Returns its state, attempts, progress and last error. */
   async status(): Promise<MessageStatus> {
-    return this.#tasks.promptClient.getMessage(this.queue, this.id);
+    return this.#tasks.promptClient.getMessage(this.queue, this.id).catch(rethrow);
   }
 
   /** Removes it if it waits, and asks it to stop if it runs. */
   async cancel(): Promise<Cancellation> {
-    return this.#tasks.promptClient.cancelMessage(this.queue, this.id);
+    return this.#tasks.promptClient.cancelMessage(this.queue, this.id).catch(rethrow);
   }
 
   /**
@@ -248,8 +269,14 @@ export class Job<Result = unknown> {
    * string. Throws `JobFailed`, `ResultLost`, or a `TimeoutError`, which does not cancel the job.
    */
   async result(options?: WaitOptions): Promise<Result> {
-    return resultOf(await this.#tasks.client.waitForMessage(this.queue, this.id, options)) as Result;
+    const status = await this.#tasks.client.waitForMessage(this.queue, this.id, options).catch(rethrow);
+    return resultOf(status) as Result;
   }
+}
+
+/** A queue that is missing, as when the token may not create it, has no jobs. */
+function rethrow(error: BbqError): never {
+  throw error.reason === "QUEUE_NOT_FOUND" ? new MessageNotFoundError(error.message) : error;
 }
 
 /** A job has finished without succeeding. `status.state` says how, and `status.lastError` why. */

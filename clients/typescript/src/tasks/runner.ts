@@ -4,22 +4,28 @@
 // - The server counts the attempts, so a crash uses one like any other failure.
 // - The hook runs before the dead letter is made. A crash between them repeats the hook, and does not skip it.
 // - A runner runs one attempt of a job at a time, or the retries of a hanging job would take every slot.
+// - A job keeps its lease while its task stops after a timeout, so the queue's limits and order still hold.
 
 import type { Delivery } from "../delivery.js";
 import { BbqError } from "../error.js";
-import { describe, nackFor, Snooze, stackTrace } from "../failure.js";
+import { Deferral, describe, framesOf, nackFor, stackTrace } from "../failure.js";
 import { finishResult, type Middleware, type Run, wrap } from "../handlers.js";
 import { stringify } from "../json.js";
-import { after, Condition, now } from "../time.js";
+import { type Logger, STANDARD_ERROR } from "../records.js";
+import { after, now } from "../time.js";
 import { decodeArguments } from "./codec.js";
 import { current, type Definition, JobContext, retryDelay } from "./definition.js";
 
-/** How long after its due time a message of an unknown kind waits for a newer worker. */
-const UNKNOWN_KIND_WAIT_MS = 86_400_000;
+/** How long after its due time a job that this worker cannot take waits for a newer worker. */
+const NEWER_WORKER_WAIT_MS = 3_600_000;
 /** Its snooze is a tenth of the time that it has waited, within these bounds. */
 const SNOOZE_MIN_MS = 5_000;
 const SNOOZE_MAX_MS = 300_000;
 const LOG_INTERVAL_MS = 60_000;
+/** The snooze of a job whose earlier attempt still runs in this worker. */
+const PREDECESSOR_SNOOZE_MS = 1_000;
+/** How long after its timeout a job keeps its lease, if the task does not end. */
+const TIMEOUT_GRACE_MS = 30_000;
 /** After this time, a job becomes a dead letter although its hook has not returned. */
 const HOOK_TIMEOUT_MS = 60_000;
 
@@ -40,98 +46,156 @@ export class TaskCrashed extends Error {
 /** Handles the messages of one queue. */
 export class Runner {
   readonly #run: Run;
-  /** The ids, or else the sequences, of the jobs whose function is running. */
-  readonly #running = new Set<string | bigint>();
-  readonly #changed = new Condition();
-  /** When each unknown kind was logged, oldest first. */
+  /** The running jobs by id, or else by sequence, with their decoded arguments until the task gets them. */
+  readonly #running = new Map<string | bigint, unknown[] | undefined>();
+  /** When each waiting kind was logged, oldest first. */
   readonly #loggedAt = new Map<string, number>();
 
   constructor(
     private readonly tasks: ReadonlyMap<string, Definition>,
     middleware: Middleware[] = [],
+    private readonly logger: Logger = STANDARD_ERROR,
   ) {
-    this.#run = middleware.reduceRight<Run>(wrap, (delivery) => call(tasks.get(delivery.kind)!, delivery));
+    this.#run = middleware.reduceRight<Run>(wrap, (delivery) => this.#call(delivery));
   }
 
   readonly handle = async (delivery: Delivery): Promise<void> => {
     const task = this.tasks.get(delivery.kind);
-    if (task === undefined) throw this.#unknownKind(delivery);
-    const { attempts = Infinity, timeoutMs = Infinity } = task;
-    const key = delivery.id || delivery.sequence;
-    let timedOut: Promise<void> | undefined;
-    const stopTimer = after(timeoutMs, () => (timedOut = timeOut(task, delivery)));
+    if (task === undefined) {
+      const problem = `this worker has no task ${JSON.stringify(delivery.kind)}`;
+      throw this.#waitForNewerWorker(delivery, problem, "import its module in the worker");
+    }
+    const { name, parameters, attempts = Infinity } = task;
+    const key = keyOf(delivery);
     try {
+      const args = tryDecode(delivery.body);
+      if (args !== undefined && args.length > parameters) {
+        const problem = `task ${name} got ${args.length} arguments, but takes ${parameters} in this worker`;
+        throw this.#waitForNewerWorker(delivery, problem, "deploy a worker whose task takes them");
+      }
       if (delivery.attempt > attempts)
         throw new TaskCrashed(`attempt ${attempts}, the last, ended with a crash or a lost lease`);
-      while (this.#running.has(key)) await this.#waitForEarlierAttempt(key, delivery.signal);
-      this.#running.add(key);
+      if (this.#running.has(key)) {
+        const problem = `${delivery.label} waits for an earlier attempt that still runs`;
+        this.#logWaiting(name, `${problem}; restart the worker if that hangs`);
+        throw new Deferral(PREDECESSOR_SNOOZE_MS);
+      }
+      this.#running.set(key, args);
+      const timer = task.timeoutMs === undefined ? undefined : new Timer(task, delivery, this.logger);
       try {
         await current.run(new JobContext(delivery, attempts), this.#run, delivery);
+        if (timer?.error) throw timer.error;
+      } catch (thrown) {
+        throw timer?.error ? locatedAt(thrown, timer.error) : thrown;
       } finally {
+        timer?.stop();
+        // Without this wait, a hook that is still running would be called again.
+        if (timer?.abandoned) await timer.abandoned;
         this.#running.delete(key);
-        this.#changed.notify();
       }
-      stopTimer();
     } catch (error) {
-      stopTimer();
-      if (timedOut === undefined) {
-        await fail(task, delivery, error);
-        throw error;
-      }
+      await fail(task, delivery, error, this.logger);
+      throw error;
     }
-    // Returning before the timeout's nack would ack the message.
-    if (timedOut !== undefined) await timedOut;
   };
 
-  async #waitForEarlierAttempt(key: string | bigint, signal: AbortSignal): Promise<void> {
-    signal.addEventListener("abort", () => this.#changed.notify());
-    await this.#changed.until(() => signal.aborted || !this.#running.has(key));
-    signal.throwIfAborted();
+  /** Returns what to throw: a snooze, or an ordinary error once the job has waited long enough. */
+  #waitForNewerWorker({ kind, queue, dueAtMs }: Delivery, problem: string, remedy: string): Error {
+    const waitedMs = Date.now() - dueAtMs;
+    if (waitedMs > NEWER_WORKER_WAIT_MS) return new Error(`${problem}; ${remedy}`);
+    this.#logWaiting(kind, `${queue}: ${problem}; such jobs wait up to an hour for a newer worker`);
+    return new Deferral(Math.min(Math.max(waitedMs / 10, SNOOZE_MIN_MS), SNOOZE_MAX_MS));
   }
 
-  #unknownKind({ kind, queue, dueAtMs }: Delivery): Error {
-    const waitedMs = Date.now() - dueAtMs;
-    const problem = `this worker has no task ${JSON.stringify(kind)}`;
-    if (waitedMs > UNKNOWN_KIND_WAIT_MS) return new Error(`${problem}; import its module in the worker`);
+  /** Logs at most once a minute for each kind. */
+  #logWaiting(kind: string, line: string): void {
     for (const [logged, at] of this.#loggedAt) {
       if (now() - at < LOG_INTERVAL_MS) break;
       this.#loggedAt.delete(logged);
     }
     if (!this.#loggedAt.has(kind)) {
       this.#loggedAt.set(kind, now());
-      console.error(`bbq: ${queue}: ${problem}; its jobs wait up to a day for a worker that has it`);
+      this.logger.error(line);
     }
-    return new Snooze(Math.min(Math.max(waitedMs / 10, SNOOZE_MIN_MS), SNOOZE_MAX_MS));
+  }
+
+  /** Calls the task's function, and sets the result. */
+  async #call(delivery: Delivery): Promise<void> {
+    const { run } = this.tasks.get(delivery.kind)!;
+    const key = keyOf(delivery);
+    const decoded = this.#running.get(key);
+    // A middleware may call the task again, after the task has changed its arguments.
+    if (decoded !== undefined) this.#running.set(key, undefined);
+    const value = await run(...(decoded ?? decodeArguments(delivery.body)));
+    if (value === undefined) return;
+    let result: string;
+    try {
+      result = stringify(value);
+    } catch (error) {
+      // It may hold unfinished work, such as an array of promises.
+      await finishResult(value);
+      result = `not JSON: ${describe(error)}`;
+      if (delivery.id !== "") this.logger.error(`the result of ${delivery.label} is ${result}`);
+    }
+    if (!delivery.settled) delivery.setResult(result);
   }
 }
 
-/** Calls the task's function, and sets the result. */
-async function call({ run }: Definition, delivery: Delivery): Promise<void> {
-  const value = await run(...decodeArguments(delivery.body));
-  if (value === undefined) return;
-  let result: string;
+/** Asks a task to stop at its `timeoutMs`, and fails the attempt if the task then does not end in time. */
+class Timer {
+  /** Set at the timeout. */
+  error: TaskTimeout | undefined;
+  /** Set when the attempt is failed while its task still runs. Never rejects. */
+  abandoned: Promise<void> | undefined;
+  stop: () => void;
+
+  constructor(task: Definition, delivery: Delivery, logger: Logger) {
+    const { name, timeoutMs = Infinity } = task;
+    this.stop = after(timeoutMs, () => {
+      const error = (this.error = new TaskTimeout(`task ${name} exceeded its timeout of ${timeoutMs} ms`));
+      this.stop = after(TIMEOUT_GRACE_MS, () => {
+        // The worker then treats the slot like that of a lost lease, and stops if all its slots are stuck.
+        this.abandoned = fail(task, delivery, error, logger).then(() => delivery.cancel(error));
+      });
+      askToStop(delivery, error);
+    });
+  }
+}
+
+function keyOf(delivery: Delivery): string | bigint {
+  return delivery.id || delivery.sequence;
+}
+
+/** Undefined for a malformed body. That fails later, where the middleware sees it. */
+function tryDecode(body: Uint8Array): unknown[] | undefined {
   try {
-    result = stringify(value);
-  } catch (error) {
-    // It may hold unfinished work, such as an array of promises.
-    await finishResult(value);
-    result = `not JSON: ${describe(error)}`;
-    if (delivery.id !== "") console.error(`bbq: the result of ${delivery.label} is ${result}`);
+    return decodeArguments(body);
+  } catch {
+    return undefined;
   }
-  if (!delivery.settled) delivery.setResult(result);
 }
 
-/** Fails an attempt whose function may still be running. Never rejects. */
-async function timeOut(task: Definition, delivery: Delivery): Promise<void> {
-  const error = new TaskTimeout(`task ${task.name} exceeded its timeout of ${task.timeoutMs} ms`);
-  delivery.abort(error);
-  await fail(task, delivery, error);
-  // The worker now treats the slot like that of a lost lease, and stops if all its slots are stuck.
-  delivery.cancel(error);
+function askToStop(delivery: Delivery, timeout: TaskTimeout): void {
+  const { signal } = delivery;
+  if (signal.aborted) return;
+  // The error's own stack is that of a timer, and names no line of the task.
+  signal.throwIfAborted = () => {
+    Error.captureStackTrace(timeout, signal.throwIfAborted);
+    throw timeout;
+  };
+  delivery.abort(timeout);
+}
+
+/** The timeout, with the message and the frames of what the task has thrown after it. */
+function locatedAt(thrown: unknown, timeout: TaskTimeout): TaskTimeout {
+  if (thrown === timeout) return timeout;
+  const located = new TaskTimeout(`${timeout.message}, and then threw ${describe(thrown)}`);
+  located.stack = [describe(located), ...framesOf(thrown)].join("\n");
+  return located;
 }
 
 /** Runs the hook if the failure is final, and starts the nack. Never rejects. */
-async function fail(task: Definition, delivery: Delivery, error: unknown): Promise<void> {
+async function fail(task: Definition, delivery: Delivery, error: unknown, logger: Logger): Promise<void> {
   const nack = nackFor(error);
   if (nack.snooze || delivery.cancelled || delivery.settled) return;
   let isDead = nack.deadLetter || delivery.attempt >= (task.attempts ?? Infinity);
@@ -146,7 +210,7 @@ async function fail(task: Definition, delivery: Delivery, error: unknown): Promi
     try {
       await Promise.race([current.run(job, task.onFailure, job, error), overdue]);
     } catch (thrown) {
-      console.error(`bbq: onFailure of ${delivery.label} has failed: ${stackTrace(thrown)}`);
+      logger.error(`onFailure of ${delivery.label} has failed: ${stackTrace(thrown)}`);
     }
     stopTimer();
     if (delivery.cancelled) return;

@@ -1,0 +1,77 @@
+// Tasks with `cron`: how the workers of successive deployments ensure, keep and prune their schedules.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { type TaskOptions, Tasks, type TaskWorkOptions } from "../src/index.js";
+import { scheduleName } from "../src/tasks/cron.js";
+import { createQueue, keptLog, profile, profileWithoutManage, server, TIMEOUT } from "./server.js";
+
+const { client } = server;
+const cron = "0 0 29 2 *";
+
+/** Takes a worker with these tasks through its start, and returns its log. */
+async function deploy(
+  queue: string,
+  declared: Record<string, TaskOptions>,
+  options: TaskWorkOptions = {},
+  workerProfile = profile,
+): Promise<string[]> {
+  await using tasks = new Tasks({ queue, profile: workerProfile });
+  for (const [name, taskOptions] of Object.entries(declared)) tasks.task(name, () => {}, taskOptions);
+  const { logger, lines } = keptLog();
+  await tasks.work({ ...options, logger, signal: AbortSignal.abort() });
+  return lines;
+}
+
+test("runs do not overlap, and leave an outcome", TIMEOUT, async () => {
+  await deploy("new", { report: { cron } });
+  await client.runSchedule("new.cron.report");
+  assert((await client.runSchedule("new.cron.report")).duplicate);
+  await using tasks = new Tasks({ queue: "new", profile });
+  const report = tasks.task("report", (days = 7) => days, { cron });
+  void tasks.work({ logSuccess: false });
+  assert.equal(await report.job("cron:report").result(), 7);
+});
+
+test("a deployment changes the times, and keeps an operator's pause", TIMEOUT, async () => {
+  const queue = await createQueue();
+  await deploy(queue, { report: { cron, timeZone: "Europe/Berlin" } });
+  await client.ensureSchedule(`${queue}.cron.report`, { queue, cron, paused: true });
+  await deploy(queue, { report: { cron: "0 4 * * *" } });
+  const { spec } = await client.getSchedule(`${queue}.cron.report`);
+  assert.deepEqual([spec!.cron, spec!.timeZone, spec!.paused], ["0 4 * * *", "UTC", true]);
+});
+
+test("an undeclared schedule is only named, until it is pruned", TIMEOUT, async () => {
+  const queue = await createQueue();
+  const names = async () => (await client.listSchedules(queue)).map(({ name }) => name);
+  await client.ensureSchedule("by-hand", { queue, cron, message: { body: "", kind: "removed" } });
+  await deploy(queue, { kept: { cron }, manual: { cron }, removed: { cron }, unused: { cron } });
+  for (const task of ["manual", "removed"]) await client.runSchedule(`${queue}.cron.${task}`);
+
+  const next = { kept: { cron }, manual: {} };
+  assert.match((await deploy(queue, next)).join(), /^warn .*cron\.manual.*cron\.removed.*cron\.unused/);
+  assert.equal((await names()).length, 5);
+  await deploy(queue, next, { pruneSchedules: true });
+  assert.deepEqual(await names(), ["by-hand", `${queue}.cron.kept`]);
+  assert.equal((await client.getMessage(queue, "cron:manual")).state, "ready");
+  assert.equal((await client.getMessage(queue, "cron:removed")).state, "cancelled");
+});
+
+test("a schedule that cannot work fails the declaration or the start", TIMEOUT, async () => {
+  assert.throws(() => new Tasks({ defaults: { cron } as never }), /cannot be in `defaults`/);
+  assert.throws(() => new Tasks().task("a", (id: number) => id, { cron }), /passes no arguments/);
+  const [queue, limited] = [await createQueue(), await profileWithoutManage()];
+  await assert.rejects(deploy(queue, { report: { cron: "often" } }), /task report: .*correct its `cron`/);
+  await assert.rejects(deploy(queue, { report: { cron } }, {}, limited), /task report: .*grant `manage`/);
+  assert.deepEqual(await deploy(queue, { report: {} }, {}, limited), []);
+  await assert.rejects(deploy(queue, { report: {} }, { pruneSchedules: true }, limited), /needs the grant/);
+});
+
+test("any task's name gives a valid name of a schedule", () => {
+  const named = (name: string) => scheduleName({ queue: "shop/q", name });
+  assert.equal(named("x".repeat(121)), `shop/q.cron.${"x".repeat(121)}`);
+  assert.equal(named("x".repeat(122)), `shop/q.cron.${"x".repeat(108)}-9b98fad0cbd5`);
+  assert.equal(named("a/🍖"), "shop/q.cron.a---c4b1dbf07ee8");
+});
