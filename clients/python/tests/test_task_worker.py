@@ -279,6 +279,7 @@ def test_the_retry_of_a_hanging_job_takes_no_thread_and_no_attempt(
     assert ", in hangs" in job.status().last_error
     assert worker.pid_of_next_job() == worker.process.pid
     assert (worker.events(job), worker.outcomes(job)) == (["attempt 1"], ["WARNING retrying"])
+    until(lambda: "waits for an earlier attempt" in worker.log.read_text())
 
 
 def test_a_timeout_raises_in_a_child_which_is_then_replaced(worker: Worker) -> None:

@@ -69,13 +69,16 @@ class Runner:
         waited = time.time() - due_at
         if waited > DEPLOY_WAIT:
             return
+        self._log_waiting(delivery, f"{problem}; such jobs wait up to an hour for a worker that can run them")
+        raise put_back(delivery, min(max(waited / 10, SNOOZE_MIN), SNOOZE_MAX))
+
+    def _log_waiting(self, delivery: Delivery, line: str) -> None:
+        """Logs at most once a minute for each kind."""
         if (minute := time.monotonic() // 60) != self._logged_minute:
             self._logged, self._logged_minute = set(), minute
         if delivery.kind not in self._logged:
             self._logged.add(delivery.kind)
-            line = "%s: %s; such jobs wait up to an hour for a worker that can run them"
-            _log.error(line, delivery.queue, problem)
-        raise put_back(delivery, min(max(waited / 10, SNOOZE_MIN), SNOOZE_MAX))
+            _log.error("%s: %s", delivery.queue, line)
 
 
 def put_back(delivery: Delivery, delay: float) -> Snooze:
@@ -155,6 +158,8 @@ class ThreadRunner(Runner):
         key = job.id or job.sequence
         if self._running.setdefault(key, job) is not job:
             # Otherwise the retries of one hanging job would take every thread.
+            problem = f"{job._label} waits for an earlier attempt that still runs"
+            self._log_waiting(delivery, f"{problem}; restart the worker if that hangs")
             raise put_back(delivery, PREDECESSOR_SNOOZE)
         if task.timeout is not None:
             deadline = time.monotonic() + task.time_limit
