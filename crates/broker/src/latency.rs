@@ -9,8 +9,6 @@ use std::time::Duration;
 use bbq_engine::{EndedLease, LeaseEnd, Queue};
 use bbq_types::{Millis, QueueId, QueueName, StoredMessage, SubQueue, Timestamp};
 
-use crate::admin::peek::{delay_of, first_ready_at};
-
 /// The inclusive upper bounds of the buckets, in milliseconds. They are few, because each is a series per queue.
 const BOUNDS: [u64; 13] =
     [5, 25, 100, 250, 1_000, 2_500, 10_000, 30_000, 60_000, 300_000, 900_000, 3_600_000, 21_600_000];
@@ -119,6 +117,18 @@ pub(crate) fn wait_of(
         _ => first_ready_at(message, delay_of(message, sub_queue, queue.settings().delay), now),
     };
     Some(now.since(ready_at))
+}
+
+/// The delay that applies to a message in `sub_queue`, if its queue has `queue_delay`.
+pub(crate) fn delay_of(message: &StoredMessage, sub_queue: SubQueue, queue_delay: Millis) -> Millis {
+    let envelope = sub_queue.is_delayed().then(|| message.content.envelope()).flatten();
+    envelope.map_or(queue_delay, |envelope| envelope.delay.max(queue_delay))
+}
+
+/// The time from which the age of a message counts that has been ready: the end of its `delay` or, if it was
+/// ready before that, its publish time.
+pub(crate) fn first_ready_at(message: &StoredMessage, delay: Millis, now: Timestamp) -> Timestamp {
+    Some(message.published_at.after(delay)).filter(|&at| at <= now).unwrap_or(message.published_at)
 }
 
 #[cfg(test)]

@@ -25,10 +25,9 @@ use tokio::time::Instant;
 
 use super::accounts::DiskUse;
 use super::activity::Activity;
-use super::admin::peek::{delay_of, first_ready_at};
 use super::clock::ClockView;
 use super::error::BrokerError;
-use super::latency::QueueLatency;
+use super::latency::{QueueLatency, delay_of, first_ready_at};
 use super::removals::{RemovalReason, UNROUTABLE};
 use super::state::State;
 use super::types::CircuitView;

@@ -20,6 +20,7 @@ use bbq_types::{
 
 use crate::batch::{Outgoing, prepare_response};
 use crate::error::BrokerError;
+use crate::latency::{delay_of, first_ready_at};
 use crate::paging::{Search, Wanted};
 use crate::reads::{REPAIR_WAIT_MAX, ReadFn, read_with_repair};
 use crate::state::State;
@@ -229,18 +230,6 @@ pub(crate) fn waiting_since(peeked: &PeekedMessage, now: Timestamp) -> Timestamp
         .delivery_state
         .as_ref()
         .map_or_else(|| first_ready_at(&peeked.message, peeked.delay, now), |it| it.ready_at)
-}
-
-/// The delay that applies to a message in `sub_queue`, if its queue has `queue_delay`.
-pub(crate) fn delay_of(message: &StoredMessage, sub_queue: SubQueue, queue_delay: Millis) -> Millis {
-    let envelope = sub_queue.is_delayed().then(|| message.content.envelope()).flatten();
-    envelope.map_or(queue_delay, |envelope| envelope.delay.max(queue_delay))
-}
-
-/// The time from which the age of a message counts that has been ready: the end of its `delay` or, if it was
-/// ready before that, its publish time.
-pub(crate) fn first_ready_at(message: &StoredMessage, delay: Millis, now: Timestamp) -> Timestamp {
-    Some(message.published_at.after(delay)).filter(|&at| at <= now).unwrap_or(message.published_at)
 }
 
 /// Adds up to a page of the in-memory untracked messages in `range` per sub-queue, and the ranges to read
