@@ -306,6 +306,7 @@ test("parameters are counted only where the source leaves no doubt", () => {
     "(a = ')\\'', /* ) */ b = \",\", // )\n c) => {}": 3,
     "({ send(a, b = (c, d) => c) {} }).send": 2,
     "({ [String(1)](a, b) {} })[1]": Infinity,
+    "async (call) => call.arguments": 1,
     "(a, ...b) => {}": Infinity,
     "function () { return arguments[0]; }": Infinity,
     "(a = /[)]\\)/, b) => {}": Infinity,
@@ -408,14 +409,16 @@ test("with the README's middleware, Sentry gets each dead job in its own scope",
   const application = `
     import { once } from "node:events";
     import { currentJob, Snooze, Tasks } from "bbq-client";
-    function beforeSend({ tags, user, exception }) {
-      console.log(tags.task, exception.values[0].type, user?.id);
+    function beforeSend({ message, tags, user, exception }) {
+      if (message) console.log(message.split(";")[0]);
+      else console.log(tags.task, exception.values[0].type, user?.id);
       return null;
     }
     Sentry.init({ dsn: "http://key@127.0.0.1:1/1", beforeSend });
     const tasks = new Tasks({ queue: "sentry", defaults: { attempts: 1 } });
     await tasks.task("crashes", () => {}).using({ id: "a" }).enqueue();
     await tasks.client.receive("sentry", { leaseDurationMs: 1_000 });
+    await tasks.client.publish("sentry", { kind: "unknown", body: "" });
     let snoozes = 0;
     const declared = [
       tasks.task("throws", () => { Sentry.setUser({ id: "ada" }); throw new RangeError(); }),
@@ -431,6 +434,7 @@ test("with the README's middleware, Sentry gets each dead job in its own scope",
   const { stdout } = await runFromReadme(context, "sentry", application);
   assert.deepEqual(stdout.trim().split("\n").sort(), [
     "crashes TaskCrashed undefined",
+    'sentry: this worker has no task "unknown"',
     "slow TaskTimeout bob",
     "snoozes TypeError undefined",
     "throws RangeError ada",

@@ -4,6 +4,8 @@
 
 /** Functions that can read arguments which they do not name. Bound functions and proxies print as native. */
 const OPAQUE = /\barguments\b|\beval\b|\[native code\]/;
+/** An arrow function has no `arguments` of its own. */
+const ARROW = /^(async\s*)?\(/;
 const ARROW_WITHOUT_PARENTHESES = /^(async\s+)?[\w$]+\s*=>/;
 /** The keywords and the name before the parameters. */
 const HEAD = /^[\w$\s]*\(/;
@@ -13,8 +15,8 @@ const TOKEN = /\/\/.*|\/\*[^]*?\*\/|"(?:\\[^]|[^"\\])*"|'(?:\\[^]|[^'\\])*'|\.\.
 /** The number of parameters, including those with a default. Infinity if it is unlimited or unknown. */
 export function parameterCount(run: (...args: never) => unknown): number {
   const source = Function.prototype.toString.call(run);
-  if (OPAQUE.test(source)) return Infinity;
   if (ARROW_WITHOUT_PARENTHESES.test(source)) return 1;
+  if (!ARROW.test(source) && OPAQUE.test(source)) return Infinity;
   if (!HEAD.test(source)) return Infinity;
 
   let count = 0;
