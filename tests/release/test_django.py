@@ -418,6 +418,8 @@ def test_a_django_worker_runs_periodic_tasks_and_leaves_a_newer_call_waiting(sit
     worker = site.start_worker()
     worker.wait_for_output("id=cron:shop.tasks.secret_key")
     site.run("""
+# That of Django's default, or a backlog would starve it.
+assert [schedule.spec.message.priority for schedule in backend.client.list_schedules()] == [4]
 message = Message.json({"args": [[1]], "kwargs": {"tax": 2}}, kind="shop.tasks.total", id="newer")
 backend.client.publish("django.default", message)
 for status in backend.client.watch_message("django.default", "newer"):
@@ -426,6 +428,30 @@ for status in backend.client.watch_message("django.default", "newer"):
 assert (status.finished, status.attempts) == (False, 0)
 """)
     assert "cannot take the call" in worker.output() and "signal total" not in worker.output()
+
+
+def test_async_tasks_share_a_loop_if_django_is_only_imported(site):
+    site.run("""
+import os, subprocess, sys
+
+program = '''
+import asyncio, django.db
+from bbq_client import Tasks
+from bbq_client.testing import run_inline
+
+tasks, loops = Tasks(), set()
+
+@tasks.task
+async def query():
+    loops.add(asyncio.get_running_loop())
+
+with run_inline(tasks):
+    query.enqueue(), query.enqueue()
+assert len(loops) == 1
+'''
+del os.environ["DJANGO_SETTINGS_MODULE"]
+subprocess.run([sys.executable, "-c", program], check=True)
+""")
 
 
 def test_a_worker_runs_under_the_eager_task_factory(site):

@@ -1,5 +1,6 @@
 """Runs the blocks of the tutorial, and of the outbox and cluster guides, as they are printed."""
 
+import json
 import re
 import signal
 
@@ -16,7 +17,7 @@ def test_the_tutorial_ends_with_a_deployed_worker(shell):
     eventually("a dead letter", lambda: any(it["name"] == "mails.dead" and it["ready"] for it in shell.json("bbq queue list")))
     assert worker.stop(signal.SIGTERM) == 0
     assert "not an address" in shell.run(retry)
-    assert [job["body"] for job in shell.json("bbq peek mails")] == ['{"args":["nobody"]}']
+    assert [json.loads(job["body"])["args"] for job in shell.json("bbq peek mails")] == [["nobody"]]
     shell.start(deploy.replace("localhost:6789", shell.address), until="sent to grace@example.org")
 
 

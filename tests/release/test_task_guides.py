@@ -46,6 +46,7 @@ each_example = pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: 
 PYTHON_TESTS, PYTEST_REPORT, TYPESCRIPT_TESTS, NODE_REPORT = blocks("guides/testing.md")
 MAILS_PY, WORKER_COMMAND, SIGNUP_PY, MAILS_TS, WORKER_TS, SIGNUP_TS, SIGNUP_OUTPUT = blocks("guides/tasks.md")
 PUBLISH_TASK, SCHEDULE_FILE, APPLY_SCHEDULE, TASK_TESTS = blocks("reference/tasks.md")
+UNIT, POD, RECORDS, SENTRY_PY = blocks("guides/tasks-in-production.md")
 
 
 def test_each_page_with_a_typescript_example_is_in_the_index():
@@ -150,6 +151,16 @@ def test_the_reference_lists_the_flags_of_the_worker_command(shell):
     assert listed == re.findall(r"^  (--[\w-]+)", shell.run("bbq-worker --help"), re.MULTILINE)
 
 
+def test_the_command_of_the_unit_and_the_pod_logs_the_record_of_the_guide(shell):
+    command = re.search(r"^ExecStart=\S*/(.*)", UNIT, re.MULTILINE)[1]
+    assert re.findall(r"[\w-]+", re.search(r"command: (.*)", POD)[1]) == command.split()
+    shell.serve()
+    (shell.directory / "mails.py").write_text(MAILS_PY)
+    shell.run("""bbq queue create tasks; bbq publish tasks --kind welcome --id w-7 '{"args": [7]}'""")
+    worker = shell.start(f"exec {command}", until=RECORDS.partition("duration_ms")[0])
+    assert worker.stop(signal.SIGTERM) == 0
+
+
 # Replaces only the transport of Sentry's SDK, and lets a task read the histogram.
 OBSERVED = """
 import functools, json, sentry_sdk
@@ -175,6 +186,10 @@ async def raises():
     sentry_sdk.set_tag("customer", "ada")
     raise KeyError(8)
 
+@tasks.task(attempts=1)
+def aborts():
+    raise CancelledError
+
 @tasks.task
 def snoozes():
     raise Snooze(3600)
@@ -198,19 +213,19 @@ def samples():
 @pytest.mark.parametrize("slots", ["--concurrency", "--processes"])
 def test_sentry_hears_of_each_dead_job_once_and_the_histogram_of_each_attempt(shell, slots):
     shell.serve()
-    (guide,) = blocks("guides/tasks-in-production.md")
-    (shell.directory / "observed.py").write_text(OBSERVED.format(guide=guide))
+    (shell.directory / "observed.py").write_text(OBSERVED.format(guide=SENTRY_PY))
     last = "segfaults" if slots == "--processes" else "samples"
-    shell.run(f"bbq queue create tasks; for k in raises snoozes hangs {last}; do bbq publish tasks --kind $k --id $k ''; done")
+    shell.run("bbq queue create tasks; bbq publish tasks --kind raises 'not JSON'")
+    shell.run(f"for k in raises snoozes hangs aborts {last}; do bbq publish tasks --kind $k --id $k ''; done")
     worker = shell.start(f"exec bbq-worker observed {slots} 1", until=f"task={last}")
     assert worker.stop(signal.SIGTERM) == 0
 
     events = [json.loads(line) for line in (shell.directory / "events").read_text().splitlines()]
     errors = [event["exception"]["values"][-1]["type"] for event in events]
-    assert [(event["tags"]["job"], event["tags"].get("customer")) for event in events[:2]] == [("raises", "ada"), ("hangs", None)]
+    assert [(event["tags"]["job"], event["tags"].get("customer")) for event in events[1:3]] == [("raises", "ada"), ("hangs", None)]
     if slots == "--processes":
-        assert errors == ["KeyError", "TaskTimeout", "TaskCrashed"]
+        assert errors == ["InvalidJson", "KeyError", "TaskTimeout", "CancelledError", "TaskCrashed"]
     else:
-        assert errors == ["KeyError", "TaskTimeout"]
+        assert errors == ["InvalidJson", "KeyError", "TaskTimeout", "CancelledError"]
         with Client.connect(shell.directory / "bbq-data/client.toml") as client:
-            assert client.get_message("tasks", last).result_json() == ["messaging.process.duration", "dead", "snoozed", "dead"]
+            assert client.get_message("tasks", last).result_json() == ["messaging.process.duration", "dead", "snoozed", "dead", "dead"]

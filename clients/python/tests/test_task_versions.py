@@ -55,6 +55,26 @@ def test_a_new_parameter_waits_for_a_new_worker_wherever_it_stands(wrap: Functio
     assert deliver(new, wrap(lambda order, note="", **_: note), 7, 100, "late") == "late"
 
 
+@pytest.mark.parametrize(
+    ("sender", "args", "receiver", "expected"),
+    [
+        ("user, width", (1, 9), "user, quality=0, width=0", {"user": 1, "quality": 0, "width": 9}),
+        ("a, cc='', lang='en'", (1, "boss"), "a, lang", "snoozed"),
+        ("a, *ids", (1, 5, 6), "a, dry=False, *ids", {"a": 1, "dry": False, "ids": (5, 6)}),
+        ("dry=False, *ids", (True, 5), "*ids", "snoozed"),
+        ("*ids", (5, 6), "a, *ids", "snoozed"),
+        ("lang='en', /", ("de",), "cc='', lang='en', /", {"cc": "", "lang": "de"}),
+        ("payer, payee", (1, 2), "payee, payer", {"payer": 1, "payee": 2}),
+        ("user", (1,), "user_id", {"user_id": 1}),
+        ("*args, **kwargs", (1,), "user", {"user": 1}),
+    ],
+)
+def test_an_argument_reaches_only_its_own_parameter(
+    sender: str, args: Any, receiver: str, expected: Any
+) -> None:
+    assert deliver(eval(f"lambda {sender}: None"), eval(f"lambda {receiver}: locals()"), *args) == expected
+
+
 def test_a_type_error_of_the_task_itself_is_a_failure() -> None:
     def recursive(depth: int) -> None:
         recursive()  # type: ignore[call-arg]

@@ -92,7 +92,7 @@ def test_an_enqueue_creates_its_queue_and_stores_the_wire_format(tasks: Tasks) -
     job = tasks.task(greet).using(delay=DAY, priority=3).enqueue(7, greeting="Hi")
     message = tasks.client.inspect_message(job.queue, job.id).message
     assert message and (message.kind, message.priority) == ("greet", 3)
-    assert message.body == b'{"args":[7],"kwargs":{"greeting":"Hi"}}'
+    assert message.body == b'{"args":[7],"kwargs":{"greeting":"Hi"},"names":["user_id"]}'
     assert message.attributes["content-type"] == "application/json"
     assert job.status().state == "scheduled"
     with pytest.raises(TimeoutError):

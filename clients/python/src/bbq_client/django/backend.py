@@ -245,6 +245,7 @@ class BbqBackend(BaseTaskBackend):
                     cron=self.options["CRON"].get(task.module_path),
                     time_zone=settings.TIME_ZONE or "UTC",
                 )(_with_parameters_of(task, self._run))
+                self._declared[kind]._definition.cron_priority = _bbq_priority(task.priority)
             return self._declared[kind]
 
     def _run(self, /, *args: Any, **kwargs: Any) -> Any:

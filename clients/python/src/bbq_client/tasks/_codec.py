@@ -25,6 +25,9 @@ from ._context import IncompatibleCall
 
 Arguments = tuple[list[Any], dict[str, Any]]
 
+# Holds the position of a parameter that the caller does not know.
+_DEFAULT = object()
+
 
 def parse_call(body: bytes) -> tuple[list[Any], dict[str, Any], Any]:
     """Returns `args`, `kwargs` and `names`. Raises InvalidJson if the body is not in the wire format."""
@@ -46,10 +49,8 @@ class Codec:
         self._name, self._signature = name, inspect.signature(function, follow_wrapped=False)
         annotated = inspect.signature(function)
         self._result = _resolve(annotated.return_annotation, function)
-        self._positional: list[tuple[str, Any]] = []
+        self._positional: list[inspect.Parameter] = []
         self._named: dict[str, Any] = {}
-        # The number of positional parameters without a default.
-        self._required = 0
         self._more_positional: tuple[str, Any] | None = None
         self._more_named: Any = Any
         for key, parameter in annotated.parameters.items():
@@ -61,8 +62,11 @@ class Codec:
             else:
                 self._named[key] = kind
                 if parameter.kind is not parameter.KEYWORD_ONLY:
-                    self._positional.append((key, kind))
-                    self._required += parameter.default is parameter.empty
+                    self._positional.append(parameter)
+        # None for `(*args, **kwargs)`, which is how a decorator without `functools.wraps` hides the parameters.
+        self._names: list[str] | None = [parameter.name for parameter in self._positional]
+        if not self._named and len(annotated.parameters) == 2:
+            self._names = None
         self._undecorated = inspect.unwrap(function)
         # `Signature.bind` would cost more than the rest of a small job.
         self._check_shape = lru_cache(maxsize=64)(self._bind)
@@ -71,9 +75,9 @@ class Codec:
         call: dict[str, object] = {"args": args}
         if kwargs:
             call["kwargs"] = kwargs
-        if self._required < len(args) <= len(self._positional):
-            # Another version of the task may have its optional parameters at other positions.
-            call["names"] = [key for key, _ in self._positional[self._required : len(args)]]
+        if args and self._names is not None:
+            # Another version of the task may have its parameters at other positions.
+            call["names"] = self._names
         try:
             body = _json.encode(call)
             _check_unchanged((args, kwargs), self._convert(*parse_call(body)))
@@ -110,12 +114,16 @@ class Codec:
 
     def _convert(self, args: list[Any], kwargs: dict[str, Any], names: Any) -> Arguments:
         """Converts in place. Raises TypeError or ValueError if the arguments do not fit the function."""
-        if isinstance(names, list) and len(names) <= len(args):
+        if isinstance(names, list) and self._names not in (None, names):
             self._follow_names(args, kwargs, names)
         self._check_shape(len(args), *kwargs)
         for index, value in enumerate(args):
             if index < len(self._positional):
-                key, kind = self._positional[index]
+                parameter = self._positional[index]
+                if value is _DEFAULT:
+                    args[index] = parameter.default
+                    continue
+                key, kind = parameter.name, self._named[parameter.name]
             else:
                 key, kind = self._more_positional or ("args", Any)
             if type(value) is not kind:
@@ -125,12 +133,25 @@ class Codec:
         return args, kwargs
 
     def _follow_names(self, args: list[Any], kwargs: dict[str, Any], names: list[Any]) -> None:
-        """Passes the last arguments by keyword, if this function has other parameters at their positions."""
-        first = len(args) - len(names)
-        own = [key for key, _ in self._positional[first : len(args)]]
-        if own != (names[: len(own)] if self._more_positional else names):
-            kwargs.update(zip(names, args[first:]))
-            del args[first:]
+        """Moves each argument to its parameter. `names` are the positional parameters of the caller's version."""
+        given, rest = dict(zip(names, args)), args[len(names) :]
+        for name, parameter in zip(names, self._positional):
+            is_renamed = name not in self._named and parameter.name not in names
+            if is_renamed and name in given and parameter.default is parameter.empty:
+                given[parameter.name] = given.pop(name)
+        args.clear()
+        for parameter in self._positional:
+            if parameter.name in given:
+                args.append(given.pop(parameter.name))
+            elif not rest and parameter.kind is not parameter.POSITIONAL_ONLY:
+                # The remaining arguments go by keyword.
+                break
+            elif parameter.default is not parameter.empty:
+                args.append(_DEFAULT)
+            else:
+                raise TypeError(f"missing a required argument: {parameter.name!r}")
+        args.extend(rest)
+        kwargs.update(given)
 
     def decode_result(self, result: bytes) -> Any:
         """Raises ValueError if it is not JSON."""

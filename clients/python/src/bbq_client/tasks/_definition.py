@@ -92,6 +92,8 @@ class Definition:
     on_failure: Callable[[JobContext, BaseException], object] | None = None
     cron: str | None = None
     time_zone: str = "UTC"
+    # The priority of the runs of `cron`.
+    cron_priority: int = 0
 
     def __post_init__(self) -> None:
         check_handler(self.function, f"task {self.name}")

@@ -34,8 +34,13 @@ def set_up() -> None:
         autodiscover_modules("tasks")
 
 
+def _is_in_use() -> bool:
+    """An import is not enough: Sentry's SDK, for one, imports Django wherever it is installed."""
+    return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
+
+
 def with_fresh_connections(function: Callable[..., Result], *arguments: Any) -> Result:
-    if "django.db" not in sys.modules:
+    if not _is_in_use():
         return function(*arguments)
     close_stale_connections()
     try:
@@ -47,7 +52,7 @@ def with_fresh_connections(function: Callable[..., Result], *arguments: Any) -> 
 
 async def run_blocking(function: Callable[[], object]) -> None:
     """Calls `function` in another thread. Its calls of `run_coroutine` come back to the running loop."""
-    if "django.db" in sys.modules:
+    if _is_in_use():
         # That thread has the transaction of a test, and `async_to_sync` finds this loop by itself.
         await sys.modules["asgiref.sync"].sync_to_async(function)()
         return
@@ -65,7 +70,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, Result]) -> Result:
     if (loop := _caller_loop.get()) is not None and not _native.running_loop():
         return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
     # `async_to_sync` refuses a thread with a running loop, and its locks are not native under gevent.
-    if "django.db" not in sys.modules or _native.running_loop() or _native.is_patched():
+    if not _is_in_use() or _native.running_loop() or _native.is_patched():
         return shared_loop(__name__).run(coroutine)
 
     async def wait() -> Result:
@@ -78,7 +83,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, Result]) -> Result:
 def close_stale_connections() -> None:
     """Closes this thread's connections that are too old or broken. Django reopens them on their next use."""
     db = sys.modules["django.db"]
-    # An error here, such as missing settings, is the task's to meet if it uses the database.
+    # An error here is the task's to meet if it uses the database.
     with suppress(Exception):
         # With DEBUG, each connection keeps its queries.
         db.reset_queries()

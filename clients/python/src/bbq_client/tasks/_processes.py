@@ -37,7 +37,7 @@ from .. import _exit, _log, _tracing, proto
 from .._failures import frames_of_dump, headline
 from ..blocking import Client
 from ..delivery import Delivery
-from ..errors import Aborted
+from ..errors import Aborted, InvalidJson
 from ..jobs import encode_progress
 from ..message import Nack, Received
 from ._context import ChildError, IncompatibleCall, JobContext, TaskCrashed
@@ -363,8 +363,8 @@ def serve() -> None:
 
 
 def _portable(failure: Failure) -> Failure:
-    """Exceptions cannot be pickled reliably."""
-    if type(failure.error) is IncompatibleCall:
+    """Exceptions cannot be pickled reliably, except ours about a call, which no middleware has seen."""
+    if type(failure.error) in (IncompatibleCall, InvalidJson):
         return failure
     error = ChildError(headline(failure.error))
     error.add_note("".join(traceback.format_exception(failure.error)).rstrip())

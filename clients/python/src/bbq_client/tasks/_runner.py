@@ -78,7 +78,8 @@ class Runner:
             self._logged, self._logged_minute = set(), minute
         if delivery.kind not in self._logged:
             self._logged.add(delivery.kind)
-            _log.error("%s: %s", delivery.queue, line)
+            # Without arguments, because error trackers group lines by their template.
+            _log.error(f"{delivery.queue}: {line}")
 
 
 def put_back(delivery: Delivery, delay: float) -> Snooze:

@@ -38,7 +38,9 @@ def ensure(client: Client, task: Definition) -> None:
     if task.cron is None:
         return
     body, attributes = task.codec.encode((), {}), dict(_json.CONTENT_TYPE)
-    message = Message(body, kind=task.name, id=ID_PREFIX + task.name, attributes=attributes)
+    message = Message(
+        body, kind=task.name, id=ID_PREFIX + task.name, priority=task.cron_priority, attributes=attributes
+    )
     try:
         # Another worker that starts at the same time may win the update.
         with suppress(AlreadyExists):
