@@ -21,7 +21,7 @@ pub(crate) enum Outcome {
 }
 
 impl Outcome {
-    /// What a settlement means for the message.
+    /// The outcome of an attempt that has ended with `settled`.
     pub(crate) fn of(handle: &AckHandle, settled: Settled) -> Self {
         match settled {
             Settled::Acked => Self::Succeeded,
