@@ -423,7 +423,7 @@ test("with the README's middleware, Sentry gets each dead job in its own scope",
     const declared = [
       tasks.task("throws", () => { Sentry.setUser({ id: "ada" }); throw new RangeError(); }),
       tasks.task("snoozes", () => { throw snoozes++ === 0 ? new Snooze(1) : new TypeError(); }),
-      tasks.task("slow", () => { Sentry.setUser({ id: "bob" }); return once(currentJob().signal, "abort"); },
+      tasks.task("slow", async () => { Sentry.setUser({ id: "bob" }); await once(currentJob().signal, "abort"); },
         { timeoutMs: 10 }),
     ];
     void tasks.work(sentry);
