@@ -49,7 +49,7 @@ class Codec:
         self._name, self._signature = name, inspect.signature(function, follow_wrapped=False)
         annotated = inspect.signature(function)
         self._result = _resolve(annotated.return_annotation, function)
-        self._positional: list[inspect.Parameter] = []
+        self._positional: list[tuple[str, Any, inspect.Parameter]] = []
         self._named: dict[str, Any] = {}
         self._more_positional: tuple[str, Any] | None = None
         self._more_named: Any = Any
@@ -62,9 +62,9 @@ class Codec:
             else:
                 self._named[key] = kind
                 if parameter.kind is not parameter.KEYWORD_ONLY:
-                    self._positional.append(parameter)
+                    self._positional.append((key, kind, parameter))
         # None for `(*args, **kwargs)`, which is how a decorator without `functools.wraps` hides the parameters.
-        self._names: list[str] | None = [parameter.name for parameter in self._positional]
+        self._names: list[str] | None = [key for key, _, _ in self._positional]
         if not self._named and len(annotated.parameters) == 2:
             self._names = None
         self._undecorated = inspect.unwrap(function)
@@ -119,14 +119,12 @@ class Codec:
         self._check_shape(len(args), *kwargs)
         for index, value in enumerate(args):
             if index < len(self._positional):
-                parameter = self._positional[index]
-                if value is _DEFAULT:
-                    args[index] = parameter.default
-                    continue
-                key, kind = parameter.name, self._named[parameter.name]
+                key, kind, parameter = self._positional[index]
             else:
                 key, kind = self._more_positional or ("args", Any)
-            if type(value) is not kind:
+            if value is _DEFAULT:
+                args[index] = parameter.default
+            elif type(value) is not kind:
                 args[index] = _convert_whole(value, kind, key)
         for key, value in kwargs.items():
             kwargs[key] = _convert_whole(value, self._named.get(key, self._more_named), key)
@@ -135,12 +133,12 @@ class Codec:
     def _follow_names(self, args: list[Any], kwargs: dict[str, Any], names: list[Any]) -> None:
         """Moves each argument to its parameter. `names` are the positional parameters of the caller's version."""
         given, rest = dict(zip(names, args)), args[len(names) :]
-        for name, parameter in zip(names, self._positional):
+        for name, (_, _, parameter) in zip(names, self._positional):
             is_renamed = name not in self._named and parameter.name not in names
             if is_renamed and name in given and parameter.default is parameter.empty:
                 given[parameter.name] = given.pop(name)
         args.clear()
-        for parameter in self._positional:
+        for _, _, parameter in self._positional:
             if parameter.name in given:
                 args.append(given.pop(parameter.name))
             elif not rest and parameter.kind is not parameter.POSITIONAL_ONLY:
