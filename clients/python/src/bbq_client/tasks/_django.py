@@ -36,7 +36,11 @@ def set_up() -> None:
 
 def _is_in_use() -> bool:
     """An import is not enough: Sentry's SDK, for one, imports Django wherever it is installed."""
-    return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
+    if "django.db" not in sys.modules:
+        return False
+    # Another thread may be in the middle of the import.
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    return settings is not None and bool(settings.configured)
 
 
 def with_fresh_connections(function: Callable[..., Result], *arguments: Any) -> Result:
