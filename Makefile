@@ -87,7 +87,7 @@ docs: $(ZENSICAL) ## Build the documentation site, with the clients' API referen
 
 # Checks and generated files
 
-lint: $(BUF) $(CARGO_DENY) ## Check formats, lints, licences, advisories and API compatibility
+lint: $(BUF) $(CARGO_DENY) ## Check formats, lints, licences and API compatibility
 	$(STEP) 'format: Rust' cargo fmt --all --check
 	$(STEP) 'format: proto' $(BUF) format --diff --exit-code proto
 	$(STEP) 'lint: proto' $(BUF) lint proto
@@ -95,13 +95,12 @@ lint: $(BUF) $(CARGO_DENY) ## Check formats, lints, licences, advisories and API
 	$(STEP) 'lock file: fuzz' cargo update --workspace --locked --manifest-path fuzz/Cargo.toml
 	$(STEP) 'shared build' tools/check-features
 	$(STEP) 'licences, sources' $(CARGO_DENY) --locked --workspace check bans licenses sources
-	@tools/advisories $(CARGO_DENY)
 	$(STEP) 'lint: Go' clients/go/lint
 	$(STEP) 'lint: Python' clients/python/lint
 	$(STEP) 'lint: Rust' cargo clippy --locked --workspace --all-targets -- -D warnings
 
-check-advisories: $(CARGO_DENY) ## Check the crates against the RustSec advisories; unlike lint, fails if they can't be fetched
-	@ADVISORIES=required tools/advisories $(CARGO_DENY)
+check-advisories: $(CARGO_DENY) ## Check the crates against the RustSec advisories; needs their database from GitHub
+	@tools/advisories $(CARGO_DENY)
 
 check-macos: ## Check that the server compiles for macOS
 	$(STEP) 'check: macOS' tools/check-macos
