@@ -14,7 +14,7 @@ from contextlib import suppress
 
 from .. import _json, _log, proto
 from ..blocking import Client
-from ..errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
+from ..errors import InvalidArgument, NotFound, PermissionDenied
 from ..message import Message
 from ._definition import Definition
 
@@ -42,15 +42,9 @@ def ensure(client: Client, task: Definition) -> None:
         body, kind=task.name, id=ID_PREFIX + task.name, priority=task.cron_priority, attributes=attributes
     )
     try:
-        # Another worker that starts at the same time may win the update.
-        with suppress(AlreadyExists):
-            client.ensure_schedule(
-                schedule_name(task),
-                cron=task.cron,
-                time_zone=task.time_zone,
-                queue=task.queue,
-                message=message,
-            )
+        client.ensure_schedule(
+            schedule_name(task), cron=task.cron, time_zone=task.time_zone, queue=task.queue, message=message
+        )
     except InvalidArgument as error:
         raise InvalidArgument(f"task {task.name} has a bad schedule: {error}") from None
     except PermissionDenied:
