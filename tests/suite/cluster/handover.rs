@@ -221,6 +221,23 @@ async fn a_stopping_follower_ends_its_streams_lets_an_upload_finish_and_does_not
     cluster.node(0).until_counts("q", 1, 1).await;
 }
 
+/// Such a node still counts as reachable. It would hold up all calls, and depose the leader when it thaws.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_handover_begins_towards_a_node_that_has_just_frozen() {
+    let cluster = start(3).await;
+    cluster.make_leader(0).await;
+    let node_id = cluster.node_id(1).await;
+    let mut node = connect(&cluster, 0).await;
+
+    cluster.node(1).pause().await;
+    // During this call, the leader reads what the frozen node has still sent.
+    eventually("a publish", async || node.queues.publish(publish_request(1)).await.ok()).await;
+    let begun = format!("handing over the leadership to={node_id}");
+    let begun_before = cluster.node(0).log().matches(&begun).count();
+    node.cluster.transfer_leader(proto::TransferLeaderRequest { node_id }).await.unwrap_err();
+    assert_eq!(cluster.node(0).log().matches(&begun).count(), begun_before);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_held_call_keeps_its_deadline_and_a_held_long_poll_does_not_wait_again() {
     let cluster = start(3).await;

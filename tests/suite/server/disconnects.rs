@@ -396,15 +396,18 @@ async fn a_busy_plain_consumer_keeps_its_job_until_its_socket_is_gone() {
     let nodes = [("leader", &cluster.leader), ("follower", &cluster.follower)];
     join_all(nodes.map(async |(queue, node)| {
         let mut busy = cluster.worker(node, Wire::H2, queue, "").await;
-        busy.suffer(Fault::Freeze);
+        busy.suffer(Fault::Stall);
+        // Its host then answers with a full receive buffer, which `TCP_USER_TIMEOUT` takes for silence.
+        cluster.client.publish(queue, vec![b'x'; 1 << 20]).await.unwrap();
+        cluster.leader.server.until_counts(queue, 0, 2).await;
         // When a session that froze later has timed out, the ping of the first worker has too.
         let other_queue = format!("{queue}-session");
         let mut frozen = cluster.worker(node, Wire::H2, &other_queue, "worker").await;
         frozen.suffer(Fault::Freeze);
         until_ended(&cluster.client, &other_queue, Silent).await;
-        assert_eq!(stats(&cluster.client, queue).await.leased, 1, "{queue}");
+        assert_eq!(stats(&cluster.client, queue).await.leased, 2, "{queue}");
         busy.suffer(Fault::Kill);
-        cluster.leader.server.until_counts(queue, 1, 0).await;
+        cluster.leader.server.until_counts(queue, 2, 0).await;
     }))
     .await;
 }
