@@ -393,6 +393,13 @@ fn tracks_runs(state: &State, spec: &ScheduleSpec) -> bool {
     has_id && state.engine().version() >= OUTDATED_RUNS_SINCE
 }
 
+/// Whether the message has the id `schedule:NAME`, which the clients give it. The name may lack its namespace.
+fn has_default_id(name: &ScheduleName, spec: &ScheduleSpec) -> bool {
+    let id = bbq_api::proto::Message::decode(spec.message.message()).unwrap_or_default().id;
+    let Some(named) = id.strip_prefix("schedule:") else { return false };
+    named == name.as_str() || name.as_str().split_once('/').is_some_and(|(_, short)| named == short)
+}
+
 /// Whether `run` was chosen by a clock that was more than [`CLOCK_STEP_BACK_MAX`] ahead of `now`.
 fn is_too_far_ahead(timetable: &Timetable, run: WallTime, now: WallTime) -> bool {
     let horizon = WallTime(now.0.saturating_add(CLOCK_STEP_BACK_MAX));
@@ -559,9 +566,12 @@ pub(crate) fn put(
             problem,
         },
     };
-    let has_new_message =
-        replaces.is_some_and(|old| old.message.message() != schedule.spec.message.message());
-    if has_new_message && tracks_runs(state, &schedule.spec) {
+    let may_have_outdated_run = match replaces {
+        Some(old) => old.message.message() != schedule.spec.message.message(),
+        // A deleted schedule of this name may have left a run. A job with any other id may be an application's.
+        None => has_default_id(&name, &schedule.spec),
+    };
+    if may_have_outdated_run && tracks_runs(state, &schedule.spec) {
         schedule.outdated_before = Some(state.queue_by_name(&schedule.spec.queue)?.record().next_sequence);
     }
     let memory_bytes = |row: &Bytes| RowKind::Schedule.memory_bytes(name.as_str(), row);

@@ -6,6 +6,7 @@ use std::num::NonZeroU32;
 use bbq_types::{
     CircuitBreaker, FairnessKey, IdClaim, MessageId, PublisherId, RateLimit, RetryBackoff, ScheduleName,
 };
+use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -368,11 +369,12 @@ async fn overdue_times_that_a_pause_or_new_times_drop_are_counted() {
     }
 }
 
-/// Creates or changes a schedule whose runs do not overlap, and have an attribute "version".
-async fn put_version(test: &Paging, queue: &QueueName, version: u8) {
+/// Creates or changes the schedule "tick", whose runs have `id` and an attribute "version".
+async fn put_version(test: &Paging, queue: &QueueName, id: &str, version: u8) {
     let name: ScheduleName = "tick".parse().unwrap();
+    let attributes = [("version".to_owned(), version.to_string())].into();
+    let encoded = bbq_api::proto::Message { id: id.into(), attributes, ..Default::default() }.encode_to_vec();
     let id = MessageId { hash: 1.into(), publisher: PublisherId::default(), claim: IdClaim::Keep };
-    let encoded = [&b"\x12\x0c\x0a\x07version\x12\x01"[..], &[b'0' + version]].concat();
     let message = Content::new(&Envelope { id: Some(id), ..Envelope::default() }, &encoded);
     let spec = ScheduleSpec { message, ..schedule_spec("27 20 * * *", queue) };
     let old = test.rig.handle.schedule(name.clone()).await.ok().map(|old| old.spec);
@@ -391,27 +393,43 @@ async fn a_changed_message_replaces_a_failing_run_but_does_not_repeat_one_that_s
         run
     };
     let back_off = || nack(Retry::After(Millis::seconds(3600)));
-    put_version(&test, &queue, 1).await;
+    put_version(&test, &queue, "sync", 1).await;
     advance(21_000).await;
     let run = next_run(&test, "1").await;
 
     test.rig.settle(&queue, run[0].receipt, back_off()).await;
-    put_version(&test, &queue, 2).await;
+    put_version(&test, &queue, "sync", 2).await;
     advance(1000).await;
     let run = next_run(&test, "2").await;
 
     // This change comes during an attempt, which fails after a restart.
-    put_version(&test, &queue, 3).await;
+    put_version(&test, &queue, "sync", 3).await;
     test.restart(1000).await;
     test.rig.settle(&queue, run[0].receipt, back_off()).await;
     advance(1000).await;
     let run = next_run(&test, "3").await;
 
-    put_version(&test, &queue, 4).await;
+    put_version(&test, &queue, "sync", 4).await;
     advance(1000).await;
     test.rig.settle(&queue, run[0].receipt, Settlement::Ack).await;
     advance(1000).await;
     assert_eq!(test.rig.depth(&queue).await.messages(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_schedule_that_is_created_again_replaces_only_a_run_that_is_named_after_it() {
+    for (id, version) in [("schedule:tick", "2"), ("sync", "1")] {
+        let test = Paging::new(THRESHOLD);
+        let queue = test.rig.create(QueueSettings::default()).await;
+        put_version(&test, &queue, id, 1).await;
+        advance(21_000).await;
+        assert_eq!(test.rig.depth(&queue).await.messages(), 1);
+        test.rig.handle.delete_schedule("tick".parse().unwrap(), queue.clone()).await.unwrap();
+        put_version(&test, &queue, id, 2).await;
+        advance(1000).await;
+        let run = test.rig.receive(&queue, 1).await;
+        assert_eq!(attribute(&run[0].message.content.message(), "version").as_deref(), Some(version));
+    }
 }
 
 #[tokio::test(start_paused = true)]
