@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
 use bbq_api::proto;
+use bbq_types::Labels;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -137,6 +138,11 @@ impl Changes {
     /// Validates `attributes` for a standard or FIFO queue, and adds them.
     pub(super) fn with(mut self, attributes: &BTreeMap<String, Text>, is_fifo: bool) -> Result<Self, Error> {
         for (name, Text(text)) in attributes {
+            // Before a policy is parsed, because its tree can take a hundred times its size.
+            if text.len() > Labels::BYTES_MAX {
+                let reason = format!("Must have at most {} bytes.", Labels::BYTES_MAX);
+                return Err(invalid(echo(name), &reason));
+            }
             let value = if is_fifo { self.add_for_fifo(name, text)? } else { self.add(name, text)? };
             self.values.insert(name.clone(), value);
         }

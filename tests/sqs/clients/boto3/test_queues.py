@@ -104,6 +104,8 @@ class Attributes(Case):
         url = self.queue(Policy=policy)
         self.assertEqual(self.attributes(url)["Policy"], policy)
         self.fails("InvalidAttributeValue", self.set, url, Policy="{")
+        huge = json.dumps({"a": [[0]] * 100_000})
+        self.assertIn("at most 32768 bytes", self.fails("InvalidAttributeValue", self.set, url, Policy=huge))
         self.set(url, Policy="")
         self.assertNotIn("Policy", self.attributes(url))
 
