@@ -32,9 +32,11 @@ const RESPONSE_BYTES_GUARANTEED: u64 = 256 << 10;
 const DECODING_BYTES_MAX: u64 = 320 << 10;
 /// How long a request waits before it is refused, so that its caller learns why it is slow.
 const WAIT_MAX: Duration = Duration::from_secs(10);
+/// What the buffers of an HTTP/1.1 connection hold while its request waits.
+const WAITING_CONNECTION_BYTES: u64 = 128 << 10;
 
 /// The kinds of requests, by the memory that they may use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RequestKind {
     /// Refused while memory is low.
     Publish,
@@ -109,6 +111,8 @@ pub struct BufferPool {
     waiters: FairSemaphore<()>,
     /// Counts the waiting requests of each connection.
     waiters_by_connection: FairSemaphore<u64>,
+    /// Bounds the HTTP/1.1 connections whose request waits. No receive window accounts for their buffers.
+    waiting_connections: FairSemaphore<(Owner, RequestKind)>,
     pressure: MemoryPressure,
 }
 
@@ -126,6 +130,7 @@ impl BufferPool {
             unverified: FairSemaphore::new(reserve),
             waiters: FairSemaphore::new(FairShare::default()),
             waiters_by_connection: FairSemaphore::new(FairShare::default()),
+            waiting_connections: FairSemaphore::new(FairShare::new(total_bytes / WAITING_CONNECTION_BYTES)),
             pressure,
         }
     }
@@ -184,7 +189,7 @@ impl BufferPool {
     /// Like [`Self::try_reserve`], but waits for up to 10 s. Cancel safe.
     ///
     /// # Errors
-    /// Also [`Self::share_exceeded`], after that time, or at once if too many requests of the connection wait.
+    /// Also [`Self::share_exceeded`], after that time, or at once if too many requests wait.
     pub async fn reserve(&self, upload: &Upload, length: u64) -> Result<(), Rejection> {
         if self.try_reserve(upload, length)? {
             return Ok(());
@@ -199,6 +204,11 @@ impl BufferPool {
         if waiter.is_none() || !has_room {
             return Err(self.share_exceeded(upload));
         }
+        let is_http1 = upload.connection.is_some() && upload.window.is_none();
+        let key = (upload.owner.clone(), upload.kind);
+        let Ok(_waiting_connection) = self.waiting_connections.try_acquire(&key, is_http1.into()) else {
+            return Err(self.share_exceeded(upload));
+        };
         let shared = (upload.kind != RequestKind::Unverified).then(|| request_cost(length));
         let wait = self.wait_for_either(&upload.owner, shared, self.reserve_for(upload.kind, length));
         let Ok(Some(permit)) = timeout(WAIT_MAX, wait).await else { return Err(self.share_exceeded(upload)) };
@@ -310,6 +320,24 @@ mod tests {
         assert!(response.unwrap().is_some());
         assert_eq!(pool.try_reserve(&upload("0", RequestKind::Settle), 2 * MIB), Ok(true));
         assert_eq!(pool.try_reserve(&upload("0", RequestKind::Transact), 15_000), Ok(true));
+    }
+
+    #[tokio::test]
+    async fn only_a_share_of_http1_connections_may_wait() {
+        let pool = pool();
+        let _held = fill(&pool, RequestKind::Publish);
+        let over_http1 = |name, port| Upload {
+            connection: Some(SocketAddr::from(([127, 0, 0, 1], port))),
+            ..upload(name, RequestKind::Publish)
+        };
+        let mut uploads: Vec<_> = (0..1000).map(|port| over_http1("greedy", port)).collect();
+        uploads.push(over_http1("other", 1000));
+        let mut waits: Vec<_> = uploads.iter().map(|upload| Box::pin(pool.reserve(upload, MIB))).collect();
+        let mut is_waiting = Vec::new();
+        for wait in &mut waits {
+            is_waiting.push(timeout(Duration::ZERO, wait).await.is_err());
+        }
+        assert!(is_waiting[10] && !is_waiting[100] && is_waiting[1000]);
     }
 
     #[test]
