@@ -311,6 +311,7 @@ impl Connection {
     {
         self.has_request.store(true, Ordering::Relaxed);
         let stream_guard = OpenStreamGuard::open(&self.observer, self.peer.transport);
+        let version = request.version();
         let (mut head, body) = request.into_parts();
         self.peer.insert_into(&mut head.extensions);
         self.slot.insert_into(&mut head.extensions);
@@ -329,6 +330,8 @@ impl Connection {
         if is_last || self.is_draining.load(Ordering::Relaxed) {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
+        // hyper would otherwise promise keep-alive to an HTTP/1.0 client, and then end the body by closing.
+        *response.version_mut() = version;
         response.map(|body| body::guard_until_drop(body, stream_guard))
     }
 }
@@ -427,6 +430,13 @@ mod tests {
         assert!(response.starts_with("HTTP/1.1 403") && !response.contains("close"), "{response}");
         let response = exchange(&mut client, &format!("{post}expect: 100-continue\r\n\r\n")).await;
         assert!(response.starts_with("HTTP/1.1 403") && response.contains("close"), "{response}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_http_1_0_client_is_not_promised_keep_alive() {
+        let mut client = connect(&Drain::new()).await;
+        let response = exchange(&mut client, "GET / HTTP/1.0\r\nconnection: keep-alive\r\n\r\n").await;
+        assert!(response.starts_with("HTTP/1.0 200") && !response.contains("keep-alive"), "{response}");
     }
 
     /// Requesting a client certificate would make the browser prompt its user.
