@@ -159,6 +159,12 @@ def ignores_signals() -> None:
     holds_gil(FOREVER)
 
 
+@tasks.task(attempts=1, timeout=1)
+async def blocks_its_loop() -> None:
+    while not current_job().is_cancelled:
+        time.sleep(0.01)
+
+
 @tasks.task(attempts=1)
 def segfaults() -> None:
     ctypes.string_at(0)

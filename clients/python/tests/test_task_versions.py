@@ -14,20 +14,22 @@ import pytest
 from bbq_client import Client, InvalidArgument, Tasks
 from bbq_client.tasks._runner import ThreadRunner
 from bbq_client.testing import RecordingDelivery, run_handler
-from pydantic import create_model
+from pydantic import BaseModel, Field, create_model
 from servers import server
 
 Function = Callable[..., Any]
 
 
-def deliver(sender: Function, receiver: Function, *args: Any, age: int = 0, **kwargs: Any) -> Any:
+def deliver(
+    sender: Function, receiver: Function, *args: Any, age: int = 0, queue_delay: int = 0, **kwargs: Any
+) -> Any:
     """Returns the receiver's value, or else how its job was settled."""
     delivery = RecordingDelivery(Tasks().task(name="task")(sender).message(*args, **kwargs))
     delivery._wire.published_at.FromSeconds(int(time.time()) - age)
     values = []
     tasks = Tasks(middleware=[lambda job, run: values.append(run())])
     tasks.task(name="task", attempts=1)(receiver)
-    with closing(ThreadRunner(tasks._definitions)) as runner:
+    with closing(ThreadRunner(tasks._definitions, queue_delay)) as runner:
         outcome = run_handler(runner.handle, delivery)
     return values[0] if values else outcome.kind
 
@@ -51,6 +53,7 @@ def test_a_new_parameter_waits_for_a_new_worker_wherever_it_stands(wrap: Functio
     assert deliver(new, old, 7) == (7, "")
     assert deliver(new, old, 7, 100) == deliver(new, old, 7, cents=100) == "snoozed"
     assert deliver(new, old, 7, 100, age=3700) == "dead_lettered"
+    assert deliver(new, old, 7, 100, age=3700, queue_delay=3600) == "snoozed"
     assert deliver(old, new, 7, "late") == (7, 0, "late")
     assert deliver(new, wrap(lambda order, note="", **_: note), 7, 100, "late") == "late"
 
@@ -115,6 +118,36 @@ def test_a_new_field_is_never_dropped(old: Any, new: Any) -> None:
     assert deliver(taking(old), taking(new), old(order=7)) == new(order=7)
     assert deliver(taking(new), taking(old), new(order=7, cents=100)) == "snoozed"
     assert deliver(nested(new), nested(old), {1: [new(order=7, cents=100)]}) == "snoozed"
+
+
+def test_a_new_field_is_not_dropped_from_the_items_of_a_set() -> None:
+    old = make_dataclass("Refund", [("order", int)], frozen=True)
+    new = make_dataclass("Refund", [("order", int), ("cents", int, 0)], frozen=True)
+    Old, New = (create_model("Batch", refunds=(GenericAlias(set, kind), ...)) for kind in (old, new))
+    batch = New(refunds={new(7, 100), new(8)})
+    assert deliver(taking(New), taking(New), batch) == batch
+    assert deliver(taking(New), taking(Old), batch) == "snoozed"
+
+
+class Patch(BaseModel):
+    name: str | None = None
+    mail: str | None = None
+    key: str = Field(default_factory=secrets.token_hex)
+
+
+class Patches(BaseModel):
+    by_user: dict[int, list[Patch]]
+    note: str = ""
+
+
+def test_a_model_knows_which_of_its_fields_the_caller_has_set() -> None:
+    patches = Patches(by_user={7: [Patch(name="Ada"), Patch(mail=None)]})
+    for received in (
+        deliver(taking(Patches), taking(Patches), patches),
+        deliver(taking(Patches), taking(Patches), value=patches),
+    ):
+        assert received.model_dump() == patches.model_dump()
+        assert received.model_dump(exclude_unset=True) == {"by_user": {7: [{"name": "Ada"}, {"mail": None}]}}
 
 
 def test_a_field_is_removed_by_way_of_an_init_var() -> None:

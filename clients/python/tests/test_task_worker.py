@@ -215,6 +215,10 @@ def test_a_timeout_frees_the_slot_of_an_async_task(running: Worker) -> None:
     running.pid_of_next_job()
 
 
+def test_a_timeout_names_the_line_of_an_async_task_that_blocks(running: Worker) -> None:
+    assert ", in blocks_its_loop" in error_of(running.enqueue(app.blocks_its_loop))
+
+
 def test_a_task_that_returns_after_its_timeout_is_not_acked(running: Worker) -> None:
     assert error_of(running.enqueue(app.returns_at_timeout)).startswith("TaskTimeout")
 

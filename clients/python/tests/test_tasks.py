@@ -164,12 +164,12 @@ def test_an_unknown_kind_is_snoozed_for_an_hour(tasks: Tasks, age: int, snooze: 
     (delivery,) = tasks.client.receive(queue, wait=10)
     delivery._wire.published_at.FromSeconds(int(time.time()) - age)
     with pytest.raises(Snooze if snooze else LookupError) as raised:
-        Runner({}).handle(delivery)
+        Runner({}, queue_delay=0).handle(delivery)
     assert getattr(raised.value, "delay", None) == pytest.approx(snooze, abs=2)
     # A delay does not count as waiting.
     delivery._wire.message.delay.FromSeconds(age)
     with pytest.raises(Snooze, match="^5"):
-        Runner({}).handle(delivery)
+        Runner({}, queue_delay=0).handle(delivery)
 
 
 def test_recorded_jobs_are_not_published_and_run_on_request(tasks: Tasks) -> None:

@@ -295,6 +295,8 @@ test("a call with surplus arguments waits for a newer worker, for an hour", TIME
   const { handle } = new Runner(new Map([["refund", { name: "refund", queue, parameters: 2, run, attempts: 1 }]]));
   const overdue = new TestDelivery(message, { publishedAt: new Date(0) });
   assert.equal((await runHandler(handle, overdue)).kind, "dead-lettered");
+  const delayed = new TestDelivery(message, { publishedAt: new Date(Date.now() - 2 * HOUR_MS) });
+  assert.equal((await runHandler(new Runner(new Map(), [], logger, 2 * HOUR_MS).handle, delayed)).kind, "snoozed");
 });
 
 test("parameters are counted only where the source leaves no doubt", () => {

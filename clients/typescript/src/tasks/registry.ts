@@ -6,11 +6,12 @@ import { setTimeout } from "node:timers/promises";
 
 import { Client } from "../client.js";
 import { BbqError, invalidArgument, MessageNotFoundError } from "../error.js";
-import { DeliveryMode } from "../gen/bbq/v1/queue_pb.js";
+import { DeliveryMode, type QueueSettings } from "../gen/bbq/v1/queue_pb.js";
 import type { Cancellation, MessageStatus, WaitOptions } from "../jobs.js";
 import { checkMessage, generateId, type Message } from "../message.js";
 import type { Profile } from "../profile.js";
 import { safeLogger } from "../records.js";
+import { durationMs } from "../time.js";
 import { checkShape, isRecord, type Shape } from "../validation.js";
 import { WORK_OPTIONS, type WorkOptions } from "../worker.js";
 import { encodeCall } from "./codec.js";
@@ -139,12 +140,15 @@ export class Tasks implements AsyncDisposable {
     rest.logSuccess ??= true;
     const logger = safeLogger(rest.logger);
     const { client } = this;
-    const handlers = queues.map((queue) => [queue, new Runner(this.#definitions, middleware, logger).handle]);
+    const handlers = new Map<string, Runner["handle"]>();
     // A stop during the checks is an ordinary one.
     const isStopped = () => client === this.#closedClient || rest.signal?.aborted;
     for (;;) {
       try {
-        await Promise.all(queues.map((queue) => this.#checkQueue(queue)));
+        for (const queue of queues) {
+          const delayMs = durationMs((await this.#checkQueue(queue)).delay);
+          handlers.set(queue, new Runner(this.#definitions, middleware, logger, delayMs).handle);
+        }
         for (const queue of queues)
           await syncSchedules(client, queue, this.#definitions, { logger, pruneSchedules });
         break;
@@ -171,7 +175,7 @@ export class Tasks implements AsyncDisposable {
     await this.close();
   }
 
-  async #checkQueue(name: string): Promise<void> {
+  async #checkQueue(name: string): Promise<QueueSettings> {
     const { queue } = await this.client.admin.getQueue({ name });
     const settings = queue!.settings!;
     if (settings.delivery === DeliveryMode.AT_MOST_ONCE) {
@@ -179,6 +183,7 @@ export class Tasks implements AsyncDisposable {
       throw new BbqError("FAILED_PRECONDITION", `${problem}; use another queue, or a plain handler`);
     }
     for (const task of this.#definitions.values()) if (task.queue === name) checkQueue(task, settings);
+    return settings;
   }
 }
 

@@ -55,6 +55,7 @@ export class Runner {
     private readonly tasks: ReadonlyMap<string, Definition>,
     middleware: Middleware[] = [],
     private readonly logger: Logger = STANDARD_ERROR,
+    private readonly queueDelayMs = 0,
   ) {
     this.#run = middleware.reduceRight<Run>(wrap, (delivery) => this.#call(delivery));
   }
@@ -100,8 +101,8 @@ export class Runner {
   };
 
   /** Returns what to throw: a snooze, or an ordinary error once the job has waited long enough. */
-  #waitForNewerWorker({ kind, queue, dueAtMs }: Delivery, problem: string, remedy: string): Error {
-    const waitedMs = Date.now() - dueAtMs;
+  #waitForNewerWorker({ kind, queue, dueAtMs, publishedAt }: Delivery, problem: string, remedy: string): Error {
+    const waitedMs = Date.now() - Math.max(dueAtMs, (publishedAt?.getTime() ?? 0) + this.queueDelayMs);
     if (waitedMs > NEWER_WORKER_WAIT_MS) return new Error(`${problem}; ${remedy}`);
     this.#logWaiting(kind, `${queue}: ${problem}; such jobs wait up to an hour for a newer worker`);
     return new Deferral(Math.min(Math.max(waitedMs / 10, SNOOZE_MIN_MS), SNOOZE_MAX_MS));

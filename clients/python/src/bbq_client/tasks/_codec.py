@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import inspect
 import json
+import sys
 import traceback
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from datetime import datetime
@@ -29,13 +30,13 @@ Arguments = tuple[list[Any], dict[str, Any]]
 _DEFAULT = object()
 
 
-def parse_call(body: bytes) -> tuple[list[Any], dict[str, Any], Any]:
-    """Returns `args`, `kwargs` and `names`. Raises InvalidJson if the body is not in the wire format."""
+def parse_call(body: bytes) -> tuple[list[Any], dict[str, Any], dict[str, Any]]:
+    """Returns `args`, `kwargs` and the whole call. Raises InvalidJson if the body is not in the wire format."""
     call = parse_json("body", body, object) if body else {}
     if isinstance(call, dict) and (not call or "args" in call or "kwargs" in call):
         args, kwargs = call.get("args"), call.get("kwargs")
         if (args is None or isinstance(args, list)) and (kwargs is None or isinstance(kwargs, dict)):
-            return args or [], kwargs or {}, call.get("names")
+            return args or [], kwargs or {}, call
     raise InvalidJson(
         'the body of a task must be empty, or look like {"args": [7], "kwargs": {"name": "Ada"}}'
     )
@@ -79,6 +80,8 @@ class Codec:
             # Another version of the task may have its parameters at other positions.
             call["names"] = self._names
         try:
+            if unset := self._unset_fields(args, kwargs):
+                call["unset"] = unset
             body = _json.encode(call)
             _check_unchanged((args, kwargs), self._convert(*parse_call(body)))
         except (ValueError, TypeError, RecursionError) as error:
@@ -89,9 +92,9 @@ class Codec:
 
     def decode(self, body: bytes) -> Arguments:
         """Raises IncompatibleCall, or InvalidJson if the body is not in the wire format."""
-        args, kwargs, names = parse_call(body)
+        args, kwargs, call = parse_call(body)
         try:
-            return self._convert(args, kwargs, names)
+            return self._convert(args, kwargs, call)
         except (ValueError, TypeError) as error:
             raise self._incompatible(error) from None
 
@@ -112,8 +115,9 @@ class Codec:
     def _bind(self, count: int, *keywords: str) -> None:
         self._signature.bind(*range(count), **dict.fromkeys(keywords))
 
-    def _convert(self, args: list[Any], kwargs: dict[str, Any], names: Any) -> Arguments:
+    def _convert(self, args: list[Any], kwargs: dict[str, Any], call: dict[str, Any]) -> Arguments:
         """Converts in place. Raises TypeError or ValueError if the arguments do not fit the function."""
+        names = call.get("names")
         if isinstance(names, list) and self._names not in (None, names):
             self._follow_names(args, kwargs, names)
         self._check_shape(len(args), *kwargs)
@@ -128,7 +132,28 @@ class Codec:
                 args[index] = _convert_whole(value, kind, key)
         for key, value in kwargs.items():
             kwargs[key] = _convert_whole(value, self._named.get(key, self._more_named), key)
+        if isinstance(unset := call.get("unset"), dict):
+            for path, model in self._models(args, kwargs):
+                model.model_fields_set.difference_update(unset.get(path, ()))
         return args, kwargs
+
+    def _unset_fields(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, list[str]]:
+        """The fields that the caller has left at their defaults, by the path of their pydantic model.
+
+        Their values are sent too, because a default can be the time or a random id. Without this list, a partial
+        update with `exclude_unset` would overwrite them all.
+        """
+        unset = {}
+        if "pydantic" in sys.modules:
+            for path, model in self._models(args, kwargs):
+                if names := type(model).model_fields.keys() - model.model_fields_set:
+                    unset[path] = sorted(names)
+        return unset
+
+    def _models(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+        names = [key for key, _, _ in self._positional]
+        for name, value in (*zip(names, args), ("*", args[len(names) :]), *kwargs.items()):
+            yield from _models_in(value, name)
 
     def _follow_names(self, args: list[Any], kwargs: dict[str, Any], names: list[Any]) -> None:
         """Moves each argument to its parameter. `names` are the positional parameters of the caller's version."""
@@ -181,6 +206,26 @@ def _convert(value: Any, kind: Any, name: str) -> Any:
         return value
 
 
+def _models_in(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+    """Each pydantic model in `value`, with its path."""
+    members: Iterable[tuple[object, Any]]
+    if isinstance(value, str | int | float | type | None):
+        return
+    if hasattr(value, "model_fields_set"):
+        yield path, value
+        members = vars(value).items()
+    elif is_dataclass(value):
+        members = ((field.name, getattr(value, field.name, None)) for field in fields(value))
+    elif isinstance(value, dict):
+        members = value.items()
+    elif isinstance(value, list | tuple):
+        members = enumerate(value)
+    else:
+        return
+    for key, member in members:
+        yield from _models_in(member, f"{path}.{key}")
+
+
 def _convert_whole(value: Any, kind: Any, name: str) -> Any:
     converted = _convert(value, kind, name)
     _check_whole(value, converted, name)
@@ -197,11 +242,23 @@ def _check_whole(sent: Any, converted: Any, path: str) -> None:
         if isinstance(converted, Sequence):
             for index, (item, result) in enumerate(zip(sent, converted)):
                 _check_whole(item, result, f"{path}[{index}]")
+        elif isinstance(converted, Set):
+            for item in sent:
+                if not any(_is_whole(item, result) for result in converted):
+                    raise ValueError(f"an item of {path} lacks a field that was sent")
     elif (members := _members(sent, converted)) is not None:
         for key, item in sent.items():
             if key not in members:
                 raise ValueError(f"{path} has no field {key!r}")
             _check_whole(item, members[key], f"{path}.{key}")
+
+
+def _is_whole(sent: Any, converted: Any) -> bool:
+    try:
+        _check_whole(sent, converted, "")
+    except ValueError:
+        return False
+    return True
 
 
 def _members(sent: dict[str, Any], converted: Any) -> Mapping[str, Any] | None:

@@ -45,7 +45,7 @@ class JobContext(Received):
         kwargs: The keyword arguments, likewise.
     """
 
-    __slots__ = ("_attempts", "_is_blocking", "_lease", "_timeout", "args", "kwargs")
+    __slots__ = ("_attempts", "_coroutine", "_is_blocking", "_lease", "_timeout", "args", "kwargs")
 
     def __init__(self, message: Received, lease: Lease, attempts: int | None) -> None:
         self._wire, self.body, self.queue = message._wire, message.body, message.queue
@@ -54,6 +54,8 @@ class JobContext(Received):
         self._timeout: TaskTimeout | None = None
         # Whether the task's own code is running in the thread that took the job.
         self._is_blocking = False
+        # What an async task has returned, while it is awaited.
+        self._coroutine: object = None
         self.args: list[Any] = []
         self.kwargs: dict[str, Any] = {}
 

@@ -155,14 +155,23 @@ class Definition:
         delay = initial * (backoff.multiplier or 2) ** min(attempt - 1, 100)
         return min(delay * random.uniform(1, 1.5), longest)
 
-    def timeout_error(self, frame: FrameType | None = None) -> TaskTimeout:
-        """The failure of an attempt whose thread is in `frame` when its time is up."""
+    def timeout_error(self) -> TaskTimeout:
+        return TaskTimeout(f"task {self.name} exceeded its timeout of {self.time_limit:g} s")
+
+    def time_out(self, job: JobContext, frame: FrameType | None) -> None:
+        """Marks `job` as timed out, and records where its task is. `frame` is that of the job's thread."""
+        if job._coroutine is not None:
+            # The thread only waits for the event loop.
+            frames = _frames_of_coroutine(job._coroutine)
+        else:
+            frames = []
+            while frame is not None and frame.f_code is not Definition._call.__code__:
+                frames.insert(0, frame)
+                frame = frame.f_back
         trace = None
-        while frame is not None and frame.f_code is not Definition._call.__code__:
-            trace = TracebackType(trace, frame, frame.f_lasti, frame.f_lineno or 0)
-            frame = frame.f_back
-        error = TaskTimeout(f"task {self.name} exceeded its timeout of {self.time_limit:g} s")
-        return error.with_traceback(trace)
+        for each in reversed(frames):
+            trace = TracebackType(trace, each, each.f_lasti, each.f_lineno or 0)
+        job._timeout = self.timeout_error().with_traceback(trace)
 
     def run(self, job: JobContext) -> bytes | None | Failure:
         """Runs one attempt. Returns its encoded result, or its failure."""
@@ -227,6 +236,7 @@ class Definition:
                 job._timeout.__context__ = error
         finally:
             job._is_blocking = False
+            job._coroutine = None
         if job._timeout is not None:
             raise job._timeout
         return value
@@ -246,6 +256,15 @@ class Definition:
         return value
 
 
+def _frames_of_coroutine(coroutine: object) -> list[FrameType]:
+    """Its frame and those that it awaits, outermost first."""
+    frames = []
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        frames.append(frame)
+        coroutine = getattr(coroutine, "cr_await", None)
+    return frames
+
+
 def wait_for(value: object, job: JobContext | None) -> object:
     """Awaits what an async function has returned, and cancels it with `job`.
 
@@ -253,6 +272,7 @@ def wait_for(value: object, job: JobContext | None) -> object:
     """
     if job is not None:
         job._is_blocking = False
+        job._coroutine = value
     return run_coroutine(_supervise(value, job)).result()
 
 

@@ -69,9 +69,14 @@ class Processes:
 
 class ProcessRunner(Runner):
     def __init__(
-        self, tasks: Mapping[str, Definition], client: Client, options: Processes, count: int
+        self,
+        tasks: Mapping[str, Definition],
+        queue_delay: float,
+        client: Client,
+        options: Processes,
+        count: int,
     ) -> None:
-        super().__init__(tasks)
+        super().__init__(tasks, queue_delay)
         self._max_jobs = options.max_jobs or math.inf
         self._children = [_Child(options.load, client) for _ in range(count)]
         self._idle: SimpleQueue[_Child] = SimpleQueue()
@@ -321,7 +326,7 @@ class _Timeout:
         self._has_passed = True
         if self._running is not None:
             task, job = self._running
-            job._timeout = task.timeout_error(frame)
+            task.time_out(job, frame)
             # An async task is cancelled instead, and middleware is left to finish.
             if job._is_blocking:
                 raise Interrupt(str(job._timeout))

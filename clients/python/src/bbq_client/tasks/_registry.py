@@ -333,8 +333,7 @@ class Tasks:
             raise FailedPrecondition(self._name_conflict)
         self._has_worked = True
         counts = concurrency_by_queue(sorted(queues or self.queues), concurrency)
-        for queue in counts:
-            _await_server(self._check_queue, queue)
+        settings = {queue: _await_server(self._check_queue, queue) for queue in counts}
         for definition in self._definitions.values():
             if definition.queue in counts:
                 _await_server(_schedules.ensure, self.client, definition)
@@ -344,16 +343,18 @@ class Tasks:
         with ExitStack() as stack:
             runners: dict[str, Runner] = {}
             for queue, count in counts.items():
+                delay = seconds(settings[queue].delay)
                 if processes is None:
-                    runners[queue] = stack.enter_context(closing(ThreadRunner(self._definitions)))
+                    runners[queue] = stack.enter_context(closing(ThreadRunner(self._definitions, delay)))
                 else:
-                    runners[queue] = pool = ProcessRunner(self._definitions, self.client, processes, count)
+                    pool = ProcessRunner(self._definitions, delay, self.client, processes, count)
+                    runners[queue] = pool
                     stack.enter_context(closing(pool)).start()
             handlers = {queue: runner.handle for queue, runner in runners.items()}
             self.client.work(handlers, concurrency=counts, grace=grace)
 
-    def _check_queue(self, queue: str) -> None:
-        settings = self.client.call(proto.GetQueueRequest(name=queue)).queue.settings
+    def _check_queue(self, queue: str) -> proto.QueueSettings:
+        settings: proto.QueueSettings = self.client.call(proto.GetQueueRequest(name=queue)).queue.settings
         if settings.delivery == proto.DELIVERY_MODE_AT_MOST_ONCE:
             raise FailedPrecondition(
                 f"the queue {queue} is at-most-once, so it has no attempts, results or hooks; "
@@ -362,9 +363,10 @@ class Tasks:
         for definition in self._definitions.values():
             if definition.queue == queue:
                 definition.check_queue(settings)
+        return settings
 
 
-def _await_server(step: Callable[..., None], *arguments: object) -> None:
+def _await_server(step: Callable[..., Result], *arguments: object) -> Result:
     """Repeats a step of a worker's start until the server answers."""
     while True:
         try:

@@ -38,16 +38,18 @@ HOOK_TIMEOUT = 60.0
 STOP_TIMEOUT = 30.0
 # Seconds for which a job is snoozed while an earlier attempt of it still runs in this worker.
 PREDECESSOR_SNOOZE = 1
+# Seconds between two lines about the waiting jobs of one kind.
+LOG_INTERVAL = 60
 
 
 class Runner:
-    """Handles the messages of one queue. A subclass decides where the task runs."""
+    """Handles the messages of one queue, whose `delay` is `queue_delay`. A subclass decides where the task runs."""
 
-    def __init__(self, tasks: Mapping[str, Definition]) -> None:
-        self._tasks = tasks
-        # The kinds of the waiting jobs that were logged in the current minute.
-        self._logged: set[str] = set()
-        self._logged_minute = 0.0
+    def __init__(self, tasks: Mapping[str, Definition], queue_delay: float) -> None:
+        self._tasks, self._queue_delay = tasks, queue_delay
+        # When each kind of waiting job was logged.
+        self._logged_at: dict[str, float] = {}
+        self._log_lock = threading.Lock()
 
     def handle(self, delivery: Delivery) -> bytes | None:
         delivery._delivery._success_level = logging.INFO
@@ -63,9 +65,8 @@ class Runner:
     def _wait_for_deploy(self, delivery: Delivery, problem: str) -> None:
         """Raises Snooze, unless the job has waited long enough for another worker."""
         message = delivery._wire.message
-        due_at = max(
-            delivery.published_at.timestamp() + max(seconds(message.delay), 0), message.deliver_at.seconds
-        )
+        delay = max(seconds(message.delay), self._queue_delay)
+        due_at = max(delivery.published_at.timestamp() + delay, message.deliver_at.seconds)
         waited = time.time() - due_at
         if waited > DEPLOY_WAIT:
             return
@@ -74,12 +75,14 @@ class Runner:
 
     def _log_waiting(self, delivery: Delivery, line: str) -> None:
         """Logs at most once a minute for each kind."""
-        if (minute := time.monotonic() // 60) != self._logged_minute:
-            self._logged, self._logged_minute = set(), minute
-        if delivery.kind not in self._logged:
-            self._logged.add(delivery.kind)
-            # Without arguments, because error trackers group lines by their template.
-            _log.error(f"{delivery.queue}: {line}")
+        with self._log_lock:
+            now = time.monotonic()
+            self._logged_at = {kind: at for kind, at in self._logged_at.items() if now - at < LOG_INTERVAL}
+            if delivery.kind in self._logged_at:
+                return
+            self._logged_at[delivery.kind] = now
+        # Without arguments, because error trackers group lines by their template.
+        _log.error(f"{delivery.queue}: {line}")
 
 
 def put_back(delivery: Delivery, delay: float) -> Snooze:
@@ -134,8 +137,8 @@ class ThreadRunner(Runner):
     STOP_TIMEOUT, the watchdog fails the attempt, and the thread keeps its slot.
     """
 
-    def __init__(self, tasks: Mapping[str, Definition]) -> None:
-        super().__init__(tasks)
+    def __init__(self, tasks: Mapping[str, Definition], queue_delay: float = 0) -> None:
+        super().__init__(tasks, queue_delay)
         # The attempt whose function is running, by the id of its job, or else the sequence.
         self._running: dict[str | int, JobContext] = {}
         # Whoever removes an attempt from here settles it: its own thread, or the watchdog.
@@ -194,7 +197,7 @@ class ThreadRunner(Runner):
             now = time.monotonic()
             for job, (deadline, thread, task, delivery) in self._timed.copy().items():
                 if now >= deadline and job._timeout is None:
-                    job._timeout = task.timeout_error(sys._current_frames().get(thread))
+                    task.time_out(job, sys._current_frames().get(thread))
                 elif now >= deadline + STOP_TIMEOUT and self._timed.pop(job, None) is not None:
                     # In its own thread, because the hook may be slow.
                     threading.Thread(target=self._abandon, args=(task, delivery, job), daemon=True).start()
