@@ -29,7 +29,7 @@ pub struct RequestLimits {
     pub connection_age_ms: u64,
     /// The largest `max_in_flight` that a subscriber may request, at least 100. Default: 10,000.
     pub in_flight_messages: u32,
-    /// How long a client may take for its handshake, and for the headers of a request, in milliseconds.
+    /// How long a client may take for its handshake, and for the headers of its first request, in milliseconds.
     /// Default: 10 s. A connection that has made no authenticated call after twice that time is closed.
     pub handshake_timeout_ms: u64,
     /// How long an upload may stall before it is aborted, in milliseconds. Default: 30 s.
