@@ -120,10 +120,24 @@ def test_a_new_field_is_never_dropped(old: Any, new: Any) -> None:
     assert deliver(nested(new), nested(old), {1: [new(order=7, cents=100)]}) == "snoozed"
 
 
+@pytest.mark.parametrize("is_model", [False, True], ids=["dataclass", "pydantic"])
+def test_a_default_does_not_turn_a_job_into_another_member_of_its_union(is_model: bool) -> None:
+    def declare(name: str, **defaults: Any) -> Any:
+        if is_model:
+            fields: dict[str, Any] = {key: (int, default) for key, default in defaults.items()}
+            return create_model(name, order=(int, ...), **fields)
+        return make_dataclass(name, [("order", int), *((key, int, each) for key, each in defaults.items())])
+
+    Charge, Refund, Void = declare("Charge", cents=0), declare("Refund", reason=0), declare("Void")
+    for sent in (Charge(order=7), Refund(order=7, reason=1), Void(order=7)):
+        assert deliver(taking(type(sent)), taking(Charge | Refund | Void), sent) == sent
+
+
 def test_a_new_field_is_not_dropped_from_the_items_of_a_set() -> None:
     old = make_dataclass("Refund", [("order", int)], frozen=True)
     new = make_dataclass("Refund", [("order", int), ("cents", int, 0)], frozen=True)
-    Old, New = (create_model("Batch", refunds=(GenericAlias(set, kind), ...)) for kind in (old, new))
+    sets: list[Any] = [GenericAlias(set, old), GenericAlias(set, new)]
+    Old, New = (create_model("Batch", refunds=(kind, ...)) for kind in sets)
     batch = New(refunds={new(7, 100), new(8)})
     assert deliver(taking(New), taking(New), batch) == batch
     assert deliver(taking(New), taking(Old), batch) == "snoozed"

@@ -114,6 +114,8 @@ def _aliased(kind: object) -> Any:
 
 def _convert_union(value: Any, kinds: tuple[Any, ...], path: str) -> Any:
     errors = []
+    if isinstance(value, dict):
+        kinds = _order_by_fit(kinds, value)
     # An exact match comes first, so that 1 stays an int in `float | int`.
     for kind in sorted(kinds, key=lambda kind: kind is not type(value)):
         try:
@@ -121,6 +123,34 @@ def _convert_union(value: Any, kinds: tuple[Any, ...], path: str) -> Any:
         except ValueError as error:
             errors.append(str(error))
     raise ValueError("; or ".join(errors))
+
+
+def _order_by_fit(kinds: tuple[Any, ...], value: dict[str, Any]) -> tuple[Any, ...]:
+    """Orders the classes among `kinds` by how many keys they would drop, and then by how many they miss.
+
+    A class with defaults also accepts the JSON of other classes. Other kinds keep their positions.
+    """
+    keys = [_keys_of(kind) for kind in kinds]
+    misfits = [
+        (len(value.keys() - known), len(known - value.keys()), index)
+        for index, known in enumerate(keys)
+        if known is not None
+    ]
+    classes = (kinds[index] for _, _, index in sorted(misfits))
+    return tuple(kind if known is None else next(classes) for kind, known in zip(kinds, keys, strict=True))
+
+
+def _keys_of(kind: Any) -> set[str] | None:
+    """The keys in the JSON of a dataclass, a TypedDict or a pydantic model. None for any other kind."""
+    origin = typing.get_origin(kind) or kind
+    if hasattr(kind, "model_fields"):
+        fields = {field.serialization_alias or name for name, field in kind.model_fields.items()}
+        return fields | set(kind.model_computed_fields)
+    if dataclasses.is_dataclass(origin):
+        return {field.name for field in dataclasses.fields(origin)}
+    if typing.is_typeddict(origin):
+        return set(origin.__annotations__)
+    return None
 
 
 def _convert_object(value: dict[str, Any], kind: Any, path: str) -> Any:
