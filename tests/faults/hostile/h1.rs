@@ -148,7 +148,37 @@ async fn a_token_receives_and_acks_while_its_stalled_uploads_fill_its_buffers() 
 }
 
 mod slow {
+    use bytes::Bytes;
+
     use super::*;
+
+    /// Each connection buffers a part of its request while that waits for memory.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn stalled_uploads_on_nearly_all_connections_stay_within_the_memory() {
+        let args = ["--set", "limits.upload_idle_ms=10000"];
+        attack("HTTP/1.1: uploads on all connections", &args, async |server: &Server| {
+            let json = " ".repeat(250_000);
+            let mut connections = Vec::new();
+            for (name, count) in [("a", 1000), ("b", 500), ("c", 250)] {
+                let (_, token) = tenant(server, name).await;
+                let mut upload = json_call("QueueService/Publish", &token, &json);
+                upload.headers_mut().insert("tracestate", "x".repeat(14_000).parse().unwrap());
+                let upload = Bytes::from(encode(&upload)).slice(..200_000);
+                for _ in 0..count {
+                    let authenticate = encode(&json_call("AdminService/GetServer", &token, "{}"));
+                    let mut connection = open(server, authenticate).await;
+                    assert_eq!(connection.read().await.unwrap().status(), 200);
+                    connections.push((connection, upload.clone()));
+                }
+            }
+            let stall = async |(mut connection, upload): (Http1, Bytes)| {
+                _ = connection.write(upload).await;
+                _ = connection.read().await;
+            };
+            join_all(connections.into_iter().map(stall)).await;
+        })
+        .await;
+    }
 
     /// As JSON, the responses add up to twice the server's memory.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
