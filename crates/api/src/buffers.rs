@@ -32,7 +32,7 @@ const RESPONSE_BYTES_GUARANTEED: u64 = 256 << 10;
 const DECODING_BYTES_MAX: u64 = 320 << 10;
 /// How long a request waits before it is refused, so that its caller learns why it is slow.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// What the buffers of an HTTP/1.1 connection hold while its request waits.
+/// The buffer memory of an HTTP/1.1 connection whose request waits.
 const WAITING_CONNECTION_BYTES: u64 = 128 << 10;
 
 /// The kinds of requests, by the memory that they may use.
