@@ -41,7 +41,7 @@ impl Queue {
         let index_roots = if self.tracked_count() > 0 { INDEX_ROOTS_BYTES } else { 0 };
         let pages = self.page_count() as u64;
         self.tracked_footprint.plus(Footprint {
-            queue: queue_bytes(self.record()) + index_roots + self.own_lane_count() as u64 * LANE_BYTES,
+            queue: queue_bytes(self.record()) + index_roots + self.key_lane_count() as u64 * LANE_BYTES,
 
             pageable: 0,
             pages: if pages > 0 { PAGE_ROOTS_BYTES + pages * PAGE_RECORD_BYTES } else { 0 },

@@ -3,9 +3,10 @@
 //! The engine does no I/O, reads no clock and uses no randomness, so replaying the same commands gives the
 //! same state. It keeps no message bodies.
 //!
-//! That must also hold between releases and architectures. Every constant and default that `apply` uses is part of a
-//! command's meaning, and no change of state may depend on `size_of`, on `Hash` or on the order of a hash table. The
-//! broker's `stored_journals` test replays the logs of all cluster versions.
+//! That must also hold between releases and architectures, so new behaviour branches on [`Engine::version`]. Every
+//! constant and default that `apply` uses is part of a command's meaning, and no change of state may depend on
+//! `size_of`, on `Hash` or on the order of a hash table. The broker's `stored_journals` test replays the logs of all
+//! cluster versions.
 //!
 //! A *sub-queue* holds a queue's messages of one priority. A message is *tracked* once the engine keeps a
 //! delivery state for it, usually from its first lease. The *untracked* messages of a sub-queue are only

@@ -15,7 +15,7 @@ use bbq_types::{
 
 use crate::engine::Engine;
 use crate::outcome::{Effects, Outcome, PriorResult, PublishError, StaleAck};
-use crate::queue::Queue;
+use crate::queue::{Arrival, Queue};
 
 type RemovalsByQueue = BTreeMap<QueueId, Removals>;
 
@@ -255,6 +255,7 @@ impl Engine {
         effects: &mut Effects,
     ) -> Option<Published> {
         let now = self.record.now;
+        let version = self.version();
         let queue = self.queues.get_mut(&id)?;
         let Deduplicated { duplicates, with_ids, mut sub_queues, delays, last_with_ttl, .. } =
             queue.deduplicate(&messages, taken);
@@ -280,12 +281,14 @@ impl Engine {
                 }
                 let key =
                     envelope.fairness_key.filter(|_| key_lanes == KeyLanes::Use && queue.has_key_lanes());
-                let lane_key = key.and_then(|key| queue.choose_lane(envelope.priority, key, &mut opened));
                 let delay = delays.next_if(|&(other, _)| other == index).map(|(_, delay)| delay);
+                let wait = delay.unwrap_or(queue.settings().delay);
+                let priority = envelope.priority;
+                let lane_key = key
+                    .and_then(|key| queue.choose_lane(version, Arrival { priority, key, wait }, &mut opened));
                 if lane_key.is_some() || delay.is_some() {
                     // The message waits for its key's turn or for its own delay, so it must be tracked.
-                    let ready_at = now.after(delay.unwrap_or(queue.settings().delay));
-                    states.push((index, initial_state(content, envelope.priority, lane_key, ready_at, now)));
+                    states.push((index, initial_state(content, priority, lane_key, now.after(wait), now)));
                 }
             }
             // Tracked messages have a sub-queue of their own. The sort is stable, so that is the one that stays.

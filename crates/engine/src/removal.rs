@@ -22,7 +22,7 @@ use bbq_types::{
 use crate::engine::Engine;
 use crate::outcome::{Effects, LeaseEnd, Outcome, SettledMessage};
 use crate::publish::{KeyLanes, initial_state};
-use crate::queue::Queue;
+use crate::queue::{Arrival, Queue};
 
 impl Engine {
     pub(super) fn delete_messages(
@@ -428,11 +428,15 @@ impl Engine {
         effects: &mut Effects,
     ) -> Option<Location> {
         let now = self.record.now;
+        let version = self.version();
         let queue = self.queues.get_mut(&id)?;
-        let key = content.fairness_key().filter(|_| key_lanes == KeyLanes::Use && queue.has_key_lanes());
-        let lane_key = key.and_then(|key| queue.choose_lane(priority, key, &mut BTreeSet::new()));
         let scheduled_for = scheduled_for.filter(|_| !queue.is_ordered());
         let ready_at = now.after(queue.settings().delay).max(scheduled_for.unwrap_or(now));
+        let key = content.fairness_key().filter(|_| key_lanes == KeyLanes::Use && queue.has_key_lanes());
+        let lane_key = key.and_then(|key| {
+            let arrival = Arrival { priority, key, wait: ready_at.since(now) };
+            queue.choose_lane(version, arrival, &mut BTreeSet::new())
+        });
         let is_tracked = lane_key.is_some() || scheduled_for.is_some();
         let state = is_tracked.then(|| initial_state(&content, priority, lane_key, ready_at, now));
         let sub_queue = state.as_ref().map_or_else(|| queue.sub_queue_for(priority), |state| state.sub_queue);

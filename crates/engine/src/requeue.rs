@@ -21,7 +21,7 @@ use bbq_types::{
 
 use crate::engine::Engine;
 use crate::outcome::{Effects, FailedAttempt, FailureKind, LeaseEnd, Outcome};
-use crate::queue::QUEUE_DELAY_TIMER;
+use crate::queue::{Arrival, QUEUE_DELAY_TIMER};
 
 /// Why a lease ends without an ack.
 #[derive(Clone, Copy, Debug)]
@@ -124,6 +124,7 @@ impl Engine {
         cause: RequeueCause<'_>,
         effects: &mut Effects,
     ) -> u64 {
+        let version = self.version();
         let Some(queue) = self.queues.get_mut(&id) else { return 0 };
         let Some(old) = queue.delivery_state(sequence).cloned() else { return 0 };
         let Some(lease) = old.lease() else { return 0 };
@@ -176,7 +177,12 @@ impl Engine {
         );
         // Dead messages and suspects have lanes of their own, whatever their fairness key.
         if let Some(key) = lease.fairness_key.filter(|_| !state.is_dead() && !state.is_suspect()) {
-            state.lane_key = queue.choose_lane(state.sub_queue.priority(), key, &mut BTreeSet::new());
+            let wait = match state.status {
+                DeliveryStatus::Delayed { until } => until.since(now),
+                _ => Millis(0),
+            };
+            let arrival = Arrival { priority: state.sub_queue.priority(), key, wait };
+            state.lane_key = queue.choose_lane(version, arrival, &mut BTreeSet::new());
             self.dirty_queues.insert(id);
         }
         // A dead message holds up nothing. But if its time ran out, its consumer has not started on the later

@@ -231,6 +231,81 @@ fn a_heavy_key_that_finds_no_lane_of_its_own_does_not_delay_a_light_one() {
     ));
 }
 
+/// One message for each of `count` keys. `suffix` can give them a delay.
+fn one_for_each_key(prefix: &str, count: usize, suffix: &str) -> String {
+    (0..count).map(|key| format!("{prefix}{key}&{prefix}{key}{suffix} ")).collect()
+}
+
+/// Three jobs for each of 100 tenants, which is too few to be heavy, and then the job `a` of another.
+fn jobs_of_tenants(suffix: &str) -> String {
+    let round = |round| (0..100).map(move |tenant| format!("t{round}x{tenant}&t{tenant}{suffix} "));
+    let jobs: String = (0..3).flat_map(round).collect();
+    format!("{jobs} a&a{suffix}")
+}
+
+#[test]
+fn reminders_take_no_lanes_from_ready_messages() {
+    for delay in ["~2592000s", "~30s"] {
+        check(&format!(
+            "restart resident:100 page:512
+             queue q
+             publish q {}
+             publish q {}
+             serve q 101 a",
+            one_for_each_key("r", 200, delay),
+            jobs_of_tenants("")
+        ));
+    }
+}
+
+#[test]
+fn long_retries_and_snoozes_take_no_lanes_from_messages_that_are_due_soon() {
+    for settlement in ["nack after 60s", "snooze 3600s"] {
+        check(&format!(
+            "restart resident:100 page:512
+             queue q
+             publish q {}
+             lease q 200 -> ?
+             {settlement} r{{0..199}}#1
+             publish q {}
+             advance 1s
+             serve q 101 a",
+            one_for_each_key("r", 200, ""),
+            jobs_of_tenants("~1s")
+        ));
+    }
+}
+
+#[test]
+fn a_distant_campaign_delays_no_other_message_when_it_falls_due() {
+    // The campaign is published between another key's jobs, so it comes in no burst.
+    let campaign: String = (0..100).map(|number| format!("h{number}&h~3600s j{number}&j ")).collect();
+    check(&format!(
+        "restart resident:100 page:512
+         queue q
+         publish q {}
+         publish q {campaign}
+         serve q 100 j99
+         publish q a&a~3600s
+         advance 3600s
+         publish q b&b x
+         serve q 30 a b x",
+        one_for_each_key("r", 200, "~2592000s")
+    ));
+}
+
+#[test]
+fn keys_take_turns_after_a_long_delay_of_the_queue() {
+    check(&format!(
+        "restart resident:100 page:512
+         queue q delay:900s
+         publish q {}
+         advance 900s
+         serve q 101 a",
+        jobs_of_tenants("")
+    ));
+}
+
 #[test]
 fn drop_oldest_drops_in_publish_order_whatever_the_lanes() {
     check(

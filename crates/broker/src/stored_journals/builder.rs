@@ -34,9 +34,13 @@ pub(super) struct Builder {
 
 impl Builder {
     pub(super) fn new(settings: QueueSettings) -> Self {
+        Self::at_version(ClusterVersion::NEWEST, settings)
+    }
+
+    pub(super) fn at_version(version: ClusterVersion, settings: QueueSettings) -> Self {
         let mut builder = Self { now: Timestamp(1_780_000_000_000), ..Self::default() };
         builder.log_all([
-            Command::RaiseVersion(ClusterVersion::NEWEST),
+            Command::RaiseVersion(version),
             Command::StartEpoch { limit: 1, grace: Millis(0) },
             Command::CreateQueue { name: "q".parse().unwrap(), settings },
         ]);

@@ -19,6 +19,7 @@ pub(super) fn all() -> Vec<History> {
         housekeeping(),
         retained_results(),
         many_fairness_keys(),
+        lanes_across_the_rise_to_20(),
         full_pages(),
         delayed_runs(),
         scattered_dead_letters(),
@@ -184,6 +185,36 @@ fn many_fairness_keys() -> History {
     builder.publish((1..=220).map(with_key));
     builder.publish(repeat_n(with_key(1000), 20));
     builder.finish("many fairness keys")
+}
+
+/// The same commands before and after the rise. From version 20 on, they reach each limit of `choose_lane`.
+fn lanes_across_the_rise_to_20() -> History {
+    let mut builder = Builder::at_version(ClusterVersion(19), QueueSettings::default());
+    let with_key = |key: u64, delay: Millis| Envelope {
+        fairness_key: Some(u128::from(key).into()),
+        delay,
+        ..Envelope::default()
+    };
+    let soon = Millis(59_999);
+    let later = Millis::seconds(60);
+    for first_key in [1000, 2000] {
+        // The second time, the reminders of version 19 have all the lanes for delayed messages.
+        builder.publish((first_key..first_key + 140).map(|key| with_key(key, later)));
+        let first = builder.queue().next_sequence().0;
+        builder.publish((first_key + 200..first_key + 340).map(|key| with_key(key, Millis(0))));
+        for delay in [Millis(0), soon, later] {
+            builder.publish(repeat_n(with_key(1000, delay), 10));
+            builder.publish([with_key(first_key + 500, delay)]);
+        }
+        builder.lease(ConsumerKind::Receive, first..first + 140);
+        nack(&mut builder, first..first + 20, Retry::After(soon));
+        nack(&mut builder, first + 20..first + 40, Retry::Snooze(later));
+        nack(&mut builder, first + 40..first + 140, Retry::Unstarted);
+        builder.log(Command::RaiseVersion(ClusterVersion(20)));
+    }
+    builder.log(Command::PurgeQueue { queue: QUEUE });
+    builder.publish((1..=140).map(|key| with_key(key, soon)));
+    builder.finish("lanes across the rise to version 20")
 }
 
 /// Retries, dead messages and lapsed leases fill a page by their size, and scheduled messages by their number.

@@ -22,9 +22,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use self::replay::{Replay, decode};
 
-const REMEDY: &str = "A logged command must keep its encoding and its meaning, bugs included, and a stored record its \
-    bytes. Put the new behaviour in a new variant of `Command`, under a new cluster version; see CONTRIBUTING.md. Never \
-    record the journal of a released version again.";
+const REMEDY: &str = "Within a cluster version, a logged command must keep its encoding and its meaning, bugs \
+    included, and a stored record its bytes. Let `apply` branch on a new cluster version for the new behaviour; see \
+    CONTRIBUTING.md. Never record the journal of a released version again.";
 const FAILURES_SHOWN_MAX: usize = 5;
 
 /// The log of one installation, from its first entry.

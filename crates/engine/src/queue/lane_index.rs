@@ -29,6 +29,9 @@ pub(super) struct Counts {
     pub(super) dead: usize,
     /// The key lanes that are not hashed.
     pub(super) own_lanes: usize,
+    /// The own lanes with ready messages.
+    pub(super) ready_own_lanes: usize,
+    pub(super) hashed_lanes: usize,
     /// The hashed lanes with ready messages.
     pub(super) ready_hashed_lanes: usize,
     /// The lanes with ready messages, by priority.
@@ -94,12 +97,13 @@ impl Lanes {
             *ready_lanes = *ready_lanes + usize::from(has_ready) - usize::from(had_ready);
         }
         let LaneKind::Key(key) = lane.kind else { return };
-        if key.is_hashed_lane() {
-            self.counts.ready_hashed_lanes += usize::from(has_ready);
-            self.counts.ready_hashed_lanes -= usize::from(had_ready);
+        let (all, ready) = if key.is_hashed_lane() {
+            (&mut self.counts.hashed_lanes, &mut self.counts.ready_hashed_lanes)
         } else {
-            self.counts.own_lanes = self.counts.own_lanes + self.lanes.len() - lanes_before;
-        }
+            (&mut self.counts.own_lanes, &mut self.counts.ready_own_lanes)
+        };
+        *all = *all + self.lanes.len() - lanes_before;
+        *ready = *ready + usize::from(has_ready) - usize::from(had_ready);
         if had_ready && !has_ready {
             self.turns.remove(&(lane.priority, turn, key));
         } else if has_ready && !had_ready && self.credit(key, limit) > 0 {

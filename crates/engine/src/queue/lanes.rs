@@ -1,8 +1,8 @@
 //! The lanes of a queue: an index of its waiting messages, resident or paged, in delivery order.
 //!
 //! Key lanes are served round-robin. To bound memory, only the first [`OWN_LANES_MAX`] fairness keys with
-//! waiting messages get their *own* lane. Further keys share a fixed number of *hashed* lanes if they are
-//! frequent (see [`HeavyKeys`]), and otherwise stay in the common lane.
+//! messages that are ready or due soon get their *own* lane. All other messages share a fixed number of *hashed*
+//! lanes if their key is frequent (see [`HeavyKeys`]), and otherwise stay in the common lane.
 //!
 //! When a key at `max_in_flight_per_key` blocks a shared lane, its messages are *set aside* into an own lane.
 //! Such a key holds a lease, so the number of these lanes grows with the leases, not with the backlog.
@@ -16,15 +16,20 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
 use bbq_types::{
-    DeliveryState, DeliveryStatus, FairnessKey, HeavyKeys, Lane, LaneKind, PageRecord, Position, Priority,
-    Sequence,
+    ClusterVersion, DeliveryState, DeliveryStatus, FairnessKey, HeavyKeys, Lane, LaneKind, Millis,
+    PageRecord, Position, Priority, Sequence,
 };
 
 use super::lane_index::{Counts, KeyLimit, LaneEntry, LaneIndex, Lanes};
 use super::state::Queue;
 
-/// The most lanes that keys get to themselves when their messages begin to wait.
+/// The most lanes that keys get to themselves for ready messages. As many again can hold only delayed ones.
 pub const OWN_LANES_MAX: usize = 128;
+/// A message that waits at least this much longer than its queue's `delay` gets no own lane, because it would keep
+/// that lane from other keys for all that time.
+const DUE_SOON: Millis = Millis::seconds(60);
+/// The first version in which the choice of a lane depends on when the message is due.
+const LANES_BY_DUE_TIME_SINCE: ClusterVersion = ClusterVersion(20);
 /// No key is set aside into a new lane while this many own lanes can deliver: they suffice to keep consumers
 /// busy. Hashed lanes do not count, because the key of their next message may be at its limit.
 const TURNS_MAX: usize = 512;
@@ -34,6 +39,15 @@ const TURNS_MAX: usize = 512;
 const SPARE_LANES_MAX: usize = 4096;
 /// One of the hashed lanes.
 const OVERFLOW_LANE: FairnessKey = FairnessKey::MAX;
+
+/// A message with a fairness key that begins to wait.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Arrival {
+    pub(crate) priority: Priority,
+    pub(crate) key: FairnessKey,
+    /// The time until it is due. Zero if it is ready.
+    pub(crate) wait: Millis,
+}
 
 impl Queue {
     fn lane(&self, lane: Lane) -> Option<&LaneIndex> {
@@ -65,6 +79,12 @@ impl Queue {
     #[must_use]
     pub fn own_lane_count(&self) -> usize {
         self.lane_counts().own_lanes
+    }
+
+    /// The number of own and hashed lanes.
+    pub(crate) fn key_lane_count(&self) -> usize {
+        let counts = self.lane_counts();
+        counts.own_lanes + counts.hashed_lanes
     }
 
     pub(super) fn resident_ready_count(&self) -> usize {
@@ -180,27 +200,70 @@ impl Queue {
         Some(OVERFLOW_LANE).filter(|&overflow| from.kind != LaneKind::Key(overflow))
     }
 
-    /// Chooses the [`DeliveryState::lane_key`] for a message of `key` that begins to wait. `opened` collects the
-    /// lanes of messages that are not in the index yet. `None` means the common lane. May update
-    /// `record.heavy_keys`, so the caller must mark the queue dirty.
+    /// Chooses the [`DeliveryState::lane_key`] for `arrival`. `opened` collects the lanes of messages that are not in
+    /// the index yet. `None` means the common lane. May update `record.heavy_keys`, so the caller must mark the
+    /// queue dirty.
     pub(crate) fn choose_lane(
         &mut self,
-        priority: Priority,
-        key: FairnessKey,
+        version: ClusterVersion,
+        arrival: Arrival,
+        opened: &mut BTreeSet<Lane>,
+    ) -> Option<FairnessKey> {
+        if version < LANES_BY_DUE_TIME_SINCE {
+            return self.choose_lane_whenever_due(arrival, opened);
+        }
+        let Arrival { priority, key, wait } = arrival;
+        let lane = Lane { priority, kind: LaneKind::Key(key) };
+        let is_new = self.lane(lane).is_none() && !opened.contains(&lane);
+        let counts = self.lane_counts();
+        let own_lanes = counts.own_lanes + opened.len() + usize::from(is_new);
+        let is_due_soon = wait.0 < self.settings().delay.0.saturating_add(DUE_SOON.0);
+
+        let gets_own_lane = if !is_due_soon || own_lanes > 2 * OWN_LANES_MAX {
+            false
+        } else if !is_new {
+            true
+        } else if wait > Millis(0) {
+            own_lanes <= OWN_LANES_MAX
+        } else {
+            // Lanes that have only delayed messages do not count against a ready one.
+            counts.ready_own_lanes + opened.len() < OWN_LANES_MAX
+        };
+        if !gets_own_lane {
+            return self.shared_lane(key);
+        }
+        if is_new {
+            opened.insert(lane);
+        }
+        Some(key)
+    }
+
+    /// Counts a message that gets no own lane. Returns a hashed lane if its key is frequent.
+    fn shared_lane(&mut self, key: FairnessKey) -> Option<FairnessKey> {
+        let is_heavy = self.record.heavy_keys.count(key);
+        is_heavy.then(|| key.hashed_lane())
+    }
+
+    /// [`Self::choose_lane`] below [`LANES_BY_DUE_TIME_SINCE`]: the first keys get the own lanes, even for messages
+    /// that are due in a month.
+    fn choose_lane_whenever_due(
+        &mut self,
+        Arrival { priority, key, .. }: Arrival,
         opened: &mut BTreeSet<Lane>,
     ) -> Option<FairnessKey> {
         let lane = Lane { priority, kind: LaneKind::Key(key) };
         let is_new = self.lane(lane).is_none() && !opened.contains(&lane);
         let own_lanes = self.own_lane_count() + opened.len() + usize::from(is_new);
         if own_lanes > OWN_LANES_MAX {
-            // Over the limit: count the message, and use a hashed lane if its key is frequent.
-            return self.record.heavy_keys.count(key).then(|| key.hashed_lane());
+            return self.shared_lane(key);
         }
         if own_lanes < OWN_LANES_MAX / 2 {
             // Well below the limit, every key gets its own lane, so the counters are not needed.
             self.record.heavy_keys = HeavyKeys::default();
         }
-        opened.extend(is_new.then_some(lane));
+        if is_new {
+            opened.insert(lane);
+        }
         Some(key)
     }
 
