@@ -186,7 +186,7 @@ impl Engine {
         dirty
     }
 
-    /// Feeds the replicated state to `hasher`, so that replicas can be compared.
+    /// Feeds all replicated state to `hasher`, for tests within one build. Running nodes use [`Self::checksum`].
     pub fn digest(&self, hasher: &mut impl Hasher) {
         self.record.hash(hasher);
         for queue in self.queues.values() {

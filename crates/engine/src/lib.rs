@@ -20,6 +20,7 @@
 mod accounting;
 mod boxed_map;
 mod catalog;
+mod checksum;
 mod engine;
 mod ids;
 mod index;
@@ -38,6 +39,7 @@ mod sessions;
 mod topic;
 
 pub use catalog::{CreateCheck, DeadLetterTarget};
+pub use checksum::Checksum;
 pub use engine::{Engine, Garbage};
 pub use index::{CrashScope, LeasedSuspects};
 pub use memory::{

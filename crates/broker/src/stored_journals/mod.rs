@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-use bbq_types::{ClusterVersion, Command, RETAINED_BYTES_MAX};
+use bbq_engine::{Effects, Engine};
+use bbq_types::{ClusterVersion, Command, QueueId, RETAINED_BYTES_MAX};
 use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -135,6 +136,29 @@ fn every_kind_of_command_replays_to_the_stored_state() {
         "no stored journal has the commands {missing:?}. Use them in a script or in stored_journals/cases.rs, and \
          record the journal of their cluster version with `make journal`; see CONTRIBUTING.md"
     );
+}
+
+/// Nodes of two releases compare `Engine::checksum`, so a change of it would be a false alarm during an upgrade.
+#[test]
+fn the_checksums_of_the_consistency_check_never_change() {
+    // For each journal, the wrapping sum of the checksums after all its entries.
+    let expected = [(18, 0x2c60_0160_09a2_3386), (19, 0x9658_26e1_771e_8f2c), (20, 0xed71_ef01_3b1f_5235)];
+    let sum_of = |version| {
+        let mut sum = 0_u64;
+        for history in load(ClusterVersion(version)) {
+            let mut engine = Engine::default();
+            for payload in &history.entries {
+                let entry = decode(payload).unwrap();
+                for command in entry.commands {
+                    engine.apply(entry.now, command, &mut Effects::default());
+                }
+                sum = sum.wrapping_add(engine.checksum(QueueId(0)).value);
+            }
+        }
+        (version, sum)
+    };
+    let sums: Vec<_> = (ClusterVersion::BASELINE.0..=ClusterVersion::NEWEST.0).map(sum_of).collect();
+    assert_eq!(sums, expected, "add the sum of a newly recorded journal, and keep all others");
 }
 
 /// The engine evicts by it until a leader logs another limit, and it is too large for a history to reach.
