@@ -59,7 +59,8 @@ impl ClusterAdmin {
             }
         };
         let (reply, bootstrapped) = oneshot::channel();
-        cluster.send_command(NodeCommand::Bootstrap(open::raft_options(&membership, ca), reply));
+        let options = open::raft_options(&cluster.context.config.cluster, &membership, ca);
+        cluster.send_command(NodeCommand::Bootstrap(options, reply));
         match bootstrapped.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(reason)) => Err(ClusterError::NotReady(reason)),

@@ -80,9 +80,14 @@ impl NodeContext {
 }
 
 /// This node's [`RaftOptions`]. `ca` becomes the cluster's authority if the node is creating the cluster.
-pub(super) fn raft_options(membership: &Membership, ca: Bytes) -> RaftOptions {
+pub(super) fn raft_options(settings: &ClusterSection, membership: &Membership, ca: Bytes) -> RaftOptions {
     let config = ClusterConfig::new(membership.cluster, vec![membership.as_node()]);
-    RaftOptions { id: membership.node, initial_config: ClusterConfig { ca, ..config }, seed: rand::random() }
+    RaftOptions {
+        id: membership.node,
+        initial_config: ClusterConfig { ca, ..config },
+        seed: rand::random(),
+        listed_peers: settings.peers.len(),
+    }
 }
 
 pub(super) fn upgrade_settings(settings: &ClusterSection) -> bbq_raft::UpgradeSettings {
@@ -109,7 +114,9 @@ pub(super) async fn open(
         let opened =
             retry_while_locked(|| bbq_store::open(&config.data_dir, &config.store), membership.is_some())?;
         let options = match &membership {
-            Some(membership) => Some(raft_options(membership, initial_ca(&config.data_dir)?)),
+            Some(membership) => {
+                Some(raft_options(&config.cluster, membership, initial_ca(&config.data_dir)?))
+            }
             None => None,
         };
         let is_new = opened.snapshot.engine.epoch == Epoch::default();

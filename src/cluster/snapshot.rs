@@ -296,7 +296,12 @@ impl Installed {
     pub(super) fn pin_journal_until_caught_up(self, mut sync_state: watch::Receiver<SyncState>) {
         tokio::spawn(async move {
             _ = sync_state
-                .wait_for(|state| matches!(state, SyncState::CaughtUp | SyncState::OutOfSpace))
+                .wait_for(|state| {
+                    matches!(
+                        state,
+                        SyncState::CaughtUp | SyncState::AwaitingPromotion | SyncState::OutOfSpace
+                    )
+                })
                 .await;
             drop(self.0);
         });

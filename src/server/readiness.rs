@@ -1,7 +1,8 @@
 //! Decides when the node is ready, for `/readyz`, gRPC health checks and systemd.
 //!
 //! A node is ready if the cluster has formed, its disk works, and it leads, or knows the leader and has caught up
-//! since its start. A rolling restart may then stop the next node.
+//! since its start. A learner must also have become a voter, unless it is the spare of an even number of nodes. A
+//! rolling restart may then stop the next node, or give it an empty disk.
 //!
 //! Invariant: neither elections nor replication wait for readiness, so a cold start cannot deadlock.
 
@@ -68,6 +69,7 @@ impl Inputs {
 fn follower_phase(initial_sync: SyncState) -> Phase {
     match initial_sync {
         SyncState::CaughtUp => Phase::Ready,
+        SyncState::AwaitingPromotion => Phase::AwaitingPromotion,
         SyncState::CatchingUp | SyncState::NeedsSnapshot => Phase::CatchingUp,
         SyncState::OutOfSpace => Phase::OutOfSpace,
     }

@@ -631,6 +631,7 @@ impl Node {
             id: node_id,
             initial_config: world.initial_configs[position(node_id)].clone(),
             seed: world.rng.next_u64(),
+            listed_peers: 0,
         };
         let raft = RaftNode::new(options, &mut replica, checkpoint)?;
         Ok(Self {

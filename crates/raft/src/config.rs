@@ -45,6 +45,10 @@ pub struct ClusterConfig {
     /// The certificate authority that clients trust, with its private key, as PEM. Must not be logged.
     #[prost(bytes = "bytes", tag = "14")]
     pub ca: Bytes,
+    /// Whether the members have ever sufficed for [`Self::has_formed`]. Each node sets it by its own `cluster.peers`,
+    /// or gets it with a snapshot.
+    #[prost(bool, tag = "16")]
+    pub has_ever_formed: bool,
 }
 
 /// A member of the cluster.
@@ -128,11 +132,29 @@ impl ClusterConfig {
     }
 
     /// Whether enough of the `listed_peers` of `cluster.peers` have joined for the cluster to serve clients. Always
-    /// true without a list.
+    /// true without a list. A cluster forms once: neither a removal nor a longer list takes this back.
     #[must_use]
     pub fn has_formed(&self, listed_peers: usize) -> bool {
+        listed_peers == 0 || self.has_ever_formed || self.has_most_of(listed_peers)
+    }
+
+    fn has_most_of(&self, listed_peers: usize) -> bool {
         let is_replicated = self.voters.len() > 1 && self.voters_outgoing.len() != 1;
-        listed_peers == 0 || is_replicated && self.nodes.len() > listed_peers / 2
+        is_replicated && self.nodes.len() > listed_peers / 2
+    }
+
+    /// Sets [`Self::has_ever_formed`] if the present members suffice. Returns whether that has changed it.
+    pub(super) fn record_forming(&mut self, listed_peers: usize) -> bool {
+        let has_just_formed = !self.has_ever_formed && self.has_most_of(listed_peers);
+        self.has_ever_formed |= has_just_formed;
+        has_just_formed
+    }
+
+    /// Whether node `id` has the role that it will keep. That is so for a voter, and for the one node of an even
+    /// number that stays a learner.
+    pub(super) fn has_final_role(&self, id: u64) -> bool {
+        let is_spare = self.learners == [id] && !self.voters.len().is_multiple_of(2);
+        !self.is_joint() && (self.voters.contains(&id) || is_spare)
     }
 
     /// Whether the cluster is in joint consensus.
@@ -254,4 +276,36 @@ pub(super) fn decode_members(data: &Bytes) -> io::Result<(Vec<ConfChangeV2>, Opt
 /// The new certificate authority, if `payload` is such an entry.
 pub(super) fn decode_ca(payload: &Bytes) -> Option<Bytes> {
     payload.strip_prefix(&[CA_TAG]).map(Bytes::copy_from_slice)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(voters: &[u64], learners: &[u64]) -> ClusterConfig {
+        let nodes = voters.iter().chain(learners).map(|&id| Node { id, ..Node::default() }).collect();
+        ClusterConfig { voters: voters.to_vec(), learners: learners.to_vec(), ..ClusterConfig::new(7, nodes) }
+    }
+
+    #[test]
+    fn a_learner_has_its_final_role_only_as_the_spare_of_an_even_number() {
+        assert!(config(&[1, 2, 4], &[]).has_final_role(4));
+        assert!(config(&[1, 2, 3], &[4]).has_final_role(4));
+        assert!(!config(&[1, 2], &[4]).has_final_role(4));
+        assert!(!config(&[1], &[2, 4]).has_final_role(4));
+        assert!(!config(&[1, 2, 3], &[]).has_final_role(4), "the node does not know of its admission yet");
+        let joint = ClusterConfig { voters_outgoing: vec![1], ..config(&[1, 2, 4], &[]) };
+        assert!(!joint.has_final_role(4));
+    }
+
+    #[test]
+    fn a_cluster_that_has_formed_stays_so_with_fewer_members_or_more_peers() {
+        let mut founder = config(&[1], &[2]);
+        assert!(!founder.record_forming(0) && !founder.has_formed(3));
+        let mut formed = config(&[1, 2, 3], &[]);
+        assert!(!formed.record_forming(7) && formed.record_forming(4));
+        assert!(formed.has_formed(7));
+        formed.apply_members(&config(&[1], &[]).conf_state(), None);
+        assert!(formed.has_formed(4));
+    }
 }

@@ -18,6 +18,8 @@ use super::log::Log;
 
 pub(super) struct ConfigStore {
     pub(super) config: ClusterConfig,
+    /// The length of `cluster.peers`.
+    listed_peers: usize,
 }
 
 impl ConfigStore {
@@ -25,17 +27,19 @@ impl ConfigStore {
     pub(super) fn open(
         reader: &JournalReader,
         initial: ClusterConfig,
+        listed_peers: usize,
     ) -> Result<(Self, ClusterConfigFile), RaftError> {
         let (mut file, stored) = reader.open_cluster_config().map_err(RaftError::Disk)?;
         let is_new = stored.is_none();
-        let config = match stored.map(ClusterConfig::decode) {
+        let mut config = match stored.map(ClusterConfig::decode) {
             None => initial,
             Some(decoded) => {
                 decoded.map_err(|error| RaftError::Disk(io::Error::new(io::ErrorKind::InvalidData, error)))?
             }
         };
-        let store = Self { config };
-        if is_new {
+        let has_just_formed = config.record_forming(listed_peers);
+        let store = Self { config, listed_peers };
+        if is_new || has_just_formed {
             file.write(&store.config.encode_to_vec()).map_err(RaftError::Disk)?;
         }
         Ok((store, file))
@@ -70,6 +74,7 @@ impl ConfigStore {
             raft.mut_store().conf_state = raft.apply_conf_change(&change).map_err(io::Error::other)?;
         }
         self.config.apply_members(&raft.store().conf_state, nodes);
+        self.config.record_forming(self.listed_peers);
         Ok(())
     }
 }

@@ -72,7 +72,7 @@ mod tests {
         let (mut replica, _) =
             Replica::recover(journal, store, (snapshot, replay), &mut events, None).unwrap();
         let initial_config = ClusterConfig::new(7, vec![Node { id: 1, ..Node::default() }]);
-        let options = RaftOptions { id: 1, initial_config, seed: 0 };
+        let options = RaftOptions { id: 1, initial_config, seed: 0, listed_peers: 0 };
 
         // With a single dispatcher, `tracing` would let another test's thread disable the call site for all.
         let _second_dispatcher = Dispatch::new(NoSubscriber::default());

@@ -53,6 +53,8 @@ pub struct RaftOptions {
     pub initial_config: ClusterConfig,
     /// Seeds the randomized election timeout. The seed must differ between nodes.
     pub seed: u64,
+    /// The length of `cluster.peers`; see [`ClusterConfig::has_formed`].
+    pub listed_peers: usize,
 }
 
 /// A member of a Raft cluster.
@@ -99,10 +101,10 @@ impl RaftNode {
         replica: &mut Replica,
         checkpoint_index: u64,
     ) -> Result<Self, RaftError> {
-        let RaftOptions { id, initial_config, seed } = options;
+        let RaftOptions { id, initial_config, seed, listed_peers } = options;
         let reader = replica.journal.reader();
         let vote_file = reader.open_vote_file().map_err(RaftError::Disk)?;
-        let (config_store, config_file) = ConfigStore::open(&reader, initial_config)?;
+        let (config_store, config_file) = ConfigStore::open(&reader, initial_config, listed_peers)?;
         // The checkpoint and the stored configuration reflect only committed entries. A configuration that
         // came with a snapshot may be ahead of the log, hence the `min`.
         let commit_index = checkpoint_index.max(config_store.config.index.min(replica.last_id().index));
@@ -375,6 +377,9 @@ impl RaftNode {
             match self.peers.sync_state() {
                 SyncState::CatchingUp if self.report.disk_low && self.peers.gets_no_entries() => {
                     SyncState::OutOfSpace
+                }
+                SyncState::CaughtUp if !self.config().has_final_role(self.id()) => {
+                    SyncState::AwaitingPromotion
                 }
                 state => state,
             }

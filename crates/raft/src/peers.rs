@@ -19,6 +19,8 @@ pub enum SyncState {
     /// The node has applied what the leader had committed about a second ago, and at least what it had
     /// committed at its first heartbeat. Under load, a follower never has the very latest entries.
     CaughtUp,
+    /// The node has caught up, but the cluster still lacks it as a voter.
+    AwaitingPromotion,
     /// The node is receiving missing entries, or has not heard from a leader yet.
     CatchingUp,
     /// The node is behind, and gets no entries because its disk is nearly full.

@@ -39,6 +39,8 @@ pub enum Phase {
     Repairing,
     /// A cluster member that has not caught up with the leader since it started. It already forwards calls.
     CatchingUp,
+    /// A learner that has caught up, and that the cluster still lacks as a voter. It already forwards calls.
+    AwaitingPromotion,
     /// A cluster member that cannot catch up, because its disk is nearly full.
     OutOfSpace,
     /// The disk has stopped completing writes.
@@ -67,6 +69,7 @@ impl Phase {
             Self::Leaderless => "no leader",
             Self::Repairing => "waiting for a snapshot",
             Self::CatchingUp => "catching up",
+            Self::AwaitingPromotion => "waiting to become a voter",
             Self::OutOfSpace => "out of disk space",
             Self::DiskStalled => "disk stalled",
             Self::Ready => "ready",

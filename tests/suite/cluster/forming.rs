@@ -320,6 +320,36 @@ async fn three_nodes_grow_to_five_and_shrink_to_three_and_to_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_does_not_form_again_when_most_of_its_peers_are_not_members() {
+    let mut plan = Plan::new();
+    let mut nodes = plan.launch_all();
+    plan.until_formed(3).await;
+    plan.publish_one().await;
+    plan.remove_last().await;
+
+    plan.addresses.extend([non_ephemeral_address(), non_ephemeral_address()]);
+    plan.restart_each(&mut nodes[..2]).await;
+    assert_eq!(plan.receive_one().await.body(), "confirmed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_node_may_lose_its_disk_as_soon_as_the_previous_one_is_ready() {
+    let plan = Plan::new();
+    let mut nodes = plan.launch_all();
+    plan.until_formed(3).await;
+    plan.publish_one().await;
+    for node in &nodes {
+        eventually("the node is ready", async || (node.get("/readyz").await.0 == 200).then_some(())).await;
+    }
+    for (index, node) in nodes.iter_mut().enumerate() {
+        empty(node).await;
+        *node = plan.peer(index).start().await;
+        eventually("the node is ready", async || (node.get("/readyz").await.0 == 200).then_some(())).await;
+    }
+    assert_eq!(plan.receive_one().await.body(), "confirmed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lost_node_is_replaced_at_another_address() {
     let mut plan = Plan::new();
     let mut nodes = plan.launch_all();

@@ -1,11 +1,11 @@
-//! `/readyz` of a node that gets its leader's heartbeats, but not its entries.
+//! `/readyz` of a node that gets its leader's heartbeats but not its entries, and of one that cannot vote yet.
 
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bbq_client::Client;
-use bbq_client::proto::QueueSettings;
+use bbq_client::proto::{NodeRole, QueueSettings};
 use bbq_harness::cluster::Cluster;
 use bbq_harness::ports::non_ephemeral_address;
 use bbq_harness::{Server, eventually};
@@ -109,4 +109,18 @@ async fn a_restarted_node_is_ready_only_once_it_has_caught_up_and_stays_ready_wh
     publish_large(&client).await;
     assert_stays(cluster.node(1), READY, CATCHING_UP).await;
     cluster.until_status("the node lags", |status| cluster.find(status, 1).filter(|it| it.catching_up)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_learner_that_is_due_to_vote_is_ready_only_once_it_does() {
+    // Two learners are promoted together, so the new one must wait for the one that is down.
+    let mut cluster = Cluster::start(2).await;
+    cluster.stop(1).await;
+    let new = cluster.join().await;
+    assert_stays(cluster.node(new), (503, "waiting to become a voter\n"), READY).await;
+
+    cluster.restart(1).await;
+    eventually("the node is ready", async || cluster.is_ready(new).await.then_some(())).await;
+    let status = cluster.status().await;
+    assert!(status.nodes.iter().all(|node| node.role() != NodeRole::Learner), "{status:?}");
 }

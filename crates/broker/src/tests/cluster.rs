@@ -62,7 +62,8 @@ impl Cluster {
         let (sender, inbound) = mpsc::channel(1000);
         self.senders.lock().unwrap()[index] = Some(sender);
         let mailbox = Mailbox { transport: Arc::new(Network(Arc::clone(&self.senders))), inbound };
-        let options = config.map(|config| RaftOptions { id, initial_config: config, seed: id });
+        let options =
+            config.map(|config| RaftOptions { id, initial_config: config, seed: id, listed_peers: 0 });
         let (started, handle) = NodeTask::start(opened, BrokerSettings::default(), options, mailbox).unwrap();
         self.members[index] = Some(Member { node: handle, task: tokio::spawn(started.run()) });
     }
@@ -234,7 +235,8 @@ async fn a_standalone_node_becomes_a_cluster_without_interruption() {
     let queue: QueueName = "jobs".parse().unwrap();
     handle.create(queue.clone(), QueueSettings::default()).await.unwrap();
     let mut stream = handle.subscribe(queue.clone(), consumer_options(10)).await.unwrap();
-    let options = RaftOptions { id: 1, initial_config: ClusterConfig::new(7, vec![node(1)]), seed: 1 };
+    let options =
+        RaftOptions { id: 1, initial_config: ClusterConfig::new(7, vec![node(1)]), seed: 1, listed_peers: 0 };
     let (reply, bootstrapped) = oneshot::channel();
     cluster.members[0]
         .as_ref()
