@@ -47,13 +47,16 @@ export class ClusterView {
   }
 
   #nodes() {
-    const { nodes = [], commitIndex = 0 } = this.#cluster;
+    const { nodes = [], commitIndex = 0, inconsistency } = this.#cluster;
     if (!nodes.length) {
       return html`<p class="empty">
         This server is standalone. The setting <code>cluster.peers</code> forms a cluster.
       </p>`;
     }
-    return scrollContainer(table("Nodes", columns(Number(commitIndex)), nodes));
+    return html`
+      ${inconsistency ? html`<p class="alarm">${inconsistency}</p>` : ""}
+      ${scrollContainer(table("Nodes", columns(Number(commitIndex)), nodes))}
+    `;
   }
 }
 

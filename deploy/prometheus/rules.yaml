@@ -285,6 +285,13 @@ groups:
           summary: "{{ $labels.instance }} sees a node whose clock is off by {{ $value | humanizeDuration }}."
           description: "`bbq cluster status` names the node. The cluster follows the majority of its clocks, so correct this one before a second goes wrong."
 
+      - alert: BbqReplicasInconsistent
+        expr: bbq_cluster_inconsistent_nodes > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The state of {{ $value }} nodes differs from that of the leader, {{ $labels.instance }}."
+          description: "A node with a wrong state can lose or repeat messages while it leads. `bbq cluster status` says which node to replace. Empty no data directory before you have read it."
+
       - alert: BbqNodeMemoryTooSmall
         expr: bbq_cluster_memory_low > 0
         for: 5m

@@ -43,6 +43,7 @@ tests:
       - { series: 'bbq_last_backup_timestamp_seconds{job="bbq"}', values: '-200000x120' }
       - { series: bbq_cluster_has_leader, values: '0x120' }
       - { series: bbq_cluster_clock_skew_seconds, values: '60x120' }
+      - { series: bbq_cluster_inconsistent_nodes, values: '1x120' }
       - { series: bbq_cluster_memory_low, values: '1x120' }
       - { series: bbq_cluster_disk_too_small, values: '1x120' }
       - { series: bbq_damaged_values, values: '1x120' }
@@ -85,6 +86,7 @@ tests:
           - { labels: '{alertname="BbqNoBackup"}', value: 1 }
           - { labels: '{alertname="BbqNoLeader"}', value: 1 }
           - { labels: '{alertname="BbqClockSkew"}', value: 1 }
+          - { labels: '{alertname="BbqReplicasInconsistent"}', value: 1 }
           - { labels: '{alertname="BbqNodeMemoryTooSmall"}', value: 1 }
           - { labels: '{alertname="BbqNodeDiskTooSmall"}', value: 1 }
           - { labels: '{alertname="BbqMessagesUnreadable"}', value: 1 }
@@ -211,6 +213,7 @@ tests:
       - { series: 'bbq_last_backup_timestamp_seconds{job="bbq"}', values: '0x60 -200000x60' }
       - { series: bbq_cluster_has_leader, values: '1x120' }
       - { series: bbq_cluster_clock_skew_seconds, values: '0.1x120' }
+      - { series: bbq_cluster_inconsistent_nodes, values: '0x120' }
       - { series: bbq_cluster_memory_low, values: '0x120' }
       - { series: bbq_cluster_lost_data_directories, values: '0x120' }
       - { series: bbq_cluster_repairs_total, values: '0x120' }

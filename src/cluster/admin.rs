@@ -1,4 +1,4 @@
-//! The cluster administration calls: status, transfer-leader, remove and rotate-ca.
+//! The cluster administration calls: status, transfer-leader, remove, rotate-ca and finalize-upgrade.
 //!
 //! They run on the leader. The first peer with the secret turns a standalone server into a cluster of one node.
 //! A new node joins as a learner (see `admission`); the Raft driver promotes it once it has caught up.
@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use bbq_api::proto;
 use bbq_raft::{ClusterStatus, ConfChange, NodeCommand};
+use bbq_types::ClusterVersion;
 use tokio::sync::oneshot;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::handle::Cluster;
 use super::membership::{FIRST_NODE_ID, Membership, new_cluster_id};
@@ -18,6 +19,9 @@ use crate::service::{self, ClusterError, ClusterReply, RotationStep};
 
 /// How long to wait before a removal, so that the leader notices any node that has just stopped responding.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_millis(700);
+/// How long a requested rise of the cluster version may take to be committed.
+const RISE_TIMEOUT: Duration = Duration::from_secs(10);
+const RISE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Implements [`service::ClusterControl`].
 pub struct ClusterAdmin(pub Arc<Cluster>);
@@ -118,6 +122,38 @@ impl ClusterAdmin {
         tracing::info!(node = id, "removed a node from the cluster");
         Ok(())
     }
+
+    /// Raises the cluster version now, and returns it once that is committed.
+    async fn raise_version(&self) -> Result<ClusterVersion, ClusterError> {
+        let (reply, response) = oneshot::channel();
+        self.0.send_command(NodeCommand::FinalizeUpgrade(reply));
+        let version = match response.await {
+            Ok(Ok(version)) => version,
+            Ok(Err(reason)) => return Err(ClusterError::NotReady(reason)),
+            Err(_) => return Err(ClusterError::Unavailable("the server is shutting down".into())),
+        };
+        let Ok(committed) = timeout(RISE_TIMEOUT, self.wait_for_version(version)).await else {
+            return Err(ClusterError::Unavailable(format!(
+                "the rise to cluster version {version} was not confirmed in time, and may still happen; see `bbq \
+                 cluster status`, and try again"
+            )));
+        };
+        committed.map(|()| version)
+    }
+
+    async fn wait_for_version(&self, version: ClusterVersion) -> Result<(), ClusterError> {
+        // The status shows a version as soon as its entry is applied, which is before the commit.
+        let mut required_index = None;
+        loop {
+            let status = self.0.status().await?;
+            if status.upgrade.version < version {
+                required_index = None;
+            } else if status.commit_index >= *required_index.get_or_insert(status.last_index) {
+                return Ok(());
+            }
+            sleep(RISE_POLL_INTERVAL).await;
+        }
+    }
 }
 
 impl service::ClusterControl for ClusterAdmin {
@@ -158,6 +194,8 @@ impl service::ClusterControl for ClusterAdmin {
                     clock_offset: peer.and_then(|node| node.clock_offset_ms).map(signed_duration),
                     max_cluster_version: peer.and_then(|node| node.report.offer).map_or(0, |offer| offer.0),
                     memory_low: peer.is_some_and(|node| node.report.memory_low),
+                    compared_index: peer.map_or(0, |node| node.compared_index),
+                    inconsistent: peer.is_some_and(|node| node.is_inconsistent),
                     peers_unset: config.nodes.len() > 1 && self.0.peers.members.has_peers_unset(node.id),
                 }
             };
@@ -169,6 +207,11 @@ impl service::ClusterControl for ClusterAdmin {
                 cluster_version: status.upgrade.version.0,
                 max_cluster_version: status.upgrade.offer.0,
                 pending_upgrade: status.upgrade.pending.unwrap_or_default(),
+                rollback_window: status
+                    .upgrade
+                    .rollback_window
+                    .map(|left| signed_duration(left.0.cast_signed())),
+                inconsistency: status.inconsistency.map(|found| found.to_string()).unwrap_or_default(),
                 ca_rotation_in_progress: self.0.authority().is_ok_and(|authority| authority.is_rotating()),
             })
         })
@@ -180,6 +223,12 @@ impl service::ClusterControl for ClusterAdmin {
 
     fn remove(&self, node: u64) -> ClusterReply<'_, ()> {
         Box::pin(self.remove_node(node))
+    }
+
+    fn finalize_upgrade(&self) -> ClusterReply<'_, proto::FinalizeUpgradeResponse> {
+        Box::pin(async {
+            Ok(proto::FinalizeUpgradeResponse { cluster_version: self.raise_version().await?.0 })
+        })
     }
 
     fn rotate_ca(&self, step: RotationStep) -> ClusterReply<'_, proto::RotateCaResponse> {

@@ -7,6 +7,7 @@
 mod addresses;
 mod admin;
 mod admission;
+mod countdown;
 mod disconnects;
 mod force_new;
 mod forming;

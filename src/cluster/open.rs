@@ -15,6 +15,7 @@ use bbq_transport::tls::GeneratedFiles;
 use bbq_types::{ClusterVersion, Epoch};
 use bytes::Bytes;
 
+use super::countdown;
 use super::membership::Membership;
 use super::peers::{PeerConnections, PeerTransport};
 use crate::config::{ClusterSection, Config};
@@ -96,6 +97,7 @@ pub(super) fn upgrade_settings(settings: &ClusterSection) -> bbq_raft::UpgradeSe
         delay: bbq_types::Millis(settings.version_delay_ms).into(),
         founding_offer: None,
         listed_peers: settings.peers.len(),
+        saved: None,
     }
 }
 
@@ -125,7 +127,11 @@ pub(super) async fn open(
             skipped_epochs: if begins_history { bbq_store::epochs_to_skip() } else { 0 },
             quotas: config.live_quotas.namespaces.clone(),
             outcome_bytes: config.live_quotas.outcome_bytes.clone(),
-            upgrade: bbq_raft::UpgradeSettings { founding_offer, ..upgrade_settings(&config.cluster) },
+            upgrade: bbq_raft::UpgradeSettings {
+                founding_offer,
+                saved: countdown::load(&config.data_dir),
+                ..upgrade_settings(&config.cluster)
+            },
             ..config.broker.clone()
         };
         anyhow::Ok(NodeTask::start(opened, settings, options, mailbox)?)

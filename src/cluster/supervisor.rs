@@ -19,7 +19,7 @@ use super::open::StartedNode;
 use super::repair::{self, Cause, Repair, Startup};
 use super::rotation::follow_authority;
 use super::route::{FORMING_MESSAGE, Route};
-use super::{router, snapshot, values};
+use super::{countdown, router, snapshot, values};
 use crate::service::ClusterError;
 
 /// The pause before a node that could not apply the leader's entry receives it again.
@@ -74,6 +74,8 @@ impl Cluster {
         let repair_values =
             async move { values::repair_when_needed(&peers, &value_config, &value_repair).await };
         let _value_task = AbortOnDropHandle::new(tokio::spawn(repair_values));
+        let save_countdown = countdown::save_changes(self.data_dir(), handle.countdown.clone());
+        let _countdown_task = AbortOnDropHandle::new(tokio::spawn(save_countdown));
         let is_disk_stalled = handle.is_disk_stalled.clone();
         let sync_state = handle.sync_state.clone();
         *self.lock_node() = Some(handle);

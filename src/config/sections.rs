@@ -107,8 +107,9 @@ pub struct ClusterSection {
     /// The `max_version` in effect. The server sets it at its start and at each reload.
     #[serde(skip)]
     pub live_max_version: Reloadable<u32>,
-    /// For how long every node must be connected and allow a higher cluster version before it rises, in
-    /// milliseconds. Until then, an upgrade can be rolled back. The leader's value counts. Default: 10 minutes.
+    /// For how long all nodes must have run a newer release before the cluster version rises, in milliseconds. Until
+    /// then, an upgrade can be rolled back. A restart only pauses this time, and `bbq cluster finalize-upgrade` ends
+    /// it. The leader's value counts. Default: 7 days.
     pub version_delay_ms: u64,
 }
 
@@ -341,7 +342,7 @@ impl Default for ClusterSection {
             may_found: true,
             max_version: 0,
             live_max_version: Reloadable::default(),
-            version_delay_ms: 600_000,
+            version_delay_ms: 7 * 24 * 3_600_000,
         }
     }
 }

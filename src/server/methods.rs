@@ -22,7 +22,7 @@ macro_rules! methods {
 }
 
 /// Every RPC, with its required permissions.
-pub(super) const METHODS: [RequiredPermissions; 56] = methods! {
+pub(super) const METHODS: [RequiredPermissions; 57] = methods! {
     "bbq.v1.QueueService":
         PUBLISH { "Publish" }
         CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" "Heartbeat" }
@@ -41,7 +41,7 @@ pub(super) const METHODS: [RequiredPermissions; 56] = methods! {
         }
         ADMIN { "CreateToken" "ListTokens" "RotateToken" "RevokeToken" "Backup" };
     "bbq.v1.ClusterService":
-        ADMIN { "GetCluster" "TransferLeader" "RemoveNode" "RotateCa" };
+        ADMIN { "GetCluster" "TransferLeader" "RemoveNode" "RotateCa" "FinalizeUpgrade" };
     "externalscaler.ExternalScaler":
         NONE { "IsActive" "StreamIsActive" "GetMetricSpec" "GetMetrics" };
     "grpc.health.v1.Health":
@@ -64,7 +64,7 @@ pub(super) const READS: [&str; 5] = [
 ];
 
 /// The other audited RPCs: administrative changes, and backups.
-pub(super) const CHANGES: [&str; 22] = [
+pub(super) const CHANGES: [&str; 23] = [
     "/bbq.v1.AdminService/CreateQueue",
     "/bbq.v1.AdminService/UpdateQueue",
     "/bbq.v1.AdminService/DeleteQueue",
@@ -87,6 +87,7 @@ pub(super) const CHANGES: [&str; 22] = [
     "/bbq.v1.ClusterService/TransferLeader",
     "/bbq.v1.ClusterService/RemoveNode",
     "/bbq.v1.ClusterService/RotateCa",
+    "/bbq.v1.ClusterService/FinalizeUpgrade",
 ];
 
 /// The long-lived RPCs: streams and the long polls. They are aborted when their token becomes invalid.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bbq_client::Transport;
-use bbq_client::proto::QueueSettings;
+use bbq_client::proto::{GetClusterResponse, QueueSettings};
 use bbq_harness::cluster::ledger::Ledger;
 use bbq_harness::cluster::{Cluster, REPAIRS, files};
 use bbq_harness::history::Event;
@@ -20,8 +20,7 @@ use crate::probe::Probe;
 use crate::rig;
 
 /// No journal is retained, so that a node can fall behind far enough to need a snapshot.
-const SETTINGS: [&str; 6] = [
-    "cluster.version_delay_ms=1000",
+const SETTINGS: [&str; 5] = [
     "store.segment_bytes=1048576",
     "store.journal_keep_bytes=0",
     "store.checkpoint_interval_ms=500",
@@ -153,12 +152,6 @@ impl LoadedCluster {
         self.cluster.until_logged(index, "downloaded a snapshot").await;
     }
 
-    /// Takes effect at the node's next start.
-    fn set_max_version(&mut self, index: usize, version: u32) {
-        self.cluster
-            .configure(index, |setup| setup.args(&["--set", &format!("cluster.max_version={version}")]));
-    }
-
     async fn until_version(&self, version: u32) {
         for index in self.cluster.indexes() {
             self.cluster
@@ -259,30 +252,33 @@ mod slow {
         nodes.resume(0, &old).await;
         nodes.until_version(old.version).await;
 
-        eprintln!("all nodes are upgraded, and one holds the version back");
-        nodes.set_max_version(0, old.version);
+        eprintln!("all nodes are upgraded, and a rollback of one restarts the countdown");
         for index in 0..3 {
             nodes.kill(index).await;
             nodes.resume(index, &new).await;
         }
-        let is_held = |pending: &str| pending.contains("node 1 allows no higher version");
-        if new.version > old.version {
-            nodes
-                .cluster
-                .until_status("the hold", |status| is_held(&status.pending_upgrade).then_some(()))
-                .await;
+        nodes.cluster.until_compared().await;
+        let has_rise = new.version > old.version;
+        let has_countdown = |status: &GetClusterResponse| status.rollback_window.is_some();
+        nodes.cluster.until_status("the countdown", |it| (has_countdown(it) == has_rise).then_some(())).await;
+        nodes.kill(2).await;
+        nodes.resume(2, &old).await;
+        nodes.try_max_in_flight(old.version).await;
+        nodes.load.history.record(Event::LeaderChanged);
+        nodes.cluster.make_leader(0).await;
+        nodes.cluster.until_status("no countdown", |status| (!has_countdown(status)).then_some(())).await;
+        if has_rise {
+            let error = nodes.cluster.admin().finalize_upgrade().await.unwrap_err();
+            assert_eq!(error.reason(), Some("CLUSTER_NOT_READY"), "{error}");
         }
-        for release in [&old, &new] {
-            nodes.kill(2).await;
-            nodes.resume(2, release).await;
-            nodes.try_max_in_flight(old.version).await;
-        }
+        nodes.kill(2).await;
+        nodes.resume(2, &new).await;
+        nodes.try_max_in_flight(old.version).await;
         nodes.until_version(old.version).await;
 
-        eprintln!("the hold is lifted");
-        nodes.set_max_version(0, 0);
-        nodes.stop(0).await;
-        nodes.resume(0, &new).await;
+        eprintln!("the operator finalizes the upgrade");
+        let client = nodes.cluster.admin();
+        assert_eq!(eventually("the rise", async || client.finalize_upgrade().await.ok()).await, new.version);
         nodes.until_version(new.version).await;
         nodes.try_max_in_flight(new.version).await;
         // The metric can change before the entry is on the node's disk.
@@ -291,7 +287,7 @@ mod slow {
         for index in 0..3 {
             nodes.kill(index).await;
             // Two releases of one cluster version stay interchangeable.
-            if new.version > old.version {
+            if has_rise {
                 nodes.assert_too_old(index, &old).await;
             }
             nodes.resume(index, &new).await;
@@ -299,6 +295,7 @@ mod slow {
             assert_eq!(limited.settings.unwrap().max_in_flight, 2);
         }
 
+        nodes.cluster.until_compared().await;
         nodes.finish().await;
         nodes.assert_restores(backup_id, &backup, old.version).await;
     }

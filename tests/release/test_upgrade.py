@@ -42,6 +42,11 @@ def assert_backlog(shell):
         assert [job["body"] for job in shell.json(f"'{client}' peek backlog")] == ["before"]
 
 
+def saved_countdown_ms(shell):
+    path = shell.directory / "bbq-data/upgrade"
+    return int(path.read_text().split()[3]) if path.exists() else -1
+
+
 def assert_max_in_flight_needs_version_19(shell, version):
     update = "bbq queue update backlog --max-in-flight 2"
     if version >= 19:
@@ -79,14 +84,24 @@ def test_a_standalone_server_can_go_back_until_its_version_rises_and_then_by_a_b
     port = free_port()
     server = shell.serve(f"'{PREVIOUS}' serve {FLAGS}", port=port)
     application = start_application(shell, "bbq-data")
-    [preparation] = blocks("operations/upgrading.md")
+    [preparation, finalization] = blocks("operations/upgrading.md")
     shell.run(preparation)
-    for binary, max_version, expected in [(BINARY, old, old), (PREVIOUS, 0, old), (BINARY, 0, new)]:
+    # A short countdown is saved every second.
+    short = "--set cluster.version_delay_ms=100000"
+    for binary, flags in [(BINARY, short), (PREVIOUS, ""), (BINARY, "")]:
         assert server.stop(signal.SIGTERM) == 0
-        server = shell.serve(f"'{binary}' serve {FLAGS} --set cluster.max_version={max_version}", port=port)
+        server = shell.serve(f"'{binary}' serve {PATIENT} {flags}", port=port)
         application.goes_on()
-        eventually(f"cluster version {expected}", lambda: cluster_version(shell) == expected)
-        assert_max_in_flight_needs_version_19(shell, expected)
+        assert cluster_version(shell) == old
+        assert_max_in_flight_needs_version_19(shell, old)
+        if new > old and flags == short:
+            eventually("a saved countdown", lambda: saved_countdown_ms(shell) >= 2000)
+    if new > old:
+        eventually("the countdown to start again after the rollback", lambda: saved_countdown_ms(shell) == 0)
+    shell.run(finalization)
+    assert cluster_version(shell) == new
+    assert_max_in_flight_needs_version_19(shell, new)
+    application.goes_on()
     application.handled_each_message_once()
     assert_backlog(shell)
     shell.run("bbq backup after-upgrade.backup")

@@ -91,6 +91,8 @@ pub struct Stats {
     pub damaged: u64,
     pub repaired: u64,
     pub paged_in: u64,
+    /// For each tick of a leader, the followers whose state it had compared with its own.
+    pub compared: u64,
     /// The runs in which a majority served beside lasting faults.
     pub served_by_majority: u64,
     pub trace: u64,
@@ -128,6 +130,7 @@ struct Model {
     verify: bool,
     verified: usize,
     rebuilt: u64,
+    compared: u64,
     violation: Option<String>,
 }
 
@@ -412,6 +415,7 @@ impl World {
             elections: model.leaders.len() as u64,
             crashes: self.crashes,
             rebuilt: model.rebuilt,
+            compared: model.compared,
             damaged: self.damaged,
             repaired: self.repaired,
             served_by_majority: self.served_by_majority,
@@ -713,6 +717,13 @@ impl Node {
                 let space = if is_full { DiskSpace::Low { free: 0, needed: 1 } } else { DiskSpace::Enough };
                 self.raft.set_disk_status(space, 0, health);
                 self.raft.tick();
+                self.raft.check_consistency(&self.replica);
+                if let Some(inconsistency) = self.raft.inconsistency() {
+                    return Err(inconsistency.to_string().into());
+                }
+                let members = &self.raft.config().nodes;
+                model.compared +=
+                    members.iter().filter(|it| self.raft.compared_index(it.id) > 0).count() as u64;
             }
             12..30 if !matches!(model.phase, Phase::Healed(_)) && self.replica.entries_in_flight() < 6 => {
                 let has_request =

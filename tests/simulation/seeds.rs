@@ -154,9 +154,10 @@ fn raft_keeps_acknowledged_entries_under_faults() {
             sum.repaired += stats.repaired;
             sum.served_by_majority += stats.served_by_majority;
             sum.paged_in += stats.paged_in;
+            sum.compared += stats.compared;
         }
         println!("{rounds} seeds from {first}, {size} nodes: {sum:?}");
-        let enough = sum.acknowledged.min(sum.read) > 100 * rounds
+        let enough = sum.acknowledged.min(sum.read).min(sum.compared) > 100 * rounds
             && sum.elections.min(sum.rebuilt).min(sum.paged_in) > 2 * rounds
             && sum.repaired > 0;
         assert!(rounds < RAFT_ROUNDS || enough, "too little happened: {sum:?}");

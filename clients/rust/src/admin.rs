@@ -626,6 +626,16 @@ impl Client {
             .map(drop)
     }
 
+    /// Raises the cluster version now to the highest that all nodes allow, and returns it. This rules out a rollback.
+    ///
+    /// # Errors
+    /// [`Error::FailedPrecondition`] if a node holds the version back, and those of any call.
+    pub async fn finalize_upgrade(&self) -> Result<u32, Error> {
+        let response =
+            call!(self.rpc, cluster_service, finalize_upgrade, proto::FinalizeUpgradeRequest {}).await?;
+        Ok(response.cluster_version)
+    }
+
     /// Begins to replace the server's certificate authority, and returns the new root certificate as PEM.
     /// Clients may trust either root until [`Self::finish_ca_rotation`].
     ///

@@ -57,7 +57,7 @@ named_by!(topic: CreateBindingRequest, DeleteBindingRequest);
 named_by!(prefix: ListQueuesRequest);
 unnamed!(GetServerRequest, ListTopicsRequest, CreateTokenRequest, ListTokensRequest, RotateTokenRequest);
 unnamed!(RevokeTokenRequest, GetClusterRequest, TransferLeaderRequest, RemoveNodeRequest);
-unnamed!(BackupRequest, RotateCaRequest, CreateWebLoginRequest);
+unnamed!(BackupRequest, RotateCaRequest, FinalizeUpgradeRequest, CreateWebLoginRequest);
 
 impl Named for proto::WatchStatsRequest {
     fn name(&self) -> &str {

@@ -246,6 +246,8 @@ sections! {
         Gauge bbq_cluster_nodes() "Members of the cluster, including those that do not vote.";
         Gauge bbq_cluster_unreachable_nodes()
             "Members that this node cannot reach. Always 0 while it follows a leader.";
+        Gauge bbq_cluster_inconsistent_nodes()
+            "Members whose state differs from this leader's after the same log entry. 0 on a follower.";
         Gauge bbq_cluster_entries_behind()
             "Log entries that the slowest member lacks. Leader only.";
         Gauge bbq_cluster_clock_skew_seconds()

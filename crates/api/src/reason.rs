@@ -218,7 +218,7 @@ reasons! {
     ClusterVersionTooLow = "CLUSTER_VERSION_TOO_LOW", FailedPrecondition, No, None,
         ["feature", "required_version", "cluster_version"],
         "The request uses a feature that the cluster version does not allow yet."
-            => "Leave it unset, or finish the upgrade.";
+            => "Leave it unset, or upgrade all nodes and run `bbq cluster finalize-upgrade`.";
     ClusterNotReady = "CLUSTER_NOT_READY", FailedPrecondition, Unknown, None, [],
         "The cluster's state does not allow this change." => "Follow the error message.";
     StaleReceipt = "STALE_RECEIPT", Aborted, No, None, ["queue", "receipt", "failure"],

@@ -104,7 +104,7 @@ pub enum BrokerError {
     Settings(SettingsError),
     #[error(
         "{feature} needs cluster version {required}, and the cluster version is {current}; leave it unset, or \
-         finish the upgrade. `bbq cluster status` says what holds the version back"
+         upgrade all nodes and run `bbq cluster finalize-upgrade`, which rules out a rollback"
     )]
     VersionTooLow { feature: &'static str, required: ClusterVersion, current: ClusterVersion },
     /// Temporary backpressure: the store has too much to write, or leadership is moving away from a full

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bbq_engine::{Engine, Queue};
 use bbq_raft::replica::{RecoveryError, Replica};
-use bbq_raft::{ClusterConfig, RaftError, RaftNode, RaftOptions, SyncState};
+use bbq_raft::{ClusterConfig, RaftError, RaftNode, RaftOptions, SavedCountdown, SyncState};
 use bbq_raft::{DriverEvent, Mailbox, NodeCommand, RaftDriver, StatePublishers};
 use bbq_store::Opened;
 use bbq_types::{RowTable, Timestamp};
@@ -59,6 +59,8 @@ pub struct NodeHandle {
     pub sync_state: watch::Receiver<SyncState>,
     /// Whether the node's disk has stopped completing writes.
     pub is_disk_stalled: watch::Receiver<bool>,
+    /// The countdown to the next cluster version, for the owner of this handle to save.
+    pub countdown: watch::Receiver<Option<SavedCountdown>>,
     /// The committed access tokens.
     pub tokens: watch::Receiver<RowTable>,
     /// Exchanges copies of damaged values with other nodes.
@@ -85,6 +87,7 @@ impl NodeTask {
         let config = publishers.config.subscribe();
         let sync_state = publishers.sync_state.subscribe();
         let is_disk_stalled = publishers.is_disk_stalled.subscribe();
+        let countdown = publishers.countdown.subscribe();
         let (leadership, leadership_receiver) = watch::channel(Leadership::Unknown);
         let mut driver =
             RaftDriver::new(events, command_inbox, Some(mailbox), publishers, settings.upgrade.clone());
@@ -105,6 +108,7 @@ impl NodeTask {
             config,
             sync_state,
             is_disk_stalled,
+            countdown,
         };
         Ok((Self { replica, driver, settings, leadership }, handle))
     }

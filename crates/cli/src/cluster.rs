@@ -1,4 +1,4 @@
-//! `bbq cluster status|transfer-leader|remove|rotate-ca`: the calls of `ClusterService`.
+//! `bbq cluster status|transfer-leader|remove|rotate-ca|finalize-upgrade`: the calls of `ClusterService`.
 
 use std::time::Duration;
 
@@ -56,6 +56,8 @@ pub enum ClusterCall {
         #[arg(long)]
         finish: bool,
     },
+    /// Raise the cluster version now, which enables the new release's features and rules out a rollback
+    FinalizeUpgrade,
 }
 
 impl ClusterCall {
@@ -121,6 +123,13 @@ impl ClusterCall {
                     &json!({"finished": true}),
                 )
             }
+            Self::FinalizeUpgrade => {
+                let version = client.finalize_upgrade().await?;
+                output.print_result(
+                    format_args!("the cluster version is {version}"),
+                    &json!({"cluster_version": version}),
+                )
+            }
         })
         .await
     }
@@ -158,7 +167,11 @@ fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Resu
         status.nodes.iter().filter_map(describe_problem).for_each(print_stderr);
         status.nodes.iter().filter_map(|node| describe_taken_address(node, status)).for_each(print_stderr);
         status.nodes.iter().flat_map(describe_risks).for_each(print_stderr);
-        print_stderr(describe_tolerance(status));
+        if status.inconsistency.is_empty() {
+            print_stderr(describe_tolerance(status));
+        } else {
+            print_stderr(&status.inconsistency);
+        }
     } else if status.disk_stalled {
         print_stderr("its disk is stalled: writes do not complete, so nothing can be published");
     }
@@ -275,6 +288,9 @@ fn pending_condition(status: &proto::GetClusterResponse, required_index: u64) ->
                 .to_owned(),
         );
     }
+    if !status.inconsistency.is_empty() {
+        return Some(format!("the operator, because {}", status.inconsistency));
+    }
     let problem = status.nodes.iter().find_map(|node| {
         let catching_up = node.catching_up || node.match_index < required_index;
         describe_problem(&proto::ClusterNode { catching_up, ..node.clone() })
@@ -334,6 +350,8 @@ fn node_json(node: &proto::ClusterNode, cluster_version: u32) -> serde_json::Map
         ("reachable", node.reachable.into()),
         ("match_index", node.match_index.into()),
         ("catching_up", node.catching_up.into()),
+        ("compared_index", node.compared_index.into()),
+        ("inconsistent", node.inconsistent.into()),
         ("disk_free_bytes", node.disk_free_bytes.into()),
         ("disk_low", node.disk_low.into()),
         ("disk_stalled", node.disk_stalled.into()),
@@ -401,6 +419,12 @@ mod tests {
         status.nodes[2].match_index = 49;
         assert_eq!(pending_condition(&status, 50).unwrap(), "node 3 (a): it is catching up");
         assert_eq!(pending_condition(&status, 49), None, "later entries need not have arrived");
+    }
+
+    #[test]
+    fn wait_does_not_end_while_the_replicas_are_inconsistent() {
+        let status = proto::GetClusterResponse { inconsistency: "they differ".into(), ..cluster(3, 0) };
+        assert_eq!(pending_condition(&status, 50).unwrap(), "the operator, because they differ");
     }
 
     #[test]

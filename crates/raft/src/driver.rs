@@ -19,7 +19,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use super::clocks::{AgreedClock, PeerClocks, system_time_us};
 use super::stall::{DiskHealth, DiskProgress, StallDetector};
 use super::status::{self, ClusterStatus};
-use super::upgrade::{Upgrade, UpgradeSettings};
+use super::upgrade::{SavedCountdown, Upgrade, UpgradeSettings};
 use super::voters::{self, PeerDiskSpace, best_transferee};
 use crate::config::{ClusterConfig, ConfChange};
 use crate::error::{ProposeError, RaftError};
@@ -59,6 +59,9 @@ pub enum NodeCommand {
     /// before it serves clients, because the cluster may be unable to commit anything until the other node
     /// has its snapshot.
     Snapshot(BackupRequest),
+    /// Has the leader raise the cluster version without further delay. Replies at once, with the version to wait for
+    /// or with what holds it back.
+    FinalizeUpgrade(oneshot::Sender<Result<ClusterVersion, String>>),
     /// Reports the state of the cluster as this node sees it.
     Status(oneshot::Sender<ClusterStatus>),
     /// Keeps the node from becoming the leader, because its listeners are about to close. Replies whether it leads or
@@ -106,6 +109,8 @@ pub struct StatePublishers {
     pub config: watch::Sender<ClusterConfig>,
     pub sync_state: watch::Sender<SyncState>,
     pub is_disk_stalled: watch::Sender<bool>,
+    /// What the next start should get as [`UpgradeSettings::saved`].
+    pub countdown: watch::Sender<Option<SavedCountdown>>,
 }
 
 impl Default for StatePublishers {
@@ -114,6 +119,7 @@ impl Default for StatePublishers {
             config: watch::Sender::default(),
             sync_state: watch::Sender::new(SyncState::CaughtUp),
             is_disk_stalled: watch::Sender::default(),
+            countdown: watch::Sender::default(),
         }
     }
 }
@@ -133,6 +139,7 @@ impl RaftDriver {
     ) -> Self {
         let mut tick_timer = interval(TICK);
         tick_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        publishers.countdown.send_replace(upgrade.saved);
         let pending_proposals = Vec::new();
         Self {
             store_events,
@@ -271,7 +278,7 @@ impl RaftDriver {
     }
 
     /// Checks for a stalled disk, and ticks Raft. A leader also gives up leadership if its disk is stalled or
-    /// nearly full.
+    /// nearly full. No entry may be half applied.
     pub fn on_tick(&mut self, replica: &Replica) {
         self.upgrade.tick(TICK);
         self.stall_detector.tick(self.disk_progress(replica));
@@ -289,6 +296,7 @@ impl RaftDriver {
         node.set_size_status(replica);
         self.clocks.update(node.id(), &node.config().voters);
         node.tick();
+        node.check_consistency(replica);
         status::record_metrics(node, &self.clocks);
         if node.term_if_leader().is_none() {
             return;
@@ -353,6 +361,10 @@ impl RaftDriver {
                     replica.store.back_up_last_checkpoint(request);
                 }
             }
+            (NodeCommand::FinalizeUpgrade(reply), node) => {
+                self.upgrade.update(replica, node.as_mut());
+                _ = reply.send(self.upgrade.finalize(replica, node.as_ref()));
+            }
             (NodeCommand::Status(reply), node) => {
                 _ = reply.send(status::cluster_status(
                     replica,
@@ -368,6 +380,8 @@ impl RaftDriver {
     /// Processes pending Raft work, sends the resulting messages, and replies to finished proposals.
     pub fn advance(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
         self.upgrade.update(replica, self.node.as_mut());
+        let countdown = self.upgrade.to_save(replica.engine.record().epoch);
+        self.publishers.countdown.send_if_modified(|old| std::mem::replace(old, countdown) != countdown);
         let Some(node) = &mut self.node else {
             let Replica { journal, store, .. } = replica;
             self.is_writing = journal.durable_index() < journal.last_id().index || store.checkpoint_running();

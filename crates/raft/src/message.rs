@@ -4,14 +4,16 @@
 //! Messages are encoded with prost, because the protobuf 2 decoder that raft-rs uses can be crashed by
 //! crafted input (RUSTSEC-2024-0437) and must never see bytes from the network.
 
-use bbq_types::{ClusterVersion, LogId, Timestamp};
+use bbq_types::{ClusterVersion, LogId, Millis, QueueId, Timestamp};
 use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use raft::eraftpb::{ConfState, Message, MessageType};
 
+use super::consistency::{Scope, StateChecksum};
 use super::entry;
 use super::stall::DiskHealth;
+use super::upgrade::Countdown;
 
 /// The version of a node's binary. The default, all zeros, means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,6 +70,10 @@ pub struct NodeReport {
     pub offer: Option<ClusterVersion>,
     /// Whether the sender is shutting down, and so must not become the leader.
     pub is_draining: bool,
+    /// The sender's latest checksum for the consistency check.
+    pub checksum: Option<StateChecksum>,
+    /// How far the wait for the next cluster version has come. Followers take over that of their leader.
+    pub countdown: Option<Countdown>,
 }
 
 /// A message from one Raft node to another. It may be lost, delayed or duplicated.
@@ -142,6 +148,54 @@ struct WireMessage {
     offer: Option<u32>,
     #[prost(bool, tag = "33")]
     is_draining: bool,
+    #[prost(message, optional, tag = "34")]
+    checksum: Option<WireChecksum>,
+    #[prost(message, optional, tag = "35")]
+    countdown: Option<WireCountdown>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct WireChecksum {
+    #[prost(uint64, tag = "1")]
+    term: u64,
+    #[prost(uint64, tag = "2")]
+    index: u64,
+    #[prost(uint32, tag = "3")]
+    first_queue: u32,
+    #[prost(fixed64, tag = "4")]
+    value: u64,
+}
+
+impl From<StateChecksum> for WireChecksum {
+    fn from(StateChecksum { scope: Scope { entry, first_queue }, value }: StateChecksum) -> Self {
+        Self { term: entry.term, index: entry.index, first_queue: first_queue.0, value }
+    }
+}
+
+impl From<WireChecksum> for StateChecksum {
+    fn from(WireChecksum { term, index, first_queue, value }: WireChecksum) -> Self {
+        Self { scope: Scope { entry: LogId { term, index }, first_queue: QueueId(first_queue) }, value }
+    }
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct WireCountdown {
+    #[prost(uint32, tag = "1")]
+    version: u32,
+    #[prost(uint64, tag = "2")]
+    elapsed_ms: u64,
+}
+
+impl From<Countdown> for WireCountdown {
+    fn from(Countdown { version, elapsed }: Countdown) -> Self {
+        Self { version: version.0, elapsed_ms: elapsed.0 }
+    }
+}
+
+impl From<WireCountdown> for Countdown {
+    fn from(WireCountdown { version, elapsed_ms }: WireCountdown) -> Self {
+        Self { version: ClusterVersion(version), elapsed: Millis(elapsed_ms) }
+    }
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -319,6 +373,8 @@ impl RaftMessage {
             is_established: self.report.is_established,
             commit_index: self.report.commit_index,
             offer: self.report.offer.map(|offer| offer.0),
+            checksum: self.report.checksum.map(Into::into),
+            countdown: self.report.countdown.map(Into::into),
         }
     }
 
@@ -360,6 +416,8 @@ impl RaftMessage {
             is_established: wire.is_established,
             commit_index: wire.commit_index,
             offer: wire.offer.map(ClusterVersion),
+            checksum: wire.checksum.map(Into::into),
+            countdown: wire.countdown.map(Into::into),
         };
         let is_valid = wire.is_ping || is_well_formed(&message);
         is_valid.then_some(Self {
@@ -436,6 +494,8 @@ mod tests {
             is_established: true,
             commit_index: 11,
             offer: Some(ClusterVersion(99)),
+            checksum: Some(WireChecksum { term: 3, index: 7, first_queue: 4096, value: u64::MAX }.into()),
+            countdown: Some(Countdown { version: ClusterVersion(98), elapsed: Millis(12) }),
         };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));
@@ -457,6 +517,8 @@ mod tests {
             is_established: true,
             commit_index: 11,
             offer: Some(ClusterVersion(99)),
+            checksum: None,
+            countdown: None,
         };
         let decoded = RaftMessage::decode(RaftMessage::new(message.clone(), report).encode().into()).unwrap();
         assert_eq!((decoded.message, decoded.report), (message, report));

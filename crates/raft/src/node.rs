@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 
 use super::config::{ClusterConfig, ConfChange, Node, Role};
 use super::config_store::ConfigStore;
+use super::consistency::{ConsistencyCheck, Inconsistency};
 use super::election::{ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
 use super::entry;
 use super::error::{ProposeError, RaftError};
@@ -29,6 +30,7 @@ use super::peers::{PeerTracker, RecentCommits, SyncState, UNREACHABLE_TICKS, UNR
 use super::pending::{ApplyQueue, OutgoingMessages};
 use super::stall::DiskHealth;
 use super::state_writer::StateWriter;
+use super::upgrade::Countdown;
 use super::worker::Spawner;
 use crate::replica::Replica;
 
@@ -37,7 +39,7 @@ const HEARTBEAT_TICKS: usize = 1;
 /// The interval between the pings of a node that has no leader.
 const PING_TICKS: u64 = 3;
 /// For how long a silent node's offer of a cluster version stands. It exceeds [`UNREACHABLE_TICKS`], or the brief
-/// pauses of a busy cluster would restart the delay of a rise for ever.
+/// pauses of a busy cluster would show as a hold.
 const OFFER_TICKS: u64 = 25;
 /// The size limit of one append message.
 const APPEND_BYTES_MAX: u64 = 256 << 10;
@@ -69,6 +71,7 @@ pub struct RaftNode {
     recent_commits: RecentCommits,
     config_store: ConfigStore,
     peers: PeerTracker,
+    consistency: ConsistencyCheck,
     /// Nodes that were elected although they lack an entry that this node has committed, each with this node's
     /// commit index at that time. See [`Self::is_from_rival`].
     rivals: BTreeMap<u64, u64>,
@@ -135,6 +138,7 @@ impl RaftNode {
             recent_commits: RecentCommits::default(),
             config_store,
             peers: PeerTracker::new(),
+            consistency: ConsistencyCheck::default(),
             rivals: BTreeMap::new(),
             pings: Vec::new(),
             has_ticked: false,
@@ -176,6 +180,33 @@ impl RaftNode {
             let peers = self.config().nodes.iter().map(|node| node.id).filter(|node| *node != self.id());
             self.pings = peers.map(|to| RaftMessage::ping(self.id(), to, self.report)).collect();
         }
+    }
+
+    /// Runs the leader's part of the consistency check. Call it with each tick, while no entry is half applied.
+    pub fn check_consistency(&mut self, replica: &Replica) {
+        let has_own_entry = self.term_if_leader() == Some(replica.last_id().term);
+        if has_own_entry && replica.is_ready() && self.config().nodes.len() > 1 {
+            self.consistency.lead(self.id(), &self.config_store.config, replica);
+        } else {
+            self.consistency.stop_leading();
+        }
+    }
+
+    /// The difference between replicas that this leader has found, if any.
+    #[must_use]
+    pub fn inconsistency(&self) -> Option<&Inconsistency> {
+        self.consistency.inconsistency()
+    }
+
+    /// Whether this leader has found that the state of `node` differs from its own.
+    pub(super) fn is_inconsistent(&self, node: u64) -> bool {
+        self.inconsistency().is_some_and(|found| found.followers.contains(&node))
+    }
+
+    /// The index at which this leader has last compared its state with that of `node`; 0 if it has not.
+    #[must_use]
+    pub fn compared_index(&self, node: u64) -> u64 {
+        self.consistency.compared_index(node)
     }
 
     /// The caught-up learners to promote, chosen so that the number of voters stays odd. Two voters are less
@@ -256,9 +287,14 @@ impl RaftNode {
             _ => {}
         }
         self.peers.on_message(message.from, report);
-        let term = self.raft.raft.term;
+        let (from, term) = (message.from, self.raft.raft.term);
         // raft-rs rejects responses from nodes that are not members, which is harmless.
         _ = self.raft.step(message);
+        match report.checksum {
+            Some(checksum) if self.leader() == Some(from) => self.consistency.on_leader_checksum(checksum),
+            Some(checksum) => self.consistency.on_follower_checksum(from, checksum),
+            None => {}
+        }
         if self.raft.raft.state == StateRole::Candidate && self.raft.raft.term != term {
             // This message has started an election: it completed a pre-vote, or it transfers leadership.
             metrics::counter!("bbq_cluster_elections_total").increment(1);
@@ -505,9 +541,9 @@ impl RaftNode {
         self.report = NodeReport { disk_low, disk_free, disk_health, ..self.report };
     }
 
-    /// Updates the cluster version that this node offers in its messages.
-    pub(super) fn set_offer(&mut self, offer: ClusterVersion) {
-        self.report.offer = Some(offer);
+    /// Updates what this node's messages say about the next cluster version.
+    pub(super) fn set_upgrade_status(&mut self, offer: ClusterVersion, countdown: Option<Countdown>) {
+        self.report = NodeReport { offer: Some(offer), countdown, ..self.report };
     }
 
     /// The cluster version that `node` offers; `None` if it has closed its connection or fallen silent.
@@ -604,7 +640,7 @@ impl RaftNode {
         }
         self.handle_readies(replica)?;
         if self.state_writer.is_idle() {
-            self.apply_queue.apply_to(replica)?;
+            self.apply_queue.apply_to(replica, |replica| self.consistency.answer(replica))?;
             for ready_number in self.outgoing.release(replica.journal.durable_index()) {
                 self.raft.on_persist_ready(ready_number);
             }
@@ -715,7 +751,9 @@ impl RaftNode {
     /// as long as the other nodes can form a quorum. So are entries for a node with a stalled disk.
     pub fn take_messages(&mut self) -> Vec<RaftMessage> {
         let is_established = self.term_if_leader().is_some() && self.raft.raft.commit_to_current_term();
-        let report = NodeReport { is_established, commit_index: self.commit_index(), ..self.report };
+        let checksum = self.consistency.own_checksum();
+        let report =
+            NodeReport { is_established, commit_index: self.commit_index(), checksum, ..self.report };
         let sendable = self.outgoing.take(|message| self.state_writer.may_send(message));
         let mut messages: Vec<_> = sendable.map(|message| RaftMessage::new(message, report)).collect();
         let must_not_store =

@@ -60,7 +60,13 @@ impl ApplyQueue {
     }
 
     /// Applies some of the queued entries, unless the replica is being rebuilt or has no memory for them.
-    pub(super) fn apply_to(&mut self, replica: &mut Replica) -> Result<(), RaftError> {
+    /// `observe` sees the replica before the first entry and after each.
+    pub(super) fn apply_to(
+        &mut self,
+        replica: &mut Replica,
+        mut observe: impl FnMut(&Replica),
+    ) -> Result<(), RaftError> {
+        observe(replica);
         let mut bytes = 0;
         while bytes < APPLY_BYTES_MAX
             && self.can_apply_to(replica)
@@ -71,6 +77,7 @@ impl ApplyQueue {
             replica
                 .apply_and_append(id, &entry::to_journal_payload(&entry))
                 .map_err(|error| RaftError::from_refused_entry(id, error))?;
+            observe(replica);
         }
         Ok(())
     }

@@ -4,6 +4,7 @@
 
 use crate::clocks::PeerClocks;
 use crate::config::ClusterConfig;
+use crate::consistency::Inconsistency;
 use crate::message::NodeReport;
 use crate::node::RaftNode;
 use crate::replica::Replica;
@@ -22,6 +23,8 @@ pub struct ClusterStatus {
     /// Whether this node's disk is stalled.
     pub is_disk_stalled: bool,
     pub upgrade: UpgradeStatus,
+    /// What the consistency check has found. Only the leader knows.
+    pub inconsistency: Option<Inconsistency>,
     /// The status of every member. Empty on a follower that has a leader: followers do not talk to each
     /// other.
     pub nodes: Vec<NodeStatus>,
@@ -38,6 +41,10 @@ pub struct NodeStatus {
     /// Whether the node lacks entries that were committed about a second ago; false unless this node is the
     /// leader.
     pub is_catching_up: bool,
+    /// The index at which the node's state was last compared with this leader's; 0 if it was not.
+    pub compared_index: u64,
+    /// Whether the node's state differs from this leader's.
+    pub is_inconsistent: bool,
     /// How many milliseconds its wall clock is ahead of the cluster's, if known.
     pub clock_offset_ms: Option<i64>,
     /// The node's latest report.
@@ -61,12 +68,14 @@ pub(super) fn record_metrics(raft: &RaftNode, clocks: &PeerClocks) {
             last_index.saturating_sub(node.match_index).max(max_lag),
         )
     });
+    let inconsistent = raft.inconsistency().map_or(0, |found| found.followers.len() as u64);
     metrics::counter!("bbq_cluster_elections_total").increment(0);
     let gauges = [
         ("bbq_cluster_is_leader", raft.term_if_leader().is_some().into()),
         ("bbq_cluster_has_leader", raft.leader().is_some().into()),
         ("bbq_cluster_nodes", raft.config().nodes.len() as u64),
         ("bbq_cluster_unreachable_nodes", unreachable),
+        ("bbq_cluster_inconsistent_nodes", inconsistent),
         ("bbq_cluster_entries_behind", raft.term_if_leader().map_or(0, |_| max_lag)),
         ("bbq_cluster_memory_low", raft.peer_report(raft.id()).is_some_and(|it| it.memory_low).into()),
     ];
@@ -80,7 +89,7 @@ pub(super) fn record_metrics(raft: &RaftNode, clocks: &PeerClocks) {
 
 /// Updates the gauges for a member that does not run Raft.
 pub fn record_absence() {
-    for name in ["bbq_cluster_is_leader", "bbq_cluster_has_leader"] {
+    for name in ["bbq_cluster_is_leader", "bbq_cluster_has_leader", "bbq_cluster_inconsistent_nodes"] {
         metrics::gauge!(name).set(0.0);
     }
 }
@@ -103,6 +112,7 @@ pub(super) fn cluster_status(
             commit_index,
             is_disk_stalled,
             upgrade,
+            inconsistency: None,
             nodes: Vec::new(),
         };
     };
@@ -114,6 +124,7 @@ pub(super) fn cluster_status(
         commit_index: raft.commit_index(),
         is_disk_stalled,
         upgrade,
+        inconsistency: raft.inconsistency().cloned(),
         nodes,
         config,
     }
@@ -129,6 +140,8 @@ fn node_statuses(raft: &RaftNode, clocks: &PeerClocks) -> impl Iterator<Item = N
             match_index,
             is_reachable,
             is_catching_up: raft.is_catching_up(node),
+            compared_index: raft.compared_index(node),
+            is_inconsistent: raft.is_inconsistent(node),
             clock_offset_ms: clocks.offset_ms(raft.id(), node),
             report: raft.peer_report(node).unwrap_or_default(),
         }

@@ -1,17 +1,41 @@
 //! Decides when the [`ClusterVersion`] rises.
 //!
 //! Each node *offers* the highest version that its binary and its settings allow. The leader raises the cluster
-//! version to the lowest offer, once nothing has held it back for a delay. A standalone server is the only member.
+//! version to the lowest offer, after a [`Countdown`] or when the operator asks. A standalone server is the only member.
 //!
-//! The delay is counted in ticks, so neither a change of the wall clock nor a suspended process shortens it.
+//! The countdown runs while nothing holds the rise back, and pauses during restarts and elections. Followers copy it
+//! from their leader, and every node saves it outside the log, which older binaries must still read. It is counted in
+//! ticks, so neither downtime nor a change of the wall clock shortens it.
+//!
+//! Invariant: after a rollback, the countdown starts again from zero.
 
 use std::time::Duration;
 
 use bbq_store::DiskSpace;
-use bbq_types::{ClusterVersion, Millis, Reloadable};
+use bbq_types::{ClusterVersion, Epoch, Millis, Reloadable};
 
 use crate::node::RaftNode;
 use crate::replica::Replica;
+
+/// The most of a countdown that a restart of all nodes loses.
+const SAVE_INTERVAL_MAX: Millis = Millis::seconds(60);
+/// A short countdown is saved this often.
+const SAVES_MIN: u64 = 100;
+
+/// For how long all members have run while they offered `version`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Countdown {
+    pub version: ClusterVersion,
+    pub elapsed: Millis,
+}
+
+/// A [`Countdown`] as a node keeps it across restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SavedCountdown {
+    pub countdown: Countdown,
+    /// The node's epoch at that time. An older binary does not save the countdown, but it does begin an epoch.
+    pub epoch: Epoch,
+}
 
 /// A node's part in the choice of the cluster version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +48,8 @@ pub struct UpgradeSettings {
     pub founding_offer: Option<ClusterVersion>,
     /// The length of `cluster.peers`. While the cluster is forming, a rise could lock out a peer that it needs.
     pub listed_peers: usize,
+    /// The countdown that the node's previous run has saved.
+    pub saved: Option<SavedCountdown>,
 }
 
 impl UpgradeSettings {
@@ -51,6 +77,8 @@ pub struct UpgradeStatus {
     pub offer: ClusterVersion,
     /// Tells the operator what the next rise waits for. `None` if no node is known to support a higher version.
     pub pending: Option<String>,
+    /// The least time until the version rises by itself. `None` unless a countdown has begun.
+    pub rollback_window: Option<Millis>,
 }
 
 /// The leader's view of a voter or a learner.
@@ -89,42 +117,41 @@ fn common_offer(
     members: impl IntoIterator<Item = Member>,
 ) -> Result<ClusterVersion, Hold> {
     let mut lowest: Option<ClusterVersion> = None;
+    let mut pause = None;
     for Member { id, offer, can_write } in members {
-        let offer = offer.ok_or(Hold::Unreachable(id))?;
-        if offer <= current {
-            return Err(Hold::Offer(id));
+        match offer {
+            // This hold resets the countdown, so no other may hide it.
+            Some(offer) if offer <= current => return Err(Hold::Offer(id)),
+            Some(offer) if can_write => lowest = Some(lowest.map_or(offer, |lowest| lowest.min(offer))),
+            Some(_) => pause = pause.or(Some(Hold::Disk(id))),
+            None => pause = pause.or(Some(Hold::Unreachable(id))),
         }
-        if !can_write {
-            return Err(Hold::Disk(id));
-        }
-        lowest = Some(lowest.map_or(offer, |lowest| lowest.min(offer)));
     }
-    lowest.ok_or(Hold::Change)
+    match pause {
+        Some(hold) => Err(hold),
+        None => lowest.ok_or(Hold::Change),
+    }
 }
 
-/// A version that all members offer, and under which leader and configuration they do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Agreement {
-    version: ClusterVersion,
-    term: u64,
-    config_index: u64,
-}
-
-/// Measures for how long the same [`Agreement`] has lasted.
+/// The state of the wait for the next version.
 pub(super) struct Upgrade {
     settings: UpgradeSettings,
-    agreement: Result<Agreement, Hold>,
-    waited: Duration,
+    /// The version that all members can take now. Only a leader has one.
+    agreement: Result<ClusterVersion, Hold>,
+    countdown: Option<Countdown>,
+    /// Whether the operator has asked for the version of `agreement`.
+    is_requested: bool,
     /// The version and the offer that the gauges show.
     recorded: Option<[ClusterVersion; 2]>,
 }
 
 impl Upgrade {
     pub(super) fn new(settings: UpgradeSettings) -> Self {
-        Self { settings, agreement: Err(Hold::Change), waited: Duration::ZERO, recorded: None }
+        Self { settings, agreement: Err(Hold::Change), countdown: None, is_requested: false, recorded: None }
     }
 
-    /// Follows the settings, the state and the members' reports. `node` is `None` on a standalone server.
+    /// Follows the settings, the state and the members' reports. `node` is `None` on a standalone server. The first
+    /// call must come before any new entry.
     pub(super) fn update(&mut self, replica: &Replica, node: Option<&mut RaftNode>) {
         let current = replica.engine.version();
         let offer = self.settings.offer();
@@ -132,65 +159,137 @@ impl Upgrade {
             metrics::gauge!("bbq_cluster_version").set(f64::from(current.0));
             metrics::gauge!("bbq_cluster_max_version").set(f64::from(offer.0));
         }
+        self.resume(replica.engine.record().epoch);
+
         let listed_peers = self.settings.listed_peers;
-        let (has_formed, agreement) = if let Some(node) = node {
-            node.set_offer(offer);
-            (node.config().has_formed(listed_peers), agreement_of_members(node, current))
-        } else {
+        let Some(node) = node else {
             let can_write = !matches!(replica.store.disk_space(), DiskSpace::Low { .. });
-            let version = common_offer(current, [Member { id: None, offer: Some(offer), can_write }]);
-            (listed_peers == 0, version.map(|version| Agreement { version, term: 0, config_index: 0 }))
+            let agreement = common_offer(current, [Member { id: None, offer: Some(offer), can_write }]);
+            return self.observe(if listed_peers == 0 { agreement } else { Err(Hold::Forming) });
         };
-        self.observe(if has_formed { agreement } else { Err(Hold::Forming) });
+        // `members` reads this node's offer from its report.
+        node.set_upgrade_status(offer, self.countdown);
+        let has_formed = node.config().has_formed(listed_peers);
+        self.observe(if has_formed { agreement_of_members(node, current) } else { Err(Hold::Forming) });
+        if let Some(leader) = node.leader().filter(|&leader| leader != node.id()) {
+            self.countdown = node.peer_report(leader).and_then(|report| report.countdown);
+        }
+        // The version has risen, or this node no longer allows it.
+        self.countdown.take_if(|countdown| countdown.version <= current || countdown.version > offer);
     }
 
-    fn observe(&mut self, agreement: Result<Agreement, Hold>) {
-        if agreement != self.agreement {
-            self.agreement = agreement;
-            self.waited = Duration::ZERO;
+    /// Continues the saved countdown, unless another binary has run since: the state is then in a later `epoch`.
+    fn resume(&mut self, epoch: Epoch) {
+        if let Some(saved) = self.settings.saved.take()
+            && saved.epoch >= epoch
+        {
+            self.countdown = Some(saved.countdown);
         }
     }
 
-    /// Whether the delay is running, so that even an idle server needs ticks.
+    fn observe(&mut self, agreement: Result<ClusterVersion, Hold>) {
+        if agreement != self.agreement {
+            self.agreement = agreement;
+            self.is_requested = false;
+        }
+        match agreement {
+            Ok(version) if self.countdown.is_some_and(|countdown| countdown.version == version) => {}
+            Ok(version) => self.countdown = Some(Countdown { version, elapsed: Millis(0) }),
+            // A member has gone back to the older binary, or the operator holds the version back.
+            Err(Hold::Offer(_)) => self.countdown = None,
+            Err(Hold::Unreachable(_) | Hold::Disk(_) | Hold::Change | Hold::Forming) => {}
+        }
+    }
+
+    /// Whether the countdown is running, so that even an idle server needs ticks.
     pub(super) fn is_waiting(&self) -> bool {
         self.agreement.is_ok()
     }
 
     pub(super) fn tick(&mut self, length: Duration) {
-        self.waited += length;
+        if self.is_waiting()
+            && let Some(countdown) = &mut self.countdown
+        {
+            countdown.elapsed.0 = countdown.elapsed.0.saturating_add(Millis::from(length).0);
+        }
     }
 
-    /// The version for which the delay is over.
+    /// Ends the countdown at the operator's request. Returns the version that the cluster has or is about to have.
+    ///
+    /// # Errors
+    /// A text for the operator, if something holds the rise back.
+    pub(super) fn finalize(
+        &mut self,
+        replica: &Replica,
+        node: Option<&RaftNode>,
+    ) -> Result<ClusterVersion, String> {
+        let current = replica.engine.version();
+        match self.agreement {
+            Ok(version) => {
+                self.is_requested = true;
+                Ok(version)
+            }
+            Err(_) if !is_pending(current, node) => Ok(current),
+            Err(hold) => Err(format!("the cluster version stays at {current}, because {hold}")),
+        }
+    }
+
+    /// The version that the leader should log now.
     pub(super) fn due(&self) -> Option<ClusterVersion> {
+        let version = self.agreement.ok()?;
         // Not `>=`, because the first tick may have come right after the agreement.
-        self.agreement.ok().filter(|_| self.waited > self.settings.delay).map(|agreement| agreement.version)
+        let is_over = self.countdown?.elapsed > Millis::from(self.settings.delay);
+        (is_over || self.is_requested).then_some(version)
+    }
+
+    /// What this node should save. It is rounded down, so that it changes only when a write is worthwhile.
+    pub(super) fn to_save(&self, epoch: Epoch) -> Option<SavedCountdown> {
+        let Countdown { version, elapsed } = self.countdown?;
+        let interval = (Millis::from(self.settings.delay).0 / SAVES_MIN).clamp(1, SAVE_INTERVAL_MAX.0);
+        let elapsed = Millis(elapsed.0 - elapsed.0 % interval);
+        Some(SavedCountdown { countdown: Countdown { version, elapsed }, epoch })
     }
 
     pub(super) fn status(&self, replica: &Replica, node: Option<&RaftNode>) -> UpgradeStatus {
         let version = replica.engine.version();
-        let is_higher_offered = node.into_iter().flat_map(members).any(|member| member.offer > Some(version));
-        let pending = (is_higher_offered || ClusterVersion::NEWEST > version).then(|| self.describe_wait());
-        UpgradeStatus { version, offer: self.settings.offer(), pending }
+        let pending = is_pending(version, node).then(|| self.describe_wait());
+        UpgradeStatus { version, offer: self.settings.offer(), pending, rollback_window: self.time_left() }
+    }
+
+    fn time_left(&self) -> Option<Millis> {
+        let left = self.settings.delay.saturating_sub(self.countdown?.elapsed.into());
+        Some(Millis::seconds(left.as_secs()))
     }
 
     fn describe_wait(&self) -> String {
+        let left = self.time_left().unwrap_or_default();
         match self.agreement {
-            Ok(Agreement { version, .. }) => {
-                let left = Millis::seconds(self.settings.delay.saturating_sub(self.waited).as_secs().max(1));
+            Ok(version) => format!(
+                "a rollback is possible for another {left}; then the version rises to {version}, which cannot be \
+                 undone. `bbq cluster finalize-upgrade` raises it now, and cluster.max_version holds it back"
+            ),
+            Err(hold) if self.countdown.is_some() => {
                 format!(
-                    "rises to {version} in {left}, which cannot be undone; to prevent that, set cluster.max_version"
+                    "held back, because {hold}. A rollback is possible meanwhile, and for {left} after that"
                 )
             }
-            Err(hold) => format!("held back, because {hold}"),
+            Err(hold) => format!("held back, because {hold}. A rollback is possible meanwhile"),
         }
     }
 }
 
-fn agreement_of_members(node: &RaftNode, current: ClusterVersion) -> Result<Agreement, Hold> {
+/// Whether any node is known to support a higher version than `current`.
+fn is_pending(current: ClusterVersion, node: Option<&RaftNode>) -> bool {
+    ClusterVersion::NEWEST > current
+        || node.into_iter().flat_map(members).any(|member| member.offer > Some(current))
+}
+
+fn agreement_of_members(node: &RaftNode, current: ClusterVersion) -> Result<ClusterVersion, Hold> {
     // A node that is being added is not among the members yet, and may have an older binary.
-    let term = node.term_if_leader().filter(|_| !node.is_changing_members()).ok_or(Hold::Change)?;
-    let version = common_offer(current, members(node))?;
-    Ok(Agreement { version, term, config_index: node.config().index })
+    if node.term_if_leader().is_none() || node.is_changing_members() {
+        return Err(Hold::Change);
+    }
+    common_offer(current, members(node))
 }
 
 fn members(node: &RaftNode) -> impl Iterator<Item = Member> {
@@ -205,7 +304,7 @@ fn members(node: &RaftNode) -> impl Iterator<Item = Member> {
 mod tests {
     use super::*;
 
-    const AGREEMENT: Agreement = Agreement { version: ClusterVersion(6), term: 2, config_index: 3 };
+    const AGREEMENT: ClusterVersion = ClusterVersion(6);
     const DELAY: Duration = Duration::from_secs(600);
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -240,6 +339,12 @@ mod tests {
     }
 
     #[test]
+    fn an_unreachable_member_does_not_hide_one_that_was_rolled_back() {
+        let members = [Member { offer: None, ..member(1, 6) }, member(2, 5)];
+        assert_eq!(common_offer(ClusterVersion(5), members), Err(Hold::Offer(Some(2))));
+    }
+
+    #[test]
     fn a_rise_is_due_after_the_delay_and_only_while_all_agree() {
         let mut upgrade = nearly_due();
         upgrade.observe(Ok(AGREEMENT));
@@ -253,21 +358,51 @@ mod tests {
     }
 
     #[test]
-    fn any_break_restarts_the_delay_of_a_rise() {
-        for interruption in [
-            Err(Hold::Unreachable(Some(2))),
-            Err(Hold::Change),
-            Ok(Agreement { version: ClusterVersion(7), ..AGREEMENT }),
-            Ok(Agreement { term: 4, ..AGREEMENT }),
-            Ok(Agreement { config_index: 4, ..AGREEMENT }),
-        ] {
+    fn a_restart_or_an_election_only_pauses_the_countdown() {
+        for hold in [Hold::Unreachable(Some(2)), Hold::Disk(Some(2)), Hold::Change] {
+            let mut upgrade = nearly_due();
+            upgrade.observe(Err(hold));
+            upgrade.tick(DELAY);
+            upgrade.observe(Ok(AGREEMENT));
+            assert_eq!(upgrade.due(), None, "{hold:?}");
+            upgrade.tick(SECOND);
+            assert_eq!(upgrade.due(), Some(AGREEMENT), "{hold:?}");
+        }
+    }
+
+    #[test]
+    fn a_rollback_or_another_release_restarts_the_countdown() {
+        for interruption in [Err(Hold::Offer(Some(2))), Ok(ClusterVersion(7))] {
             let mut upgrade = nearly_due();
             upgrade.observe(interruption);
             upgrade.observe(Ok(AGREEMENT));
             upgrade.tick(SECOND);
             assert_eq!(upgrade.due(), None, "{interruption:?}");
-            assert!(upgrade.describe_wait().starts_with("rises to 6 in 9m 59s"));
+            assert!(upgrade.describe_wait().starts_with("a rollback is possible for another 9m 59s;"));
         }
+    }
+
+    #[test]
+    fn a_saved_countdown_continues_unless_another_binary_has_begun_an_epoch() {
+        let saved = nearly_due().to_save(Epoch(3));
+        for (epoch, due) in [(3, Some(AGREEMENT)), (4, None)] {
+            let mut upgrade =
+                Upgrade::new(UpgradeSettings { delay: DELAY, saved, ..UpgradeSettings::default() });
+            upgrade.resume(Epoch(epoch));
+            upgrade.observe(Ok(AGREEMENT));
+            upgrade.tick(SECOND);
+            assert_eq!(upgrade.due(), due);
+        }
+    }
+
+    #[test]
+    fn a_request_does_not_outlive_the_agreement_for_which_it_was_made() {
+        let mut upgrade = nearly_due();
+        upgrade.is_requested = true;
+        assert_eq!(upgrade.due(), Some(AGREEMENT));
+        upgrade.observe(Err(Hold::Change));
+        upgrade.observe(Ok(AGREEMENT));
+        assert_eq!(upgrade.due(), None);
     }
 
     #[test]

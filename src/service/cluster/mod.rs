@@ -1,4 +1,4 @@
-//! `ClusterService`: membership, leadership and the certificate authority.
+//! `ClusterService`: membership, leadership, the cluster version and the certificate authority.
 //!
 //! The handlers require the ADMIN permission and delegate to a [`ClusterControl`], which `crate::cluster`
 //! implements.
@@ -45,6 +45,8 @@ pub trait ClusterControl: Send + Sync + 'static {
     fn transfer_leader(&self, node: u64) -> ClusterReply<'_, ()>;
     /// Permanently removes a node.
     fn remove(&self, node: u64) -> ClusterReply<'_, ()>;
+    /// Raises the cluster version to the highest that all nodes allow.
+    fn finalize_upgrade(&self) -> ClusterReply<'_, proto::FinalizeUpgradeResponse>;
     /// Takes a step in replacing the certificate authority.
     fn rotate_ca(&self, step: RotationStep) -> ClusterReply<'_, proto::RotateCaResponse>;
 }
@@ -113,6 +115,14 @@ impl ClusterService for ClusterServer {
         let (cluster, request) = self.authorize(request, |request| request.node_id.to_string())?;
         cluster.remove(request.node_id).await?;
         Ok(Response::new(proto::RemoveNodeResponse {}))
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        request: Request<proto::FinalizeUpgradeRequest>,
+    ) -> Result<Response<proto::FinalizeUpgradeResponse>, Status> {
+        let (cluster, _) = self.authorize(request, |_| String::new())?;
+        Ok(Response::new(cluster.finalize_upgrade().await?))
     }
 
     async fn rotate_ca(

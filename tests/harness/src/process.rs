@@ -17,6 +17,8 @@ pub struct Process {
     pub stdin: Option<ChildStdin>,
     pub stdout: Captured,
     pub stderr: Captured,
+    /// Whether the test has made replicas differ. Otherwise it fails if the consistency check logs a difference.
+    pub may_log_inconsistency: bool,
     label: String,
 }
 
@@ -36,7 +38,7 @@ impl Process {
             Captured::read(format!("{label}: stdout"), child.stdout.take().expect("stdout is piped"));
         let stderr =
             Captured::read(format!("{label}: stderr"), child.stderr.take().expect("stderr is piped"));
-        Self { stdin: child.stdin.take(), child, stdout, stderr, label }
+        Self { stdin: child.stdin.take(), child, stdout, stderr, may_log_inconsistency: false, label }
     }
 
     /// Panics if the process has been reaped.
@@ -93,7 +95,8 @@ impl fmt::Debug for Process {
     }
 }
 
-/// Prints the output if the test is failing. Otherwise asserts that the process did not panic.
+/// Prints the output if the test is failing. Otherwise asserts that the process did not panic, and found no
+/// inconsistent replica.
 impl Drop for Process {
     fn drop(&mut self) {
         // Wait for the exit, or the process could create files while its directory is being removed.
@@ -108,7 +111,9 @@ impl Drop for Process {
         if std::thread::panicking() {
             eprintln!("{self:?}");
         } else {
-            assert!(!has_panicked(&self.stderr.text()), "{self:?}");
+            let log = self.stderr.text();
+            assert!(!has_panicked(&log), "{self:?}");
+            assert!(self.may_log_inconsistency || !has_logged_inconsistency(&log), "{self:?}");
         }
     }
 }
@@ -193,4 +198,8 @@ impl Captured {
 
 pub fn has_panicked(log: &str) -> bool {
     log.contains("panicked at")
+}
+
+fn has_logged_inconsistency(log: &str) -> bool {
+    log.lines().any(|line| line.contains("ERROR") && line.contains("the replicas are inconsistent"))
 }

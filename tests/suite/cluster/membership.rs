@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bbq_client::proto::QueueSettings;
+use bbq_client::proto::{GetClusterResponse, QueueSettings};
 use bbq_client::{Client, Delivery};
 use bbq_harness::Setup;
 use bbq_harness::cluster::Cluster;
@@ -103,6 +103,36 @@ async fn removing_a_dead_node_lets_the_cluster_version_rise() {
     cluster.remove(2).await;
     let newest = bbq_types::ClusterVersion::NEWEST.0;
     cluster.until_status("the rise", |status| (status.cluster_version == newest).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_countdown_to_a_version_survives_new_leaders_and_only_a_whole_cluster_can_end_it() {
+    let mut cluster = Cluster::start_with(3, &["cluster.max_version=1"]).await;
+    let client = cluster.admin();
+    for index in 0..3 {
+        let error = client.finalize_upgrade().await.unwrap_err();
+        assert!(error.to_string().contains("allows no higher version"), "{error}");
+        cluster.stop(index).await;
+        cluster.configure(index, |setup| setup.args(&["--set", "cluster.max_version=0"]));
+        cluster.restart(index).await;
+        cluster.until_settled().await;
+    }
+    let week = 7 * 24 * 3600;
+    let has_run = |window: &prost_types::Duration| window.seconds < week - 3;
+    let before = cluster.until_status("the countdown", |status| status.rollback_window.filter(has_run)).await;
+
+    let leader = cluster.leader().await;
+    cluster.stop(leader).await;
+    let is_held = |status: &GetClusterResponse| status.pending_upgrade.contains("is unreachable");
+    let after =
+        cluster.until_status("the hold", |status| is_held(status).then_some(status.rollback_window)).await;
+    assert!(after.unwrap().seconds <= before.seconds, "{before} became {after:?}");
+    assert_eq!(client.finalize_upgrade().await.unwrap_err().reason(), Some("CLUSTER_NOT_READY"));
+
+    cluster.restart(leader).await;
+    let version = eventually("the rise", async || client.finalize_upgrade().await.ok()).await;
+    assert_eq!(version, bbq_types::ClusterVersion::NEWEST.0);
+    cluster.until_metric(leader, "bbq_cluster_version", |shown| shown == f64::from(version)).await;
 }
 
 /// A forwarded call has the rights of its own token, not those of the forwarding node.

@@ -1,6 +1,7 @@
 //! Clusters of real server processes.
 
 mod certificates;
+mod consistency;
 mod damage;
 mod flow_control;
 mod forming;

@@ -1,8 +1,53 @@
-//! The cluster version of a standalone server: the setting that holds it back, and where it is shown.
+//! The cluster version of a standalone server: what raises it, what holds it back, and where it is shown.
 
-use bbq_harness::{Server, eventually};
+use std::time::Duration;
+
+use bbq_harness::{Server, Setup, eventually};
 use bbq_types::ClusterVersion;
 use rustix::process::Signal;
+
+/// A server on data of the oldest version, as after an upgrade.
+async fn upgraded_server(settings: &[&str]) -> Server {
+    let mut server = Setup::new().args(settings).env("BBQ_CLUSTER__MAX_VERSION", "1").start().await;
+    let error = server.client().await.finalize_upgrade().await.unwrap_err();
+    assert_eq!(error.reason(), Some("CLUSTER_NOT_READY"));
+    assert!(error.to_string().contains("cluster.max_version"), "{error}");
+    server.stop().await;
+    server.restart_setup().env("BBQ_CLUSTER__MAX_VERSION", "0").start().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn by_default_a_rollback_is_possible_for_a_week_or_until_the_operator_ends_that() {
+    let server = upgraded_server(&[]).await;
+    let status = server.run(&["cluster", "status"]).await.stderr;
+    assert!(status.contains("cluster version 18: a rollback is possible for another"), "{status}");
+    let client = server.client().await;
+    let window = Duration::try_from(client.cluster().await.unwrap().rollback_window.unwrap()).unwrap();
+    assert_eq!(window.as_secs().div_ceil(3600), 7 * 24);
+    let countdown_file = server.data().join("upgrade");
+    eventually("the countdown is saved", async || countdown_file.exists().then_some(())).await;
+
+    for _ in 0..2 {
+        let output = server.run(&["cluster", "finalize-upgrade"]).await.ok();
+        assert_eq!(output.trim_end(), format!("the cluster version is {}", ClusterVersion::NEWEST));
+        let status = client.cluster().await.unwrap();
+        assert_eq!((status.cluster_version, status.rollback_window), (ClusterVersion::NEWEST.0, None));
+    }
+    eventually("the countdown is deleted", async || (!countdown_file.exists()).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_countdown_goes_on_after_a_kill() {
+    let mut server = upgraded_server(&["--set", "cluster.version_delay_ms=100000"]).await;
+    let countdown_file = server.data().join("upgrade");
+    let saved_ms = || std::fs::read_to_string(&countdown_file).ok()?.split(' ').nth(3)?.parse::<u64>().ok();
+    let before = eventually("2 s are saved", async || saved_ms().filter(|&ms| ms >= 2000)).await;
+    server.kill().await;
+
+    let server = server.restart().await;
+    let window = server.client().await.cluster().await.unwrap().rollback_window.unwrap();
+    assert!(Duration::try_from(window).unwrap() <= Duration::from_millis(100_000 - before), "{window}");
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_server_reaches_the_newest_version_once_max_version_is_lifted() {
@@ -36,6 +81,7 @@ async fn max_in_flight_is_refused_until_version_19() {
         let error = client.ensure_queue(queue).max_in_flight(2).await.unwrap_err();
         assert_eq!(error.reason(), Some("CLUSTER_VERSION_TOO_LOW"));
         assert!(error.to_string().contains("max_in_flight needs cluster version 19"), "{error}");
+        assert!(error.to_string().contains("`bbq cluster finalize-upgrade`"), "{error}");
     }
     assert_eq!(client.get_queue("existing").await.unwrap().settings.unwrap().max_in_flight, 0);
     client.get_queue("new").await.unwrap_err();

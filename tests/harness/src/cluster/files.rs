@@ -12,6 +12,9 @@ use rand::rngs::StdRng;
 const SEGMENT_HEADER_BYTES: usize = 60;
 /// A record's `length` and `crc`, which `length` does not count.
 const RECORD_PREFIX_BYTES: usize = 8;
+const RECORD_HEADER_BYTES: usize = 32;
+/// Where a segment's header has the salt of its records' checksums.
+const SALT: Range<usize> = 32..40;
 
 /// The kinds of damage to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -199,6 +202,25 @@ fn records(segment: &[u8]) -> Vec<Range<usize>> {
         (length > 0 && end <= segment.len()).then_some(start..end)
     };
     std::iter::successors(record_at(SEGMENT_HEADER_BYTES), |last| record_at(last.end)).collect()
+}
+
+/// Replaces each entry in the journal's last segment for which `rewrite` returns another of the same length, and
+/// gives it a valid checksum. Returns how many it has replaced.
+pub fn rewrite_entries(data: &Path, rewrite: impl Fn(&[u8]) -> Option<Vec<u8>>) -> usize {
+    let (path, ranges) = last_records(data);
+    let segment = fs::read(&path).unwrap();
+    let file = fs::File::options().write(true).open(path).unwrap();
+    let mut count = 0;
+    for range in ranges {
+        let mut record = segment[range.clone()].to_vec();
+        let Some(payload) = rewrite(&record[RECORD_HEADER_BYTES..]) else { continue };
+        record[RECORD_HEADER_BYTES..].copy_from_slice(&payload);
+        let crc = crc32fast::hash(&[&segment[SALT], &record[..4], &record[RECORD_PREFIX_BYTES..]].concat());
+        record[4..RECORD_PREFIX_BYTES].copy_from_slice(&crc.to_be_bytes());
+        file.write_all_at(&record, range.start as u64).unwrap();
+        count += 1;
+    }
+    count
 }
 
 /// Flips a bit in the journal's last record.

@@ -367,6 +367,18 @@ impl Cluster {
         .await;
     }
 
+    /// Waits until the leader has compared its state with that of all other members, after the entries that were
+    /// committed at the time of the call.
+    pub async fn until_compared(&self) {
+        let committed = self.status().await.commit_index;
+        let is_compared =
+            |node: &ClusterNode| node.role() == NodeRole::Leader || node.compared_index >= committed;
+        self.until_status("the consistency check", |status| {
+            status.nodes.iter().all(is_compared).then_some(())
+        })
+        .await;
+    }
+
     /// Waits until all members have caught up and at most one of an even number is a learner.
     pub async fn until_settled(&self) {
         let committed = self.status().await.commit_index;

@@ -125,16 +125,22 @@ type GetClusterResponse struct {
 	DiskStalled bool `protobuf:"varint,3,opt,name=disk_stalled,json=diskStalled,proto3" json:"disk_stalled,omitempty"`
 	// True between the two steps of RotateCa.
 	CaRotationInProgress bool `protobuf:"varint,4,opt,name=ca_rotation_in_progress,json=caRotationInProgress,proto3" json:"ca_rotation_in_progress,omitempty"`
-	// The cluster version, which selects the features and the stored format. It rises some time after all nodes
-	// were upgraded, and never falls. A standalone server has one too.
+	// The cluster version, which selects the features and the stored format. It rises seven days after all nodes
+	// were upgraded, or with FinalizeUpgrade, and never falls. A standalone server has one too.
 	ClusterVersion uint32 `protobuf:"varint,5,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
 	// The `max_cluster_version` of the leader, or of the standalone server.
 	MaxClusterVersion uint32 `protobuf:"varint,6,opt,name=max_cluster_version,json=maxClusterVersion,proto3" json:"max_cluster_version,omitempty"`
 	// When the cluster version will rise, or what holds it back, as text for people. Empty if no node is known to
 	// support a higher version.
 	PendingUpgrade string `protobuf:"bytes,7,opt,name=pending_upgrade,json=pendingUpgrade,proto3" json:"pending_upgrade,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The least time until the cluster version rises by itself, which ends the chance of a rollback. Unset unless all
+	// nodes allow a higher version.
+	RollbackWindow *durationpb.Duration `protobuf:"bytes,8,opt,name=rollback_window,json=rollbackWindow,proto3" json:"rollback_window,omitempty"`
+	// Which nodes have reached different states from the same log, and the remedy, as text for people. Empty if the
+	// leader has found no difference.
+	Inconsistency string `protobuf:"bytes,9,opt,name=inconsistency,proto3" json:"inconsistency,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetClusterResponse) Reset() {
@@ -216,6 +222,20 @@ func (x *GetClusterResponse) GetPendingUpgrade() string {
 	return ""
 }
 
+func (x *GetClusterResponse) GetRollbackWindow() *durationpb.Duration {
+	if x != nil {
+		return x.RollbackWindow
+	}
+	return nil
+}
+
+func (x *GetClusterResponse) GetInconsistency() string {
+	if x != nil {
+		return x.Inconsistency
+	}
+	return ""
+}
+
 // A member of the cluster.
 type ClusterNode struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -250,8 +270,13 @@ type ClusterNode struct {
 	// The highest cluster version that the node's binary and its setting `cluster.max_version` allow, as it last
 	// reported. 0 if the leader has not heard from the node.
 	MaxClusterVersion uint32 `protobuf:"varint,14,opt,name=max_cluster_version,json=maxClusterVersion,proto3" json:"max_cluster_version,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The index of the journal entry after which the node's state was last compared with the leader's. 0 for the
+	// leader itself, and for a node that this leader has not compared yet.
+	ComparedIndex uint64 `protobuf:"varint,15,opt,name=compared_index,json=comparedIndex,proto3" json:"compared_index,omitempty"`
+	// True if the node's state differs from the leader's. `inconsistency` says which side to replace.
+	Inconsistent  bool `protobuf:"varint,16,opt,name=inconsistent,proto3" json:"inconsistent,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClusterNode) Reset() {
@@ -380,6 +405,20 @@ func (x *ClusterNode) GetMaxClusterVersion() uint32 {
 		return x.MaxClusterVersion
 	}
 	return 0
+}
+
+func (x *ClusterNode) GetComparedIndex() uint64 {
+	if x != nil {
+		return x.ComparedIndex
+	}
+	return 0
+}
+
+func (x *ClusterNode) GetInconsistent() bool {
+	if x != nil {
+		return x.Inconsistent
+	}
+	return false
 }
 
 type TransferLeaderRequest struct {
@@ -634,12 +673,93 @@ func (x *RotateCaResponse) GetCa() string {
 	return ""
 }
 
+type FinalizeUpgradeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinalizeUpgradeRequest) Reset() {
+	*x = FinalizeUpgradeRequest{}
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalizeUpgradeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalizeUpgradeRequest) ProtoMessage() {}
+
+func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
+func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{9}
+}
+
+type FinalizeUpgradeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cluster version after the call.
+	ClusterVersion uint32 `protobuf:"varint,1,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *FinalizeUpgradeResponse) Reset() {
+	*x = FinalizeUpgradeResponse{}
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalizeUpgradeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalizeUpgradeResponse) ProtoMessage() {}
+
+func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
+func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *FinalizeUpgradeResponse) GetClusterVersion() uint32 {
+	if x != nil {
+		return x.ClusterVersion
+	}
+	return 0
+}
+
 var File_bbq_v1_cluster_service_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\n" +
 	"\x1cbbq/v1/cluster_service.proto\x12\x06bbq.v1\x1a\x1egoogle/protobuf/duration.proto\"\x13\n" +
-	"\x11GetClusterRequest\"\xbe\x02\n" +
+	"\x11GetClusterRequest\"\xa8\x03\n" +
 	"\x12GetClusterResponse\x12)\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x13.bbq.v1.ClusterNodeR\x05nodes\x12!\n" +
 	"\fcommit_index\x18\x02 \x01(\x04R\vcommitIndex\x12!\n" +
@@ -647,7 +767,9 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\x17ca_rotation_in_progress\x18\x04 \x01(\bR\x14caRotationInProgress\x12'\n" +
 	"\x0fcluster_version\x18\x05 \x01(\rR\x0eclusterVersion\x12.\n" +
 	"\x13max_cluster_version\x18\x06 \x01(\rR\x11maxClusterVersion\x12'\n" +
-	"\x0fpending_upgrade\x18\a \x01(\tR\x0ependingUpgrade\"\xeb\x03\n" +
+	"\x0fpending_upgrade\x18\a \x01(\tR\x0ependingUpgrade\x12B\n" +
+	"\x0frollback_window\x18\b \x01(\v2\x19.google.protobuf.DurationR\x0erollbackWindow\x12$\n" +
+	"\rinconsistency\x18\t \x01(\tR\rinconsistency\"\xb6\x04\n" +
 	"\vClusterNode\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12$\n" +
@@ -667,7 +789,9 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"memory_low\x18\f \x01(\bR\tmemoryLow\x12\x1f\n" +
 	"\vpeers_unset\x18\r \x01(\bR\n" +
 	"peersUnset\x12.\n" +
-	"\x13max_cluster_version\x18\x0e \x01(\rR\x11maxClusterVersion\"0\n" +
+	"\x13max_cluster_version\x18\x0e \x01(\rR\x11maxClusterVersion\x12%\n" +
+	"\x0ecompared_index\x18\x0f \x01(\x04R\rcomparedIndex\x12\"\n" +
+	"\finconsistent\x18\x10 \x01(\bR\finconsistent\"0\n" +
 	"\x15TransferLeaderRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x18\n" +
 	"\x16TransferLeaderResponse\",\n" +
@@ -677,19 +801,23 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\x0fRotateCaRequest\x12\x16\n" +
 	"\x06finish\x18\x01 \x01(\bR\x06finish\"\"\n" +
 	"\x10RotateCaResponse\x12\x0e\n" +
-	"\x02ca\x18\x01 \x01(\tR\x02ca*j\n" +
+	"\x02ca\x18\x01 \x01(\tR\x02ca\"\x18\n" +
+	"\x16FinalizeUpgradeRequest\"B\n" +
+	"\x17FinalizeUpgradeResponse\x12'\n" +
+	"\x0fcluster_version\x18\x01 \x01(\rR\x0eclusterVersion*j\n" +
 	"\bNodeRole\x12\x19\n" +
 	"\x15NODE_ROLE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10NODE_ROLE_LEADER\x10\x01\x12\x16\n" +
 	"\x12NODE_ROLE_FOLLOWER\x10\x02\x12\x15\n" +
-	"\x11NODE_ROLE_LEARNER\x10\x032\xaf\x02\n" +
+	"\x11NODE_ROLE_LEARNER\x10\x032\x88\x03\n" +
 	"\x0eClusterService\x12H\n" +
 	"\n" +
 	"GetCluster\x12\x19.bbq.v1.GetClusterRequest\x1a\x1a.bbq.v1.GetClusterResponse\"\x03\x90\x02\x01\x12O\n" +
 	"\x0eTransferLeader\x12\x1d.bbq.v1.TransferLeaderRequest\x1a\x1e.bbq.v1.TransferLeaderResponse\x12C\n" +
 	"\n" +
 	"RemoveNode\x12\x19.bbq.v1.RemoveNodeRequest\x1a\x1a.bbq.v1.RemoveNodeResponse\x12=\n" +
-	"\bRotateCa\x12\x17.bbq.v1.RotateCaRequest\x1a\x18.bbq.v1.RotateCaResponseBg\n" +
+	"\bRotateCa\x12\x17.bbq.v1.RotateCaRequest\x1a\x18.bbq.v1.RotateCaResponse\x12W\n" +
+	"\x0fFinalizeUpgrade\x12\x1e.bbq.v1.FinalizeUpgradeRequest\x1a\x1f.bbq.v1.FinalizeUpgradeResponse\"\x03\x90\x02\x02Bg\n" +
 	"\x06bbq.v1B\x13ClusterServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03BBQ\xaa\x02\x06Bbq.V1\xca\x02\x06Bbq\\V1\xea\x02\aBbq::V1b\x06proto3"
 
 var (
@@ -705,37 +833,42 @@ func file_bbq_v1_cluster_service_proto_rawDescGZIP() []byte {
 }
 
 var file_bbq_v1_cluster_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_bbq_v1_cluster_service_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_bbq_v1_cluster_service_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_bbq_v1_cluster_service_proto_goTypes = []any{
-	(NodeRole)(0),                  // 0: bbq.v1.NodeRole
-	(*GetClusterRequest)(nil),      // 1: bbq.v1.GetClusterRequest
-	(*GetClusterResponse)(nil),     // 2: bbq.v1.GetClusterResponse
-	(*ClusterNode)(nil),            // 3: bbq.v1.ClusterNode
-	(*TransferLeaderRequest)(nil),  // 4: bbq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil), // 5: bbq.v1.TransferLeaderResponse
-	(*RemoveNodeRequest)(nil),      // 6: bbq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),     // 7: bbq.v1.RemoveNodeResponse
-	(*RotateCaRequest)(nil),        // 8: bbq.v1.RotateCaRequest
-	(*RotateCaResponse)(nil),       // 9: bbq.v1.RotateCaResponse
-	(*durationpb.Duration)(nil),    // 10: google.protobuf.Duration
+	(NodeRole)(0),                   // 0: bbq.v1.NodeRole
+	(*GetClusterRequest)(nil),       // 1: bbq.v1.GetClusterRequest
+	(*GetClusterResponse)(nil),      // 2: bbq.v1.GetClusterResponse
+	(*ClusterNode)(nil),             // 3: bbq.v1.ClusterNode
+	(*TransferLeaderRequest)(nil),   // 4: bbq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),  // 5: bbq.v1.TransferLeaderResponse
+	(*RemoveNodeRequest)(nil),       // 6: bbq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),      // 7: bbq.v1.RemoveNodeResponse
+	(*RotateCaRequest)(nil),         // 8: bbq.v1.RotateCaRequest
+	(*RotateCaResponse)(nil),        // 9: bbq.v1.RotateCaResponse
+	(*FinalizeUpgradeRequest)(nil),  // 10: bbq.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil), // 11: bbq.v1.FinalizeUpgradeResponse
+	(*durationpb.Duration)(nil),     // 12: google.protobuf.Duration
 }
 var file_bbq_v1_cluster_service_proto_depIdxs = []int32{
 	3,  // 0: bbq.v1.GetClusterResponse.nodes:type_name -> bbq.v1.ClusterNode
-	0,  // 1: bbq.v1.ClusterNode.role:type_name -> bbq.v1.NodeRole
-	10, // 2: bbq.v1.ClusterNode.clock_offset:type_name -> google.protobuf.Duration
-	1,  // 3: bbq.v1.ClusterService.GetCluster:input_type -> bbq.v1.GetClusterRequest
-	4,  // 4: bbq.v1.ClusterService.TransferLeader:input_type -> bbq.v1.TransferLeaderRequest
-	6,  // 5: bbq.v1.ClusterService.RemoveNode:input_type -> bbq.v1.RemoveNodeRequest
-	8,  // 6: bbq.v1.ClusterService.RotateCa:input_type -> bbq.v1.RotateCaRequest
-	2,  // 7: bbq.v1.ClusterService.GetCluster:output_type -> bbq.v1.GetClusterResponse
-	5,  // 8: bbq.v1.ClusterService.TransferLeader:output_type -> bbq.v1.TransferLeaderResponse
-	7,  // 9: bbq.v1.ClusterService.RemoveNode:output_type -> bbq.v1.RemoveNodeResponse
-	9,  // 10: bbq.v1.ClusterService.RotateCa:output_type -> bbq.v1.RotateCaResponse
-	7,  // [7:11] is the sub-list for method output_type
-	3,  // [3:7] is the sub-list for method input_type
-	3,  // [3:3] is the sub-list for extension type_name
-	3,  // [3:3] is the sub-list for extension extendee
-	0,  // [0:3] is the sub-list for field type_name
+	12, // 1: bbq.v1.GetClusterResponse.rollback_window:type_name -> google.protobuf.Duration
+	0,  // 2: bbq.v1.ClusterNode.role:type_name -> bbq.v1.NodeRole
+	12, // 3: bbq.v1.ClusterNode.clock_offset:type_name -> google.protobuf.Duration
+	1,  // 4: bbq.v1.ClusterService.GetCluster:input_type -> bbq.v1.GetClusterRequest
+	4,  // 5: bbq.v1.ClusterService.TransferLeader:input_type -> bbq.v1.TransferLeaderRequest
+	6,  // 6: bbq.v1.ClusterService.RemoveNode:input_type -> bbq.v1.RemoveNodeRequest
+	8,  // 7: bbq.v1.ClusterService.RotateCa:input_type -> bbq.v1.RotateCaRequest
+	10, // 8: bbq.v1.ClusterService.FinalizeUpgrade:input_type -> bbq.v1.FinalizeUpgradeRequest
+	2,  // 9: bbq.v1.ClusterService.GetCluster:output_type -> bbq.v1.GetClusterResponse
+	5,  // 10: bbq.v1.ClusterService.TransferLeader:output_type -> bbq.v1.TransferLeaderResponse
+	7,  // 11: bbq.v1.ClusterService.RemoveNode:output_type -> bbq.v1.RemoveNodeResponse
+	9,  // 12: bbq.v1.ClusterService.RotateCa:output_type -> bbq.v1.RotateCaResponse
+	11, // 13: bbq.v1.ClusterService.FinalizeUpgrade:output_type -> bbq.v1.FinalizeUpgradeResponse
+	9,  // [9:14] is the sub-list for method output_type
+	4,  // [4:9] is the sub-list for method input_type
+	4,  // [4:4] is the sub-list for extension type_name
+	4,  // [4:4] is the sub-list for extension extendee
+	0,  // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_cluster_service_proto_init() }
@@ -749,7 +882,7 @@ func file_bbq_v1_cluster_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_cluster_service_proto_rawDesc), len(file_bbq_v1_cluster_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   9,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -23,7 +23,7 @@ class GetClusterRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class GetClusterResponse(_message.Message):
-    __slots__ = ("nodes", "commit_index", "disk_stalled", "ca_rotation_in_progress", "cluster_version", "max_cluster_version", "pending_upgrade")
+    __slots__ = ("nodes", "commit_index", "disk_stalled", "ca_rotation_in_progress", "cluster_version", "max_cluster_version", "pending_upgrade", "rollback_window", "inconsistency")
     NODES_FIELD_NUMBER: _ClassVar[int]
     COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
     DISK_STALLED_FIELD_NUMBER: _ClassVar[int]
@@ -31,6 +31,8 @@ class GetClusterResponse(_message.Message):
     CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     MAX_CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     PENDING_UPGRADE_FIELD_NUMBER: _ClassVar[int]
+    ROLLBACK_WINDOW_FIELD_NUMBER: _ClassVar[int]
+    INCONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     nodes: _containers.RepeatedCompositeFieldContainer[ClusterNode]
     commit_index: int
     disk_stalled: bool
@@ -38,10 +40,12 @@ class GetClusterResponse(_message.Message):
     cluster_version: int
     max_cluster_version: int
     pending_upgrade: str
-    def __init__(self, nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., commit_index: _Optional[int] = ..., disk_stalled: bool = ..., ca_rotation_in_progress: bool = ..., cluster_version: _Optional[int] = ..., max_cluster_version: _Optional[int] = ..., pending_upgrade: _Optional[str] = ...) -> None: ...
+    rollback_window: _duration_pb2.Duration
+    inconsistency: str
+    def __init__(self, nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., commit_index: _Optional[int] = ..., disk_stalled: bool = ..., ca_rotation_in_progress: bool = ..., cluster_version: _Optional[int] = ..., max_cluster_version: _Optional[int] = ..., pending_upgrade: _Optional[str] = ..., rollback_window: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., inconsistency: _Optional[str] = ...) -> None: ...
 
 class ClusterNode(_message.Message):
-    __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version", "clock_offset", "memory_low", "peers_unset", "max_cluster_version")
+    __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version", "clock_offset", "memory_low", "peers_unset", "max_cluster_version", "compared_index", "inconsistent")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
@@ -56,6 +60,8 @@ class ClusterNode(_message.Message):
     MEMORY_LOW_FIELD_NUMBER: _ClassVar[int]
     PEERS_UNSET_FIELD_NUMBER: _ClassVar[int]
     MAX_CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    COMPARED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    INCONSISTENT_FIELD_NUMBER: _ClassVar[int]
     id: int
     address: str
     role: NodeRole
@@ -70,7 +76,9 @@ class ClusterNode(_message.Message):
     memory_low: bool
     peers_unset: bool
     max_cluster_version: int
-    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: bool = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: bool = ..., disk_stalled: bool = ..., catching_up: bool = ..., version: _Optional[str] = ..., clock_offset: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., memory_low: bool = ..., peers_unset: bool = ..., max_cluster_version: _Optional[int] = ...) -> None: ...
+    compared_index: int
+    inconsistent: bool
+    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: bool = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: bool = ..., disk_stalled: bool = ..., catching_up: bool = ..., version: _Optional[str] = ..., clock_offset: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., memory_low: bool = ..., peers_unset: bool = ..., max_cluster_version: _Optional[int] = ..., compared_index: _Optional[int] = ..., inconsistent: bool = ...) -> None: ...
 
 class TransferLeaderRequest(_message.Message):
     __slots__ = ("node_id",)
@@ -103,3 +111,13 @@ class RotateCaResponse(_message.Message):
     CA_FIELD_NUMBER: _ClassVar[int]
     ca: str
     def __init__(self, ca: _Optional[str] = ...) -> None: ...
+
+class FinalizeUpgradeRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class FinalizeUpgradeResponse(_message.Message):
+    __slots__ = ("cluster_version",)
+    CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    cluster_version: int
+    def __init__(self, cluster_version: _Optional[int] = ...) -> None: ...

@@ -44,6 +44,9 @@ const (
 	ClusterServiceRemoveNodeProcedure = "/bbq.v1.ClusterService/RemoveNode"
 	// ClusterServiceRotateCaProcedure is the fully-qualified name of the ClusterService's RotateCa RPC.
 	ClusterServiceRotateCaProcedure = "/bbq.v1.ClusterService/RotateCa"
+	// ClusterServiceFinalizeUpgradeProcedure is the fully-qualified name of the ClusterService's
+	// FinalizeUpgrade RPC.
+	ClusterServiceFinalizeUpgradeProcedure = "/bbq.v1.ClusterService/FinalizeUpgrade"
 )
 
 // ClusterServiceClient is a client for the bbq.v1.ClusterService service.
@@ -60,6 +63,11 @@ type ClusterServiceClient interface {
 	// nothing. After the second step, clients must trust the new root. It fails with FAILED_PRECONDITION
 	// (CLUSTER_NOT_READY) unless a rotation is in progress. A standalone server stays standalone.
 	RotateCa(context.Context, *v1.RotateCaRequest) (*v1.RotateCaResponse, error)
+	// Raises the cluster version now to the highest that all nodes allow. That enables its features, and cannot be
+	// undone: older releases can no longer run on the data. Changes nothing if no node supports a higher version.
+	// Fails with FAILED_PRECONDITION (CLUSTER_NOT_READY) while a node runs an older release, is held back by
+	// `cluster.max_version`, is unreachable, or cannot write to its disk. Works on a standalone server too.
+	FinalizeUpgrade(context.Context, *v1.FinalizeUpgradeRequest) (*v1.FinalizeUpgradeResponse, error)
 }
 
 // NewClusterServiceClient constructs a client for the bbq.v1.ClusterService service. By default, it
@@ -98,15 +106,23 @@ func NewClusterServiceClient(httpClient connect.HTTPClient, baseURL string, opts
 			connect.WithSchema(clusterServiceMethods.ByName("RotateCa")),
 			connect.WithClientOptions(opts...),
 		),
+		finalizeUpgrade: connect.NewClient[v1.FinalizeUpgradeRequest, v1.FinalizeUpgradeResponse](
+			httpClient,
+			baseURL+ClusterServiceFinalizeUpgradeProcedure,
+			connect.WithSchema(clusterServiceMethods.ByName("FinalizeUpgrade")),
+			connect.WithIdempotency(connect.IdempotencyIdempotent),
+			connect.WithClientOptions(opts...),
+		),
 	}
 }
 
 // clusterServiceClient implements ClusterServiceClient.
 type clusterServiceClient struct {
-	getCluster     *connect.Client[v1.GetClusterRequest, v1.GetClusterResponse]
-	transferLeader *connect.Client[v1.TransferLeaderRequest, v1.TransferLeaderResponse]
-	removeNode     *connect.Client[v1.RemoveNodeRequest, v1.RemoveNodeResponse]
-	rotateCa       *connect.Client[v1.RotateCaRequest, v1.RotateCaResponse]
+	getCluster      *connect.Client[v1.GetClusterRequest, v1.GetClusterResponse]
+	transferLeader  *connect.Client[v1.TransferLeaderRequest, v1.TransferLeaderResponse]
+	removeNode      *connect.Client[v1.RemoveNodeRequest, v1.RemoveNodeResponse]
+	rotateCa        *connect.Client[v1.RotateCaRequest, v1.RotateCaResponse]
+	finalizeUpgrade *connect.Client[v1.FinalizeUpgradeRequest, v1.FinalizeUpgradeResponse]
 }
 
 // GetCluster calls bbq.v1.ClusterService.GetCluster.
@@ -145,6 +161,15 @@ func (c *clusterServiceClient) RotateCa(ctx context.Context, req *v1.RotateCaReq
 	return nil, err
 }
 
+// FinalizeUpgrade calls bbq.v1.ClusterService.FinalizeUpgrade.
+func (c *clusterServiceClient) FinalizeUpgrade(ctx context.Context, req *v1.FinalizeUpgradeRequest) (*v1.FinalizeUpgradeResponse, error) {
+	response, err := c.finalizeUpgrade.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
 // ClusterServiceHandler is an implementation of the bbq.v1.ClusterService service.
 type ClusterServiceHandler interface {
 	// Returns the nodes of the cluster and their replication status.
@@ -159,6 +184,11 @@ type ClusterServiceHandler interface {
 	// nothing. After the second step, clients must trust the new root. It fails with FAILED_PRECONDITION
 	// (CLUSTER_NOT_READY) unless a rotation is in progress. A standalone server stays standalone.
 	RotateCa(context.Context, *v1.RotateCaRequest) (*v1.RotateCaResponse, error)
+	// Raises the cluster version now to the highest that all nodes allow. That enables its features, and cannot be
+	// undone: older releases can no longer run on the data. Changes nothing if no node supports a higher version.
+	// Fails with FAILED_PRECONDITION (CLUSTER_NOT_READY) while a node runs an older release, is held back by
+	// `cluster.max_version`, is unreachable, or cannot write to its disk. Works on a standalone server too.
+	FinalizeUpgrade(context.Context, *v1.FinalizeUpgradeRequest) (*v1.FinalizeUpgradeResponse, error)
 }
 
 // NewClusterServiceHandler builds an HTTP handler from the service implementation. It returns the
@@ -193,6 +223,13 @@ func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.Handler
 		connect.WithSchema(clusterServiceMethods.ByName("RotateCa")),
 		connect.WithHandlerOptions(opts...),
 	)
+	clusterServiceFinalizeUpgradeHandler := connect.NewUnaryHandlerSimple(
+		ClusterServiceFinalizeUpgradeProcedure,
+		svc.FinalizeUpgrade,
+		connect.WithSchema(clusterServiceMethods.ByName("FinalizeUpgrade")),
+		connect.WithIdempotency(connect.IdempotencyIdempotent),
+		connect.WithHandlerOptions(opts...),
+	)
 	return "/bbq.v1.ClusterService/", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {
 		case ClusterServiceGetClusterProcedure:
@@ -203,6 +240,8 @@ func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.Handler
 			clusterServiceRemoveNodeHandler.ServeHTTP(w, r)
 		case ClusterServiceRotateCaProcedure:
 			clusterServiceRotateCaHandler.ServeHTTP(w, r)
+		case ClusterServiceFinalizeUpgradeProcedure:
+			clusterServiceFinalizeUpgradeHandler.ServeHTTP(w, r)
 		default:
 			http.NotFound(w, r)
 		}
@@ -226,4 +265,8 @@ func (UnimplementedClusterServiceHandler) RemoveNode(context.Context, *v1.Remove
 
 func (UnimplementedClusterServiceHandler) RotateCa(context.Context, *v1.RotateCaRequest) (*v1.RotateCaResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.RotateCa is not implemented"))
+}
+
+func (UnimplementedClusterServiceHandler) FinalizeUpgrade(context.Context, *v1.FinalizeUpgradeRequest) (*v1.FinalizeUpgradeResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.FinalizeUpgrade is not implemented"))
 }
