@@ -179,7 +179,14 @@ cluster-test: $(RELEASE_BINARY) ## Three and five nodes: damage to every file, t
 	BBQ_CLUSTER_WALK=$(WALK) $(if $(SEED),BBQ_CLUSTER_SEED=$(SEED)) $(LONG_RUN) every_file::
 	BBQ_CLUSTER_ROUNDS=$(ROUNDS) $(if $(SEED),BBQ_CLUSTER_SEED=$(SEED)) $(LONG_RUN) powerloss::cluster
 
-test-upgrade: $(RELEASE_BINARY) ## Upgrade a cluster under load from BBQ_PREVIOUS_BINARY, with kills, snapshots and rollbacks
+test-upgrade: PREVIOUS_CLIENTS = $(abspath $(BBQ_PREVIOUS_CHECKOUT))/target/clients
+test-upgrade: $(RELEASE_BINARY) ## Upgrade a cluster under load from BBQ_PREVIOUS_BINARY, with kills, snapshots and rollbacks, and with the clients of BBQ_PREVIOUS_CHECKOUT; needs Python, Node.js, Go, Java and Maven
+	@[ -f "$(BBQ_PREVIOUS_BINARY)" ] || { echo 'set BBQ_PREVIOUS_BINARY to the binary of the previous release' >&2; exit 1; }
+	@[ -d "$(BBQ_PREVIOUS_CHECKOUT)/clients" ] || { echo 'set BBQ_PREVIOUS_CHECKOUT to a checkout of the previous release' >&2; exit 1; }
+	@for language in python typescript go java; do tools/step "previous: $$language" \
+	env BBQ_CLIENTS_TARGET=$(PREVIOUS_CLIENTS) $(BBQ_PREVIOUS_CHECKOUT)/clients/$$language/conformance/prepare; done
+	$(STEP) 'previous clients' env BBQ_BINARY=$(RELEASE_BINARY) $(PREVIOUS_CLIENTS)/python/venv/bin/python -B -m pytest \
+		-q --tb=short -p no:cacheprovider -o tmp_path_retention_policy=failed tests/release/test_previous_clients.py
 	$(LONG_RUN) upgrade::
 
 soak: $(RELEASE_BINARY) ## ROUNDS=500 rounds of kill -9 and MINUTES=30 of churn
