@@ -7,11 +7,11 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import InitVar, make_dataclass
 from enum import Enum
-from types import GenericAlias
+from types import GenericAlias, SimpleNamespace
 from typing import Any, NamedTuple, TypedDict
 
 import pytest
-from bbq_client import Client, InvalidArgument, Tasks
+from bbq_client import Client, InvalidArgument, Message, Tasks
 from bbq_client.tasks._runner import ThreadRunner
 from bbq_client.testing import RecordingDelivery, run_handler
 from pydantic import BaseModel, Field, create_model
@@ -204,3 +204,21 @@ def test_workers_ensure_their_schedules_and_delete_others_only_on_request(
     assert client.get_message(queue, "cron:sync").state == "cancelled"
     with pytest.raises(InvalidArgument, match="task report has a bad schedule"):
         start({"report": "sometimes"})
+
+
+def test_waiting_jobs_are_logged_once_a_minute_for_each_kind(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = 0
+    clock = SimpleNamespace(time=time.time, sleep=time.sleep, monotonic=lambda: now)
+    monkeypatch.setattr("bbq_client.tasks._runner.time", clock)
+    logged = []
+    with closing(ThreadRunner({})) as runner:
+        for now, kind in [(59, "a"), (61, "a"), (61, "b"), (118, "a"), (119, "a")]:
+            caplog.clear()
+            delivery = RecordingDelivery(Message(b"", kind=kind))
+            delivery._wire.published_at.GetCurrentTime()
+            run_handler(runner.handle, delivery)
+            if "wait up to an hour" in caplog.text:
+                logged.append((now, kind))
+    assert logged == [(59, "a"), (61, "b"), (119, "a")]

@@ -114,7 +114,8 @@ def _aliased(kind: object) -> Any:
 
 def _convert_union(value: Any, kinds: tuple[Any, ...], path: str) -> Any:
     errors = []
-    if isinstance(value, dict):
+    is_optional = len(kinds) == 2 and NoneType in kinds
+    if isinstance(value, dict) and not is_optional:
         kinds = _order_by_fit(kinds, value)
     # An exact match comes first, so that 1 stays an int in `float | int`.
     for kind in sorted(kinds, key=lambda kind: kind is not type(value)):

@@ -28,6 +28,7 @@ Arguments = tuple[list[Any], dict[str, Any]]
 
 # Holds the position of a parameter that the caller does not know.
 _DEFAULT = object()
+_SCALARS = frozenset((str, int, float, bool, type(None)))
 
 
 def parse_call(body: bytes) -> tuple[list[Any], dict[str, Any], dict[str, Any]]:
@@ -153,7 +154,9 @@ class Codec:
     def _models(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         names = [key for key, _, _ in self._positional]
         for name, value in (*zip(names, args), ("*", args[len(names) :]), *kwargs.items()):
-            yield from _models_in(value, name)
+            # Only an annotation can turn JSON into a model.
+            if name not in self._named or self._named[name] is not Any:
+                yield from _models_in(value, name)
 
     def _follow_names(self, args: list[Any], kwargs: dict[str, Any], names: list[Any]) -> None:
         """Moves each argument to its parameter. `names` are the positional parameters of the caller's version."""
@@ -209,7 +212,7 @@ def _convert(value: Any, kind: Any, name: str) -> Any:
 def _models_in(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     """Each pydantic model in `value`, with its path."""
     members: Iterable[tuple[object, Any]]
-    if isinstance(value, str | int | float | type | None):
+    if type(value) in _SCALARS or isinstance(value, type):
         return
     if hasattr(value, "model_fields_set"):
         yield path, value
@@ -223,7 +226,8 @@ def _models_in(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     else:
         return
     for key, member in members:
-        yield from _models_in(member, f"{path}.{key}")
+        if type(member) not in _SCALARS:
+            yield from _models_in(member, f"{path}.{key}")
 
 
 def _convert_whole(value: Any, kind: Any, name: str) -> Any:
