@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_api::buffers::BufferPool;
+use bbq_api::reason::Reason;
 use bbq_api::status;
 use bbq_auth::Authenticator;
 use bbq_auth::identity::Identity;
@@ -14,9 +15,9 @@ use bbq_telemetry::audit::AuditLog;
 use bbq_telemetry::traces::Spans;
 use bbq_transport::{FinishSignal, PeerInfo};
 use http::{Request, Response};
-use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
+use tonic::{Code, Status};
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceBuilder, ServiceExt as _};
 
@@ -63,7 +64,7 @@ pub(super) fn build(
         .layer(uploads)
         .map_response(attach_guards)
         .map_request(move |request| attach_caller(request, &attempts))
-        .map_response(move |response| translate_oversize(response, request_bytes))
+        .map_response(move |response| translate_tonic_errors(response, request_bytes))
         .service(build_routes(services, cluster));
     BoxCloneSyncService::new(stack.map_err(|never: Infallible| never))
 }
@@ -113,12 +114,16 @@ fn build_routes(services: &Services, cluster: ClusterServer) -> Routes {
         .prepare()
 }
 
-/// Replaces tonic's error for an oversized request with `REQUEST_TOO_LARGE`.
-fn translate_oversize(response: Response<Body>, limit: usize) -> Response<Body> {
-    // tonic reports it in a trailers-only response, so the status is in the headers.
+/// Gives tonic's own errors a reason. Without one, clients take them for a proxy's answer, and repeat the call.
+fn translate_tonic_errors(response: Response<Body>, limit: usize) -> Response<Body> {
+    // tonic reports them in a trailers-only response, so the status is in the headers.
     match Status::from_header_map(response.headers()) {
         Some(rejection) if status::is_oversize(rejection.code(), rejection.message(), limit) => {
             status::oversize(limit).into_http()
+        }
+        Some(rejection) if rejection.code() == Code::Unimplemented && rejection.message().is_empty() => {
+            let message = "this server has no such method; if the method is new, upgrade all nodes first";
+            Reason::MethodNotFound.status(message).into_http()
         }
         Some(_) | None => response,
     }

@@ -239,8 +239,8 @@ reasons! {
     UploadStalled = "UPLOAD_STALLED", Aborted, No, Some(200), [],
         "No request data arrived for `limits.upload_idle_ms`." => "Send the request again.";
     MethodNotFound = "METHOD_NOT_FOUND", Unimplemented, No, None, [],
-        "The JSON API has no such RPC, or it is client-streaming. From CreateWebLogin: the node has no web page."
-        => "Fix the path, or set `web.listen`.";
+        "The server has no such RPC, or the JSON API cannot serve it. From CreateWebLogin: the node has no web page."
+        => "Fix the path, upgrade the server, or set `web.listen`.";
     OutcomeUnknown = "OUTCOME_UNKNOWN", Internal, Unknown, None, [],
         "The server no longer knows whether this publish or transaction was applied. The retry stored nothing."
             => "Publish again if a duplicate is acceptable.";

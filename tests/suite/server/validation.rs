@@ -5,6 +5,7 @@ use bbq_harness::raw::{Raw, assert_invalid_field, assert_unknown_field, expect_s
 use bbq_harness::{Server, within};
 use prost_types::Duration;
 use tonic::Code;
+use tonic_types::StatusExt as _;
 
 async fn server_with_queue() -> (Server, Raw) {
     let server = Server::start().await;
@@ -346,14 +347,17 @@ async fn an_unknown_path_is_unimplemented() {
     let (server, _raw) = server_with_queue().await;
     let channel = bbq_harness::raw::channel(&server).await;
     let mut grpc = tonic::client::Grpc::new(channel);
-    let codec = tonic_prost::ProstCodec::<proto::BackupRequest, proto::BackupRequest>::default();
-    grpc.ready().await.unwrap();
-    let path = http::uri::PathAndQuery::from_static("/bbq.v2.QueueService/Publish");
-    let mut request = tonic::Request::new(proto::BackupRequest {});
-    let token = server.profile().token.unwrap();
-    request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
-    let outcome = grpc.unary(request, path, codec).await;
-    assert_eq!(expect_status(outcome).0, Code::Unimplemented);
+    for path in ["/bbq.v2.QueueService/Publish", "/bbq.v1.ClusterService/Later"] {
+        let codec = tonic_prost::ProstCodec::<proto::BackupRequest, proto::BackupRequest>::default();
+        grpc.ready().await.unwrap();
+        let mut request = tonic::Request::new(proto::BackupRequest {});
+        let token = server.profile().token.unwrap();
+        request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+        let status =
+            grpc.unary(request, http::uri::PathAndQuery::from_static(path), codec).await.unwrap_err();
+        assert_eq!(status.code(), Code::Unimplemented);
+        assert_eq!(status.get_details_error_info().unwrap().reason, "METHOD_NOT_FOUND");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
