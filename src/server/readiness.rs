@@ -1,7 +1,7 @@
 //! Decides when the node is ready, for `/readyz`, gRPC health checks and systemd.
 //!
 //! A node is ready if the cluster has formed, its disk works, and it leads, or knows the leader and has caught up
-//! since its start. A learner must also have become a voter, unless it is the spare of an even number of nodes. A
+//! since its start. A learner must also have become a voter, unless it is the spare of four or six nodes. A
 //! rolling restart may then stop the next node, or give it an empty disk.
 //!
 //! Invariant: neither elections nor replication wait for readiness, so a cold start cannot deadlock.
@@ -58,7 +58,7 @@ impl Inputs {
             Route::Forming => Phase::Forming,
             Route::NoLeader | Route::Deposed => Phase::Leaderless,
             Route::Forward(_) => match follower_phase(*self.initial_sync.borrow()) {
-                Phase::Ready if *self.is_forming.borrow() => Phase::Forming,
+                Phase::Ready | Phase::AwaitingPromotion if *self.is_forming.borrow() => Phase::Forming,
                 phase => phase,
             },
             Route::Local(_) => Phase::Ready,

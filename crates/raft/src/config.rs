@@ -150,10 +150,10 @@ impl ClusterConfig {
         has_just_formed
     }
 
-    /// Whether node `id` has the role that it will keep. That is so for a voter, and for the one node of an even
-    /// number that stays a learner.
+    /// Whether node `id` has the role that it will keep. That is so for a voter, and for the one of four or
+    /// six nodes that stays a learner. The second of two nodes waits for a third, because the first cannot be spared.
     pub(super) fn has_final_role(&self, id: u64) -> bool {
-        let is_spare = self.learners == [id] && !self.voters.len().is_multiple_of(2);
+        let is_spare = self.learners == [id] && self.voters.len() > 1 && !self.voters.len().is_multiple_of(2);
         !self.is_joint() && (self.voters.contains(&id) || is_spare)
     }
 
@@ -292,6 +292,7 @@ mod tests {
         assert!(config(&[1, 2, 4], &[]).has_final_role(4));
         assert!(config(&[1, 2, 3], &[4]).has_final_role(4));
         assert!(!config(&[1, 2], &[4]).has_final_role(4));
+        assert!(!config(&[1], &[4]).has_final_role(4));
         assert!(!config(&[1], &[2, 4]).has_final_role(4));
         assert!(!config(&[1, 2, 3], &[]).has_final_role(4), "the node does not know of its admission yet");
         let joint = ClusterConfig { voters_outgoing: vec![1], ..config(&[1, 2, 4], &[]) };

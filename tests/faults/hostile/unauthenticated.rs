@@ -198,8 +198,7 @@ async fn leader_and_follower(follower_args: &[&str]) -> (Server, Server) {
     let leader = Setup::new().admitting().start().await;
     let follower = Setup::new().joining(&leader).args(follower_args).start().await;
     leader.client().await.create_queue("jobs", QueueSettings::default()).await.unwrap();
-    eventually("the follower is ready", async || (follower.get("/readyz").await.0 == 200).then_some(()))
-        .await;
+    follower.until_following().await;
     (leader, follower)
 }
 

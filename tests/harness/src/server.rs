@@ -402,6 +402,13 @@ impl Server {
             .reduce(|sum, value| sum + value)
     }
 
+    /// Waits until this second of two nodes knows its leader and has caught up. It is not ready without a third.
+    pub async fn until_following(&self) {
+        let is_following =
+            async || (self.get("/readyz").await.1 == "waiting to become a voter\n").then_some(());
+        eventually("the node follows its leader", is_following).await;
+    }
+
     /// Sends a GET to the operations listener and returns the status and body.
     pub async fn get(&self, path: &str) -> (u16, String) {
         let exchange = async {

@@ -185,7 +185,7 @@ async fn a_follower_is_ready_only_while_its_leader_serves() {
     let until_second_says = async |text: &str| {
         eventually(text, async || (second.get("/readyz").await.1 == text).then_some(())).await;
     };
-    until_second_says("ready\n").await;
+    until_second_says("waiting to become a voter\n").await;
 
     first.stop().await;
     let first = plan.peer(0).start().await;

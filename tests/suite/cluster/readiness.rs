@@ -91,24 +91,28 @@ async fn a_restarted_node_is_ready_only_once_it_has_caught_up_and_stays_ready_wh
     let address = non_ephemeral_address();
     let link = Link::to(address).await;
     let relayed = Cluster::new_setup().listen(address).advertise(&link.address.to_string());
-    // The second of two nodes is a learner, so no election can make it the leader.
-    let mut cluster = Cluster::start_from(vec![Cluster::new_setup(), relayed], &[]).await;
+    // The last of four nodes is a learner, so no election can make it the leader.
+    let mut cluster = Cluster::start(3).await;
+    let spare = cluster.join_with(relayed).await;
+    cluster.until_settled().await;
     let client = cluster.client_of(0);
     client.create_queue("q", QueueSettings::default()).await.unwrap();
 
-    cluster.stop(1).await;
+    cluster.stop(spare).await;
     link.is_limited.send_replace(true);
     publish_large(&client).await;
-    cluster.restart(1).await;
-    assert_stays(cluster.node(1), CATCHING_UP, READY).await;
+    cluster.restart(spare).await;
+    assert_stays(cluster.node(spare), CATCHING_UP, READY).await;
 
     link.is_limited.send_replace(false);
-    eventually("the node is ready", async || cluster.is_ready(1).await.then_some(())).await;
+    eventually("the node is ready", async || cluster.is_ready(spare).await.then_some(())).await;
 
     link.is_limited.send_replace(true);
     publish_large(&client).await;
-    assert_stays(cluster.node(1), READY, CATCHING_UP).await;
-    cluster.until_status("the node lags", |status| cluster.find(status, 1).filter(|it| it.catching_up)).await;
+    assert_stays(cluster.node(spare), READY, CATCHING_UP).await;
+    cluster
+        .until_status("the node lags", |status| cluster.find(status, spare).filter(|it| it.catching_up))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -219,6 +219,5 @@ async fn a_name_that_does_not_resolve_is_a_warning_and_its_last_known_address_se
     membership.save(&first.data()).unwrap();
     let first = first.restart().await;
     first.process.stderr.contains("using its last known addresses").await;
-    eventually("the second node follows", async || (second.get("/readyz").await.0 == 200).then_some(()))
-        .await;
+    second.until_following().await;
 }

@@ -214,10 +214,7 @@ async fn a_client_cannot_forge_a_certificate_with_a_header() {
         request.metadata_mut().insert(header, format!("{value}{SENDER}").parse().unwrap());
         AdminServiceClient::new(channel(server).await).get_server(request).await
     };
-    eventually("the follower knows the leader", async || {
-        (follower.get("/readyz").await.0 == 200).then_some(())
-    })
-    .await;
+    follower.until_following().await;
     assert_eq!(call(&leader, "x-forwarded-client-cert", "URI=").await.unwrap().get_ref().token_name, "mail");
     assert_eq!(expect_status(call(&follower, "x-forwarded-client-cert", "URI=").await).1, "NO_TOKEN");
     for server in [&leader, &follower] {
