@@ -1,14 +1,15 @@
 //! A checksum of the logical state, by which replicas compare themselves.
 //!
-//! It covers facts that users can see: each queue's settings, labels, counts and next sequence, the topics, and the
-//! opaque rows. It does not cover bodies or the index of ids, which the engine does not hold.
+//! It covers facts that users can see: each queue's settings, labels, counts and next sequence, the state of its
+//! tracked messages, the topics, and the opaque rows. It does not cover bodies or the index of ids, which the engine
+//! does not hold. A queue keeps the sum of its messages' *fingerprints* current, so no checksum walks over messages.
 //!
 //! Invariant: within a cluster version, all releases compute the same value on all machines. So it is fed numbers of
 //! a fixed width and stored encodings, and never `Hash` or a memory estimate. The broker's `stored_journals` test
 //! pins it. To cover more, branch on the cluster version.
 
-use bbq_types::{QueueId, RowKind};
-use xxhash_rust::xxh3::Xxh3;
+use bbq_types::{DeliveryState, DeliveryStatus, PageRecord, QueueId, RowKind, Sequence};
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::engine::Engine;
 use crate::queue::{Depth, Queue};
@@ -70,6 +71,31 @@ fn add_queue_facts(queue: &Queue, facts: &mut Facts) {
     for count in [ready, scheduled, retrying, leased, blocked, dead, bytes] {
         facts.add_number(count);
     }
+    for (priority, untracked) in record.sub_queues.non_empty() {
+        facts.add_number(priority.number().into());
+        facts.add_number(untracked.messages);
+    }
+    facts.add_number(queue.fingerprint_sum());
+}
+
+/// Stands for which message this is, which attempt it has reached, and until when it is leased or delayed.
+pub(crate) fn message_fingerprint(sequence: Sequence, state: &DeliveryState) -> u64 {
+    let until = match &state.status {
+        DeliveryStatus::Leased(lease) => lease.deadline.0,
+        DeliveryStatus::Delayed { until } => until.0,
+        _ => 0,
+    };
+    fingerprint([sequence.0, state.attempt.0.into(), state.sub_queue.priority().number().into(), until])
+}
+
+/// Stands for the first and last message of a page, and their due times.
+pub(crate) fn page_fingerprint(page: &PageRecord) -> u64 {
+    let summary = &page.summary;
+    fingerprint([summary.first.0, summary.last.0, summary.next_due.0, summary.last_due.0])
+}
+
+fn fingerprint([a, b, c, d]: [u64; 4]) -> u64 {
+    xxh3_64([a.to_le_bytes(), b.to_le_bytes(), c.to_le_bytes(), d.to_le_bytes()].as_flattened())
 }
 
 /// XXH3 with 64 bits.
@@ -90,7 +116,8 @@ impl Facts {
 #[cfg(test)]
 mod tests {
     use bbq_types::{
-        Command, Content, Labels, Publication, QueueSettings, RowChange, RowKey, Timestamp, TopicCommand,
+        Command, Content, Envelope, Labels, MessageRef, Millis, Priority, Publication, QueueSettings,
+        RowChange, RowKey, Timestamp, TopicCommand,
     };
 
     use super::*;
@@ -135,6 +162,33 @@ mod tests {
             let mut engine = engine_with_queues(1);
             apply(&mut engine, command.clone());
             assert_ne!(engine.checksum(queue), unchanged, "{command:?}");
+        }
+    }
+
+    #[test]
+    fn equal_counts_of_different_messages_have_different_checksums() {
+        let queue = QueueId(0);
+        let checksum_after = |delays: [u64; 2], deleted: u64, paged: &[Sequence]| {
+            let mut engine = engine_with_queues(1);
+            let content =
+                |delay| Content::new(&Envelope { delay: Millis(delay), ..Envelope::default() }, b"m");
+            let messages = delays.map(content).to_vec();
+            let message = MessageRef {
+                sequence: Sequence(deleted),
+                size: messages[0].size(),
+                priority: Priority::default(),
+            };
+            apply(&mut engine, Command::Publish(Publication::to(queue, messages)));
+            apply(&mut engine, Command::DeleteMessages { queue, candidates: vec![message] });
+            apply(&mut engine, Command::PageOut { queue, sequences: paged.to_vec() });
+            engine.verify();
+            assert_eq!(engine.queue(queue).unwrap().depth().scheduled, 1);
+            engine.checksum(queue)
+        };
+        for paged in [&[][..], &[Sequence(1), Sequence(2)]] {
+            let expected = checksum_after([5, 5], 1, paged);
+            assert_ne!(checksum_after([5, 5], 2, paged), expected, "the other message is left");
+            assert_ne!(checksum_after([5, 6], 1, paged), expected, "it is due later");
         }
     }
 

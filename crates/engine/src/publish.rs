@@ -15,7 +15,7 @@ use bbq_types::{
 
 use crate::engine::Engine;
 use crate::outcome::{Effects, Outcome, PriorResult, PublishError, StaleAck};
-use crate::queue::{Arrival, Queue};
+use crate::queue::{Arrival, OpenedLanes, Queue};
 
 type RemovalsByQueue = BTreeMap<QueueId, Removals>;
 
@@ -270,7 +270,7 @@ impl Engine {
         let mut states = Vec::new();
         // Only a message with an envelope can need a delivery state from the start.
         if messages.iter().any(|content| content.envelope().is_some()) {
-            let mut opened = BTreeSet::new();
+            let mut opened = OpenedLanes::default();
             let mut delays = delays.into_iter().peekable();
             for (index, content) in (0..).zip(&messages) {
                 let Some(envelope) = content.envelope() else { continue };

@@ -9,7 +9,6 @@
 //!
 //! Invariant: a move removes a message from its source and stores it in its target, or does neither.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -22,7 +21,7 @@ use bbq_types::{
 use crate::engine::Engine;
 use crate::outcome::{Effects, LeaseEnd, Outcome, SettledMessage};
 use crate::publish::{KeyLanes, initial_state};
-use crate::queue::{Arrival, Queue};
+use crate::queue::{Arrival, OpenedLanes, Queue};
 
 impl Engine {
     pub(super) fn delete_messages(
@@ -435,7 +434,7 @@ impl Engine {
         let key = content.fairness_key().filter(|_| key_lanes == KeyLanes::Use && queue.has_key_lanes());
         let lane_key = key.and_then(|key| {
             let arrival = Arrival { priority, key, wait: ready_at.since(now) };
-            queue.choose_lane(version, arrival, &mut BTreeSet::new())
+            queue.choose_lane(version, arrival, &mut OpenedLanes::default())
         });
         let is_tracked = lane_key.is_some() || scheduled_for.is_some();
         let state = is_tracked.then(|| initial_state(&content, priority, lane_key, ready_at, now));

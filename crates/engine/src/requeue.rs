@@ -10,7 +10,6 @@
 //! all later messages. Leases from `Receive` stay, and nothing of the group is delivered until they have
 //! ended.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bbq_types::{
@@ -21,7 +20,7 @@ use bbq_types::{
 
 use crate::engine::Engine;
 use crate::outcome::{Effects, FailedAttempt, FailureKind, LeaseEnd, Outcome};
-use crate::queue::{Arrival, QUEUE_DELAY_TIMER};
+use crate::queue::{Arrival, OpenedLanes, QUEUE_DELAY_TIMER};
 
 /// Why a lease ends without an ack.
 #[derive(Clone, Copy, Debug)]
@@ -182,7 +181,7 @@ impl Engine {
                 _ => Millis(0),
             };
             let arrival = Arrival { priority: state.sub_queue.priority(), key, wait };
-            state.lane_key = queue.choose_lane(version, arrival, &mut BTreeSet::new());
+            state.lane_key = queue.choose_lane(version, arrival, &mut OpenedLanes::default());
             self.dirty_queues.insert(id);
         }
         // A dead message holds up nothing. But if its time ran out, its consumer has not started on the later

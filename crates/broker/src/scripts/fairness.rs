@@ -252,7 +252,7 @@ fn reminders_take_no_lanes_from_ready_messages() {
              publish q {}
              publish q {}
              serve q 101 a",
-            one_for_each_key("r", 200, delay),
+            one_for_each_key("r", 400, delay),
             jobs_of_tenants("")
         ));
     }
@@ -274,6 +274,19 @@ fn long_retries_and_snoozes_take_no_lanes_from_messages_that_are_due_soon() {
             jobs_of_tenants("~1s")
         ));
     }
+}
+
+#[test]
+fn tenants_that_schedule_their_jobs_for_the_same_distant_time_take_turns() {
+    check(&format!(
+        "restart resident:100 page:512
+         queue q
+         publish q {}
+         advance 3600s
+         publish q x
+         serve q 102 a x",
+        jobs_of_tenants("~3600s")
+    ));
 }
 
 #[test]

@@ -198,7 +198,7 @@ fn lanes_across_the_rise_to_20() -> History {
     let soon = Millis(59_999);
     let later = Millis::seconds(60);
     for first_key in [1000, 2000] {
-        // The second time, the reminders of version 19 have all the lanes for delayed messages.
+        // The second time, the reminders of version 19 have all the lanes for distant messages.
         builder.publish((first_key..first_key + 140).map(|key| with_key(key, later)));
         let first = builder.queue().next_sequence().0;
         builder.publish((first_key + 200..first_key + 340).map(|key| with_key(key, Millis(0))));
@@ -213,7 +213,12 @@ fn lanes_across_the_rise_to_20() -> History {
         builder.log(Command::RaiseVersion(ClusterVersion(20)));
     }
     builder.log(Command::PurgeQueue { queue: QUEUE });
-    builder.publish((1..=140).map(|key| with_key(key, soon)));
+    for first_key in [3000, 4000] {
+        builder.publish((first_key..first_key + 140).map(|key| with_key(key, later)));
+        builder.publish((first_key + 200..first_key + 340).map(|key| with_key(key, soon)));
+        builder.advance(later);
+        builder.log(Command::FireTimers { limit: 1000 });
+    }
     builder.finish("lanes across the rise to version 20")
 }
 

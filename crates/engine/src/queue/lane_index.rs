@@ -31,6 +31,8 @@ pub(super) struct Counts {
     pub(super) own_lanes: usize,
     /// The own lanes with ready messages.
     pub(super) ready_own_lanes: usize,
+    /// The own lanes with delayed messages.
+    pub(super) delayed_own_lanes: usize,
     pub(super) hashed_lanes: usize,
     /// The hashed lanes with ready messages.
     pub(super) ready_hashed_lanes: usize,
@@ -76,8 +78,10 @@ impl Lanes {
         let lanes_before = self.lanes.len();
         let index = self.lanes.entry(lane).or_default();
         let had_ready = index.has_ready();
+        let had_delayed = index.delayed > 0;
         let resident_before = index.resident.len();
         change(index);
+        let has_delayed = index.delayed > 0;
         let has_ready = index.has_ready();
         let resident =
             if lane.kind == LaneKind::Dead { &mut self.counts.dead } else { &mut self.counts.ready };
@@ -88,7 +92,7 @@ impl Lanes {
             index.turn = self.last_turn;
         }
         let turn = index.turn;
-        if !has_ready && index.delayed == 0 {
+        if !has_ready && !has_delayed {
             self.lanes.remove(&lane);
         }
 
@@ -100,6 +104,8 @@ impl Lanes {
         let (all, ready) = if key.is_hashed_lane() {
             (&mut self.counts.hashed_lanes, &mut self.counts.ready_hashed_lanes)
         } else {
+            self.counts.delayed_own_lanes += usize::from(has_delayed);
+            self.counts.delayed_own_lanes -= usize::from(had_delayed);
             (&mut self.counts.own_lanes, &mut self.counts.ready_own_lanes)
         };
         *all = *all + self.lanes.len() - lanes_before;

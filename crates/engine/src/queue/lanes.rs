@@ -1,8 +1,9 @@
 //! The lanes of a queue: an index of its waiting messages, resident or paged, in delivery order.
 //!
-//! Key lanes are served round-robin. To bound memory, only the first [`OWN_LANES_MAX`] fairness keys with
-//! messages that are ready or due soon get their *own* lane. All other messages share a fixed number of *hashed*
-//! lanes if their key is frequent (see [`HeavyKeys`]), and otherwise stay in the common lane.
+//! Key lanes are served round-robin. To bound memory, only the first [`OWN_LANES_MAX`] fairness keys with ready
+//! messages get their *own* lane. Delayed messages have separate limits, so work that is due later never takes a lane
+//! from work that is due sooner. Further keys share a fixed number of *hashed* lanes if they are frequent (see
+//! [`HeavyKeys`]), and otherwise stay in the common lane.
 //!
 //! When a key at `max_in_flight_per_key` blocks a shared lane, its messages are *set aside* into an own lane.
 //! Such a key holds a lease, so the number of these lanes grows with the leases, not with the backlog.
@@ -23,11 +24,17 @@ use bbq_types::{
 use super::lane_index::{Counts, KeyLimit, LaneEntry, LaneIndex, Lanes};
 use super::state::Queue;
 
-/// The most lanes that keys get to themselves for ready messages. As many again can hold only delayed ones.
+/// The most lanes that keys get to themselves for ready messages.
 pub const OWN_LANES_MAX: usize = 128;
-/// A message that waits at least this much longer than its queue's `delay` gets no own lane, because it would keep
-/// that lane from other keys for all that time.
-const DUE_SOON: Millis = Millis::seconds(60);
+/// A message is *distant* if it waits at least this much longer than its queue's `delay`.
+const DISTANT_WAIT: Millis = Millis::seconds(60);
+/// A distant message gets an own lane only while at most this many have delayed messages. It may keep that lane for
+/// weeks.
+const DISTANT_LANES_MAX: usize = OWN_LANES_MAX;
+/// The same limit for any other delayed message.
+const DELAYED_LANES_MAX: usize = DISTANT_LANES_MAX + OWN_LANES_MAX;
+/// The limit on all own lanes. Without it, they would pile up as delayed messages become ready.
+const ALL_LANES_MAX: usize = DELAYED_LANES_MAX + OWN_LANES_MAX;
 /// The first version in which the choice of a lane depends on when the message is due.
 const LANES_BY_DUE_TIME_SINCE: ClusterVersion = ClusterVersion(20);
 /// No key is set aside into a new lane while this many own lanes can deliver: they suffice to keep consumers
@@ -47,6 +54,13 @@ pub(crate) struct Arrival {
     pub(crate) key: FairnessKey,
     /// The time until it is due. Zero if it is ready.
     pub(crate) wait: Millis,
+}
+
+/// The own lanes that are about to get their first ready or delayed message, from messages not in the index yet.
+#[derive(Default)]
+pub(crate) struct OpenedLanes {
+    ready: BTreeSet<Lane>,
+    delayed: BTreeSet<Lane>,
 }
 
 impl Queue {
@@ -200,40 +214,46 @@ impl Queue {
         Some(OVERFLOW_LANE).filter(|&overflow| from.kind != LaneKind::Key(overflow))
     }
 
-    /// Chooses the [`DeliveryState::lane_key`] for `arrival`. `opened` collects the lanes of messages that are not in
-    /// the index yet. `None` means the common lane. May update `record.heavy_keys`, so the caller must mark the
-    /// queue dirty.
+    /// Chooses the [`DeliveryState::lane_key`] for `arrival`. `None` means the common lane. May update
+    /// `record.heavy_keys`, so the caller must mark the queue dirty.
     pub(crate) fn choose_lane(
         &mut self,
         version: ClusterVersion,
         arrival: Arrival,
-        opened: &mut BTreeSet<Lane>,
+        opened: &mut OpenedLanes,
     ) -> Option<FairnessKey> {
         if version < LANES_BY_DUE_TIME_SINCE {
-            return self.choose_lane_whenever_due(arrival, opened);
+            return self.choose_lane_whenever_due(arrival, &mut opened.ready);
         }
         let Arrival { priority, key, wait } = arrival;
         let lane = Lane { priority, kind: LaneKind::Key(key) };
-        let is_new = self.lane(lane).is_none() && !opened.contains(&lane);
+        let index = self.lane(lane);
         let counts = self.lane_counts();
-        let own_lanes = counts.own_lanes + opened.len() + usize::from(is_new);
-        let is_due_soon = wait.0 < self.settings().delay.0.saturating_add(DUE_SOON.0);
-
-        let gets_own_lane = if !is_due_soon || own_lanes > 2 * OWN_LANES_MAX {
-            false
-        } else if !is_new {
-            true
-        } else if wait > Millis(0) {
-            own_lanes <= OWN_LANES_MAX
-        } else {
-            // Lanes that have only delayed messages do not count against a ready one.
-            counts.ready_own_lanes + opened.len() < OWN_LANES_MAX
-        };
-        if !gets_own_lane {
+        let is_new = index.is_none() && !opened.ready.contains(&lane) && !opened.delayed.contains(&lane);
+        let all_lanes = counts.own_lanes + opened.ready.len() + opened.delayed.len() + usize::from(is_new);
+        if all_lanes > ALL_LANES_MAX {
             return self.shared_lane(key);
         }
-        if is_new {
-            opened.insert(lane);
+
+        if wait == Millis(0) {
+            if is_new && counts.ready_own_lanes + opened.ready.len() >= OWN_LANES_MAX {
+                return self.shared_lane(key);
+            }
+            if !index.is_some_and(LaneIndex::has_ready) {
+                opened.ready.insert(lane);
+            }
+            return Some(key);
+        }
+
+        let is_first = index.is_none_or(|index| index.delayed == 0) && !opened.delayed.contains(&lane);
+        let delayed_lanes = counts.delayed_own_lanes + opened.delayed.len() + usize::from(is_first);
+        let is_distant = wait.0 >= self.settings().delay.0.saturating_add(DISTANT_WAIT.0);
+        let limit = if is_distant { DISTANT_LANES_MAX } else { DELAYED_LANES_MAX };
+        if delayed_lanes > limit {
+            return self.shared_lane(key);
+        }
+        if is_first {
+            opened.delayed.insert(lane);
         }
         Some(key)
     }
@@ -244,8 +264,8 @@ impl Queue {
         is_heavy.then(|| key.hashed_lane())
     }
 
-    /// [`Self::choose_lane`] below [`LANES_BY_DUE_TIME_SINCE`]: the first keys get the own lanes, even for messages
-    /// that are due in a month.
+    /// [`Self::choose_lane`] below [`LANES_BY_DUE_TIME_SINCE`]: all messages share one limit, so reminders for next
+    /// month can take every own lane.
     fn choose_lane_whenever_due(
         &mut self,
         Arrival { priority, key, .. }: Arrival,

@@ -23,7 +23,7 @@ pub use age::OldestWaiting;
 pub(super) use delay::QUEUE_DELAY_TIMER;
 pub use flow_control::{Throttle, ThrottleCause};
 pub use indexes::PagedTotals;
-pub(crate) use lanes::Arrival;
 pub use lanes::OWN_LANES_MAX;
+pub(crate) use lanes::{Arrival, OpenedLanes};
 pub use ordering::Eligibility;
 pub use state::{Depth, Queue};

@@ -11,6 +11,7 @@ use bbq_types::{
 
 use super::indexes::{PagedTotals, Pages};
 use super::state::Queue;
+use crate::checksum::page_fingerprint;
 
 impl Queue {
     /// Whether a message in `state` can be paged out: it is dead, or it waits in an unordered queue.
@@ -99,7 +100,11 @@ impl Queue {
     pub(crate) fn set_page(&mut self, page: PageRecord) {
         let pages = self.pages.get_or_insert_default();
         let old = pages.remove(page.id);
+        if let Some(old) = &old {
+            self.fingerprint_sum = self.fingerprint_sum.wrapping_sub(page_fingerprint(old));
+        }
         if !page.live.is_empty() {
+            self.fingerprint_sum = self.fingerprint_sum.wrapping_add(page_fingerprint(&page));
             pages.insert(page);
         } else if pages.records.is_empty() {
             self.pages = None;

@@ -17,6 +17,7 @@ use super::age::{self, AgeGroup, AgeKey, OldestWaiting};
 use super::indexes::{OrderingKeys, Pages, Tombstones};
 use super::lane_index::{LaneEntry, Lanes};
 use crate::boxed_map::BoxedMap;
+use crate::checksum::{message_fingerprint, page_fingerprint};
 use crate::memory::Footprint;
 use crate::outcome::{Effects, SettledMessage};
 
@@ -38,6 +39,8 @@ pub struct Queue {
     /// The resident messages that count towards the queue's age.
     pub(super) by_age: BTreeSet<AgeKey>,
     pub(super) tracked_bytes: u64,
+    /// The wrapping sum of the fingerprints of the messages in `tracked`, and of the pages.
+    pub(super) fingerprint_sum: u64,
     /// The memory of the messages in `tracked`.
     pub(crate) tracked_footprint: Footprint,
     /// This queue's part of the engine's total footprint.
@@ -85,6 +88,7 @@ struct Indexed {
     key: Option<OrderingKey>,
     size: u32,
     footprint: Footprint,
+    fingerprint: u64,
     lane: Option<LaneEntry>,
     age: Option<AgeKey>,
     /// The time in the index of delayed messages.
@@ -156,6 +160,7 @@ impl Queue {
             successor_count: 0,
             leased: BTreeSet::new(),
             tracked_bytes: 0,
+            fingerprint_sum: 0,
             tracked_footprint: Footprint::default(),
             counted_footprint: Footprint::default(),
             keys: OrderingKeys::default(),
@@ -190,6 +195,10 @@ impl Queue {
     #[must_use]
     pub fn delivery_state(&self, sequence: Sequence) -> Option<&DeliveryState> {
         self.tracked.get(&sequence)
+    }
+
+    pub(crate) fn fingerprint_sum(&self) -> u64 {
+        self.fingerprint_sum
     }
 
     pub(crate) fn reset_turns(&mut self) {
@@ -490,6 +499,7 @@ impl Queue {
             key: state.key,
             size: state.size,
             footprint: self.footprint_of(state),
+            fingerprint: message_fingerprint(sequence, state),
             lane: self.lane_entry(sequence, state),
             age: age::key_of(sequence, state),
             due,
@@ -503,6 +513,7 @@ impl Queue {
         let is_ordered = self.is_ordered();
         if let Some(old) = &old {
             self.tracked_bytes -= u64::from(old.size);
+            self.fingerprint_sum = self.fingerprint_sum.wrapping_sub(old.fingerprint);
             self.tracked_footprint = self.tracked_footprint.minus(old.footprint);
             self.retrying_count -= u64::from(old.is_retrying);
             self.successor_count -= u64::from(old.is_successor);
@@ -514,6 +525,7 @@ impl Queue {
         }
         if let Some(new) = &new {
             self.tracked_bytes += u64::from(new.size);
+            self.fingerprint_sum = self.fingerprint_sum.wrapping_add(new.fingerprint);
             self.tracked_footprint = self.tracked_footprint.plus(new.footprint);
             self.retrying_count += u64::from(new.is_retrying);
             self.successor_count += u64::from(new.is_successor);
@@ -591,6 +603,9 @@ impl Queue {
         assert_eq!(self.by_age, by_age.collect(), "the index by age is out of date");
         let bytes = self.tracked.values().map(|state| u64::from(state.size)).sum::<u64>();
         assert_eq!(self.tracked_bytes, bytes, "wrong size total of tracked messages");
+        let messages = self.tracked.iter().map(|(&sequence, state)| message_fingerprint(sequence, state));
+        let fingerprint_sum = messages.chain(self.pages().map(page_fingerprint)).fold(0, u64::wrapping_add);
+        assert_eq!(self.fingerprint_sum, fingerprint_sum, "wrong sum of fingerprints");
         for (&sequence, state) in self.tracked.iter() {
             assert!(
                 sequence.0 >= 1 && !self.is_untracked(state.sub_queue, sequence),

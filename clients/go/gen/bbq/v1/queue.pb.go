@@ -897,9 +897,9 @@ type QueueStats struct {
 	CircuitState CircuitState `protobuf:"varint,10,opt,name=circuit_state,json=circuitState,proto3,enum=bbq.v1.CircuitState" json:"circuit_state,omitempty"`
 	// When the circuit opened. Unset unless it is OPEN, HALF_OPEN or TIMED_OUT.
 	CircuitOpenedAt *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=circuit_opened_at,json=circuitOpenedAt,proto3" json:"circuit_opened_at,omitempty"`
-	// The number of fairness keys that have waiting messages and a turn of their own. Only about 128 keys get
-	// one, apart from those at `max_in_flight_per_key`, and none for messages that are due in a minute or later. So
-	// this is a lower bound on the keys that wait.
+	// The number of fairness keys that have waiting messages and a turn of their own. Delayed messages count too.
+	// Beyond 128 with ready messages, or 384 in all, only keys at `max_in_flight_per_key` get one, so this is a lower
+	// bound on the keys that wait.
 	WaitingKeys   uint64 `protobuf:"varint,12,opt,name=waiting_keys,json=waitingKeys,proto3" json:"waiting_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

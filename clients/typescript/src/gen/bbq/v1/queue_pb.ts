@@ -472,9 +472,9 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
   circuitOpenedAt?: Timestamp | undefined;
 
   /**
-   * The number of fairness keys that have waiting messages and a turn of their own. Only about 128 keys get
-   * one, apart from those at `max_in_flight_per_key`, and none for messages that are due in a minute or later. So
-   * this is a lower bound on the keys that wait.
+   * The number of fairness keys that have waiting messages and a turn of their own. Delayed messages count too.
+   * Beyond 128 with ready messages, or 384 in all, only keys at `max_in_flight_per_key` get one, so this is a lower
+   * bound on the keys that wait.
    *
    * @generated from field: uint64 waiting_keys = 12;
    */
