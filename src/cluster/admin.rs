@@ -194,8 +194,12 @@ impl service::ClusterControl for ClusterAdmin {
                     clock_offset: peer.and_then(|node| node.clock_offset_ms).map(signed_duration),
                     max_cluster_version: peer.and_then(|node| node.report.offer).map_or(0, |offer| offer.0),
                     memory_low: peer.is_some_and(|node| node.report.memory_low),
-                    compared_index: peer.map_or(0, |node| node.compared_index),
-                    inconsistent: peer.is_some_and(|node| node.is_inconsistent),
+                    verified_index: peer.map_or(0, |node| node.verified_index),
+                    unverified: peer.is_some_and(|node| node.is_unverified),
+                    inconsistent: status
+                        .inconsistency
+                        .as_ref()
+                        .is_some_and(|found| found.followers.contains(&node.id)),
                     peers_unset: config.nodes.len() > 1 && self.0.peers.members.has_peers_unset(node.id),
                 }
             };

@@ -102,7 +102,7 @@ impl Cluster {
             is_wanted && status.config.voters.contains(&node.id) && has_answered && can_serve
         };
         let candidates = status.nodes.iter().copied().filter(can_take_over);
-        Ok(candidates.max_by_key(|node| (!node.is_inconsistent, !node.report.disk_low, node.match_index)))
+        Ok(candidates.max_by_key(|node| (!node.is_outvoted, !node.report.disk_low, node.match_index)))
     }
 
     /// Succeeds once another node leads.

@@ -723,7 +723,7 @@ impl Node {
                 }
                 let members = &self.raft.config().nodes;
                 model.compared +=
-                    members.iter().filter(|it| self.raft.compared_index(it.id) > 0).count() as u64;
+                    members.iter().filter(|it| self.raft.verified_index(it.id) > 0).count() as u64;
             }
             12..30 if !matches!(model.phase, Phase::Healed(_)) && self.replica.entries_in_flight() < 6 => {
                 let has_request =

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use bbq_client::proto::{self, NodeRole};
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
@@ -124,7 +124,7 @@ impl ClusterCall {
                 )
             }
             Self::FinalizeUpgrade => {
-                let version = client.finalize_upgrade().await?;
+                let version = finalize_upgrade(&client).await?;
                 output.print_result(
                     format_args!("the cluster version is {version}"),
                     &json!({"cluster_version": version}),
@@ -147,6 +147,17 @@ async fn remove(client: &bbq_client::Client, node: u64) -> Result<(), bbq_client
         },
         result => result,
     }
+}
+
+/// Returns the cluster version afterwards. A leader that allows no higher one may be too old to know the call.
+async fn finalize_upgrade(client: &bbq_client::Client) -> Result<u32> {
+    let status = client.cluster().await?;
+    let version = status.cluster_version;
+    if status.max_cluster_version > version {
+        return Ok(client.finalize_upgrade().await?);
+    }
+    ensure!(status.pending_upgrade.is_empty(), "cluster version {version}: {}", status.pending_upgrade);
+    Ok(version)
 }
 
 fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Result<()> {
@@ -305,6 +316,9 @@ fn pending_condition(status: &proto::GetClusterResponse, required_index: u64) ->
         1 => return Some("a learner to become a voter".to_owned()),
         promotions => return Some(format!("{promotions} learners to become voters")),
     }
+    if status.nodes.iter().any(|node| node.unverified) {
+        return Some("the comparison of the nodes' states".to_owned());
+    }
     (failure_tolerance(status).0 == 0).then(|| "more voters".to_owned())
 }
 
@@ -350,7 +364,7 @@ fn node_json(node: &proto::ClusterNode, cluster_version: u32) -> serde_json::Map
         ("reachable", node.reachable.into()),
         ("match_index", node.match_index.into()),
         ("catching_up", node.catching_up.into()),
-        ("compared_index", node.compared_index.into()),
+        ("verified_index", node.verified_index.into()),
         ("inconsistent", node.inconsistent.into()),
         ("disk_free_bytes", node.disk_free_bytes.into()),
         ("disk_low", node.disk_low.into()),
@@ -425,6 +439,9 @@ mod tests {
     fn wait_does_not_end_while_the_replicas_are_inconsistent() {
         let status = proto::GetClusterResponse { inconsistency: "they differ".into(), ..cluster(3, 0) };
         assert_eq!(pending_condition(&status, 50).unwrap(), "the operator, because they differ");
+        let mut status = cluster(3, 0);
+        status.nodes[2].unverified = true;
+        assert_eq!(pending_condition(&status, 50).unwrap(), "the comparison of the nodes' states");
     }
 
     #[test]

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
+use bbq_engine::Checksum;
 use bbq_types::{LogId, QueueId};
 
 use crate::config::ClusterConfig;
@@ -35,11 +36,24 @@ pub struct StateChecksum {
     pub(super) value: u64,
 }
 
-/// The result of comparing a follower with the leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// One of the leader's checksums.
+#[derive(Clone, Copy, Debug)]
+struct Reference {
+    checksum: StateChecksum,
+    /// Where the next range starts; 0 after the last.
+    next_queue: QueueId,
+}
+
+/// What the leader knows of a follower's state.
+#[derive(Clone, Copy, Debug)]
 struct Comparison {
+    /// The latest comparison, or the one that found a difference.
     scope: Scope,
     is_equal: bool,
+    /// The current round has found the queues before this one equal.
+    equal_until: QueueId,
+    /// The index at which the last round over all queues ended; 0 if none has.
+    verified_index: u64,
 }
 
 /// Some nodes have another state than the leader. It displays as a text for operators, with the remedy.
@@ -57,6 +71,14 @@ enum Majority {
     WithLeader,
     AgainstLeader,
     Unknown,
+}
+
+impl Inconsistency {
+    /// Whether `follower` is on the side that should not lead. Without a majority, that is not the leader's side.
+    pub(super) fn is_outvoted(&self, follower: u64) -> bool {
+        let differs = self.followers.contains(&follower);
+        if self.majority == Majority::AgainstLeader { !differs } else { differs }
+    }
 }
 
 impl fmt::Display for Inconsistency {
@@ -79,8 +101,8 @@ impl fmt::Display for Inconsistency {
             Majority::Unknown => write!(
                 f,
                 "the state of {names} differs from that of the leader, node {leader}, and no majority is known to \
-                 agree with either. Empty no data directory yet: start, upgrade or add the other nodes, and then \
-                 follow `bbq cluster status`"
+                 agree with either. Empty no data directory and add no node, because an empty node only copies the \
+                 leader. Start or upgrade the other members, or else let each side lead and look at its queues"
             ),
         }
     }
@@ -102,9 +124,10 @@ struct Findings {
     term: u64,
     ticks: u64,
     /// The leader's checksums, oldest first.
-    recent: VecDeque<StateChecksum>,
-    next_queue: QueueId,
+    recent: VecDeque<Reference>,
     by_follower: BTreeMap<u64, Comparison>,
+    /// Whether the leader has sent a snapshot while its state was in doubt. Those who agree with it may be copies.
+    has_spread: bool,
     /// Updated before each new checksum, so that all followers have had the time to answer the previous one.
     inconsistency: Option<Inconsistency>,
 }
@@ -138,9 +161,19 @@ impl ConsistencyCheck {
     }
 
     /// Compares the checksum in a follower's message with this leader's.
-    pub(super) fn on_follower_checksum(&mut self, follower: u64, checksum: StateChecksum) {
+    pub(super) fn on_follower_checksum(&mut self, follower: u64, checksum: Option<StateChecksum>) {
+        let Some(findings) = &mut self.findings else { return };
+        match checksum {
+            Some(checksum) => findings.compare(follower, checksum),
+            // The follower has restarted, perhaps with another binary. A known difference stays until it is disproved.
+            None => findings.by_follower.retain(|&node, comparison| node != follower || !comparison.is_equal),
+        }
+    }
+
+    /// Notes that this leader gives another node a copy of its state.
+    pub(super) fn on_snapshot_sent(&mut self) {
         if let Some(findings) = &mut self.findings {
-            findings.compare(follower, checksum);
+            findings.on_snapshot_sent();
         }
     }
 
@@ -163,14 +196,14 @@ impl ConsistencyCheck {
         findings.conclude(leader, config);
 
         // A range that differs is checked again until it is equal, or its node is gone.
-        let first_queue = findings.differing_range().unwrap_or(findings.next_queue);
-        let checksum = replica.engine.checksum(first_queue);
-        findings.next_queue = checksum.next_queue;
-        let own = StateChecksum { scope: Scope { entry, first_queue }, value: checksum.value };
+        let next_in_turn = findings.recent.back().map_or(QueueId(0), |latest| latest.next_queue);
+        let first_queue = findings.differing_range().unwrap_or(next_in_turn);
+        let Checksum { value, next_queue } = replica.engine.checksum(first_queue);
+        let own = StateChecksum { scope: Scope { entry, first_queue }, value };
         if findings.recent.len() == RECENT_CHECKSUMS_MAX {
             findings.recent.pop_front();
         }
-        findings.recent.push_back(own);
+        findings.recent.push_back(Reference { checksum: own, next_queue });
         self.own = Some(own);
     }
 
@@ -179,22 +212,42 @@ impl ConsistencyCheck {
         self.findings.as_ref()?.inconsistency.as_ref()
     }
 
-    /// The index at which this leader has last compared `follower`; 0 if it has not.
-    pub(super) fn compared_index(&self, follower: u64) -> u64 {
+    /// The index at which this leader last found all of the state of `follower` equal to its own. 0 if it has not since
+    /// either of them started, or has found a difference since.
+    pub(super) fn verified_index(&self, follower: u64) -> u64 {
         let comparison = self.findings.as_ref().and_then(|findings| findings.by_follower.get(&follower));
-        comparison.map_or(0, |comparison| comparison.scope.entry.index)
+        comparison.map_or(0, |comparison| comparison.verified_index)
     }
 }
 
 impl Findings {
     fn compare(&mut self, follower: u64, StateChecksum { scope, value }: StateChecksum) {
-        let Some(own) = self.recent.iter().rev().find(|own| own.scope == scope) else { return };
-        let new = Comparison { scope, is_equal: own.value == value };
-        let old = self.by_follower.entry(follower).or_insert(new);
+        let Some(reference) = self.recent.iter().rev().find(|it| it.checksum.scope == scope) else { return };
+        let unknown = Comparison { scope, is_equal: true, equal_until: QueueId(0), verified_index: 0 };
+        let known = self.by_follower.entry(follower).or_insert(unknown);
+        let is_outdated = scope.entry.index < known.scope.entry.index;
         // Another range says nothing about the one that differs.
-        let hides_difference = !old.is_equal && old.scope.first_queue != scope.first_queue;
-        if old.scope.entry.index <= scope.entry.index && !hides_difference {
-            *old = new;
+        if is_outdated || !known.is_equal && known.scope.first_queue != scope.first_queue {
+            return;
+        }
+        if value != reference.checksum.value {
+            *known = Comparison { is_equal: false, ..unknown };
+            return;
+        }
+        known.scope = scope;
+        known.is_equal = true;
+        // A follower that has missed a range must wait for the next round.
+        if scope.first_queue <= known.equal_until {
+            known.equal_until = reference.next_queue;
+            if reference.next_queue == QueueId(0) {
+                known.verified_index = scope.entry.index;
+            }
+        }
+    }
+
+    fn on_snapshot_sent(&mut self) {
+        if self.inconsistency.as_ref().is_some_and(|found| found.majority != Majority::WithLeader) {
+            self.has_spread = true;
         }
     }
 
@@ -207,12 +260,15 @@ impl Findings {
     fn conclude(&mut self, leader: u64, config: &ClusterConfig) {
         self.by_follower.retain(|&follower, _| config.address(follower).is_some());
         let inconsistency = self.find_inconsistency(leader, config.nodes.len());
+        if inconsistency.is_none() {
+            self.has_spread = false;
+        }
         if inconsistency == self.inconsistency {
             return;
         }
         match &inconsistency {
             Some(inconsistency) => {
-                let index = self.recent.back().map_or(0, |own| own.scope.entry.index);
+                let index = self.recent.back().map_or(0, |latest| latest.checksum.scope.entry.index);
                 tracing::error!(index, "{inconsistency}");
             }
             None => tracing::info!("no replica differs from the leader any more"),
@@ -231,7 +287,7 @@ impl Findings {
                 with_leader += 1;
             }
         }
-        let majority = if with_leader > members / 2 {
+        let majority = if with_leader > members / 2 && !self.has_spread {
             Majority::WithLeader
         } else if followers.len() > members / 2 {
             Majority::AgainstLeader
@@ -258,7 +314,11 @@ mod tests {
 
     /// A leader that has checked the first range at the entries 5 and 7, and a second one at entry 6.
     fn findings() -> Findings {
-        let recent = [checksum(5, 0, RIGHT), checksum(6, 4096, RIGHT), checksum(7, 0, RIGHT)];
+        let reference = |index, first_queue, next_queue| Reference {
+            checksum: checksum(index, first_queue, RIGHT),
+            next_queue: QueueId(next_queue),
+        };
+        let recent = [reference(5, 0, 4096), reference(6, 4096, 0), reference(7, 0, 4096)];
         Findings { recent: recent.into(), ..Findings::default() }
     }
 
@@ -295,6 +355,36 @@ mod tests {
 
         findings.compare(3, checksum(7, 0, WRONG));
         assert_eq!(conclude(&mut findings, &[1, 2, 4]), None);
+    }
+
+    #[test]
+    fn a_copy_of_a_leader_that_is_in_doubt_gives_it_no_majority() {
+        let mut findings = findings();
+        findings.compare(2, checksum(5, 0, WRONG));
+        conclude(&mut findings, &[1, 2, 3]);
+        findings.on_snapshot_sent();
+        findings.compare(4, checksum(7, 0, RIGHT));
+        assert_eq!(conclude(&mut findings, &[1, 2, 4]), Some((vec![2], Majority::Unknown)));
+    }
+
+    #[test]
+    fn the_side_of_an_outvoted_leader_should_not_succeed_it() {
+        let found = |majority| Inconsistency { followers: vec![2, 3, 4], leader: LEADER, majority };
+        assert_eq!([2, 5].map(|node| found(Majority::AgainstLeader).is_outvoted(node)), [false, true]);
+        assert_eq!([2, 5].map(|node| found(Majority::WithLeader).is_outvoted(node)), [true, false]);
+    }
+
+    #[test]
+    fn a_follower_is_verified_only_after_every_range_and_until_it_restarts() {
+        let mut check = ConsistencyCheck { findings: Some(findings()), ..ConsistencyCheck::default() };
+        check.on_follower_checksum(2, Some(checksum(5, 0, RIGHT)));
+        assert_eq!(check.verified_index(2), 0);
+        for follower in [2, 3] {
+            check.on_follower_checksum(follower, Some(checksum(6, 4096, RIGHT)));
+        }
+        assert_eq!([2, 3].map(|follower| check.verified_index(follower)), [6, 0]);
+        check.on_follower_checksum(2, None);
+        assert_eq!(check.verified_index(2), 0);
     }
 
     #[test]

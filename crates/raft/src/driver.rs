@@ -314,9 +314,11 @@ impl RaftDriver {
 
     /// The cluster version that this leader should log now, if any.
     pub fn due_version(&self) -> Option<ClusterVersion> {
-        let reaches_all =
-            |node: &RaftNode| node.config().nodes.iter().all(|member| node.is_reachable(member.id));
-        self.upgrade.due().filter(|_| self.node.as_ref().is_none_or(reaches_all))
+        let version = self.upgrade.due()?;
+        let Some(node) = &self.node else { return Some(version) };
+        // A new leader does not know yet whether the replicas differ.
+        let is_ready = |id| node.is_reachable(id) && !node.is_unverified(id);
+        node.config().nodes.iter().all(|member| is_ready(member.id)).then_some(version)
     }
 
     pub fn peer_disk_space(&self) -> PeerDiskSpace {
@@ -357,7 +359,10 @@ impl RaftDriver {
             }
             // A follower drops the request. That closes the reply channel, so the requester sees a failure.
             (NodeCommand::Snapshot(request), node) => {
-                if node.as_ref().is_some_and(|node| node.term_if_leader().is_some()) {
+                if let Some(node) = node
+                    && node.term_if_leader().is_some()
+                {
+                    node.on_snapshot_sent();
                     replica.store.back_up_last_checkpoint(request);
                 }
             }

@@ -144,7 +144,7 @@ impl RaftNode {
             has_ticked: false,
             recorded_commit_index: replica.journal.recorded_commit_index(),
             fatal_error: None,
-            report: NodeReport { version: Version::current(), ..NodeReport::default() },
+            report: NodeReport { version: Version::current(), is_comparable: true, ..NodeReport::default() },
             election: ElectionTimeout::new(seed),
             apply_queue: ApplyQueue::default(),
             outgoing: OutgoingMessages::default(),
@@ -198,15 +198,26 @@ impl RaftNode {
         self.consistency.inconsistency()
     }
 
-    /// Whether this leader has found that the state of `node` differs from its own.
-    pub(super) fn is_inconsistent(&self, node: u64) -> bool {
-        self.inconsistency().is_some_and(|found| found.followers.contains(&node))
+    /// Whether this leader has found an inconsistency, and `node` is on the side that should not lead.
+    pub(super) fn is_outvoted(&self, node: u64) -> bool {
+        self.inconsistency().is_some_and(|found| found.is_outvoted(node))
     }
 
-    /// The index at which this leader has last compared its state with that of `node`; 0 if it has not.
+    /// The index at which this leader last found all of the state of `node` equal to its own; otherwise 0.
     #[must_use]
-    pub fn compared_index(&self, node: u64) -> u64 {
-        self.consistency.compared_index(node)
+    pub fn verified_index(&self, node: u64) -> u64 {
+        self.consistency.verified_index(node)
+    }
+
+    /// Whether `node` can be compared with this leader, and has not been found equal yet.
+    pub(super) fn is_unverified(&self, node: u64) -> bool {
+        let is_comparable = self.peers.report(node).is_some_and(|report| report.is_comparable);
+        is_comparable && self.verified_index(node) == 0
+    }
+
+    /// Notes that this leader gives another node a copy of its state.
+    pub(super) fn on_snapshot_sent(&mut self) {
+        self.consistency.on_snapshot_sent();
     }
 
     /// The caught-up learners to promote, chosen so that the number of voters stays odd. Two voters are less
@@ -292,8 +303,7 @@ impl RaftNode {
         _ = self.raft.step(message);
         match report.checksum {
             Some(checksum) if self.leader() == Some(from) => self.consistency.on_leader_checksum(checksum),
-            Some(checksum) => self.consistency.on_follower_checksum(from, checksum),
-            None => {}
+            checksum => self.consistency.on_follower_checksum(from, checksum),
         }
         if self.raft.raft.state == StateRole::Candidate && self.raft.raft.term != term {
             // This message has started an election: it completed a pre-vote, or it transfers leadership.

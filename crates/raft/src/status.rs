@@ -41,10 +41,12 @@ pub struct NodeStatus {
     /// Whether the node lacks entries that were committed about a second ago; false unless this node is the
     /// leader.
     pub is_catching_up: bool,
-    /// The index at which the node's state was last compared with this leader's; 0 if it was not.
-    pub compared_index: u64,
-    /// Whether the node's state differs from this leader's.
-    pub is_inconsistent: bool,
+    /// See [`RaftNode::verified_index`].
+    pub verified_index: u64,
+    /// Whether the node can be compared with this leader, and has not been found equal yet.
+    pub is_unverified: bool,
+    /// Whether the replicas are inconsistent, and the node is on the side that should not lead.
+    pub is_outvoted: bool,
     /// How many milliseconds its wall clock is ahead of the cluster's, if known.
     pub clock_offset_ms: Option<i64>,
     /// The node's latest report.
@@ -140,8 +142,9 @@ fn node_statuses(raft: &RaftNode, clocks: &PeerClocks) -> impl Iterator<Item = N
             match_index,
             is_reachable,
             is_catching_up: raft.is_catching_up(node),
-            compared_index: raft.compared_index(node),
-            is_inconsistent: raft.is_inconsistent(node),
+            verified_index: raft.verified_index(node),
+            is_unverified: raft.is_unverified(node),
+            is_outvoted: raft.is_outvoted(node),
             clock_offset_ms: clocks.offset_ms(raft.id(), node),
             report: raft.peer_report(node).unwrap_or_default(),
         }

@@ -18,7 +18,7 @@ use crate::node::RaftNode;
 use crate::replica::Replica;
 
 /// The most of a countdown that a restart of all nodes loses.
-const SAVE_INTERVAL_MAX: Millis = Millis::seconds(60);
+const SAVE_INTERVAL_MAX: Millis = Millis::seconds(5);
 /// A short countdown is saved this often.
 const SAVES_MIN: u64 = 100;
 
@@ -103,6 +103,8 @@ enum Hold {
     Disk(Option<u64>),
     #[error("the members or the leader are changing")]
     Change,
+    #[error("the replicas are inconsistent, which a rollback may end; see `bbq cluster status`")]
+    Inconsistent,
     #[error("the cluster is forming; start the other nodes in cluster.peers")]
     Forming,
 }
@@ -197,7 +199,8 @@ impl Upgrade {
             Ok(version) => self.countdown = Some(Countdown { version, elapsed: Millis(0) }),
             // A member has gone back to the older binary, or the operator holds the version back.
             Err(Hold::Offer(_)) => self.countdown = None,
-            Err(Hold::Unreachable(_) | Hold::Disk(_) | Hold::Change | Hold::Forming) => {}
+            Err(Hold::Unreachable(_) | Hold::Disk(_) | Hold::Change | Hold::Inconsistent | Hold::Forming) => {
+            }
         }
     }
 
@@ -224,7 +227,14 @@ impl Upgrade {
         node: Option<&RaftNode>,
     ) -> Result<ClusterVersion, String> {
         let current = replica.engine.version();
-        match self.agreement {
+        // A silent node's offer stands for longer than it counts as reachable.
+        let silent =
+            node.and_then(|node| members(node).filter_map(|it| it.id).find(|&id| !node.is_reachable(id)));
+        let agreement = match silent {
+            Some(id) if self.agreement.is_ok() => Err(Hold::Unreachable(Some(id))),
+            _ => self.agreement,
+        };
+        match agreement {
             Ok(version) => {
                 self.is_requested = true;
                 Ok(version)
@@ -289,7 +299,8 @@ fn agreement_of_members(node: &RaftNode, current: ClusterVersion) -> Result<Clus
     if node.term_if_leader().is_none() || node.is_changing_members() {
         return Err(Hold::Change);
     }
-    common_offer(current, members(node))
+    let version = common_offer(current, members(node))?;
+    if node.inconsistency().is_some() { Err(Hold::Inconsistent) } else { Ok(version) }
 }
 
 fn members(node: &RaftNode) -> impl Iterator<Item = Member> {

@@ -22,13 +22,13 @@ fn candidates(raft: &RaftNode) -> impl Iterator<Item = u64> {
     raft.config().voters.iter().copied().filter(move |&node| node != raft.id() && !raft.is_disk_stalled(node))
 }
 
-/// The best of `nodes` to take over as leader. Prefers voters that are reachable, then those with this leader's
-/// state, then those with disk space, and then the one with the longest log.
+/// The best of `nodes` to take over as leader. Prefers voters that are reachable, then those that are not
+/// outvoted by the consistency check, then those with disk space, and then the one with the longest log.
 fn best_of(raft: &RaftNode, nodes: impl Iterator<Item = u64>) -> Option<u64> {
     let is_draining = |node| raft.peer_report(node).is_some_and(|report| report.is_draining);
     let ranked = nodes.filter(|&node| !is_draining(node)).filter_map(|node| {
         let (matched, reachable) = raft.progress(node)?;
-        Some(((reachable, !raft.is_inconsistent(node), !raft.is_disk_low(node), matched), node))
+        Some(((reachable, !raft.is_outvoted(node), !raft.is_disk_low(node), matched), node))
     });
     ranked.max().map(|(_, node)| node)
 }

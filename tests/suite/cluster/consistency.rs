@@ -6,7 +6,7 @@ use std::time::Duration;
 use bbq_client::proto::{Ordering, QueueSettings};
 use bbq_harness::cluster::{Cluster, files};
 use bbq_store::{EntryBuilder, ReplayEntry};
-use bbq_types::{Command, LogId};
+use bbq_types::{ClusterVersion, Command, LogId};
 use bytes::Bytes;
 
 const METRIC: &str = "bbq_cluster_inconsistent_nodes";
@@ -32,9 +32,8 @@ fn alter_the_ack(data: &Path) {
     assert_eq!(count, 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_idle_cluster_reports_a_replica_that_differs_until_the_remedy_is_followed() {
-    let mut cluster = Cluster::start_with(3, &SETTINGS).await;
+/// Returns once all nodes have the Ack.
+async fn ack_one_message(cluster: &Cluster) {
     let client = cluster.admin();
     let settings = QueueSettings { ordering: Ordering::Fifo.into(), ..QueueSettings::default() };
     client.create_queue("q", settings).await.unwrap();
@@ -43,6 +42,12 @@ async fn an_idle_cluster_reports_a_replica_that_differs_until_the_remedy_is_foll
     let mut deliveries = client.receive("q", 1, Duration::from_secs(10), lease).await.unwrap();
     deliveries.remove(0).ack().await.unwrap();
     cluster.until_compared().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_cluster_reports_a_replica_that_differs_until_the_remedy_is_followed() {
+    let mut cluster = Cluster::start_with(3, &SETTINGS).await;
+    ack_one_message(&cluster).await;
     assert_eq!(cluster.status().await.inconsistency, "");
 
     cluster.kill(2).await;
@@ -68,7 +73,7 @@ async fn an_idle_cluster_reports_a_replica_that_differs_until_the_remedy_is_foll
     cluster
         .until_status("the leader's difference", |status| blames_leader(&status.inconsistency).then_some(()))
         .await;
-    assert_eq!(client.get_queue("q").await.unwrap().stats.unwrap().leased, 1);
+    assert_eq!(cluster.admin().get_queue("q").await.unwrap().stats.unwrap().leased, 1);
     cluster.until_metric(0, METRIC, |nodes| nodes == 0.0).await;
 
     cluster.make_leader(0).await;
@@ -78,4 +83,25 @@ async fn an_idle_cluster_reports_a_replica_that_differs_until_the_remedy_is_foll
     cluster.until_compared().await;
     cluster.until_status("no difference", |status| status.inconsistency.is_empty().then_some(())).await;
     cluster.until_metric(0, METRIC, |nodes| nodes == 0.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cluster_version_does_not_rise_while_a_replica_differs() {
+    let mut cluster = Cluster::start_with(3, &[SETTINGS[0], "cluster.max_version=1"]).await;
+    ack_one_message(&cluster).await;
+    for index in cluster.indexes() {
+        cluster.kill(index).await;
+    }
+    alter_the_ack(&cluster.data(2));
+    for index in cluster.indexes() {
+        let settings = ["--set", "cluster.max_version=0", "--set", "cluster.version_delay_ms=0"];
+        cluster.configure(index, |setup| setup.args(&settings));
+        cluster.restart(index).await;
+        cluster.node_mut(index).process.may_log_inconsistency = true;
+    }
+    let is_held = |pending: &str| pending.contains("held back, because the replicas are inconsistent");
+    cluster.until_status("the hold", |status| is_held(&status.pending_upgrade).then_some(())).await;
+    let error = cluster.admin().finalize_upgrade().await.unwrap_err();
+    assert_eq!(error.reason(), Some("CLUSTER_NOT_READY"), "{error}");
+    assert_eq!(cluster.status().await.cluster_version, ClusterVersion::BASELINE.0);
 }

@@ -5,6 +5,9 @@ use std::time::Duration;
 use bbq_harness::{Server, Setup, eventually};
 use bbq_types::ClusterVersion;
 use rustix::process::Signal;
+use xxhash_rust::xxh3::xxh3_64;
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A server on data of the oldest version, as after an upgrade.
 async fn upgraded_server(settings: &[&str]) -> Server {
@@ -40,13 +43,19 @@ async fn by_default_a_rollback_is_possible_for_a_week_or_until_the_operator_ends
 async fn the_countdown_goes_on_after_a_kill() {
     let mut server = upgraded_server(&["--set", "cluster.version_delay_ms=100000"]).await;
     let countdown_file = server.data().join("upgrade");
-    let saved_ms = || std::fs::read_to_string(&countdown_file).ok()?.split(' ').nth(3)?.parse::<u64>().ok();
-    let before = eventually("2 s are saved", async || saved_ms().filter(|&ms| ms >= 2000)).await;
+    let saved = || std::fs::read_to_string(&countdown_file).ok();
+    eventually("the countdown advances", async || saved().filter(|line| !line.contains("elapsed-ms 0 ")))
+        .await;
     server.kill().await;
+    // As if the server had run for six days.
+    let line = saved().unwrap();
+    let words: Vec<_> = line.split(' ').collect();
+    let fields = format!("version {} elapsed-ms {} epoch {}", words[1], 6 * DAY.as_millis(), words[5]);
+    std::fs::write(&countdown_file, format!("{fields} xxh3 {:016x}\n", xxh3_64(fields.as_bytes()))).unwrap();
 
-    let server = server.restart().await;
+    let server = server.restart_setup().args(&["--set", "cluster.version_delay_ms=604800000"]).start().await;
     let window = server.client().await.cluster().await.unwrap().rollback_window.unwrap();
-    assert!(Duration::try_from(window).unwrap() <= Duration::from_millis(100_000 - before), "{window}");
+    assert!(Duration::try_from(window).unwrap() <= DAY, "{window}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -367,12 +367,12 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until the leader has compared its state with that of all other members, after the entries that were
+    /// Waits until the leader has found the state of all other members equal to its own, after the entries that were
     /// committed at the time of the call.
     pub async fn until_compared(&self) {
         let committed = self.status().await.commit_index;
         let is_compared =
-            |node: &ClusterNode| node.role() == NodeRole::Leader || node.compared_index >= committed;
+            |node: &ClusterNode| node.role() == NodeRole::Leader || node.verified_index >= committed;
         self.until_status("the consistency check", |status| {
             status.nodes.iter().all(is_compared).then_some(())
         })

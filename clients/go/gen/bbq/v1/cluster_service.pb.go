@@ -270,11 +270,13 @@ type ClusterNode struct {
 	// The highest cluster version that the node's binary and its setting `cluster.max_version` allow, as it last
 	// reported. 0 if the leader has not heard from the node.
 	MaxClusterVersion uint32 `protobuf:"varint,14,opt,name=max_cluster_version,json=maxClusterVersion,proto3" json:"max_cluster_version,omitempty"`
-	// The index of the journal entry after which the node's state was last compared with the leader's. 0 for the
-	// leader itself, and for a node that this leader has not compared yet.
-	ComparedIndex uint64 `protobuf:"varint,15,opt,name=compared_index,json=comparedIndex,proto3" json:"compared_index,omitempty"`
+	// The index of the journal entry after which the leader last found all of the node's state equal to its own. 0
+	// for the leader itself, for a node that differs, and for about a second after a restart or an election.
+	VerifiedIndex uint64 `protobuf:"varint,15,opt,name=verified_index,json=verifiedIndex,proto3" json:"verified_index,omitempty"`
 	// True if the node's state differs from the leader's. `inconsistency` says which side to replace.
-	Inconsistent  bool `protobuf:"varint,16,opt,name=inconsistent,proto3" json:"inconsistent,omitempty"`
+	Inconsistent bool `protobuf:"varint,16,opt,name=inconsistent,proto3" json:"inconsistent,omitempty"`
+	// True if the node can be compared with the leader, and has not been found equal yet.
+	Unverified    bool `protobuf:"varint,17,opt,name=unverified,proto3" json:"unverified,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -407,9 +409,9 @@ func (x *ClusterNode) GetMaxClusterVersion() uint32 {
 	return 0
 }
 
-func (x *ClusterNode) GetComparedIndex() uint64 {
+func (x *ClusterNode) GetVerifiedIndex() uint64 {
 	if x != nil {
-		return x.ComparedIndex
+		return x.VerifiedIndex
 	}
 	return 0
 }
@@ -417,6 +419,13 @@ func (x *ClusterNode) GetComparedIndex() uint64 {
 func (x *ClusterNode) GetInconsistent() bool {
 	if x != nil {
 		return x.Inconsistent
+	}
+	return false
+}
+
+func (x *ClusterNode) GetUnverified() bool {
+	if x != nil {
+		return x.Unverified
 	}
 	return false
 }
@@ -769,7 +778,7 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\x13max_cluster_version\x18\x06 \x01(\rR\x11maxClusterVersion\x12'\n" +
 	"\x0fpending_upgrade\x18\a \x01(\tR\x0ependingUpgrade\x12B\n" +
 	"\x0frollback_window\x18\b \x01(\v2\x19.google.protobuf.DurationR\x0erollbackWindow\x12$\n" +
-	"\rinconsistency\x18\t \x01(\tR\rinconsistency\"\xb6\x04\n" +
+	"\rinconsistency\x18\t \x01(\tR\rinconsistency\"\xd6\x04\n" +
 	"\vClusterNode\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12$\n" +
@@ -790,8 +799,11 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\vpeers_unset\x18\r \x01(\bR\n" +
 	"peersUnset\x12.\n" +
 	"\x13max_cluster_version\x18\x0e \x01(\rR\x11maxClusterVersion\x12%\n" +
-	"\x0ecompared_index\x18\x0f \x01(\x04R\rcomparedIndex\x12\"\n" +
-	"\finconsistent\x18\x10 \x01(\bR\finconsistent\"0\n" +
+	"\x0everified_index\x18\x0f \x01(\x04R\rverifiedIndex\x12\"\n" +
+	"\finconsistent\x18\x10 \x01(\bR\finconsistent\x12\x1e\n" +
+	"\n" +
+	"unverified\x18\x11 \x01(\bR\n" +
+	"unverified\"0\n" +
 	"\x15TransferLeaderRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x18\n" +
 	"\x16TransferLeaderResponse\",\n" +

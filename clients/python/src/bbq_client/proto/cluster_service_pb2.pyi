@@ -45,7 +45,7 @@ class GetClusterResponse(_message.Message):
     def __init__(self, nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., commit_index: _Optional[int] = ..., disk_stalled: bool = ..., ca_rotation_in_progress: bool = ..., cluster_version: _Optional[int] = ..., max_cluster_version: _Optional[int] = ..., pending_upgrade: _Optional[str] = ..., rollback_window: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., inconsistency: _Optional[str] = ...) -> None: ...
 
 class ClusterNode(_message.Message):
-    __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version", "clock_offset", "memory_low", "peers_unset", "max_cluster_version", "compared_index", "inconsistent")
+    __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version", "clock_offset", "memory_low", "peers_unset", "max_cluster_version", "verified_index", "inconsistent", "unverified")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
@@ -60,8 +60,9 @@ class ClusterNode(_message.Message):
     MEMORY_LOW_FIELD_NUMBER: _ClassVar[int]
     PEERS_UNSET_FIELD_NUMBER: _ClassVar[int]
     MAX_CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
-    COMPARED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     INCONSISTENT_FIELD_NUMBER: _ClassVar[int]
+    UNVERIFIED_FIELD_NUMBER: _ClassVar[int]
     id: int
     address: str
     role: NodeRole
@@ -76,9 +77,10 @@ class ClusterNode(_message.Message):
     memory_low: bool
     peers_unset: bool
     max_cluster_version: int
-    compared_index: int
+    verified_index: int
     inconsistent: bool
-    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: bool = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: bool = ..., disk_stalled: bool = ..., catching_up: bool = ..., version: _Optional[str] = ..., clock_offset: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., memory_low: bool = ..., peers_unset: bool = ..., max_cluster_version: _Optional[int] = ..., compared_index: _Optional[int] = ..., inconsistent: bool = ...) -> None: ...
+    unverified: bool
+    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: bool = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: bool = ..., disk_stalled: bool = ..., catching_up: bool = ..., version: _Optional[str] = ..., clock_offset: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., memory_low: bool = ..., peers_unset: bool = ..., max_cluster_version: _Optional[int] = ..., verified_index: _Optional[int] = ..., inconsistent: bool = ..., unverified: bool = ...) -> None: ...
 
 class TransferLeaderRequest(_message.Message):
     __slots__ = ("node_id",)

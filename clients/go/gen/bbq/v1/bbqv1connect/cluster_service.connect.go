@@ -66,7 +66,8 @@ type ClusterServiceClient interface {
 	// Raises the cluster version now to the highest that all nodes allow. That enables its features, and cannot be
 	// undone: older releases can no longer run on the data. Changes nothing if no node supports a higher version.
 	// Fails with FAILED_PRECONDITION (CLUSTER_NOT_READY) while a node runs an older release, is held back by
-	// `cluster.max_version`, is unreachable, or cannot write to its disk. Works on a standalone server too.
+	// `cluster.max_version`, is unreachable, cannot write to its disk, or has another state than the leader. After
+	// UNAVAILABLE, the version may still rise. Works on a standalone server too.
 	FinalizeUpgrade(context.Context, *v1.FinalizeUpgradeRequest) (*v1.FinalizeUpgradeResponse, error)
 }
 
@@ -187,7 +188,8 @@ type ClusterServiceHandler interface {
 	// Raises the cluster version now to the highest that all nodes allow. That enables its features, and cannot be
 	// undone: older releases can no longer run on the data. Changes nothing if no node supports a higher version.
 	// Fails with FAILED_PRECONDITION (CLUSTER_NOT_READY) while a node runs an older release, is held back by
-	// `cluster.max_version`, is unreachable, or cannot write to its disk. Works on a standalone server too.
+	// `cluster.max_version`, is unreachable, cannot write to its disk, or has another state than the leader. After
+	// UNAVAILABLE, the version may still rise. Works on a standalone server too.
 	FinalizeUpgrade(context.Context, *v1.FinalizeUpgradeRequest) (*v1.FinalizeUpgradeResponse, error)
 }
 

@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/cluster_service.proto.
  */
 export const file_bbq_v1_cluster_service: GenFile = /*@__PURE__*/
-  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3QinwIKEkdldENsdXN0ZXJSZXNwb25zZRIiCgVub2RlcxgBIAMoCzITLmJicS52MS5DbHVzdGVyTm9kZRIUCgxjb21taXRfaW5kZXgYAiABKAQSFAoMZGlza19zdGFsbGVkGAMgASgIEh8KF2NhX3JvdGF0aW9uX2luX3Byb2dyZXNzGAQgASgIEhcKD2NsdXN0ZXJfdmVyc2lvbhgFIAEoDRIbChNtYXhfY2x1c3Rlcl92ZXJzaW9uGAYgASgNEhcKD3BlbmRpbmdfdXBncmFkZRgHIAEoCRIyCg9yb2xsYmFja193aW5kb3cYCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFQoNaW5jb25zaXN0ZW5jeRgJIAEoCSL+AgoLQ2x1c3Rlck5vZGUSCgoCaWQYASABKAQSDwoHYWRkcmVzcxgCIAEoCRIeCgRyb2xlGAMgASgOMhAuYmJxLnYxLk5vZGVSb2xlEhEKCXJlYWNoYWJsZRgEIAEoCBITCgttYXRjaF9pbmRleBgFIAEoBBIXCg9kaXNrX2ZyZWVfYnl0ZXMYBiABKAQSEAoIZGlza19sb3cYByABKAgSFAoMZGlza19zdGFsbGVkGAggASgIEhMKC2NhdGNoaW5nX3VwGAkgASgIEg8KB3ZlcnNpb24YCiABKAkSLwoMY2xvY2tfb2Zmc2V0GAsgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhIKCm1lbW9yeV9sb3cYDCABKAgSEwoLcGVlcnNfdW5zZXQYDSABKAgSGwoTbWF4X2NsdXN0ZXJfdmVyc2lvbhgOIAEoDRIWCg5jb21wYXJlZF9pbmRleBgPIAEoBBIUCgxpbmNvbnNpc3RlbnQYECABKAgiKAoVVHJhbnNmZXJMZWFkZXJSZXF1ZXN0Eg8KB25vZGVfaWQYASABKAQiGAoWVHJhbnNmZXJMZWFkZXJSZXNwb25zZSIkChFSZW1vdmVOb2RlUmVxdWVzdBIPCgdub2RlX2lkGAEgASgEIhQKElJlbW92ZU5vZGVSZXNwb25zZSIhCg9Sb3RhdGVDYVJlcXVlc3QSDgoGZmluaXNoGAEgASgIIh4KEFJvdGF0ZUNhUmVzcG9uc2USCgoCY2EYASABKAkiGAoWRmluYWxpemVVcGdyYWRlUmVxdWVzdCIyChdGaW5hbGl6ZVVwZ3JhZGVSZXNwb25zZRIXCg9jbHVzdGVyX3ZlcnNpb24YASABKA0qagoITm9kZVJvbGUSGQoVTk9ERV9ST0xFX1VOU1BFQ0lGSUVEEAASFAoQTk9ERV9ST0xFX0xFQURFUhABEhYKEk5PREVfUk9MRV9GT0xMT1dFUhACEhUKEU5PREVfUk9MRV9MRUFSTkVSEAMyiAMKDkNsdXN0ZXJTZXJ2aWNlEkgKCkdldENsdXN0ZXISGS5iYnEudjEuR2V0Q2x1c3RlclJlcXVlc3QaGi5iYnEudjEuR2V0Q2x1c3RlclJlc3BvbnNlIgOQAgESTwoOVHJhbnNmZXJMZWFkZXISHS5iYnEudjEuVHJhbnNmZXJMZWFkZXJSZXF1ZXN0Gh4uYmJxLnYxLlRyYW5zZmVyTGVhZGVyUmVzcG9uc2USQwoKUmVtb3ZlTm9kZRIZLmJicS52MS5SZW1vdmVOb2RlUmVxdWVzdBoaLmJicS52MS5SZW1vdmVOb2RlUmVzcG9uc2USPQoIUm90YXRlQ2ESFy5iYnEudjEuUm90YXRlQ2FSZXF1ZXN0GhguYmJxLnYxLlJvdGF0ZUNhUmVzcG9uc2USVwoPRmluYWxpemVVcGdyYWRlEh4uYmJxLnYxLkZpbmFsaXplVXBncmFkZVJlcXVlc3QaHy5iYnEudjEuRmluYWxpemVVcGdyYWRlUmVzcG9uc2UiA5ACAkJnCgZiYnEudjFCE0NsdXN0ZXJTZXJ2aWNlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxogIDQkJRqgIGQmJxLlYxygIGQmJxXFYx6gIHQmJxOjpWMWIGcHJvdG8z", [file_google_protobuf_duration]);
+  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3QinwIKEkdldENsdXN0ZXJSZXNwb25zZRIiCgVub2RlcxgBIAMoCzITLmJicS52MS5DbHVzdGVyTm9kZRIUCgxjb21taXRfaW5kZXgYAiABKAQSFAoMZGlza19zdGFsbGVkGAMgASgIEh8KF2NhX3JvdGF0aW9uX2luX3Byb2dyZXNzGAQgASgIEhcKD2NsdXN0ZXJfdmVyc2lvbhgFIAEoDRIbChNtYXhfY2x1c3Rlcl92ZXJzaW9uGAYgASgNEhcKD3BlbmRpbmdfdXBncmFkZRgHIAEoCRIyCg9yb2xsYmFja193aW5kb3cYCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFQoNaW5jb25zaXN0ZW5jeRgJIAEoCSKSAwoLQ2x1c3Rlck5vZGUSCgoCaWQYASABKAQSDwoHYWRkcmVzcxgCIAEoCRIeCgRyb2xlGAMgASgOMhAuYmJxLnYxLk5vZGVSb2xlEhEKCXJlYWNoYWJsZRgEIAEoCBITCgttYXRjaF9pbmRleBgFIAEoBBIXCg9kaXNrX2ZyZWVfYnl0ZXMYBiABKAQSEAoIZGlza19sb3cYByABKAgSFAoMZGlza19zdGFsbGVkGAggASgIEhMKC2NhdGNoaW5nX3VwGAkgASgIEg8KB3ZlcnNpb24YCiABKAkSLwoMY2xvY2tfb2Zmc2V0GAsgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhIKCm1lbW9yeV9sb3cYDCABKAgSEwoLcGVlcnNfdW5zZXQYDSABKAgSGwoTbWF4X2NsdXN0ZXJfdmVyc2lvbhgOIAEoDRIWCg52ZXJpZmllZF9pbmRleBgPIAEoBBIUCgxpbmNvbnNpc3RlbnQYECABKAgSEgoKdW52ZXJpZmllZBgRIAEoCCIoChVUcmFuc2ZlckxlYWRlclJlcXVlc3QSDwoHbm9kZV9pZBgBIAEoBCIYChZUcmFuc2ZlckxlYWRlclJlc3BvbnNlIiQKEVJlbW92ZU5vZGVSZXF1ZXN0Eg8KB25vZGVfaWQYASABKAQiFAoSUmVtb3ZlTm9kZVJlc3BvbnNlIiEKD1JvdGF0ZUNhUmVxdWVzdBIOCgZmaW5pc2gYASABKAgiHgoQUm90YXRlQ2FSZXNwb25zZRIKCgJjYRgBIAEoCSIYChZGaW5hbGl6ZVVwZ3JhZGVSZXF1ZXN0IjIKF0ZpbmFsaXplVXBncmFkZVJlc3BvbnNlEhcKD2NsdXN0ZXJfdmVyc2lvbhgBIAEoDSpqCghOb2RlUm9sZRIZChVOT0RFX1JPTEVfVU5TUEVDSUZJRUQQABIUChBOT0RFX1JPTEVfTEVBREVSEAESFgoSTk9ERV9ST0xFX0ZPTExPV0VSEAISFQoRTk9ERV9ST0xFX0xFQVJORVIQAzKIAwoOQ2x1c3RlclNlcnZpY2USSAoKR2V0Q2x1c3RlchIZLmJicS52MS5HZXRDbHVzdGVyUmVxdWVzdBoaLmJicS52MS5HZXRDbHVzdGVyUmVzcG9uc2UiA5ACARJPCg5UcmFuc2ZlckxlYWRlchIdLmJicS52MS5UcmFuc2ZlckxlYWRlclJlcXVlc3QaHi5iYnEudjEuVHJhbnNmZXJMZWFkZXJSZXNwb25zZRJDCgpSZW1vdmVOb2RlEhkuYmJxLnYxLlJlbW92ZU5vZGVSZXF1ZXN0GhouYmJxLnYxLlJlbW92ZU5vZGVSZXNwb25zZRI9CghSb3RhdGVDYRIXLmJicS52MS5Sb3RhdGVDYVJlcXVlc3QaGC5iYnEudjEuUm90YXRlQ2FSZXNwb25zZRJXCg9GaW5hbGl6ZVVwZ3JhZGUSHi5iYnEudjEuRmluYWxpemVVcGdyYWRlUmVxdWVzdBofLmJicS52MS5GaW5hbGl6ZVVwZ3JhZGVSZXNwb25zZSIDkAICQmcKBmJicS52MUITQ2x1c3RlclNlcnZpY2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjGiAgNCQlGqAgZCYnEuVjHKAgZCYnFcVjHqAgdCYnE6OlYxYgZwcm90bzM", [file_google_protobuf_duration]);
 
 /**
  * @generated from message bbq.v1.GetClusterRequest
@@ -214,12 +214,12 @@ export type ClusterNode = Message<"bbq.v1.ClusterNode"> & {
   maxClusterVersion: number;
 
   /**
-   * The index of the journal entry after which the node's state was last compared with the leader's. 0 for the
-   * leader itself, and for a node that this leader has not compared yet.
+   * The index of the journal entry after which the leader last found all of the node's state equal to its own. 0
+   * for the leader itself, for a node that differs, and for about a second after a restart or an election.
    *
-   * @generated from field: uint64 compared_index = 15;
+   * @generated from field: uint64 verified_index = 15;
    */
-  comparedIndex: bigint;
+  verifiedIndex: bigint;
 
   /**
    * True if the node's state differs from the leader's. `inconsistency` says which side to replace.
@@ -227,6 +227,13 @@ export type ClusterNode = Message<"bbq.v1.ClusterNode"> & {
    * @generated from field: bool inconsistent = 16;
    */
   inconsistent: boolean;
+
+  /**
+   * True if the node can be compared with the leader, and has not been found equal yet.
+   *
+   * @generated from field: bool unverified = 17;
+   */
+  unverified: boolean;
 };
 
 /**
@@ -465,7 +472,8 @@ export const ClusterService: GenService<{
    * Raises the cluster version now to the highest that all nodes allow. That enables its features, and cannot be
    * undone: older releases can no longer run on the data. Changes nothing if no node supports a higher version.
    * Fails with FAILED_PRECONDITION (CLUSTER_NOT_READY) while a node runs an older release, is held back by
-   * `cluster.max_version`, is unreachable, or cannot write to its disk. Works on a standalone server too.
+   * `cluster.max_version`, is unreachable, cannot write to its disk, or has another state than the leader. After
+   * UNAVAILABLE, the version may still rise. Works on a standalone server too.
    *
    * @generated from rpc bbq.v1.ClusterService.FinalizeUpgrade
    */
