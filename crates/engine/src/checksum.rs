@@ -2,14 +2,14 @@
 //!
 //! It covers facts that users can see: each queue's settings, labels, counts and next sequence, the state of its
 //! tracked messages, the topics, and the opaque rows. It does not cover bodies or the index of ids, which the engine
-//! does not hold. A queue keeps the sum of its messages' *fingerprints* current, so no checksum walks over messages.
+//! does not hold.
 //!
 //! Invariant: within a cluster version, all releases compute the same value on all machines. So it is fed numbers of
 //! a fixed width and stored encodings, and never `Hash` or a memory estimate. The broker's `stored_journals` test
 //! pins it. To cover more, branch on the cluster version.
 
-use bbq_types::{DeliveryState, DeliveryStatus, PageRecord, QueueId, RowKind, Sequence};
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+use bbq_types::{QueueId, RowKind};
+use xxhash_rust::xxh3::Xxh3;
 
 use crate::engine::Engine;
 use crate::queue::{Depth, Queue};
@@ -78,26 +78,6 @@ fn add_queue_facts(queue: &Queue, facts: &mut Facts) {
     facts.add_number(queue.fingerprint_sum());
 }
 
-/// Stands for which message this is, which attempt it has reached, and until when it is leased or delayed.
-pub(crate) fn message_fingerprint(sequence: Sequence, state: &DeliveryState) -> u64 {
-    let until = match &state.status {
-        DeliveryStatus::Leased(lease) => lease.deadline.0,
-        DeliveryStatus::Delayed { until } => until.0,
-        _ => 0,
-    };
-    fingerprint([sequence.0, state.attempt.0.into(), state.sub_queue.priority().number().into(), until])
-}
-
-/// Stands for the first and last message of a page, and their due times.
-pub(crate) fn page_fingerprint(page: &PageRecord) -> u64 {
-    let summary = &page.summary;
-    fingerprint([summary.first.0, summary.last.0, summary.next_due.0, summary.last_due.0])
-}
-
-fn fingerprint([a, b, c, d]: [u64; 4]) -> u64 {
-    xxh3_64([a.to_le_bytes(), b.to_le_bytes(), c.to_le_bytes(), d.to_le_bytes()].as_flattened())
-}
-
 /// XXH3 with 64 bits.
 #[derive(Default)]
 struct Facts(Xxh3);
@@ -117,7 +97,7 @@ impl Facts {
 mod tests {
     use bbq_types::{
         Command, Content, Envelope, Labels, MessageRef, Millis, Priority, Publication, QueueSettings,
-        RowChange, RowKey, Timestamp, TopicCommand,
+        RowChange, RowKey, Sequence, Timestamp, TopicCommand,
     };
 
     use super::*;

@@ -22,6 +22,7 @@ mod boxed_map;
 mod catalog;
 mod checksum;
 mod engine;
+mod fingerprint;
 mod ids;
 mod index;
 mod leases;

@@ -11,7 +11,7 @@ use bbq_types::{
 
 use super::indexes::{PagedTotals, Pages};
 use super::state::Queue;
-use crate::checksum::page_fingerprint;
+use crate::fingerprint::page_fingerprint;
 
 impl Queue {
     /// Whether a message in `state` can be paged out: it is dead, or it waits in an unordered queue.

@@ -17,7 +17,7 @@ use super::age::{self, AgeGroup, AgeKey, OldestWaiting};
 use super::indexes::{OrderingKeys, Pages, Tombstones};
 use super::lane_index::{LaneEntry, Lanes};
 use crate::boxed_map::BoxedMap;
-use crate::checksum::{message_fingerprint, page_fingerprint};
+use crate::fingerprint::{message_fingerprint, page_fingerprint};
 use crate::memory::Footprint;
 use crate::outcome::{Effects, SettledMessage};
 
