@@ -298,7 +298,8 @@ impl RaftNode {
             _ => {}
         }
         self.peers.on_message(message.from, report);
-        let (from, term) = (message.from, self.raft.raft.term);
+        let from = message.from;
+        let term = self.raft.raft.term;
         // raft-rs rejects responses from nodes that are not members, which is harmless.
         _ = self.raft.step(message);
         match report.checksum {
