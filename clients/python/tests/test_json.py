@@ -83,6 +83,7 @@ def test_what_is_not_json_cannot_be_published() -> None:
     ("body", "kind", "error"),
     [
         (b"", object, "Expecting value"),
+        (b" 1 2\n", object, "Extra data"),
         (b"\xff", object, "utf-8"),
         (b"NaN", object, "NaN is not JSON"),
         (b"[" * 100_000, object, "the body is not valid JSON"),

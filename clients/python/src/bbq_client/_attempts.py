@@ -53,6 +53,13 @@ def _histogram_of(provider: Any) -> Any:
         return create(*description)
 
 
+def is_unobserved_success(delivery: AsyncDelivery) -> bool:
+    """Whether a handler that has returned needs no `record`, which would add a tenth to a trivial job's cost."""
+    if _histogram is not None or delivery.is_settled or delivery.is_lost:
+        return False
+    return not _log.is_enabled(delivery._success_level)
+
+
 def record(delivery: AsyncDelivery, nack: Nack | None, error: BaseException | None) -> None:
     """Ends the attempt. `nack` is what its ending asks for, which counts unless the handler has settled it."""
     started_at, delivery._started_at = delivery._started_at, None

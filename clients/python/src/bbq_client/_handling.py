@@ -127,6 +127,8 @@ class Handling:
         delivery = self.delivery
         delivery._on_cancel = None
         self._has_result, self._span = not delivery.is_lost, span
+        if error is None and _attempts.is_unobserved_success(delivery):
+            return
         # Under gevent, the other handlers go on in a forked child, and fail there.
         if self._threads.bridge.process.is_inherited:
             return

@@ -50,7 +50,11 @@ def _simplify(value: Any) -> object:
 
 
 def decode(body: bytes, kind: Any) -> Any:
-    value = _DECODER.decode(body.decode())
+    # `JSONDecoder.decode` skips whitespace with regular expressions, which takes as long as a small body.
+    text = body.decode().strip(" \t\n\r")
+    value, end = _DECODER.raw_decode(text)
+    if end < len(text):
+        raise json.JSONDecodeError("Extra data", text, end)
     return value if kind is object else convert(value, kind, "$")
 
 
