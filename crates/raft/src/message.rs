@@ -13,7 +13,6 @@ use raft::eraftpb::{ConfState, Message, MessageType};
 use super::consistency::{Scope, StateChecksum};
 use super::entry;
 use super::stall::DiskHealth;
-use super::upgrade::Countdown;
 
 /// The version of a node's binary. The default, all zeros, means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,6 +46,13 @@ impl std::fmt::Display for Version {
         let [major, minor, patch] = self.0;
         if *self == Self::default() { Ok(()) } else { write!(f, "{major}.{minor}.{patch}") }
     }
+}
+
+/// For how long all members have run while they offered `version`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Countdown {
+    pub version: ClusterVersion,
+    pub elapsed: Millis,
 }
 
 /// The sender's status, attached to every message.

@@ -25,12 +25,11 @@ use super::error::{ProposeError, RaftError};
 use super::flow::{INFLIGHT_APPENDS_MAX, ReplicationLimits, SendWindows, send_appends};
 use super::log::Log;
 use super::logger;
-use super::message::{NodeReport, RaftMessage, Version};
+use super::message::{Countdown, NodeReport, RaftMessage, Version};
 use super::peers::{PeerTracker, RecentCommits, SyncState, UNREACHABLE_TICKS, UNREACHABLE_TICKS_NOT_LEADER};
 use super::pending::{ApplyQueue, OutgoingMessages};
 use super::stall::DiskHealth;
 use super::state_writer::StateWriter;
-use super::upgrade::Countdown;
 use super::worker::Spawner;
 use crate::replica::Replica;
 

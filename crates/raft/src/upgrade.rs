@@ -14,6 +14,7 @@ use std::time::Duration;
 use bbq_store::DiskSpace;
 use bbq_types::{ClusterVersion, Epoch, Millis, Reloadable};
 
+use crate::message::Countdown;
 use crate::node::RaftNode;
 use crate::replica::Replica;
 
@@ -21,13 +22,6 @@ use crate::replica::Replica;
 const SAVE_INTERVAL_MAX: Millis = Millis::seconds(5);
 /// A short countdown is saved this often.
 const SAVES_MIN: u64 = 100;
-
-/// For how long all members have run while they offered `version`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Countdown {
-    pub version: ClusterVersion,
-    pub elapsed: Millis,
-}
 
 /// A [`Countdown`] as a node keeps it across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
