@@ -198,7 +198,11 @@ async fn leader_and_follower(follower_args: &[&str]) -> (Server, Server) {
     let leader = Setup::new().admitting().start().await;
     let follower = Setup::new().joining(&leader).args(follower_args).start().await;
     leader.client().await.create_queue("jobs", QueueSettings::default()).await.unwrap();
-    follower.until_following().await;
+    // The follower is ready only as a voter, which takes a third node. Without that one, it cannot replace the leader.
+    let mut third = Setup::new().joining(&leader).start().await;
+    eventually("the follower is ready", async || (follower.get("/readyz").await.0 == 200).then_some(()))
+        .await;
+    third.kill().await;
     (leader, follower)
 }
 
