@@ -29,8 +29,9 @@ impl Paging {
     async fn check_bounds(&self, queue: &QueueName) -> Depth {
         let threshold = self.settings.paging_threshold_bytes;
         let view = self.wait_until(queue, |view| view.footprint.pageable <= threshold).await;
-        // Ready and scheduled messages have separate limits.
-        let limits = u64::from(view.depth.ready > 0) + u64::from(view.depth.scheduled > 0);
+        // Ready and delayed messages have separate limits.
+        let limits =
+            u64::from(view.depth.ready > 0) + u64::from(view.depth.scheduled + view.depth.retrying > 0);
         assert!(view.waiting_keys <= limits * OWN_LANES_MAX as u64, "{} lanes", view.waiting_keys);
         assert!(view.footprint.total() < threshold + (1 << 20), "{:?}", view.footprint);
         view.depth
