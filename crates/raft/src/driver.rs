@@ -314,11 +314,7 @@ impl RaftDriver {
 
     /// The cluster version that this leader should log now, if any.
     pub fn due_version(&self) -> Option<ClusterVersion> {
-        let version = self.upgrade.due()?;
-        let Some(node) = &self.node else { return Some(version) };
-        // A new leader does not know yet whether the replicas differ.
-        let is_ready = |id| node.is_reachable(id) && !node.is_unverified(id);
-        node.config().nodes.iter().all(|member| is_ready(member.id)).then_some(version)
+        self.upgrade.next_rise(self.node.as_ref())
     }
 
     pub fn peer_disk_space(&self) -> PeerDiskSpace {

@@ -95,6 +95,8 @@ enum Hold {
     Unreachable(Option<u64>),
     #[error("the disk of {} is nearly full or stalled", name(*.0))]
     Disk(Option<u64>),
+    #[error("the leader has not yet compared its state with that of {}", name(*.0))]
+    Unverified(Option<u64>),
     #[error("the members or the leader are changing")]
     Change,
     #[error("the replicas are inconsistent, which a rollback may end; see `bbq cluster status`")]
@@ -193,8 +195,8 @@ impl Upgrade {
             Ok(version) => self.countdown = Some(Countdown { version, elapsed: Millis(0) }),
             // A member has gone back to the older binary, or the operator holds the version back.
             Err(Hold::Offer(_)) => self.countdown = None,
-            Err(Hold::Unreachable(_) | Hold::Disk(_) | Hold::Change | Hold::Inconsistent | Hold::Forming) => {
-            }
+            // Any other hold only pauses the countdown.
+            Err(_) => {}
         }
     }
 
@@ -221,12 +223,10 @@ impl Upgrade {
         node: Option<&RaftNode>,
     ) -> Result<ClusterVersion, String> {
         let current = replica.engine.version();
-        // A silent node's offer stands for longer than it counts as reachable.
-        let silent =
-            node.and_then(|node| members(node).filter_map(|it| it.id).find(|&id| !node.is_reachable(id)));
-        let agreement = match silent {
-            Some(id) if self.agreement.is_ok() => Err(Hold::Unreachable(Some(id))),
-            _ => self.agreement,
+        let agreement = match last_hold(node) {
+            Some(hold @ Hold::Unreachable(_)) if self.agreement.is_ok() => Err(hold),
+            // The comparison ends by itself, usually within a second. The request stands until then.
+            Some(_) | None => self.agreement,
         };
         match agreement {
             Ok(version) => {
@@ -239,7 +239,13 @@ impl Upgrade {
     }
 
     /// The version that the leader should log now.
-    pub(super) fn due(&self) -> Option<ClusterVersion> {
+    pub(super) fn next_rise(&self, node: Option<&RaftNode>) -> Option<ClusterVersion> {
+        let version = self.due()?;
+        last_hold(node).is_none().then_some(version)
+    }
+
+    /// The version whose countdown has ended.
+    fn due(&self) -> Option<ClusterVersion> {
         let version = self.agreement.ok()?;
         // Not `>=`, because the first tick may have come right after the agreement.
         let is_over = self.countdown?.elapsed > Millis::from(self.settings.delay);
@@ -256,7 +262,10 @@ impl Upgrade {
 
     pub(super) fn status(&self, replica: &Replica, node: Option<&RaftNode>) -> UpgradeStatus {
         let version = replica.engine.version();
-        let pending = is_pending(version, node).then(|| self.describe_wait());
+        let pending = is_pending(version, node).then(|| match last_hold(node) {
+            Some(hold) if self.due().is_some() => format!("about to rise, but {hold}"),
+            Some(_) | None => self.describe_wait(),
+        });
         UpgradeStatus { version, offer: self.settings.offer(), pending, rollback_window: self.time_left() }
     }
 
@@ -295,6 +304,17 @@ fn agreement_of_members(node: &RaftNode, current: ClusterVersion) -> Result<Clus
     }
     let version = common_offer(current, members(node))?;
     if node.inconsistency().is_some() { Err(Hold::Inconsistent) } else { Ok(version) }
+}
+
+/// What delays a rise that is due. These holds are too brief and too frequent to pause the countdown: a silent node's
+/// offer stands for longer than it counts as reachable, and each new leader compares the replicas again.
+fn last_hold(node: Option<&RaftNode>) -> Option<Hold> {
+    let node = node?;
+    let ids = || node.config().nodes.iter().map(|member| member.id);
+    if let Some(id) = ids().find(|&id| !node.is_reachable(id)) {
+        return Some(Hold::Unreachable(Some(id)));
+    }
+    ids().find(|&id| node.is_unverified(id)).map(|id| Hold::Unverified(Some(id)))
 }
 
 fn members(node: &RaftNode) -> impl Iterator<Item = Member> {
