@@ -94,6 +94,7 @@ pub(crate) fn open(
         free: free.clone(),
         file,
         header,
+        buffer: segment::WriteBuffer::default(),
         end,
         capacity,
         written: last,

@@ -29,8 +29,8 @@ pub(super) const END_MARK_BYTES: usize = 16;
 const PAGE_BYTES: usize = 4096;
 /// How much of a segment is in memory at a time while it is scanned or rewritten.
 pub(super) const BLOCK_BYTES: usize = 256 << 10;
-/// A payload up to this size is copied behind its header, so that the record takes a single write.
-const COPIED_PAYLOAD_BYTES_MAX: usize = 64 << 10;
+/// How many bytes a [`WriteBuffer`] collects before it writes them.
+const BUFFERED_BYTES_MAX: usize = 64 << 10;
 
 /// Identifies a segment. Names sort in the order in which segments are created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -313,31 +313,53 @@ pub(super) fn seal_record(record: &mut [u8], salt: u64, id: LogId, durable: u64)
     header.copy_from_slice(&record_header(payload, salt, id, durable));
 }
 
-/// Writes a record at the offset `at` of `segment`, which is open as `file`. Of a large payload, only the
-/// parts that share a page with the header or the end mark are copied.
-pub(super) fn write_record(
-    (file, segment, capacity): (&dyn DiskFile, SegmentHeader, u64),
-    mut at: usize,
-    header: [u8; RECORD_HEADER_BYTES],
-    mut payload: &[u8],
-) -> io::Result<()> {
-    let mut buffer = Vec::with_capacity(payload.len().min(COPIED_PAYLOAD_BYTES_MAX) + 2 * PAGE_BYTES);
-    buffer.extend_from_slice(&header);
-    if payload.len() > COPIED_PAYLOAD_BYTES_MAX {
-        let start = at + RECORD_HEADER_BYTES;
-        let (head, rest) = payload.split_at(start.next_multiple_of(PAGE_BYTES) - start);
-        let (pages, tail) = rest.split_at(rest.len() / PAGE_BYTES * PAGE_BYTES);
-        buffer.extend_from_slice(head);
-        for part in [&buffer[..], pages] {
-            file.write_all_at(part, position(at))?;
-            at += part.len();
+/// Collects consecutive records, so that many small ones take a single write.
+#[derive(Debug, Default)]
+pub(super) struct WriteBuffer {
+    /// The offset in the segment at which `bytes` belong. `None` if nothing was pushed since the last flush.
+    start: Option<usize>,
+    bytes: Vec<u8>,
+}
+
+impl WriteBuffer {
+    /// Adds `bytes`, which belong at the offset `at` of `file`. They must directly follow those that were
+    /// added since the last flush. Of a large payload, only the parts that share a page with other bytes are copied.
+    pub(super) fn push(&mut self, file: &dyn DiskFile, at: usize, bytes: &[u8]) -> io::Result<()> {
+        let start = self.start.get_or_insert(at);
+        let until_next_page = at.next_multiple_of(PAGE_BYTES) - at;
+        if self.bytes.len() + bytes.len() <= BUFFERED_BYTES_MAX || bytes.len() < until_next_page {
+            self.bytes.extend_from_slice(bytes);
+            return Ok(());
         }
-        buffer.clear();
-        payload = tail;
+        let (head, rest) = bytes.split_at(until_next_page);
+        let (pages, tail) = rest.split_at(rest.len() / PAGE_BYTES * PAGE_BYTES);
+        self.bytes.extend_from_slice(head);
+        for part in [&self.bytes[..], pages] {
+            if !part.is_empty() {
+                file.write_all_at(part, position(*start))?;
+                *start += part.len();
+            }
+        }
+        self.bytes.clear();
+        self.bytes.extend_from_slice(tail);
+        Ok(())
     }
-    buffer.extend_from_slice(payload);
-    segment.append_end_mark(&mut buffer, at, capacity);
-    if buffer.is_empty() { Ok(()) } else { file.write_all_at(&buffer, position(at)) }
+
+    /// Writes the collected bytes to `segment`, which is open as `file`, and its end mark behind them.
+    pub(super) fn flush(
+        &mut self,
+        file: &dyn DiskFile,
+        segment: SegmentHeader,
+        capacity: u64,
+    ) -> io::Result<()> {
+        let Some(start) = self.start.take() else { return Ok(()) };
+        segment.append_end_mark(&mut self.bytes, start, capacity);
+        if !self.bytes.is_empty() {
+            file.write_all_at(&self.bytes, position(start))?;
+        }
+        self.bytes.clear();
+        Ok(())
+    }
 }
 
 /// Starts the CRC-32 of a record with its first bytes, which include the whole header.
@@ -462,21 +484,37 @@ mod tests {
     }
 
     #[test]
-    fn large_record_has_the_same_bytes_at_any_alignment() {
+    fn buffered_records_have_the_same_bytes_at_any_size_and_alignment() {
         let name = SegmentName { generation: 0, first: 1 };
         let segment = SegmentHeader { kind: SegmentKind::Reused, ..SegmentHeader::new(name, 0, 7) };
-        let id = LogId { term: 1, index: 1 };
         let aligned = PAGE_BYTES - RECORD_HEADER_BYTES;
-        for (at, length) in [(60, 70_000), (aligned, 17 * PAGE_BYTES), (aligned + 1, 70_000), (60, 65_536)] {
-            let payload: Vec<u8> = (1..=251).cycle().take(length).collect();
+        let cases: [(usize, &[usize]); 7] = [
+            (60, &[70_000]),
+            (aligned, &[17 * PAGE_BYTES]),
+            (aligned + 1, &[70_000]),
+            (60, &[65_536]),
+            (60, &[9; 5000]),
+            (aligned, &[17 * PAGE_BYTES, 9, 70_000, 9]),
+            (100, &[30_000, 30_000, 30_000, 5000]),
+        ];
+        for (at, lengths) in cases {
             let mut file = tempfile::tempfile().unwrap();
-            let header = record_header(&payload, 7, id, 0);
-            write_record((&file, segment, 1 << 20), at, header, &payload).unwrap();
-            let mut expected = [&vec![0; at][..], &header, &payload, &segment.end_mark()].concat();
+            let mut buffer = WriteBuffer::default();
+            let mut expected = vec![0; at];
+            for &length in lengths {
+                let payload: Vec<u8> = (1..=251).cycle().take(length).collect();
+                let header = record_header(&payload, 7, LogId { term: 1, index: 1 }, 0);
+                for part in [&header[..], &payload] {
+                    buffer.push(&file, expected.len(), part).unwrap();
+                    expected.extend_from_slice(part);
+                }
+            }
+            buffer.flush(&file, segment, 1 << 20).unwrap();
+            expected.extend_from_slice(&segment.end_mark());
             expected.resize(expected.len().next_multiple_of(PAGE_BYTES), 0);
             let mut written = Vec::new();
             file.read_to_end(&mut written).unwrap();
-            assert!(written == expected, "{length} bytes at {at}");
+            assert!(written == expected, "{} records at {at}", lengths.len());
         }
     }
 

@@ -19,7 +19,7 @@ use super::mark::{MARK_FILE, Mark, MarkFile, MarkUpdate};
 use super::progress::{PanicGuard, Progress};
 use super::replay::Records;
 use super::saved_tails::{TRUNCATED_PREFIX, remove_old_copies};
-use super::segment::{self, Predecessor, SegmentHeader, SegmentKind, SegmentName};
+use super::segment::{self, Predecessor, SegmentHeader, SegmentKind, SegmentName, WriteBuffer};
 use crate::encoding::to_u64;
 use crate::env::disk::{Disk, DiskFile, SequentialWriter};
 use crate::env::{Threads, yield_point};
@@ -55,11 +55,13 @@ pub(super) struct Writer {
     pub(super) free: FreeSegments,
     pub(super) file: Box<dyn DiskFile>,
     pub(super) header: SegmentHeader,
+    /// The records of the current batch that are not in `file` yet. Empty between batches.
+    pub(super) buffer: WriteBuffer,
     /// The offset in `file` at which the next record goes.
     pub(super) end: usize,
     /// The size of `file`. Less than `segment_bytes` if the disk was nearly full.
     pub(super) capacity: u64,
-    /// The last entry that was written, whether or not it has been fsynced.
+    /// The last entry that was written or buffered, whether or not it has been fsynced.
     pub(super) written: LogId,
     /// The index of the last entry that was fsynced.
     pub(super) durable: u64,
@@ -171,14 +173,23 @@ impl Writer {
         let started = Instant::now();
         let mut bytes = 0;
         let mut notify_on = NotifyOn::Durable;
+        let mut mark_updates = Vec::new();
         let mut next = Some(WriterCommand::Append(first));
-        while let Some(WriterCommand::Append(append)) = next {
-            bytes += segment::RECORD_HEADER_BYTES + append.payload.len();
-            notify_on = notify_on.min(append.notify_on);
-            yield_point(&self.threads).await;
-            self.write(append).await?;
+        loop {
+            match next {
+                Some(WriterCommand::Append(append)) => {
+                    bytes += segment::RECORD_HEADER_BYTES + append.payload.len();
+                    notify_on = notify_on.min(append.notify_on);
+                    yield_point(&self.threads).await;
+                    self.write(append).await?;
+                }
+                // The mark may lag. If its updates ended the batch, the appends behind them would miss this fsync.
+                Some(WriterCommand::Mark(update)) if self.mark.is_some() => mark_updates.push(update),
+                Some(_) | None => break,
+            }
             next = if bytes < BATCH_BYTES_MAX { commands.try_recv().ok() } else { None };
         }
+        self.flush()?;
         if notify_on == NotifyOn::Written {
             _ = self.events.send(StoreEvent::Written { index: self.written.index });
         }
@@ -187,9 +198,17 @@ impl Writer {
         let event =
             StoreEvent::Durable { index: self.durable, bytes: to_u64(bytes), took: started.elapsed() };
         _ = self.events.send(event);
+        for update in mark_updates {
+            self.update_mark(update)?;
+        }
         Ok(next)
     }
 
+    fn flush(&mut self) -> io::Result<()> {
+        self.buffer.flush(&*self.file, self.header, self.capacity)
+    }
+
+    /// Makes the entries durable. They must have been flushed.
     async fn sync(&mut self) -> io::Result<()> {
         self.file.sync_data()?;
         yield_point(&self.threads).await;
@@ -206,13 +225,16 @@ impl Writer {
         let record_bytes = segment::RECORD_HEADER_BYTES + payload.len();
         if !segment::fits(self.end, record_bytes, self.capacity) {
             // Sync first: once the new segment exists, recovery assumes that all earlier entries are durable.
+            self.flush()?;
             self.sync().await?;
             let predecessor = Predecessor { first: self.header.name.first, end: segment::position(self.end) };
             self.start_segment(self.header.name.generation, Some(predecessor), record_bytes).await?;
         }
         let header = segment::record_header(&payload, self.header.salt, id, self.durable);
-        segment::write_record((&*self.file, self.header, self.capacity), self.end, header, &payload)?;
-        self.end += record_bytes;
+        for part in [&header[..], &payload] {
+            self.buffer.push(&*self.file, self.end, part)?;
+            self.end += part.len();
+        }
         self.written = id;
         Ok(())
     }

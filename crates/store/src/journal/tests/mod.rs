@@ -547,6 +547,7 @@ fn a_failed_write_is_final() {
         header: segment::SegmentHeader::new(named(1), 0, 1),
         free: FreeSegments::default(),
         capacity: SEGMENT,
+        buffer: segment::WriteBuffer::default(),
         end: segment::HEADER_BYTES,
         written: LogId::default(),
         durable: 0,
