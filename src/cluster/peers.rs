@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bbq_raft::{Node, RaftMessage, ReplicationLimits, Transport};
+use bbq_raft::{INFLIGHT_APPENDS_MAX, Node, RaftMessage, ReplicationLimits, Transport};
 use bbq_telemetry::audit::AuditLog;
 use bbq_transport::nodes::{FramedConnection, RemoteNode, feed_frame, receive_frame};
 use bytes::Bytes;
@@ -25,8 +25,10 @@ use super::members::Members;
 use super::peer_log::PeerLog;
 use crate::config::Config;
 
-/// The capacity, in messages, of each outbound queue and of the inbox.
+/// The capacity, in messages, of the inbox and of each outbound queue that carries no appends.
 const QUEUE_CAPACITY: usize = 256;
+/// The same for appends. It holds a full window, and the empty appends that announce commits.
+const APPEND_QUEUE_CAPACITY: usize = 2 * INFLIGHT_APPENDS_MAX;
 /// After a connection has put this many bytes into the inbox, it is not read until the inbox has been empty.
 const INBOX_BYTES: usize = 2 << 20;
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -182,8 +184,10 @@ impl PeerConnections {
     /// The outbound queue for `key`. The first call starts its sender task.
     fn outbound_queue(self: &Arc<Self>, key: ConnectionKey) -> OutboundQueue {
         let spawn_sender_task = || {
-            let (sender, messages) = mpsc::channel(QUEUE_CAPACITY);
-            tokio::spawn(Arc::clone(self).run_sender(key.0, messages));
+            let (to, carries_appends) = key;
+            let capacity = if carries_appends { APPEND_QUEUE_CAPACITY } else { QUEUE_CAPACITY };
+            let (sender, messages) = mpsc::channel(capacity);
+            tokio::spawn(Arc::clone(self).run_sender(to, messages));
             OutboundQueue { messages: sender, bytes: Arc::default() }
         };
         lock(&self.outbound_queues).entry(key).or_insert_with(spawn_sender_task).clone()

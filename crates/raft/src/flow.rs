@@ -13,8 +13,11 @@ use raft::{Progress, ProgressState, Raft, StateRole, Storage};
 
 use super::message::RaftMessage;
 
-/// The maximum number of unacknowledged append messages per follower.
-pub(super) const INFLIGHT_APPENDS_MAX: usize = 16;
+/// The maximum number of unacknowledged append messages per follower. A leader sends each entry at once, so this must
+/// cover the entries of a round trip and two slow fsyncs. Memory is bounded by [`ReplicationLimits::window_bytes`].
+pub const INFLIGHT_APPENDS_MAX: usize = 4096;
+/// The memory that each entry in flight takes beside its payload: its message, and its place in the follower's log.
+const ENTRY_OVERHEAD_BYTES: usize = 512;
 /// After how many ticks without an answer a follower whose window is full gets another append.
 const RETRY_TICKS: u64 = 5;
 /// An unanswered probe is repeated only once it would have arrived at this rate, about 2.5 Mbit/s.
@@ -63,6 +66,8 @@ struct SentAppend {
 struct Window {
     /// Oldest first.
     appends: VecDeque<SentAppend>,
+    /// The sum over `appends`.
+    bytes: usize,
     /// The appends that raft-rs has produced beyond the window, oldest first.
     held: VecDeque<RaftMessage>,
     last_sent_tick: u64,
@@ -71,24 +76,22 @@ struct Window {
 }
 
 impl Window {
-    fn bytes(&self) -> usize {
-        self.appends.iter().map(|append| append.bytes).sum()
-    }
-
     fn is_overdue(&self, tick: u64) -> bool {
         tick >= self.last_sent_tick + RETRY_TICKS
     }
 
     /// Whether a probe may still be on its way. raft-rs repeats it after each heartbeat, which overtakes it.
     fn has_probe_in_transit(&self, tick: u64) -> bool {
-        let ticks = (self.bytes() / PROBE_BYTES_PER_TICK).min(PROBE_TICKS_MAX);
+        let ticks = (self.bytes / PROBE_BYTES_PER_TICK).min(PROBE_TICKS_MAX);
         self.appends.back().is_some_and(|append| append.state == ProgressState::Probe)
             && tick < self.last_sent_tick + ticks as u64
     }
 
     fn record_sent(&mut self, append: &RaftMessage, state: ProgressState, tick: u64) {
         if let Some(indexes) = indexes(append) {
-            self.appends.push_back(SentAppend { indexes, bytes: append.entry_bytes(), state });
+            let bytes = append.entry_bytes() + append.message.entries.len() * ENTRY_OVERHEAD_BYTES;
+            self.appends.push_back(SentAppend { indexes, bytes, state });
+            self.bytes += bytes;
             self.last_sent_tick = tick;
         }
     }
@@ -102,7 +105,14 @@ impl Window {
                 ProgressState::Probe | ProgressState::Snapshot => *indexes.start() == progress.next_idx,
             })
         };
-        self.appends.retain(|append| is_open(&append.indexes, append.state));
+        // Acknowledgements end the oldest appends, and a rejection the newest. This runs in every step, so it must
+        // not visit those in between.
+        let is_answered = |append: &mut SentAppend| !is_open(&append.indexes, append.state);
+        while let Some(append) =
+            self.appends.pop_front_if(is_answered).or_else(|| self.appends.pop_back_if(is_answered))
+        {
+            self.bytes -= append.bytes;
+        }
         self.held.retain(|append| indexes(append).is_some_and(|it| is_open(&it, ProgressState::Replicate)));
     }
 }
@@ -137,7 +147,7 @@ impl SendWindows {
         for (&node, window) in &mut self.windows {
             window.forget_answered(progress(raft, node));
             while !window.held.is_empty()
-                && (window.bytes() < self.window_bytes || window.is_overdue(tick))
+                && (window.bytes < self.window_bytes || window.is_overdue(tick))
                 && let Some(append) = window.held.pop_front()
             {
                 window.record_sent(&append, ProgressState::Replicate, tick);
@@ -150,11 +160,12 @@ impl SendWindows {
                 continue;
             };
             let window = self.windows.entry(message.to()).or_default();
-            let has_room = (window.bytes() < self.window_bytes || window.is_overdue(tick))
+            let has_room = (window.bytes < self.window_bytes || window.is_overdue(tick))
                 && !window.has_probe_in_transit(tick);
             if window.held.is_empty() && (has_room || !message.has_entries()) {
                 if progress.state != ProgressState::Replicate {
                     window.appends.clear();
+                    window.bytes = 0;
                 }
                 window.record_sent(&message, progress.state, tick);
                 sendable.push(message);
@@ -173,7 +184,7 @@ impl SendWindows {
             window.forget_answered(progress);
             // In any other state, raft-rs sends one append at a time.
             let is_replicating = progress.is_some_and(|progress| progress.state == ProgressState::Replicate);
-            let is_full = is_replicating && (window.bytes() >= self.window_bytes || !window.held.is_empty());
+            let is_full = is_replicating && (window.bytes >= self.window_bytes || !window.held.is_empty());
             let was_paused = std::mem::replace(&mut window.is_paused, is_full);
             if is_full {
                 let may_retry = window.held.is_empty() && window.is_overdue(tick);

@@ -42,7 +42,7 @@ pub use consistency::{Inconsistency, StateChecksum};
 pub use driver::{DriverEvent, RaftDriver, StatePublishers};
 pub use driver::{Mailbox, NodeCommand, Transport};
 pub use error::{ProposeError, RaftError};
-pub use flow::ReplicationLimits;
+pub use flow::{INFLIGHT_APPENDS_MAX, ReplicationLimits};
 pub use message::{Countdown, NodeReport, RaftMessage, Version};
 pub use node::{RaftNode, RaftOptions};
 pub use peers::SyncState;

@@ -651,7 +651,7 @@ impl RaftNode {
         self.handle_readies(replica)?;
         if self.state_writer.is_idle() {
             self.apply_queue.apply_to(replica, |replica| self.consistency.answer(replica))?;
-            for ready_number in self.outgoing.release(replica.journal.durable_index()) {
+            if let Some(ready_number) = self.outgoing.release(replica.journal.durable_index()) {
                 self.raft.on_persist_ready(ready_number);
             }
             self.handle_readies(replica)?;
@@ -669,7 +669,7 @@ impl RaftNode {
         if std::mem::take(&mut self.has_ticked) {
             replica.journal.record_commit_index();
         }
-        // A leader is about to send its uncommitted entries, and has only a few.
+        // A leader is about to send its uncommitted entries. The broker bounds their size.
         let evictable_index = if self.term_if_leader().is_some() { self.commit_index() } else { u64::MAX };
         self.raft.mut_store().evict(replica.journal.durable_index(), evictable_index, applied_index);
         self.raft.store().release_reads(|| self.next_indexes().into_iter().map(|(_, next)| next).collect());

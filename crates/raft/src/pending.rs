@@ -122,20 +122,35 @@ impl OutgoingMessages {
         }
     }
 
-    /// Releases the messages that waited for entries up to `durable_index`. Returns their `Ready` numbers.
-    pub(super) fn release(&mut self, durable_index: u64) -> Vec<u64> {
-        let mut ready_numbers = Vec::new();
+    /// Releases the messages that waited for entries up to `durable_index`. Returns the number of the last `Ready`
+    /// that is now persisted, if there is a new one.
+    pub(super) fn release(&mut self, durable_index: u64) -> Option<u64> {
+        let mut ready_number = None;
         while let Some(persisted) =
             self.unpersisted.pop_front_if(|unpersisted| unpersisted.last_index <= durable_index)
         {
-            self.sendable.extend(persisted.messages);
-            ready_numbers.push(persisted.ready_number);
+            for message in persisted.messages {
+                // One fsync may cover hundreds of appends, and the last acknowledgement implies the others.
+                self.sendable.pop_if(|earlier| implies(&message, earlier));
+                self.sendable.push(message);
+            }
+            ready_number = Some(persisted.ready_number);
         }
-        ready_numbers
+        ready_number
     }
 
     /// Takes the released messages for which `may_send` is true. The others stay.
     pub(super) fn take(&mut self, may_send: impl Fn(&Message) -> bool) -> impl Iterator<Item = Message> {
         self.sendable.extract_if(.., move |message| may_send(message))
     }
+}
+
+/// Whether both messages acknowledge entries to the same leader, and `later` covers those of `earlier`.
+fn implies(later: &Message, earlier: &Message) -> bool {
+    let is_acknowledgement =
+        |message: &Message| message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject;
+    is_acknowledgement(later)
+        && is_acknowledgement(earlier)
+        && (later.to, later.term) == (earlier.to, earlier.term)
+        && later.index >= earlier.index
 }
