@@ -2,7 +2,8 @@
 //! clock, disk and scheduler. Everything follows from a seed, so a failure replays exactly.
 //!
 //! The tests are in `seeds.rs`. They run four simulations: a whole broker (`world`), journal truncation,
-//! replica truncation, and a Raft cluster. `life_cycle` is a fifth, with its own tests.
+//! replica truncation, and a Raft cluster. `life_cycle` is a fifth, with its own tests. `syncs` counts the
+//! fsyncs that a call waits for.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -20,6 +21,7 @@ mod raft_cluster;
 mod replicas;
 mod scheduler;
 mod seeds;
+mod syncs;
 mod truncations;
 mod unchecked;
 mod world;

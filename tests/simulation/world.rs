@@ -183,7 +183,7 @@ impl World {
         let settings = BrokerSettings {
             inbox_calls: rng.random_range(4..64),
             entry_bytes: 1024 << rng.random_range(0..8),
-            entries_in_flight: rng.random_range(1..4),
+            in_flight_bytes: 1 << rng.random_range(0..24),
             read_ahead_bytes: 1024 << rng.random_range(0..6),
             tracked_bytes_max: bbq_engine::TRACKED_BYTES
                 * if few { rng.random_range(4..200) } else { 100_000 },

@@ -41,6 +41,13 @@ const CHUNKED_WORK_MAX: usize = 8 * WORK_MAX;
 /// takes 1 to 2 ms.
 pub(crate) const CHUNK_MESSAGES: u32 = 512;
 
+/// The memory that an entry holds for each unit of work and for each response, such as a delivery's record or a
+/// reply channel. It also limits how many changes a follower may have to apply before it can acknowledge a new entry.
+const ITEM_BYTES: usize = 256;
+/// The same for a response that lists queues, consumers or leases. The memory that its call has reserved is free
+/// again if the call is cancelled, but the response stays in the outbox.
+const LISTING_BYTES: usize = 128 << 10;
+
 /// The log entry under construction. All of its commands share one timestamp.
 pub(crate) struct Batch {
     pub(crate) now: Timestamp,
@@ -50,6 +57,8 @@ pub(crate) struct Batch {
     chunked_work: usize,
     /// The cumulative budget of the current stage.
     work_max: usize,
+    /// The number of responses that are listings.
+    listings: usize,
     parts: BatchParts,
 }
 
@@ -74,7 +83,7 @@ impl Batch {
             after_write: Vec::new(),
             reads: Vec::new(),
         };
-        Self { now, work: 0, chunked_work: 0, work_max: Stage::Timers as usize, parts }
+        Self { now, work: 0, chunked_work: 0, work_max: Stage::Timers as usize, listings: 0, parts }
     }
 
     /// Changes the time of a batch that [has no commands](Self::is_empty).
@@ -128,6 +137,18 @@ impl Batch {
     /// The encoded size of the entry so far.
     pub(crate) fn bytes(&self) -> usize {
         self.parts.entry.len_bytes()
+    }
+
+    /// Notes that one of the responses is a listing, which may be large.
+    pub(crate) fn count_listing(&mut self) {
+        self.listings += 1;
+    }
+
+    /// An estimate of the memory that the entry and its responses hold until the commit. Message bodies in
+    /// deliveries are bounded by `unsent_bytes_max` instead.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let responses = self.parts.after_commit.len() + self.parts.after_write.len();
+        self.bytes() + (self.work + responses) * ITEM_BYTES + self.listings * LISTING_BYTES
     }
 
     /// Whether the entry has no commands. The batch may still have responses to send.

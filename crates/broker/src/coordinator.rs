@@ -286,6 +286,9 @@ impl Coordinator {
     }
 
     fn run_request(&mut self, batch: &mut Batch, caller: &CallerName, request: Request, found: &FoundIds) {
+        if request.is_listing() {
+            batch.count_listing();
+        }
         let state = &mut self.state;
         let response = match request {
             Request::Conditional(preconditions, request) => match state.check_preconditions(&preconditions) {

@@ -264,6 +264,19 @@ requests! {
 }
 
 impl Request {
+    /// Whether the response is a page of items that the broker's task builds.
+    pub(crate) fn is_listing(&self) -> bool {
+        matches!(
+            self,
+            Self::List { .. }
+                | Self::ListTopics { .. }
+                | Self::ListSchedules { .. }
+                | Self::Consumers { .. }
+                | Self::History { .. }
+                | Self::Leases { .. }
+        )
+    }
+
     fn reads_messages(&self) -> bool {
         matches!(
             self,

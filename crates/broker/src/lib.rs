@@ -36,6 +36,7 @@ mod events;
 pub mod fuzzing;
 mod gauges;
 mod history;
+mod in_flight;
 mod inbox;
 mod jobs;
 mod latency;

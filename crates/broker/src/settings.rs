@@ -35,10 +35,10 @@ pub struct BrokerSettings {
     /// counting the first of each queue. Each takes several KiB until the next checkpoint. Default: no limit.
     #[serde(skip)]
     pub routed_sub_queues: usize,
-    /// The maximum number of log entries that may await their commit at the same time. A larger value hides
-    /// disk latency but makes entries smaller. Default: 3.
+    /// The memory that log entries and their responses may hold while they await their commit. Beyond it, calls
+    /// wait in the inbox. It should cover the journal's batch that is being fsynced, and the next. Default: 8 MiB.
     #[serde(skip)]
-    pub entries_in_flight: u64,
+    pub in_flight_bytes: usize,
     /// The number of bytes to read ahead for a queue whose next messages are on disk. Default: 1 MiB.
     #[serde(skip)]
     pub read_ahead_bytes: usize,
@@ -115,7 +115,7 @@ impl Default for BrokerSettings {
             routed_messages: 20_000,
             routed_bytes: 256 << 20,
             routed_sub_queues: usize::MAX,
-            entries_in_flight: 3,
+            in_flight_bytes: 8 << 20,
             read_ahead_bytes: 1 << 20,
             read_ahead_total_bytes: 64 << 20,
             state_bytes: 4 << 30,
@@ -142,6 +142,8 @@ impl BrokerSettings {
     /// Lowers the limits on memory to fit `budget`.
     pub fn fit(&mut self, budget: MemoryBudget) {
         cap(&mut self.inbox_bytes, budget.requests() / 2);
+        // In a cluster, these entries are also those of the Raft log's cache and of the messages to the followers.
+        cap(&mut self.in_flight_bytes, budget.replication() / 2);
 
         // `routed_bytes` may exceed the memtable, because the copies of a routed message share memory. It is
         // still capped, because other publishers wait until a checkpoint has written every copy.

@@ -26,6 +26,7 @@ use super::dispatch::unsent::UnsentShares;
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
 use super::gauges::DiskSpaceReporter;
+use super::in_flight::InFlight;
 use super::inbox::{Handle, HandleState, Inbox, SharedInbox};
 use super::settings::BrokerSettings;
 use super::stats::{QueueMetrics, QueueMetricsSender, StatsPublisher};
@@ -57,6 +58,7 @@ pub struct Broker {
     term: Option<u64>,
     inbox: Inbox,
     outbox: Outbox,
+    in_flight: InFlight,
     /// Why the broker stopped; read by the handles.
     stop_reason: Arc<OnceLock<BrokerError>>,
     /// The broker was asked to stop, and is completing its pending work.
@@ -117,6 +119,7 @@ impl Broker {
             clock: clock.view().clone(),
         });
         let broker = Self {
+            in_flight: InFlight::new(settings.in_flight_bytes),
             coordinator: Coordinator::new(replica, settings, unsent_shares),
             disk_space_reporter: DiskSpaceReporter::default(),
             queue_metrics: metrics_sender,
@@ -255,11 +258,9 @@ impl Broker {
         self.coordinator.has_work_for_calls() || !self.is_stopping && self.coordinator.has_background_work()
     }
 
-    /// Whether no entry can be appended now, because too many are in flight or Raft is not ready for one.
+    /// Whether no entry can be appended now, because too many bytes are in flight or Raft is not ready for one.
     fn is_backpressured(&self) -> bool {
-        let replica = self.replica();
-        replica.entries_in_flight() >= self.coordinator.state().settings().entries_in_flight
-            || self.driver.next_log_id(replica).is_none()
+        self.in_flight.is_full() || self.driver.next_log_id(self.replica()).is_none()
     }
 
     /// Waits for a reason to take a step. The driver has priority over the timers, unless `timers_first`.
@@ -332,6 +333,7 @@ impl Broker {
             self.on_store_event(Some(&event))?;
         }
         self.driver.advance(self.coordinator.replica_mut())?;
+        self.in_flight.release(self.replica().stable_index());
         Ok(batch)
     }
 
@@ -409,6 +411,7 @@ impl Broker {
             "the accounts do not add up to the engine's totals"
         );
         let has_entry = !batch.is_empty();
+        let memory_bytes = batch.memory_bytes();
         let BatchParts { entry, mut after_commit, mut after_write, reads } = batch.into_parts();
         for read in reads {
             read.start(&self.replica().store, self.event_sender.clone());
@@ -436,11 +439,10 @@ impl Broker {
             // Send the ReadIndex messages now rather than at the next tick.
             self.driver.advance(self.coordinator.replica_mut())?;
         }
-        self.outbox.add(
-            CommitBarrier { log_index: self.replica().last_id().index, read_id },
-            after_commit,
-            after_write,
-        );
+        let log_index = self.replica().last_id().index;
+        self.outbox.add(CommitBarrier { log_index, read_id }, after_commit, after_write);
+        self.in_flight.add(log_index, memory_bytes);
+        self.in_flight.release(self.replica().stable_index());
         self.send_committed();
         self.coordinator.replica_mut().store.check_disk_if_due();
         // During a shutdown, a checkpoint saves the next start from replaying the journal.

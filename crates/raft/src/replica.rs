@@ -381,11 +381,16 @@ impl Replica {
         }
     }
 
+    /// The index of the last entry that is both durable on this node and committed.
+    #[must_use]
+    pub fn stable_index(&self) -> u64 {
+        self.journal.commit_index().min(self.journal.durable_index())
+    }
+
     /// The number of entries that are not yet both durable and committed.
     #[must_use]
     pub fn entries_in_flight(&self) -> u64 {
-        let stable_index = self.journal.commit_index().min(self.journal.durable_index());
-        self.last_id().index.saturating_sub(stable_index)
+        self.last_id().index.saturating_sub(self.stable_index())
     }
 
     /// Whether a checkpoint should start now. Besides the store's reasons, that is so before the changed
@@ -428,8 +433,7 @@ impl Replica {
 
     /// Whether a checkpoint is running and waits for nothing but the disk.
     pub(super) fn is_checkpoint_writing(&self) -> bool {
-        self.store.checkpoint_running_for().is_some()
-            && self.checkpointed_index <= self.journal.commit_index().min(self.journal.durable_index())
+        self.store.checkpoint_running_for().is_some() && self.checkpointed_index <= self.stable_index()
     }
 
     /// Whether a follower should apply no entries until the running checkpoint has freed memory. Never true

@@ -70,7 +70,7 @@ impl MemoryBudget {
         self.share(14)
     }
 
-    /// For the Raft log's cache, the messages between nodes, and snapshots.
+    /// For the log entries that await their commit, the Raft log's cache, the messages between nodes, and snapshots.
     #[must_use]
     pub fn replication(self) -> u64 {
         self.share(6)

@@ -183,6 +183,11 @@ impl DiskFile for OpenFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        self.disk.with(|state| {
+            if state.path(&Target::File(self.inode)).extension().is_some_and(|extension| extension == "seg") {
+                state.segment_syncs += 1;
+            }
+        });
         self.sync(Op::SyncData)
     }
 

@@ -120,6 +120,7 @@ struct State {
     /// Delayed syncs: the operation count at which each happens, and its inode.
     late_syncs: Vec<(u64, u64)>,
     operations: u64,
+    segment_syncs: u64,
     /// The planned crash.
     crash_after: Option<(CrashPoint, Crash)>,
     image: Option<Image>,
@@ -154,6 +155,7 @@ impl SimDisk {
             bug,
             late_syncs: Vec::new(),
             operations: 0,
+            segment_syncs: 0,
             crash_after: None,
             image: None,
             creating_file: false,
@@ -168,6 +170,11 @@ impl SimDisk {
 
     fn with<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
         f(&mut self.0.lock().unwrap())
+    }
+
+    /// How often entries of the journal were synced.
+    pub fn segment_syncs(&self) -> u64 {
+        self.with(|state| state.segment_syncs)
     }
 
     /// Plans a crash. It happens just before the operation that follows `after`.

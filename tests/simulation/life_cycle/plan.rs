@@ -197,7 +197,7 @@ impl Plan {
         }
         broker.read_ahead_total_bytes = pick(rng, &[256, broker.read_ahead_total_bytes]);
         broker.entry_bytes = pick(rng, &[256, broker.entry_bytes]);
-        broker.entries_in_flight = pick(rng, &[1, broker.entries_in_flight]);
+        broker.in_flight_bytes = pick(rng, &[1, broker.in_flight_bytes]);
         broker.inbox_calls = pick(rng, &[4, broker.inbox_calls]);
         store.memtable_tracked_max = pick(rng, &[5, store.memtable_tracked_max]);
         if broker.tracked_bytes_max < u64::MAX && rng.random() {
