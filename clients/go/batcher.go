@@ -25,8 +25,9 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-// batchWaitMax is how long a message waits for an answer before it is sent beside the calls in flight.
-const batchWaitMax = 2 * time.Millisecond
+// flushInterval is how long messages collect after a flush or an answer, while calls are in flight. A message
+// after a pause is thus sent at once, and does not miss the server's next fsync.
+const flushInterval = 2 * time.Millisecond
 
 // batchLimits bound a batcher's calls. A message above callBytes is sent alone.
 type batchLimits struct{ callMessages, callBytes, calls int }
@@ -102,7 +103,9 @@ type batcher struct {
 	waiting       []*entry
 	callsInFlight int
 	keysInFlight  map[string]bool
-	// timer runs flush after batchWaitMax; nil if it is not set.
+	// collectUntil is flushInterval after the last flush or answer.
+	collectUntil time.Time
+	// timer runs flush at collectUntil; nil if it is not set.
 	timer *time.Timer
 }
 
@@ -181,7 +184,7 @@ func (b *batcher) add(one *entry) {
 	if b.callsInFlight == 0 {
 		b.flush()
 	} else if b.timer == nil && b.callsInFlight < b.limits.calls {
-		b.timer = time.AfterFunc(batchWaitMax, func() {
+		b.timer = time.AfterFunc(time.Until(b.collectUntil), func() {
 			b.mutex.Lock()
 			defer b.mutex.Unlock()
 			b.flush()
@@ -195,6 +198,7 @@ func (b *batcher) flush() {
 		b.timer.Stop()
 		b.timer = nil
 	}
+	b.collectUntil = time.Now().Add(flushInterval)
 	for b.callsInFlight < b.limits.calls {
 		call := b.nextCall()
 		if call == nil {
@@ -299,6 +303,10 @@ func (b *batcher) send(ctx context.Context, entries []*entry) (unsent []*entry) 
 	if err == nil {
 		b.refusal.Store(nil)
 	}
+	// Otherwise the first caller that publishes again would get a call of its own.
+	b.mutex.Lock()
+	b.collectUntil = time.Now().Add(flushInterval)
+	b.mutex.Unlock()
 	for i, one := range entries {
 		if err != nil {
 			one.finish(nil, err)

@@ -24,9 +24,9 @@ use crate::proto::{self, publish_request::Target};
 use crate::rpc::Rpc;
 use crate::{Error, spans, warnings};
 
-/// How long a message waits for an answer before it is sent beside the calls in flight. Tokio's timer adds up
-/// to 1 ms.
-const WAIT_MAX: Duration = Duration::from_millis(1);
+/// While calls are in flight, messages collect until one is answered, or for this long after the last flush. A message
+/// after a pause is thus sent at once, and does not miss the server's next fsync. Tokio's timer adds up to 1 ms.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(1);
 /// A call that ends this soon after a message's deadline is waited for, because its error says more.
 const DEADLINE_SLACK: Duration = Duration::from_millis(50);
 
@@ -132,14 +132,16 @@ impl Batcher {
         let mut waiting = Waiting { entries: VecDeque::new(), keys_in_flight: Keys::default() };
         let mut calls = FuturesUnordered::new();
         let mut send_at = None;
+        let mut flushed_at = Instant::now();
         loop {
             let now = Instant::now();
             while let Ok(entry) = inbox.try_recv() {
                 waiting.entries.push_back(entry);
-                send_at.get_or_insert(now + WAIT_MAX);
+                send_at.get_or_insert(flushed_at + FLUSH_INTERVAL);
             }
             if calls.is_empty() || send_at.is_some_and(|at| at <= now) {
                 send_at = None;
+                flushed_at = now;
                 while calls.len() < self.limits.calls_in_flight
                     && let Some(batch) = waiting.next_batch(self.limits, now)
                 {
@@ -159,7 +161,7 @@ impl Batcher {
                 }
                 Some(entry) = inbox.recv() => {
                     waiting.entries.push_back(entry);
-                    send_at.get_or_insert_with(|| Instant::now() + WAIT_MAX);
+                    send_at.get_or_insert(flushed_at + FLUSH_INTERVAL);
                 }
                 () = sleep_until(send_at.unwrap_or(now)), if send_at.is_some() => {}
                 else => return,

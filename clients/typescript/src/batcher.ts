@@ -25,8 +25,11 @@ import type { QueueStub } from "./stub.js";
 import { after, now } from "./time.js";
 import { send, withContextOf } from "./tracing.js";
 
-/** How long a message waits for an answer before it is sent beside the calls in flight. */
-const WAIT_MAX_MS = 2;
+/**
+ * While calls are in flight, messages collect until one is answered, or for this long after the last flush. A message
+ * after a pause is thus sent at once, and does not miss the server's next fsync.
+ */
+const FLUSH_INTERVAL_MS = 2;
 /** A call that ends this soon after a message's deadline is waited for, because its error says more. */
 const DEADLINE_SLACK_MS = 50;
 
@@ -88,6 +91,7 @@ export class Batcher implements Unfinished {
   readonly #keysInFlight = new Set<string>();
   #isIdle = true;
   #isFlushDue = false;
+  #flushedAt = 0;
   #stopWaiting: (() => void) | undefined;
 
   constructor(
@@ -127,10 +131,11 @@ export class Batcher implements Unfinished {
       this.stub.writes.begin();
       reportAtExit(this);
     }
-    if (this.#callsInFlight === 0) this.#flushAfterTurn();
-    else this.#stopWaiting ??= after(WAIT_MAX_MS, () => this.#flush());
+    const addedAt = now();
+    const waitMs = this.#flushedAt + FLUSH_INTERVAL_MS - addedAt;
+    if (this.#callsInFlight === 0 || waitMs <= 0) this.#flushAfterTurn();
+    else this.#stopWaiting ??= after(waitMs, () => this.#flush());
     return new Promise((resolve, reject) => {
-      const addedAt = now();
       const stopTimer =
         deadline === undefined ? undefined : after(deadline - addedAt, () => this.#expire(entry));
       const keys = [message.orderingKey, message.id].filter((key) => key !== "");
@@ -153,6 +158,7 @@ export class Batcher implements Unfinished {
   #flush(): void {
     this.#stopWaiting?.();
     this.#stopWaiting = undefined;
+    this.#flushedAt = now();
     while (this.#callsInFlight < this.limits.callsInFlight) {
       const batch = this.#nextBatch();
       if (batch.length === 0) break;

@@ -25,8 +25,9 @@ from ._status import refusal_error
 from ._stub import Producer, QueueStub, results_of
 from .errors import BbqError, DeadlineExceeded
 
-# Seconds that a message waits for an answer before it is sent beside the calls in flight.
-WAIT_MAX = 0.002
+# While calls are in flight, messages collect until one is answered, or for this many seconds after the last
+# flush. A message after a pause is thus sent at once, and does not miss the server's next fsync.
+FLUSH_INTERVAL = 0.002
 # A call that ends this many seconds after a message's deadline is waited for, because its error says more.
 DEADLINE_SLACK = 0.05
 # An upper bound on the bytes that a message's tag and length add to a request.
@@ -85,6 +86,7 @@ class Batcher:
         self._keys_in_flight: set[str] = set()
         self._is_idle = True
         self._flush_handle: asyncio.Handle | None = None
+        self._flushed_at = 0.0
         self._expiry: asyncio.TimerHandle | None = None
 
     def add(self, message: proto.Message, deadline: float, caller: Caller) -> None:
@@ -99,7 +101,7 @@ class Batcher:
         if not self._calls:
             self._flush_soon()
         elif len(self._calls) < self._limits.calls_in_flight:
-            self._flush_handle = self._loop.call_later(WAIT_MAX, self._flush)
+            self._flush_handle = self._loop.call_at(self._flushed_at + FLUSH_INTERVAL, self._flush)
 
     def _flush_soon(self) -> None:
         """The callers that run in this iteration of the event loop join the call."""
@@ -108,6 +110,7 @@ class Batcher:
     def _flush(self) -> None:
         """Sends the waiting messages, as far as the limits, their ordering keys and their ids allow."""
         self._flush_handle = None
+        self._flushed_at = self._loop.time()
         while len(self._calls) < self._limits.calls_in_flight and (batch := self._next_batch()):
             self._start(batch)
         if not self._calls and not self._is_idle:

@@ -34,8 +34,11 @@ import java.util.stream.IntStream;
  * state.
  */
 final class Batcher {
-  /** How long a message waits for an answer before it is sent beside the calls in flight. */
-  private static final Duration WAIT_MAX = Duration.ofMillis(2);
+  /**
+   * While calls are in flight, messages collect until one is answered, or for this long after the last flush.
+   * A message after a pause is thus sent at once, and does not miss the server's next fsync.
+   */
+  private static final Duration FLUSH_INTERVAL = Duration.ofMillis(2);
   /** A call that ends this soon after a message's deadline is waited for, because its error says more. */
   private static final long DEADLINE_SLACK_MS = 50;
 
@@ -75,6 +78,8 @@ final class Batcher {
     final Deque<Entry> waiting = new LinkedList<>();
     final Set<String> keysInFlight = new HashSet<>();
     int callsInFlight;
+    /** When, by {@code System.nanoTime}, the waiting messages were last offered to a call. */
+    long flushedAt;
     /** Ends the wait for an answer; null while no message waits for that. */
     Future<?> timer;
 
@@ -160,7 +165,8 @@ final class Batcher {
     Target target = targets.computeIfAbsent(destination, Target::new);
     target.waiting.add(entry);
     if (target.timer == null && target.callsInFlight > 0 && target.callsInFlight < limits.callsInFlight()) {
-      target.timer = Threads.after(WAIT_MAX, () -> flush(target));
+      Duration wait = FLUSH_INTERVAL.minusNanos(System.nanoTime() - target.flushedAt);
+      target.timer = Threads.after(wait, () -> flush(target));
     }
     return target;
   }
@@ -185,6 +191,7 @@ final class Batcher {
 
   /** Takes the messages of the next call, and counts it as in flight unless there are none. */
   private List<Entry> startCall(Target target) {
+    target.flushedAt = System.nanoTime();
     List<Entry> batch = new ArrayList<>();
     long bytes = 0;
     Set<String> keysHeldBack = new HashSet<>();
