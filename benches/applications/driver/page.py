@@ -210,6 +210,8 @@ def render(results, *, flags, build, rows, servers, machine):
     else:
         title, command = "Benchmarks as applications use a job queue", "make bench-applications"
     sections = [f"# {title}", f"`{command}` wrote this page on {today}. {source}"]
+    if delay := os.environ.get("FSYNC_DELAY_MS"):
+        sections.append(f"**The disk is simulated**: with `FSYNC_DELAY_MS={delay}`, each fsync takes {delay} ms longer.")
     if noisy := sum(part > NOISE_MAX for part in results.noise):
         sections.append(
             f"**The machine was not quiet**: in {noisy} of the rows' {len(results.noise)} turns, other programs used over "

@@ -13,6 +13,7 @@ use rustix::process::Signal;
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use crate::delay::DelayProxy;
 use crate::peer::{self, Peer};
 use crate::process::{Process, end_all, free_ports};
 use crate::run::{Run, Times, times};
@@ -37,6 +38,7 @@ pub enum Transport {
 pub struct Bbq {
     nodes: Vec<Process>,
     profile: Profile,
+    _proxies: Vec<DelayProxy>,
 }
 
 /// A producer's connection.
@@ -50,23 +52,39 @@ pub struct Consumer {
 
 impl Bbq {
     /// Starts the servers with their data in `directory`. Waits until a cluster can tolerate one failure.
-    pub async fn start(program: &Path, directory: &Path, transport: Transport, nodes: Nodes) -> Result<Self> {
+    /// `round_trip` is added between the nodes, but not for the clients.
+    pub async fn start(
+        program: &Path,
+        directory: &Path,
+        transport: Transport,
+        nodes: Nodes,
+        round_trip: Option<Duration>,
+    ) -> Result<Self> {
         let profile = directory.join("1/data/client.toml");
         let mut servers = Vec::new();
-        let mut urls = Vec::new();
-        let ports = free_ports(2 * nodes.count())?;
-        let (ports, plaintext_ports) = ports.split_at(nodes.count().into());
-        let peers: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let all_ports = free_ports(3 * nodes.count())?;
+        let (ports, other_ports) = all_ports.split_at(nodes.count().into());
+        let (plaintext_ports, proxy_ports) = other_ports.split_at(nodes.count().into());
+        let mut proxies = Vec::new();
+        if let Some(round_trip) = round_trip {
+            for (&proxy_port, &port) in proxy_ports.iter().zip(ports) {
+                proxies.push(DelayProxy::start(proxy_port, port, round_trip)?);
+            }
+        }
+        let advertised_ports = if round_trip.is_some() { proxy_ports } else { ports };
+        let peers: Vec<_> = advertised_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let secret = directory.join("cluster.secret");
         std::fs::write(&secret, "the secret of a benchmark on loopback")?;
         std::fs::set_permissions(&secret, Permissions::from_mode(0o600))?;
-        for (number, (&port, plaintext)) in (1..).zip(ports.iter().zip(plaintext_ports)) {
+        for (index, &port) in ports.iter().enumerate() {
+            let number = index + 1;
             let own = directory.join(number.to_string());
             std::fs::create_dir(&own)?;
             let serve = || {
                 let mut command = Command::new(program);
                 command.current_dir(&own).args(["serve", "--operations-listen", "", "--log-level", "warn"]);
                 command.args(["--listen", &format!("127.0.0.1:{port}"), "--data-dir", "data"]);
+                command.args(["--set", &format!("advertise={}", peers[index])]);
                 command
             };
             let mut command = serve();
@@ -81,15 +99,14 @@ impl Bbq {
                 command.args(["--set", &format!("cluster.peers=[{}]", peers.join(","))]);
             }
             if transport == Transport::Plaintext {
-                command.args(["--set", &format!("plaintext.listen=127.0.0.1:{plaintext}")]);
-                urls.push(format!("http://127.0.0.1:{plaintext}"));
+                command.args(["--set", &format!("plaintext.listen=127.0.0.1:{}", plaintext_ports[index])]);
             }
             let mut server = Process::start("bbq", command, &own, port).await?;
             server.says("next, ").await?;
             servers.push(server);
         }
         if nodes == Nodes::Three {
-            ask(program, &profile, &["status", "--wait"]).await?;
+            ask(program, &profile, &["status", "--wait", "--http2"]).await?;
         }
         let mut profile = Profile::load(&profile)?;
         profile.transport = match transport {
@@ -97,11 +114,13 @@ impl Bbq {
             Transport::Http2 | Transport::Plaintext => bbq_client::Transport::Http2,
         };
         // The first node is the leader.
-        if let Some(url) = urls.first() {
-            profile.url.clone_from(url);
+        if transport == Transport::Plaintext {
+            profile.url = format!("http://127.0.0.1:{}", plaintext_ports[0]);
             profile.ca = None;
+        } else {
+            profile.url = format!("https://127.0.0.1:{}", ports[0]);
         }
-        let bbq = Self { nodes: servers, profile };
+        let bbq = Self { nodes: servers, profile, _proxies: proxies };
         bbq.connect().await?.create_queue(QUEUE, bbq_client::proto::QueueSettings::default()).await?;
         Ok(bbq)
     }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, interval_at, sleep, sleep_until};
 use crate::case::{Publishing, Workload};
 use crate::figures::{Figures, Timing};
 use crate::peer::{Consumer, Peer, Producer};
-use crate::run::{Run, times};
+use crate::run::{Run, Times, times};
 use crate::usage::{Usage, servers_peak_mib};
 
 /// The maximum size of a batch in bytes, as in BBQ's client.
@@ -57,9 +57,9 @@ async fn measure<P: Peer>(peer: &P, run: &Arc<Run>, workload: &Workload) -> Resu
     let begun = Instant::now();
     let until = begun + workload.duration;
     let publish = async {
-        let longest = produce_all(run, producers, workload, move |_| Instant::now() < until).await?;
+        let confirms = produce_all(run, producers, workload, move |_| Instant::now() < until).await?;
         run.sent_all();
-        anyhow::Ok(longest)
+        anyhow::Ok(confirms)
     };
     let consume = async {
         let mut all = times()?;
@@ -69,8 +69,8 @@ async fn measure<P: Peer>(peer: &P, run: &Arc<Run>, workload: &Workload) -> Resu
         anyhow::Ok(all)
     };
     let count = async { anyhow::Ok(count_each_second(run, begun, until).await) };
-    let (longest_publish, latencies, each_second) = tokio::try_join!(publish, consume, count)?;
-    Ok(Timing::new(begun.elapsed(), &latencies, longest_publish, each_second))
+    let (confirms, latencies, each_second) = tokio::try_join!(publish, consume, count)?;
+    Ok(Timing::new(begun.elapsed(), &latencies, &confirms, each_second))
 }
 
 /// The number of messages that arrive in each whole second between `begun` and `until`.
@@ -92,32 +92,32 @@ async fn connect_producers<P: Peer>(peer: &P, workload: &Workload) -> Result<Vec
     try_join_all((0..workload.producers).map(|_| peer.producer())).await
 }
 
-/// Runs each producer in a task of its own. Returns the longest wait for a confirmation.
+/// Runs each producer in a task of its own. Returns the waits for confirmations.
 async fn produce_all<P: Producer>(
     run: &Arc<Run>,
     producers: Vec<P>,
     workload: &Workload,
     goes_on: impl Fn(&Run) -> bool + Copy + Send + 'static,
-) -> Result<Duration> {
+) -> Result<Times> {
     let mut tasks = JoinSet::new();
     for (place, producer) in (0..).zip(producers) {
         tasks.spawn(produce(Arc::clone(run), producer, *workload, place, goes_on));
     }
-    let mut longest = Duration::ZERO;
+    let mut waits = times()?;
     while let Some(ended) = tasks.join_next().await {
-        longest = longest.max(ended.context("a producer failed")??);
+        waits.add(ended.context("a producer failed")??)?;
     }
-    Ok(longest)
+    Ok(waits)
 }
 
-/// Publishes while `goes_on` holds. Returns the longest wait for a confirmation.
+/// Publishes while `goes_on` holds. Returns the waits for confirmations.
 async fn produce<P: Producer>(
     run: Arc<Run>,
     producer: P,
     workload: Workload,
     place: u32,
     goes_on: impl Fn(&Run) -> bool,
-) -> Result<Duration> {
+) -> Result<Times> {
     let mut pace = Pace::new(workload.rate, place, workload.producers);
     let fitting = u16::try_from(BATCH_BYTES_MAX / workload.size).unwrap_or(u16::MAX);
     let (batch_max, window) = match workload.publishing {
@@ -125,7 +125,7 @@ async fn produce<P: Producer>(
         Publishing::Batches => (P::BATCH.min(workload.window).min(fitting), workload.window),
     };
     let mut calls = FuturesUnordered::new();
-    let mut unconfirmed = Unconfirmed::default();
+    let mut unconfirmed = Unconfirmed { messages: 0, waits: times()? };
     while goes_on(&run) {
         let due = loop {
             tokio::select! {
@@ -144,7 +144,7 @@ async fn produce<P: Producer>(
     while let Some(confirmed) = calls.next().await {
         unconfirmed.confirm(confirmed?);
     }
-    Ok(unconfirmed.longest_wait)
+    Ok(unconfirmed.waits)
 }
 
 async fn publish<P: Producer>(producer: &P, how: Publishing, bodies: Vec<Vec<u8>>) -> Result<Confirmed> {
@@ -169,16 +169,15 @@ struct Confirmed {
 }
 
 /// A producer's use of its window.
-#[derive(Default)]
 struct Unconfirmed {
     messages: u64,
-    longest_wait: Duration,
+    waits: Times,
 }
 
 impl Unconfirmed {
     fn confirm(&mut self, confirmed: Confirmed) {
         self.messages -= confirmed.messages;
-        self.longest_wait = self.longest_wait.max(confirmed.wait);
+        self.waits.saturating_record(u64::try_from(confirmed.wait.as_micros()).unwrap_or(u64::MAX));
     }
 }
 

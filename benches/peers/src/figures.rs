@@ -13,6 +13,9 @@ pub struct Timing {
     /// Latency from sending a message to its delivery.
     pub p50_us: f64,
     pub p99_us: f64,
+    /// Latency from the start of a publish to its confirmation.
+    pub confirm_p50_us: f64,
+    pub confirm_p99_us: f64,
     /// The longest wait for the confirmation of a publish.
     pub longest_publish: Duration,
     /// The number of messages that arrived in each whole second.
@@ -42,12 +45,18 @@ pub struct Spread {
 }
 
 impl Timing {
-    /// `latencies` has an entry for each message that arrived.
+    /// `latencies` has an entry for each message that arrived, and `confirms` for each publish.
     #[expect(clippy::cast_precision_loss, reason = "figures for people")]
-    pub fn new(took: Duration, latencies: &Times, longest_publish: Duration, each_second: Vec<f64>) -> Self {
-        let at = |quantile| latencies.value_at_quantile(quantile) as f64;
-        let per_s = latencies.len() as f64 / took.as_secs_f64();
-        Self { per_s, p50_us: at(0.5), p99_us: at(0.99), longest_publish, each_second }
+    pub fn new(took: Duration, latencies: &Times, confirms: &Times, each_second: Vec<f64>) -> Self {
+        Self {
+            per_s: latencies.len() as f64 / took.as_secs_f64(),
+            p50_us: latencies.value_at_quantile(0.5) as f64,
+            p99_us: latencies.value_at_quantile(0.99) as f64,
+            confirm_p50_us: confirms.value_at_quantile(0.5) as f64,
+            confirm_p99_us: confirms.value_at_quantile(0.99) as f64,
+            longest_publish: Duration::from_micros(confirms.max()),
+            each_second,
+        }
     }
 
     /// The messages per second in the slowest `seconds` in a row; 0 for a shorter run.
@@ -59,8 +68,9 @@ impl Timing {
 
 impl fmt::Display for Figures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Timing { per_s, p50_us, p99_us, .. } = self.timing;
+        let Timing { per_s, p50_us, p99_us, confirm_p50_us, confirm_p99_us, .. } = self.timing;
         write!(f, "{per_s:.0} msg/s, p50 {p50_us:.0} us, p99 {p99_us:.0} us, ")?;
+        write!(f, "confirm p50 {confirm_p50_us:.0} us, p99 {confirm_p99_us:.0} us, ")?;
         write!(f, "server CPU {:.1} us, others {:.0} %", self.server_cpu_us, self.others * 100.0)
     }
 }

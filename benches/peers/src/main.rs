@@ -7,6 +7,7 @@ mod bbq;
 mod beanstalkd;
 mod case;
 mod chart;
+mod delay;
 mod drive;
 mod figures;
 mod lineup;

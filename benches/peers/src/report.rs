@@ -12,7 +12,7 @@ use crate::machine::Machine;
 use crate::outcome::Outcome;
 use crate::provenance::Build;
 use crate::run::LEAD_MAX;
-use crate::settings::{Nodes, Settings, command};
+use crate::settings::{Nodes, Settings, command, fsync_delay_ms};
 use crate::system::System;
 use crate::{chart, tables, timeline};
 
@@ -38,6 +38,7 @@ pub fn write(
     let page = [
         format!("# {heading}, for {} s\n\n", settings.seconds),
         head(machine, build, rounds),
+        simulated(settings),
         disturbed(outcomes),
         format!("![{description}]({chart_name})\n\n"),
         tables::all(settings, outcomes),
@@ -74,6 +75,22 @@ fn head(machine: &Machine, build: Option<&Build>, rounds: u32) -> String {
         machine.date,
         machine.cores,
     )
+}
+
+/// Says which delays were added.
+fn simulated(settings: &Settings) -> String {
+    let mut text = String::new();
+    if let Some(delay) = fsync_delay_ms() {
+        _ = writeln!(text, "**The disk is simulated**: each fsync of each server takes {delay} ms longer.\n");
+    }
+    if let Some(round_trip) = settings.node_round_trip {
+        let delay = ms(round_trip.as_secs_f64() * 1e6);
+        _ = writeln!(
+            text,
+            "**The network is simulated**: a proxy adds a round trip of {delay} ms between nodes.\n"
+        );
+    }
+    text
 }
 
 /// A warning, if other programs used too much of the machine.
@@ -148,6 +165,9 @@ fn method(settings: &Settings, outcomes: &[Outcome]) -> String {
             "- **At a fixed rate** a run takes {paced_seconds} s, and the producers take turns, so messages come evenly. \
              **p50 and p99** are the time from sending a message to its arrival at a consumer."
         );
+    }
+    if has(Case::Paced) || has(Case::Awaited) || has(Case::Single) {
+        text += "- **Confirm** is the time from the start of a publish to its confirmation.\n";
     }
     if outcomes.iter().any(|outcome| outcome.nodes == Nodes::Three) {
         text += "- **Three nodes** each keep every message, and clients connect to the leader. The nodes share the cores \

@@ -42,7 +42,7 @@ impl Server {
     pub async fn start(system: System, nodes: Nodes, settings: &Settings, path: &Path) -> Result<Self> {
         let program = &system.program(settings)?;
         let unacked_max = i64::from(settings.consumers) * i64::from(settings.window);
-        let bbq = |transport| Bbq::start(program, path, transport, nodes);
+        let bbq = |transport| Bbq::start(program, path, transport, nodes, settings.node_round_trip);
         let redis = |encryption| Redis::start(program, path, encryption);
         let nats = |sync| Nats::start(program, path, sync, nodes, unacked_max);
         Ok(match system {

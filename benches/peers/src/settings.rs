@@ -1,6 +1,7 @@
 //! The command-line flags and their defaults.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum};
@@ -54,6 +55,9 @@ pub struct Settings {
     /// How many nodes each system has, all on this machine
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["1", "3"])]
     pub nodes: Vec<Nodes>,
+    /// Adds this round trip between the nodes of a cluster, in milliseconds; leaves out the clusters of other systems
+    #[arg(long = "node-rtt-ms", value_name = "MILLISECONDS", value_parser = round_trip)]
+    pub node_round_trip: Option<Duration>,
     /// The directory below which every system keeps its data; it must be on a real disk [default: the
     /// temporary one]
     #[arg(long)]
@@ -99,6 +103,7 @@ impl Settings {
     /// Whether the flags ask for this row.
     pub fn asks_for(&self, system: System, nodes: Nodes, case: Case) -> bool {
         system.runs_with(nodes)
+            && (nodes == Nodes::One || system.is_bbq() || self.node_round_trip.is_none())
             && self.nodes.contains(&nodes)
             && (self.all || case.includes(system, nodes))
             && (self.only.is_empty() || self.only.contains(&system))
@@ -122,11 +127,25 @@ pub fn command(mut arguments: impl Iterator<Item = String>) -> String {
             flags.push(argument);
         }
     }
-    if flags.is_empty() {
-        "make bench-peers".to_owned()
-    } else {
-        format!("make bench-peers PEERS='{}'", flags.join(" "))
+    let mut command = "make bench-peers".to_owned();
+    if let Some(delay) = fsync_delay_ms() {
+        command += &format!(" FSYNC_DELAY_MS={delay}");
     }
+    if !flags.is_empty() {
+        command += &format!(" PEERS='{}'", flags.join(" "));
+    }
+    command
+}
+
+/// The delay that `benches/run` adds to every fsync, if any.
+pub fn fsync_delay_ms() -> Option<String> {
+    std::env::var("FSYNC_DELAY_MS").ok().filter(|delay| !delay.is_empty())
+}
+
+fn round_trip(text: &str) -> Result<Duration> {
+    let milliseconds: f64 = text.parse()?;
+    ensure!((0.1..=200.0).contains(&milliseconds), "give 0.1 to 200 milliseconds");
+    Ok(Duration::from_secs_f64(milliseconds / 1000.0))
 }
 
 fn seconds(text: &str) -> Result<f64> {

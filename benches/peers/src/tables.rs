@@ -21,6 +21,10 @@ struct Column {
 const SPEED: Column = Column { head: "messages a second", figure: |run| run.timing.per_s, shown: rounded };
 const P50: Column = Column { head: "p50, ms", figure: |run| run.timing.p50_us, shown: ms };
 const P99: Column = Column { head: "p99, ms", figure: |run| run.timing.p99_us, shown: ms };
+const CONFIRM_P50: Column =
+    Column { head: "confirm p50, ms", figure: |run| run.timing.confirm_p50_us, shown: ms };
+const CONFIRM_P99: Column =
+    Column { head: "confirm p99, ms", figure: |run| run.timing.confirm_p99_us, shown: ms };
 const CPU: Column =
     Column { head: "server CPU per message, µs", figure: |run| run.server_cpu_us, shown: rounded };
 
@@ -48,7 +52,11 @@ pub fn all(settings: &Settings, outcomes: &[Outcome]) -> String {
             text += &endurance(settings, first, rows);
             continue;
         }
-        let columns: &[Column] = if first.case == Case::Paced { &[P50, P99, CPU] } else { &[SPEED, CPU] };
+        let columns: &[Column] = match first.case {
+            Case::Paced => &[P50, P99, CONFIRM_P50, CONFIRM_P99, CPU],
+            Case::Awaited | Case::Single => &[SPEED, CONFIRM_P50, CONFIRM_P99, CPU],
+            Case::Batches | Case::Small | Case::Large | Case::Backlog => &[SPEED, CPU],
+        };
         let redis = find(outcomes, System::Redis, Nodes::One, first.case);
         let ratio = match first.nodes {
             Nodes::One => "× Redis",
