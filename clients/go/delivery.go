@@ -72,6 +72,8 @@ type settlement struct {
 	value []byte
 	// span is the one that waits for the answer.
 	span trace.SpanContext
+	// heartbeat is the number of the heartbeat in flight that has it, or 0.
+	heartbeat uint64
 	// job and the fields below are unset if a session returns an unstarted message.
 	job *Delivery
 	// onOutcome is called before done is closed.

@@ -3,8 +3,10 @@ package bbq
 // A session's heartbeats, which settle its messages, renew their leases and say how much more it can take.
 //
 // Invariants:
-//   - One heartbeat is in flight, and none before the first response of the first stream.
-//   - A settlement stays pending until a heartbeat with it is answered, or the session has left.
+//   - One regular heartbeat is in flight, and none before the first response of the first stream. Extra
+//     heartbeats beside it carry only settlements and the status.
+//   - A settlement is in one heartbeat at a time. It stays pending until a heartbeat with it is answered, or
+//     the session has left.
 //   - A receipt whose settlement is pending is not renewed, so a failure is about one or the other.
 
 import (
@@ -27,14 +29,20 @@ const (
 	heartbeatProgressBytes = 64 << 10
 )
 
+const (
+	// extraInterval is the least time from any heartbeat to an extra one.
+	extraInterval = 2 * time.Millisecond
+	// extrasMax is how many extra heartbeats may be in flight.
+	extrasMax = 16
+)
+
 // progressDelay is how long a progress waits for later ones.
 const progressDelay = 100 * time.Millisecond
 
 // heartbeat is a request, and what is needed to apply its answer.
 type heartbeat struct {
-	request *bbqv1.HeartbeatRequest
-	sentAt  time.Time
-	// settlements is the start of the session's pending ones.
+	request     *bbqv1.HeartbeatRequest
+	sentAt      time.Time
 	settlements []*settlement
 	// stream is the one that was open when the request was made, or nil.
 	stream *sessionStream
@@ -95,7 +103,6 @@ func (s *session) takeProgress() map[string][]byte {
 	taken, size := map[string][]byte{}, 0
 	for job := range s.progressed {
 		if size >= heartbeatProgressBytes {
-			s.requestHeartbeat()
 			break
 		}
 		delete(s.progressed, job)
@@ -119,6 +126,7 @@ func (s *session) runHeartbeats() {
 	renewal := time.NewTimer(forever)
 	defer renewal.Stop()
 	var retries backoff
+	isRepeat := false
 	for s.ctx.Err() == nil {
 		select {
 		case <-s.wake:
@@ -131,12 +139,18 @@ func (s *session) runHeartbeats() {
 		}
 		// This lets the handlers that are about to end share the heartbeat.
 		runtime.Gosched()
-		beat := s.nextHeartbeat()
+		s.owner.Lock()
+		beat := s.nextRegularHeartbeat()
+		s.allowsExtras = beat != nil && !isRepeat
+		s.owner.Unlock()
 		if beat == nil {
 			continue
 		}
 		isLast := beat.request.GetStatus().GetState() == leaving
 		response, failure := s.send(beat)
+		s.owner.Lock()
+		s.allowsExtras = false
+		s.owner.Unlock()
 		if s.ctx.Err() != nil && failure != nil {
 			return
 		}
@@ -149,9 +163,10 @@ func (s *session) runHeartbeats() {
 			if response.GetRenewAfter() != nil {
 				renewal.Reset(time.Until(beat.sentAt.Add(response.GetRenewAfter().AsDuration())))
 			}
-			retries = backoff{}
+			retries, isRepeat = backoff{}, false
 			continue
 		}
+		isRepeat = true
 		holdsNothing := s.prepareRepeat(beat, failure)
 		pause := retries.next(failure, beat.sentAt)
 		if isLast && holdsNothing && pause > 0 {
@@ -162,19 +177,69 @@ func (s *session) runHeartbeats() {
 	}
 }
 
-// nextHeartbeat returns nil if none is due. It takes the lock.
-func (s *session) nextHeartbeat() *heartbeat {
+// wantsExtra reports whether settlements should go beside the regular heartbeat, instead of missing the
+// server's next fsync. A consumer with waiting messages is not held up by that.
+func (s *session) wantsExtra() bool {
+	isUseful := s.isHeartbeatDue && len(s.waiting) == 0
+	return isUseful && s.allowsExtras && s.extrasInFlight < extrasMax && s.state != leaving
+}
+
+func (s *session) scheduleExtra() {
+	if s.extraTimer == nil && s.wantsExtra() {
+		s.extraTimer = time.AfterFunc(time.Until(s.lastSentAt.Add(extraInterval)), s.sendExtra)
+	}
+}
+
+// sendExtra makes one attempt. If it fails, the regular heartbeats take over its settlements. It takes the
+// lock.
+func (s *session) sendExtra() {
 	s.owner.Lock()
-	defer s.owner.Unlock()
+	s.extraTimer = nil
+	if !s.wantsExtra() {
+		s.owner.Unlock()
+		return
+	}
+	beat := s.nextHeartbeat()
+	s.extrasInFlight++
+	s.extrasEnded.Add(1)
+	s.owner.Unlock()
+	defer s.extrasEnded.Done()
+
+	if response, failure := s.send(beat); failure == nil {
+		s.conclude(beat, response, nil)
+	} else {
+		s.prepareRepeat(beat, failure)
+	}
+	s.owner.Lock()
+	s.extrasInFlight--
+	s.owner.Unlock()
+}
+
+// nextRegularHeartbeat returns nil if none is due.
+func (s *session) nextRegularHeartbeat() *heartbeat {
 	if !s.hasOpened || !s.isHeartbeatDue {
 		return nil
 	}
+	renews := s.isRenewalDue && s.state != leaving
+	s.isRenewalDue = false
+	progress := s.takeProgress()
+	beat := s.nextHeartbeat()
+	beat.request.Progress = progress
+	if renews {
+		beat.request.Renewal = s.renewal()
+	}
+	return beat
+}
+
+// nextHeartbeat returns a heartbeat with the status and the oldest unsent settlements. It requests another if
+// more is left to say.
+func (s *session) nextHeartbeat() *heartbeat {
 	s.heartbeatNumber++
 	request := &bbqv1.HeartbeatRequest{Queue: s.queue, Session: s.options.sessionID, Number: s.heartbeatNumber}
 	beat := &heartbeat{request: request, sentAt: time.Now(), settlements: addSettlements(request, s.pending)}
 	state := s.state
 	if state == leaving && len(beat.settlements) < len(s.pending) {
-		// Leaving would requeue the messages whose settlements did not fit.
+		// Leaving would requeue the messages whose settlements are not in this heartbeat.
 		state = draining
 	}
 	request.Status = s.status(state)
@@ -182,22 +247,32 @@ func (s *session) nextHeartbeat() *heartbeat {
 		beat.stream = s.stream
 		request.LastResponse = s.stream.lastResponse
 	}
-	if s.isRenewalDue && s.state != leaving {
-		request.Renewal = s.renewal()
+	s.lastSentAt = beat.sentAt
+	if s.extraTimer != nil && s.extraTimer.Stop() {
+		s.extraTimer = nil
 	}
-	s.isHeartbeatDue, s.isRenewalDue = false, false
-	request.Progress = s.takeProgress()
+	s.isHeartbeatDue = false
+	hasUnsent := slices.ContainsFunc(s.pending, func(one *settlement) bool { return one.heartbeat == 0 })
+	if hasUnsent || state != s.state || s.isRenewalDue || len(s.progressed) > 0 {
+		s.requestHeartbeat()
+	}
 	return beat
 }
 
-// addSettlements adds the oldest settlements that fit to a request, and returns them. Equal nacks form a
-// group.
+// addSettlements adds the oldest unsent settlements that fit to a request, and returns them. Equal nacks form
+// a group.
 func addSettlements(request *bbqv1.HeartbeatRequest, pending []*settlement) []*settlement {
 	groups := map[disposition]*bbqv1.NackRequest{}
-	count, resultBytes := 0, 0
-	isFull := func() bool { return len(groups) >= nackGroupsMax || resultBytes >= heartbeatResultBytes }
-	for ; count < min(len(pending), settlementsMax) && !isFull(); count++ {
-		one := pending[count]
+	added, resultBytes := make([]*settlement, 0, min(len(pending), settlementsMax)), 0
+	for _, one := range pending {
+		if len(added) >= settlementsMax || len(groups) >= nackGroupsMax || resultBytes >= heartbeatResultBytes {
+			break
+		}
+		if one.heartbeat != 0 {
+			continue
+		}
+		one.heartbeat = request.GetNumber()
+		added = append(added, one)
 		if one.value != nil {
 			if request.Results == nil {
 				request.Results = map[string][]byte{}
@@ -217,7 +292,7 @@ func addSettlements(request *bbqv1.HeartbeatRequest, pending []*settlement) []*s
 		}
 		group.Receipts = append(group.Receipts, one.receipt)
 	}
-	return slices.Clone(pending[:count])
+	return added
 }
 
 func (s *session) renewal() *bbqv1.Renewal {
@@ -252,6 +327,10 @@ func (s *session) prepareRepeat(beat *heartbeat, failure *Error) (holdsNothing b
 	if failure.isUnanswered() && beat.stream != nil {
 		// The stream is on the channel that has just been abandoned.
 		beat.stream.cancel(nil)
+	}
+	s.allowsExtras = false
+	for _, one := range beat.settlements {
+		one.heartbeat = 0
 	}
 	s.isRenewalDue = s.isRenewalDue || beat.request.GetRenewal() != nil
 	for receipt := range beat.request.GetProgress() {
@@ -291,10 +370,8 @@ func (s *session) conclude(beat *heartbeat, response *bbqv1.HeartbeatResponse, f
 			one.job.hasCredit = false
 		}
 	}
-	s.pending = slices.Delete(s.pending, 0, len(beat.settlements))
-	if len(s.pending) > 0 {
-		s.requestHeartbeat()
-	}
+	number := beat.request.GetNumber()
+	s.pending = slices.DeleteFunc(s.pending, func(one *settlement) bool { return one.heartbeat == number })
 	if failure != nil {
 		s.fail(failure)
 		return

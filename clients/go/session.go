@@ -90,6 +90,14 @@ type session struct {
 	heartbeatNumber              uint64
 	isHeartbeatDue, isRenewalDue bool
 	reportedBusySlots            uint32
+
+	lastSentAt time.Time
+	// allowsExtras is set while a regular heartbeat is on its first attempt, until an extra one fails.
+	allowsExtras bool
+	// extraTimer is nil unless an extra heartbeat is scheduled.
+	extraTimer     *time.Timer
+	extrasInFlight int
+	extrasEnded    sync.WaitGroup
 }
 
 // newSession opens the stream in the background. The caller holds the owner's lock, and must call leave.
@@ -135,6 +143,7 @@ func (s *session) settle(job *Delivery, result *settlement) bool {
 	delete(s.started, job.Receipt)
 	s.pending = append(s.pending, result)
 	s.requestHeartbeat()
+	s.scheduleExtra()
 	return true
 }
 
@@ -190,6 +199,7 @@ func (s *session) leave() {
 	// Only now, because to the server a cancelled stream looks like a crash.
 	s.cancel()
 	<-s.heartbeatsEnded
+	s.extrasEnded.Wait()
 	<-s.streamsEnded
 
 	s.owner.Lock()

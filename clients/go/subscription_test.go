@@ -72,6 +72,30 @@ func TestAnAckOutlivesItsCallerAndSharesAHeartbeat(t *testing.T) {
 	counts(t, client, queue, 0, 0)
 }
 
+func TestAnAckDoesNotWaitForTheHeartbeatInFlight(t *testing.T) {
+	proxy, client := proxied(t)
+	queue := newQueue(t, client)
+	fill(t, client, queue, "a", "b", "c")
+	subscription := client.Subscribe(t.Context(), queue)
+	a, b, c := next(t, subscription), next(t, subscription), next(t, subscription)
+	before, release := len(proxy.seen("Heartbeat")), proxy.hold("Heartbeat")
+	a.AckLater(t.Context())
+	proxy.sees(t, before+1, "Heartbeat")
+	proxy.on("Heartbeat", nil)
+	check(b.Ack(t.Context()))
+	// The next regular heartbeat repeats an extra one that has failed.
+	proxy.once("Heartbeat", answer(http.StatusBadGateway))
+	c.AckLater(t.Context())
+	proxy.sees(t, before+3, "Heartbeat")
+	release()
+	check(c.Ack(t.Context()))
+	for i, job := range []*Delivery{a, b, c, c} {
+		request := decode(proxy.seen("Heartbeat")[before+i], new(bbqv1.HeartbeatRequest))
+		is(t, "acks", strings.Join(request.GetAcks(), " "), job.Receipt)
+	}
+	counts(t, client, queue, 0, 0)
+}
+
 func TestAHeartbeatTakesOnlyTheSettlementsThatFit(t *testing.T) {
 	var acks, nacks []*settlement
 	for i := range settlementsMax + 1 {

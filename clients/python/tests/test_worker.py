@@ -7,9 +7,12 @@ import threading
 import time
 from collections import Counter
 from typing import Any
+from unittest.mock import patch
 
 from bbq_client import Aborted, AsyncDelivery, Client, Delivery, InvalidArgument, Nack, NotFound, proto
 from bbq_client._pacing import STALLED_AFTER
+from bbq_client._rpc import Rpc
+from bbq_client._status import transport_failure
 from servers import TIMEOUT, ServerTest, next_delivery
 
 
@@ -216,6 +219,32 @@ class Tasks(ServerTest):
             job = await next_delivery(jobs)
             await asyncio.gather(job.nack(delay=600), job.ack())
         await self.until_counts(self.queue, retrying=1)
+
+    async def test_an_ack_does_not_wait_for_the_heartbeat_in_flight(self) -> None:
+        await self.client.publish_all(self.queue, ["a", "b", "c"])
+        acks: list[str] = []
+        release, send = asyncio.Event(), Rpc.probe
+
+        async def probe(rpc: Rpc, request: Any, deadline: float) -> Any:
+            acks.extend(request.acks)
+            if len(acks) == 1:
+                await release.wait()
+            elif len(acks) == 3:
+                raise transport_failure("bad gateway")
+            return await send(rpc, request, deadline)
+
+        async with self.client.subscribe(self.queue) as jobs:
+            a, b, c = [await next_delivery(jobs) for _ in range(3)]
+            with patch.object(Rpc, "probe", probe):
+                a.ack_later()
+                await self.until(lambda: acks)
+                await b.ack()
+                # The next regular heartbeat repeats an extra one that has failed.
+                c.ack_later()
+                await self.until(lambda: len(acks) == 3)
+                release.set()
+                await self.until_counts(self.queue, ready=0, leased=0)
+        self.assertEqual(acks, [a.receipt, b.receipt, c.receipt, c.receipt])
 
     async def test_an_exception_nacks_only_the_messages_that_were_yielded(self) -> None:
         await self.client.publish_all(self.queue, ["x"] * 3)

@@ -2,7 +2,8 @@
 // them, renews their leases and says how much more the consumer can take. See docs/reference/protocol.md.
 //
 // Invariants:
-// - One heartbeat is in flight. A settlement stays pending until a heartbeat with it is answered.
+// - One regular heartbeat is in flight. Extra heartbeats beside it carry only settlements and the status.
+// - A settlement is in one heartbeat at a time, and stays pending until a heartbeat with it is answered.
 // - A message starts only while the last renewal is known to be in effect.
 // - Only the server ends a lease. Nothing is cancelled because the server is out of reach.
 
@@ -37,6 +38,9 @@ const NACK_GROUPS_MAX = 250;
 /** A heartbeat takes no further result, or progress, once it has this many bytes of them. */
 const RESULTS_BYTES_MAX = 128 * 1024;
 const PROGRESS_BYTES_MAX = 64 * 1024;
+/** The least time from any heartbeat to an extra one, and how many of those may be in flight. */
+const EXTRA_INTERVAL_MS = 2;
+const EXTRAS_MAX = 16;
 /** How long a progress waits for later ones. */
 const PROGRESS_DELAY_MS = 100;
 /** A stream that has lasted this long resets the backoff. */
@@ -95,6 +99,8 @@ interface Settlement {
   nack: Nack | undefined;
   /** The message's result, for an ack. */
   value?: Uint8Array | undefined;
+  /** Whether a heartbeat in flight has it. */
+  isSent: boolean;
   /** Unset if the session itself returns an unstarted message. Ending the session has the same effect. */
   result?: { span: Span; promise: Promise<void>; resolve(): void; reject(error: BbqError): void };
 }
@@ -130,6 +136,11 @@ export class Session implements Settler {
   #isHeartbeatDue = false;
   #isRenewalDue = false;
   #isBeating = false;
+  #lastSentAt = 0;
+  /** Whether a regular heartbeat is on its first attempt, and no extra one has failed since it began. */
+  #allowsExtras = false;
+  #isExtraScheduled = false;
+  #extrasInFlight = 0;
   #reportedBusySlots = 0;
   #stopRenewalTimer = () => {};
   #stopProgressTimer: (() => void) | undefined;
@@ -168,8 +179,10 @@ export class Session implements Settler {
     let reject!: (error: BbqError) => void;
     const promise = new Promise<void>((...callbacks) => ([resolve, reject] = callbacks));
     this.#started.delete(receipt);
-    this.#pending.set(receipt, { receipt, nack, value, result: { span, promise, resolve, reject } });
+    const result = { span, promise, resolve, reject };
+    this.#pending.set(receipt, { receipt, nack, value, isSent: false, result });
     this.#requestHeartbeat();
+    this.#scheduleExtra();
     return promise;
   }
 
@@ -371,7 +384,7 @@ export class Session implements Settler {
 
   #returnUnstarted(receipt: string): void {
     if (this.#isLeaving) return;
-    this.#pending.set(receipt, { receipt, nack: { unstarted: true } });
+    this.#pending.set(receipt, { receipt, nack: { unstarted: true }, isSent: false });
     this.#requestHeartbeat();
   }
 
@@ -391,11 +404,14 @@ export class Session implements Settler {
   async #sendHeartbeats(): Promise<void> {
     this.#isBeating = true;
     let backoff = new Backoff();
+    let error: BbqError | undefined;
     while (!this.#ended.signal.aborted) {
       // The handlers that end in this turn of the event loop share the heartbeat.
       await new Promise((resolve) => process.nextTick(resolve));
-      if (!this.#isHeartbeatDue && this.#pending.size === 0) break;
-      const error = await this.#beat();
+      if (!this.#isHeartbeatDue) break;
+      this.#allowsExtras = error === undefined;
+      error = await this.#beat("regular");
+      this.#allowsExtras = false;
       this.owner.changed.notify();
       if (error === undefined) backoff = new Backoff();
       // A session that holds nothing need not wait for a server that is down.
@@ -406,14 +422,50 @@ export class Session implements Settler {
     this.owner.changed.notify();
   }
 
+  /**
+   * Whether settlements should go beside the regular heartbeat, instead of missing the server's next fsync. A
+   * consumer with waiting messages is not held up by that, and one with a `concurrency` of 0 must settle in order.
+   */
+  get #wantsExtra(): boolean {
+    const isUseful = this.#isHeartbeatDue && this.#waiting.length === 0 && this.options.concurrency !== 0;
+    return isUseful && this.#allowsExtras && this.#extrasInFlight < EXTRAS_MAX && !this.#isLeaving;
+  }
+
+  #scheduleExtra(): void {
+    if (this.#isExtraScheduled || !this.#wantsExtra) return;
+    this.#isExtraScheduled = true;
+    const number = this.#heartbeatNumber;
+    const onDue = () => {
+      this.#isExtraScheduled = false;
+      // Another heartbeat has begun meanwhile, so the interval starts again.
+      if (number !== this.#heartbeatNumber) this.#scheduleExtra();
+      else if (this.#wantsExtra) void this.#sendExtra();
+    };
+    const waitMs = this.#lastSentAt + EXTRA_INTERVAL_MS - now();
+    if (waitMs > 0) after(waitMs, onDue);
+    else process.nextTick(onDue);
+  }
+
+  /** Makes one attempt. If it fails, the regular heartbeats take over its settlements. */
+  async #sendExtra(): Promise<void> {
+    this.#extrasInFlight += 1;
+    const error = await this.#beat("extra");
+    this.#extrasInFlight -= 1;
+    if (error !== undefined) {
+      this.#allowsExtras = false;
+      this.#requestHeartbeat();
+    }
+    this.owner.changed.notify();
+  }
+
   /** Sends one heartbeat and applies its answer. Returns the error if it has to be repeated. */
-  async #beat(): Promise<BbqError | undefined> {
-    const { settlements, acks, nacks, results } = nextSettlements(this.#pending.values());
-    const progress = this.#takeProgress();
-    // LEAVING would requeue the messages whose settlements did not fit.
-    const state =
-      this.#isLeaving && settlements.length < this.#pending.size ? WorkerState.DRAINING : this.#state;
-    const renews = this.#isRenewalDue && !this.#isLeaving;
+  async #beat(kind: "regular" | "extra"): Promise<BbqError | undefined> {
+    const { settlements, acks, nacks, results, hasMore } = nextSettlements(this.#pending.values());
+    const progress = kind === "regular" ? this.#takeProgress() : {};
+    // LEAVING would requeue the messages whose settlements are not in this heartbeat.
+    const mustStay = this.#isLeaving && settlements.length < this.#pending.size;
+    const state = mustStay ? WorkerState.DRAINING : this.#state;
+    const renews = kind === "regular" && this.#isRenewalDue && !this.#isLeaving;
     const stream = this.#stream?.openedAt === undefined ? undefined : this.#stream;
     const request = {
       queue: this.queue,
@@ -427,9 +479,10 @@ export class Session implements Settler {
       progress,
       ...(renews ? { renewal: this.#renewal() } : {}),
     };
-    this.#isHeartbeatDue = this.#progress.size > 0;
-    this.#isRenewalDue = false;
+    if (kind === "regular") this.#isRenewalDue = false;
+    this.#isHeartbeatDue = hasMore || mustStay || this.#isRenewalDue || this.#progress.size > 0;
     const sentAt = now();
+    this.#lastSentAt = sentAt;
     const span = settlements[0]?.result?.span ?? NO_SPAN;
     try {
       const response = await span.run(() =>
@@ -458,6 +511,7 @@ export class Session implements Settler {
       if (isMissed || error.transient) {
         this.#isHeartbeatDue = true;
         this.#isRenewalDue ||= renews;
+        for (const settlement of settlements) settlement.isSent = false;
         for (const [receipt, unsent] of Object.entries(progress))
           if (!this.#progress.has(receipt)) this.#progress.set(receipt, unsent);
         return error;
@@ -516,16 +570,25 @@ export class Session implements Settler {
   }
 }
 
-/** The oldest settlements that fit into one heartbeat, and its fields for them. Equal nacks form a group. */
+/**
+ * Marks the oldest unsent settlements that fit into one heartbeat as sent. Returns them, and its fields for them.
+ * Equal nacks form a group.
+ */
 function nextSettlements(pending: Iterable<Settlement>) {
   const settlements: Settlement[] = [];
   const acks: string[] = [];
   const results: Results = {};
   let resultBytes = 0;
   const groups = new Map<string, ReturnType<typeof wireNack> & { receipts: string[] }>();
+  let hasMore = false;
   for (const settlement of pending) {
-    if (settlements.length === SETTLEMENTS_MAX || groups.size === NACK_GROUPS_MAX) break;
-    if (resultBytes >= RESULTS_BYTES_MAX) break;
+    if (settlement.isSent) continue;
+    hasMore =
+      settlements.length === SETTLEMENTS_MAX ||
+      groups.size === NACK_GROUPS_MAX ||
+      resultBytes >= RESULTS_BYTES_MAX;
+    if (hasMore) break;
+    settlement.isSent = true;
     settlements.push(settlement);
     const { receipt, nack, value } = settlement;
     if (nack === undefined) {
@@ -541,7 +604,7 @@ function nextSettlements(pending: Iterable<Settlement>) {
     if (!groups.has(key)) groups.set(key, { ...fields, receipts: [] });
     groups.get(key)!.receipts.push(receipt);
   }
-  return { settlements, acks, results, nacks: [...groups.values()] };
+  return { settlements, acks, results, nacks: [...groups.values()], hasMore };
 }
 
 /** `PROGRAM@HOST:PID`, where the program is the script's base name. Long parts are cut. */

@@ -6,7 +6,7 @@ import { test } from "node:test";
 
 import type { Delivery, Subscription } from "../src/index.js";
 import { QueueService } from "../src/proto.js";
-import { page, profile, runProgram, server, setUp, TIMEOUT, until, untilCounts } from "./server.js";
+import { gate, page, profile, runProgram, server, setUp, TIMEOUT, until, untilCounts } from "./server.js";
 
 const EMPTY = { ready: 0, leased: 0 };
 
@@ -47,6 +47,27 @@ test("a heartbeat without an answer moves the session to a new connection", TIME
   proxy.intercept("Heartbeat", () => {}, 1);
   await job.ack();
   assert.equal(proxy.connections, 2);
+});
+
+test("an ack does not wait for the heartbeat in flight", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context);
+  await client.publishAll(queue, ["a", "b", "c"]);
+  const subscription = client.subscribe(queue);
+  const [a, b, c] = [await next(subscription), await next(subscription), await next(subscription)];
+  const acks = () => proxy.requests(QueueService.method.heartbeat).flatMap((request) => request.acks);
+  const held = gate();
+  proxy.intercept("Heartbeat", (call) => held.opened.then(() => call.forward()), 1);
+  const first = a.ack();
+  await until(() => acks().length === 1);
+  await b.ack();
+  // The next regular heartbeat repeats an extra one that has failed.
+  proxy.intercept("Heartbeat", page(502), 1);
+  const third = c.ack();
+  await until(() => acks().length >= 3);
+  held.open();
+  await Promise.all([first, third]);
+  assert.deepEqual(acks(), [a.receipt, b.receipt, c.receipt, c.receipt]);
+  await untilCounts(queue, EMPTY);
 });
 
 test("no message starts before a renewal is answered", TIMEOUT, async (context) => {

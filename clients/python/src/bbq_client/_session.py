@@ -5,7 +5,8 @@ how much more the consumer can take. `take` may be called from any thread: whoev
 a message from its deque owns it. Everything else runs on the event loop.
 
 Invariants:
-- One heartbeat is in flight. A settlement stays pending until a heartbeat with it is answered.
+- One regular heartbeat is in flight. Extra heartbeats beside it carry only settlements and the status.
+- A settlement is in one heartbeat at a time, and stays pending until a heartbeat with it is answered.
 - A message starts only while the last renewal is known to be in effect.
 - Only the server ends a lease. Nothing is cancelled because the server is out of reach.
 """
@@ -37,6 +38,8 @@ ANSWER_TIMEOUT = 10.0
 # The contents of one heartbeat. They keep it below 1 MiB, which is nginx's default limit.
 SETTLEMENTS_MAX, NACK_GROUPS_MAX = 5_000, 250
 RESULTS_BYTES_MAX, PROGRESS_REPORTS_MAX = 128 * 1024, 64
+# The least number of seconds from any heartbeat to an extra one, and how many of those may be in flight.
+EXTRA_INTERVAL, EXTRAS_MAX = 0.002, 16
 # A stream that has lasted this many seconds resets the backoff.
 STABLE_STREAM = 1.0
 # An outage is logged once it has lasted this many seconds.
@@ -139,6 +142,8 @@ class Session(Settler):
         self._held: dict[str, AsyncDelivery] = {}
         # The messages whose ack or nack the server has not answered, by receipt.
         self._pending: dict[str, AsyncDelivery] = {}
+        # Those of them that are in no heartbeat, oldest first.
+        self._unsent: deque[AsyncDelivery] = deque()
         # The messages with a progress that has not been sent, by receipt.
         self._progressed: dict[str, AsyncDelivery] = {}
 
@@ -148,6 +153,11 @@ class Session(Settler):
         self._is_heartbeat_due = self._is_renewal_due = False
         self._heartbeat_wanted = Condition()
         self._renewal_timer: asyncio.TimerHandle | None = None
+        self._last_sent_at = 0.0
+        # Whether a regular heartbeat is on its first attempt, and no extra one has failed since it began.
+        self._allows_extras = False
+        self._extra_timer: asyncio.TimerHandle | None = None
+        self._extras: set[Background] = set()
         self._reader = Background(self._read_streams, self._fail)
         self._beater = Background(self._send_heartbeats, self._fail)
 
@@ -168,7 +178,10 @@ class Session(Settler):
             return super().settle(delivery)
         self._held.pop(delivery.receipt, None)
         self._pending[delivery.receipt] = delivery
+        self._unsent.append(delivery)
         self._request_heartbeat()
+        if not self._waiting and self._extra_timer is None and self._wants_extra():
+            self._extra_timer = self._rpc.loop.call_at(self._last_sent_at + EXTRA_INTERVAL, self._start_extra)
 
     def release(self, delivery: AsyncDelivery) -> None:
         self._held.pop(delivery.receipt, None)
@@ -230,12 +243,13 @@ class Session(Settler):
                 await asyncio.wait([self._beater.ended], timeout=LEAVE_TIMEOUT)
         finally:
             # Only now, because to the server a cancelled stream looks like a crash.
-            self._reader.cancel()
-            self._beater.cancel()
+            tasks = [self._reader, self._beater, *self._extras]
+            for task in tasks:
+                task.cancel()
             if self._renewal_timer is not None:
                 self._renewal_timer.cancel()
             self._report_losses()
-        await asyncio.wait([self._reader.ended, self._beater.ended])
+        await asyncio.wait([task.ended for task in tasks])
 
     def _report_losses(self) -> None:
         if lost := self.pending_results:
@@ -358,30 +372,63 @@ class Session(Settler):
 
     async def _send_heartbeats(self) -> None:
         """Sends one heartbeat after another, whenever one is due, until the session has left."""
-        backoff = Backoff()
+        backoff, is_repeat = Backoff(), False
         while self._state != LEAVING or self._is_heartbeat_due:
             await self._heartbeat_wanted.until(lambda: self._has_opened and self._is_heartbeat_due)
             try:
-                await self._beat()
-                backoff = Backoff()
+                self._allows_extras = not is_repeat
+                await self._beat(is_extra=False)
+                self._allows_extras = False
+                backoff, is_repeat = Backoff(), False
             except BbqError as error:
+                is_repeat = True
                 # A session that holds nothing need not wait for a server that is down.
                 if self._state == LEAVING and not self._held and not self._pending:
                     return
                 await self._rpc.channel.sleep(backoff.next(error))
             self._owner.on_change()
 
-    async def _beat(self) -> None:
+    def _wants_extra(self) -> bool:
+        """Whether settlements should go beside the regular heartbeat, instead of missing the next fsync.
+
+        A consumer with waiting messages is not held up by that, and one with a `concurrency` of 0 must settle
+        in order.
+        """
+        is_useful = bool(self._unsent) and not self._waiting and self._request.concurrency > 0
+        return is_useful and self._allows_extras and self._state != LEAVING
+
+    def _start_extra(self) -> None:
+        self._extra_timer = None
+        if self._wants_extra() and len(self._extras) < EXTRAS_MAX:
+            extra = Background(self._send_extra, self._fail)
+            self._extras.add(extra)
+            extra.ended.add_done_callback(lambda _: self._extras.remove(extra))
+
+    async def _send_extra(self) -> None:
+        """Makes one attempt. If it fails, the regular heartbeats take over its settlements."""
+        if self._wants_extra():
+            with suppress(BbqError):
+                await self._beat(is_extra=True)
+            self._owner.on_change()
+
+    async def _beat(self, *, is_extra: bool) -> None:
         """Sends one heartbeat and applies its answer. Raises if it has to be repeated."""
         request, settled = self._next_heartbeat()
+        if not is_extra:
+            self._add_progress_and_renewal(request)
         stream, sent_at = self._stream, monotonic()
-        self._is_heartbeat_due = len(settled) < len(self._pending) or bool(self._progressed)
-        self._is_renewal_due = False
+        must_stay = request.status.state != self._state
+        self._is_heartbeat_due = must_stay or self._is_renewal_due or bool(self._unsent or self._progressed)
+        self._last_sent_at = self._rpc.loop.time()
+        if self._extra_timer is not None:
+            self._extra_timer.cancel()
+            self._extra_timer = None
         try:
             # The call belongs to the trace of its first settlement.
             with _tracing.use_context(settled[0]._span.context if settled else None):
                 response = await self._rpc.probe(request, self._rpc.loop.time() + ANSWER_TIMEOUT)
         except BaseException as error:
+            self._allows_extras = False
             is_missed = isinstance(error, DeadlineExceeded)
             if is_missed and stream is not None:
                 # It is on the connection that was just given up.
@@ -390,7 +437,8 @@ class Session(Settler):
                 for delivery in settled:
                     self._resolve(delivery, error)
                 return self._fail(error)
-            self._is_heartbeat_due = True
+            self._unsent.extendleft(reversed(settled))
+            self._request_heartbeat()
             self._is_renewal_due |= request.HasField("renewal")
             self._progressed |= {each: self._held[each] for each in request.progress if each in self._held}
             raise
@@ -406,21 +454,26 @@ class Session(Settler):
             self._on_renewed(sent_at, response)
 
     def _next_heartbeat(self) -> tuple[proto.HeartbeatRequest, list[AsyncDelivery]]:
-        """A heartbeat with the oldest settlements that fit, and their messages. Equal nacks form a group."""
+        """A heartbeat with the oldest unsent settlements that fit, and their messages.
+
+        Equal nacks form a group.
+        """
         settled: list[AsyncDelivery] = []
         acks: list[str] = []
         nacks: dict[Nack, list[str]] = {}
         results: dict[str, bytes] = {}
         results_bytes = 0
-        for receipt, delivery in itertools.islice(self._pending.items(), SETTLEMENTS_MAX):
+        for _ in range(min(len(self._unsent), SETTLEMENTS_MAX)):
             if len(nacks) == NACK_GROUPS_MAX or results_bytes >= RESULTS_BYTES_MAX:
                 break
+            delivery = self._unsent.popleft()
+            receipt = delivery.receipt
             if delivery._result and delivery._nack is None:
                 results[receipt] = delivery._result
                 results_bytes += len(receipt) + len(delivery._result)
             settled.append(delivery)
             (acks if delivery._nack is None else nacks.setdefault(delivery._nack, [])).append(receipt)
-        # LEAVING would requeue the messages whose settlements did not fit.
+        # LEAVING would requeue the messages whose settlements are not in this heartbeat.
         state = DRAINING if self._state == LEAVING and len(settled) < len(self._pending) else self._state
         self._heartbeat_number += 1
         request = proto.HeartbeatRequest(
@@ -433,6 +486,9 @@ class Session(Settler):
             nacks=[nack_request("", receipts, nack) for nack, receipts in nacks.items()],
             results=results,
         )
+        return request, settled
+
+    def _add_progress_and_renewal(self, request: proto.HeartbeatRequest) -> None:
         for receipt in list(itertools.islice(self._progressed, PROGRESS_REPORTS_MAX)):
             progress = self._progressed.pop(receipt)._take_progress()
             if receipt in self._held:
@@ -443,7 +499,7 @@ class Session(Settler):
             )
             request.renewal.CopyFrom(proto.Renewal(receipts=renewed, lease_duration=self._lease))
             request.renewal.SetInParent()
-        return request, settled
+        self._is_renewal_due = False
 
     def _status(self, state: proto.WorkerState) -> proto.WorkerStatus:
         busy_slots = self._reported_busy_slots = self._owner.busy_slots()

@@ -4,7 +4,7 @@
 //! `state` makes the decisions, and this module's task does the I/O.
 //!
 //! Invariants:
-//! - One heartbeat is in flight.
+//! - One regular heartbeat is in flight. Extra heartbeats beside it carry only settlements and the status.
 //! - After its first response, a session never ends for a transport failure.
 //! - The stream is cancelled only after LEAVING, because to the server a cancelled stream looks like a crash.
 
@@ -16,7 +16,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use state::{Answered, Beat};
 pub(crate) use state::{Options, State};
 use tokio::sync::Notify;
@@ -80,6 +82,8 @@ pub(crate) struct Session {
     state: Mutex<State>,
     /// Wakes the loop that sends heartbeats.
     heartbeat_due: Notify,
+    /// Wakes the loop that sends extra heartbeats.
+    extra_due: Notify,
     /// Makes the loop that reads streams give up the current one.
     heartbeat_missed: Notify,
     /// Why the last stream has ended.
@@ -97,6 +101,7 @@ impl Session {
             owner,
             state: Mutex::new(State::new(options)),
             heartbeat_due: Notify::new(),
+            extra_due: Notify::new(),
             heartbeat_missed: Notify::new(),
             last_stream_error: Mutex::new(None),
             ended: CancellationToken::new(),
@@ -114,9 +119,13 @@ impl Session {
         let mut state = self.state();
         let result = change(&mut state);
         let is_due = state.is_heartbeat_due();
+        let is_extra_due = state.extra_due_at().is_some();
         drop(state);
         if is_due {
             self.heartbeat_due.notify_one();
+        }
+        if is_extra_due {
+            self.extra_due.notify_one();
         }
         result
     }
@@ -228,7 +237,7 @@ impl Session {
         Err(Error::unavailable("the server ended the subscription"))
     }
 
-    /// Sends one heartbeat after another, until the session has left.
+    /// Sends one regular heartbeat after another, until the session has left.
     async fn send_heartbeats(&self) {
         let mut backoff = Backoff::default();
         loop {
@@ -273,6 +282,37 @@ impl Session {
             if beat.is_last() {
                 return;
             }
+        }
+    }
+
+    /// Sends the extra heartbeats. Never returns.
+    async fn send_extras(&self) {
+        let mut extras = FuturesUnordered::new();
+        loop {
+            let next = self.state().begin_extra(Instant::now());
+            if let Some((beat, request)) = next {
+                extras.push(self.send_extra(beat, request));
+            }
+            let due_at = self.state().extra_due_at();
+            tokio::select! {
+                biased;
+                Some(()) = extras.next() => {}
+                () = sleep_until(due_at.unwrap_or_else(Instant::now)), if due_at.is_some() => {}
+                () = self.extra_due.notified(), if due_at.is_none() => {}
+            }
+        }
+    }
+
+    /// Makes one attempt. If it fails, the regular heartbeats take over its settlements.
+    async fn send_extra(&self, beat: Beat, request: proto::HeartbeatRequest) {
+        let sent_at = Instant::now();
+        match self.send_heartbeat(&beat, request).await {
+            Ok(response) => {
+                let answered = self.update(|state| state.complete_heartbeat(&beat, sent_at, response));
+                self.report(answered);
+                self.owner.changed.notify_one();
+            }
+            Err(_) => self.update(|state| state.repeat_heartbeat(&beat)),
         }
     }
 
@@ -327,6 +367,7 @@ impl Task {
                 std::future::pending::<()>().await;
             } => {}
             () = session.send_heartbeats() => {}
+            () = session.send_extras() => {}
         }
     }
 }

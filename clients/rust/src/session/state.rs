@@ -1,11 +1,11 @@
 //! [`State`]: what a session holds, and what its next heartbeat says. It does no I/O and reads no clock.
 //!
 //! Invariants:
-//! - A settlement stays pending until a heartbeat with it is answered.
+//! - A settlement is in one heartbeat at a time, and stays pending until a heartbeat with it is answered.
 //! - A message starts only while the last renewal is known to be in effect.
 //! - Only the server ends a lease. Nothing is cancelled because the server is out of reach.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,6 +26,9 @@ const HEARTBEAT_RESULT_BYTES: usize = 128 << 10;
 const HEARTBEAT_PROGRESS_BYTES: usize = 64 << 10;
 /// How long a progress waits for a heartbeat that is sent anyway. This bounds the calls of a talkative handler.
 const PROGRESS_DELAY: Duration = Duration::from_millis(100);
+/// The least time from any heartbeat to an extra one, and how many of those may be in flight.
+const EXTRA_INTERVAL: Duration = Duration::from_millis(2);
+const EXTRAS_MAX: usize = 16;
 /// Guards against a busy loop if an answer has no `renew_after`.
 const RENEW_AFTER_MIN: Duration = Duration::from_millis(100);
 
@@ -51,7 +54,10 @@ pub(crate) struct State {
     waiting: VecDeque<proto::Delivery>,
     /// The other leased messages, by receipt.
     leases: HashMap<String, Lease>,
-    pending: VecDeque<Queued>,
+    /// The settlements that are in no heartbeat, oldest first.
+    unsent: VecDeque<Queued>,
+    /// The settlements of each heartbeat in flight, by its number.
+    sent: BTreeMap<u64, Vec<Queued>>,
     /// By receipt, the latest progress that has not been sent.
     progress: HashMap<String, Bytes>,
     /// Whether the server may have a lease of this session that is not in `waiting` or `leases`.
@@ -62,6 +68,10 @@ pub(crate) struct State {
     is_heartbeat_due: bool,
     is_renewal_due: bool,
     renew_at: Option<Instant>,
+    /// When an extra heartbeat may begin. `None` unless a regular one is in flight, and none has failed lately.
+    extra_at: Option<Instant>,
+    /// Whether a heartbeat has failed, and no regular one has been answered since.
+    has_failed: bool,
     /// When `progress` calls for a heartbeat of its own.
     progress_at: Option<Instant>,
     /// Until when the leases of the waiting messages certainly last.
@@ -72,7 +82,7 @@ enum Lease {
     Started(Signals),
     /// A transaction acks it. That ends the lease, so a renewal may fail without anything being lost.
     InTransaction(Signals),
-    /// It is in `pending`. It is not renewed, because an answer does not say which of the two has failed.
+    /// It is in `unsent` or `sent`. It is not renewed, because an answer does not say which of the two has failed.
     Settling,
 }
 
@@ -83,10 +93,10 @@ enum Queued {
     Returned(String, Nack),
 }
 
-/// The contents of the heartbeat in flight.
+/// A heartbeat in flight.
 pub(crate) struct Beat {
-    /// How many of the oldest pending settlements it has.
-    settlements: usize,
+    number: u64,
+    is_extra: bool,
     progress: HashMap<String, Bytes>,
     renews: bool,
     stage: WorkerState,
@@ -111,7 +121,8 @@ impl State {
             has_opened: false,
             waiting: VecDeque::new(),
             leases: HashMap::new(),
-            pending: VecDeque::new(),
+            unsent: VecDeque::new(),
+            sent: BTreeMap::new(),
             progress: HashMap::new(),
             has_abandoned_leases: false,
             busy_slots: 0,
@@ -119,6 +130,8 @@ impl State {
             is_heartbeat_due: false,
             is_renewal_due: false,
             renew_at: None,
+            extra_at: None,
+            has_failed: false,
             progress_at: None,
             valid_until: None,
         }
@@ -168,7 +181,7 @@ impl State {
 
     pub(crate) fn settle(&mut self, pending: Pending, unconfirmed: TaskTrackerToken) {
         self.leases.insert(pending.receipt.clone(), Lease::Settling);
-        self.pending.push_back(Queued::Result(pending, unconfirmed));
+        self.unsent.push_back(Queued::Result(pending, unconfirmed));
     }
 
     /// Nacks every message that has started and is not being settled.
@@ -177,7 +190,7 @@ impl State {
             if let Lease::Started(signals) = lease {
                 signals.lost.cancel();
                 *lease = Lease::Settling;
-                self.pending.push_back(Queued::Returned(receipt.clone(), nack.clone()));
+                self.unsent.push_back(Queued::Returned(receipt.clone(), nack.clone()));
             }
         }
     }
@@ -234,7 +247,12 @@ impl State {
 
     /// Whether the server has yet to answer a handler's result.
     pub(crate) fn has_pending_results(&self) -> bool {
-        self.pending.iter().any(|queued| matches!(queued, Queued::Result(..)))
+        self.pending_results().next().is_some()
+    }
+
+    fn pending_results(&self) -> impl Iterator<Item = &Queued> {
+        let pending = self.sent.values().flatten().chain(&self.unsent);
+        pending.filter(|queued| matches!(queued, Queued::Result(..)))
     }
 
     /// Begins to end the session, which makes the server requeue whatever is not settled.
@@ -257,8 +275,11 @@ impl State {
     /// Gives up all that is left. Returns the number of unconfirmed results.
     pub(crate) fn end(&mut self) -> usize {
         self.leave();
+        let results = self.pending_results().count();
         // Dropping a result fails its `Settlement`.
-        self.pending.drain(..).filter(|queued| matches!(queued, Queued::Result(..))).count()
+        self.sent.clear();
+        self.unsent.clear();
+        results
     }
 
     /// The request that opens a stream. The server requeues the session's messages that it does not list.
@@ -308,23 +329,52 @@ impl State {
 
     /// Whether there is a reason to send a heartbeat, other than the time.
     pub(crate) fn is_heartbeat_due(&self) -> bool {
-        self.has_opened() && (self.is_heartbeat_due || self.is_renewal_due || !self.pending.is_empty())
+        self.has_opened() && (self.is_heartbeat_due || self.is_renewal_due || !self.unsent.is_empty())
     }
 
-    /// The next heartbeat, if one is due. It must be answered or failed before the next call.
+    /// The next regular heartbeat, if one is due. It must be answered or failed before the next call.
     pub(crate) fn begin_heartbeat(&mut self, now: Instant) -> Option<(Beat, proto::HeartbeatRequest)> {
         self.is_renewal_due |= self.renew_at.take_if(|renew_at| *renew_at <= now).is_some();
         self.is_heartbeat_due |= self.progress_at.take_if(|progress_at| *progress_at <= now).is_some();
         if !self.is_heartbeat_due() {
             return None;
         }
+        let (mut beat, mut request) = self.begin_settling();
+        beat.progress = self.take_progress(now);
+        beat.renews = std::mem::take(&mut self.is_renewal_due) && !self.is_leaving();
+        request.progress.clone_from(&beat.progress);
+        request.renewal = beat.renews.then(|| self.renewal());
+        self.extra_at = (!self.has_failed).then_some(now + EXTRA_INTERVAL);
+        Some((beat, request))
+    }
+
+    /// When settlements should go beside the regular heartbeat, instead of missing the server's next fsync. A consumer
+    /// with waiting messages is not held up by that, and one with a `concurrency` of 0 must settle in order.
+    pub(crate) fn extra_due_at(&self) -> Option<Instant> {
+        let is_useful =
+            !self.unsent.is_empty() && self.waiting.is_empty() && self.options.request.concurrency > 0;
+        if is_useful && self.sent.len() <= EXTRAS_MAX && !self.is_leaving() { self.extra_at } else { None }
+    }
+
+    /// An extra heartbeat, if one is due. It has no renewal and no progress, whose order matters.
+    pub(crate) fn begin_extra(&mut self, now: Instant) -> Option<(Beat, proto::HeartbeatRequest)> {
+        if self.extra_due_at()? > now {
+            return None;
+        }
+        self.extra_at = Some(now + EXTRA_INTERVAL);
+        let (beat, request) = self.begin_settling();
+        Some((Beat { is_extra: true, ..beat }, request))
+    }
+
+    /// Begins a heartbeat with the status and the oldest unsent settlements.
+    fn begin_settling(&mut self) -> (Beat, proto::HeartbeatRequest) {
         let mut acks = Vec::new();
         let mut nacks: HashMap<&Nack, Vec<String>> = HashMap::new();
         let mut results = HashMap::new();
         let mut result_bytes = 0;
         let mut settlements = 0;
         let mut span = None;
-        for queued in self.pending.iter().take(SETTLEMENTS_MAX) {
+        for queued in self.unsent.iter().take(SETTLEMENTS_MAX) {
             if nacks.len() == NACK_GROUPS_MAX || result_bytes >= HEARTBEAT_RESULT_BYTES {
                 break;
             }
@@ -345,26 +395,26 @@ impl State {
             }
         }
         let nacks = nacks.into_iter().map(|(nack, receipts)| nack.request("", receipts)).collect();
-        let progress = self.take_progress(now);
-        // LEAVING would requeue the messages whose settlements did not fit.
-        let has_more = settlements < self.pending.len();
-        let stage = if self.is_leaving() && has_more { WorkerState::Draining } else { self.stage };
-        let renews = std::mem::take(&mut self.is_renewal_due) && !self.is_leaving();
-        self.is_heartbeat_due = false;
+        // LEAVING would requeue the messages whose settlements are not in this heartbeat.
+        let must_stay = self.is_leaving() && (settlements < self.unsent.len() || !self.sent.is_empty());
+        let stage = if must_stay { WorkerState::Draining } else { self.stage };
+        self.is_heartbeat_due = must_stay;
         self.heartbeat_number += 1;
+        let number = self.heartbeat_number;
+        self.sent.insert(number, self.unsent.drain(..settlements).collect());
         let request = proto::HeartbeatRequest {
             queue: self.options.request.queue.clone(),
             session: self.options.request.session.clone(),
-            number: self.heartbeat_number,
+            number,
             status: Some(self.status(stage)),
             last_response: self.last_response.unwrap_or(0),
             acks,
             nacks,
-            renewal: renews.then(|| self.renewal()),
-            progress: progress.clone(),
+            renewal: None,
+            progress: HashMap::new(),
             results,
         };
-        Some((Beat { settlements, progress, renews, stage, span }, request))
+        (Beat { number, is_extra: false, progress: HashMap::new(), renews: false, stage, span }, request)
     }
 
     /// Removes the progress for one heartbeat. What does not fit is due at once.
@@ -388,7 +438,7 @@ impl State {
         response: proto::HeartbeatResponse,
     ) -> Vec<Answered> {
         let failures = reasons(response.failures);
-        let answered = self.answer(beat.settlements, |receipt| match failures.get(receipt) {
+        let answered = self.answer(beat, |receipt| match failures.get(receipt) {
             Some(&reason) => Err(Error::Receipt { receipt: receipt.to_owned(), reason }),
             None => Ok(()),
         });
@@ -407,10 +457,15 @@ impl State {
         answered
     }
 
-    /// Makes the next heartbeat repeat all that `beat` has said.
+    /// Makes the next regular heartbeat repeat all that `beat` has said.
     pub(crate) fn repeat_heartbeat(&mut self, beat: &Beat) {
         self.is_heartbeat_due = true;
         self.is_renewal_due |= beat.renews;
+        self.has_failed = true;
+        self.extra_at = None;
+        for queued in self.sent.remove(&beat.number).unwrap_or_default().into_iter().rev() {
+            self.unsent.push_front(queued);
+        }
         for (receipt, progress) in &beat.progress {
             self.progress.entry(receipt.clone()).or_insert_with(|| progress.clone());
         }
@@ -418,13 +473,18 @@ impl State {
 
     /// Fails the settlements of a heartbeat that the server has refused for good.
     pub(crate) fn refuse_heartbeat(&mut self, beat: &Beat, error: &Error) -> Vec<Answered> {
-        self.answer(beat.settlements, |_| Err(error.clone()))
+        self.answer(beat, |_| Err(error.clone()))
     }
 
-    /// Removes the `count` oldest pending settlements.
-    fn answer(&mut self, count: usize, result_of: impl Fn(&str) -> Result<(), Error>) -> Vec<Answered> {
-        let mut answered = Vec::with_capacity(count);
-        for queued in self.pending.drain(..count) {
+    /// Ends `beat`, and removes its settlements.
+    fn answer(&mut self, beat: &Beat, result_of: impl Fn(&str) -> Result<(), Error>) -> Vec<Answered> {
+        if !beat.is_extra {
+            self.has_failed = false;
+            self.extra_at = None;
+        }
+        let settlements = self.sent.remove(&beat.number).unwrap_or_default();
+        let mut answered = Vec::with_capacity(settlements.len());
+        for queued in settlements {
             self.leases.remove(queued.receipt());
             if let Queued::Result(pending, _unconfirmed) = queued {
                 answered.push(Answered { result: result_of(&pending.receipt), pending, _unconfirmed });
@@ -510,7 +570,7 @@ impl State {
 
     fn return_unstarted(&mut self, receipt: String) {
         self.leases.insert(receipt.clone(), Lease::Settling);
-        self.pending.push_back(Queued::Returned(receipt, Nack::unstarted()));
+        self.unsent.push_back(Queued::Returned(receipt, Nack::unstarted()));
     }
 }
 
@@ -656,6 +716,35 @@ mod tests {
         state.repeat_heartbeat(&beat);
         assert_eq!(exchange(&mut state, due_at, Vec::new()).progress["a"], "2");
         assert!(state.begin_heartbeat(due_at + PROGRESS_DELAY).is_none());
+    }
+
+    #[test]
+    fn an_extra_heartbeat_keeps_its_distance_and_delays_leaving() {
+        let now = Instant::now();
+        let mut state = holding(&["a", "b"], now);
+        state.options.request.concurrency = 1;
+        let later = now + LEASE;
+        let (regular, _) = state.begin_heartbeat(later).unwrap();
+        state.cancel(&["a".to_owned()]);
+        assert_eq!(state.extra_due_at(), None, "b is still waiting");
+        state.cancel(&["b".to_owned()]);
+        assert!(state.begin_extra(later).is_none());
+        let (extra, _) = state.begin_extra(later + EXTRA_INTERVAL).unwrap();
+        state.complete_heartbeat(&regular, later, proto::HeartbeatResponse::default());
+
+        state.leave();
+        assert_eq!(exchange(&mut state, later, Vec::new()).status.unwrap().state(), WorkerState::Draining);
+        state.complete_heartbeat(&extra, later, proto::HeartbeatResponse::default());
+        assert_eq!(exchange(&mut state, later, Vec::new()).status.unwrap().state(), WorkerState::Leaving);
+    }
+
+    #[test]
+    fn a_consumer_that_keeps_the_order_itself_sends_no_extra_heartbeat() {
+        let now = Instant::now();
+        let mut state = holding(&["a"], now);
+        state.begin_heartbeat(now + LEASE).unwrap();
+        state.return_waiting();
+        assert_eq!((state.options.request.concurrency, state.extra_due_at()), (0, None));
     }
 
     #[test]

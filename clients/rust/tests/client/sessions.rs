@@ -30,6 +30,33 @@ async fn an_ack_outlasts_failed_heartbeats_and_is_listed_by_the_next_stream() {
 }
 
 #[tokio::test]
+async fn an_ack_does_not_wait_for_the_heartbeat_in_flight() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Auto).await;
+    let mut subscription = within(client.subscribe("q").start()).await.unwrap();
+    let stream = fake.stream().await;
+    stream.deliver([1, 2, 3]).await;
+    let mut next = async || within(subscription.next()).await.unwrap().unwrap();
+    let (a, b, c) = (next().await, next().await, next().await);
+    let first = a.ack();
+    let regular = fake.settling_heartbeat().await;
+    let second = b.ack();
+    let extra = fake.settling_heartbeat().await;
+    assert!(extra.request.acks == ["r2"] && extra.request.renewal.is_none());
+    extra.respond(Ok(Default::default()));
+    assert_eq!(within(second).await, Ok(()));
+
+    // The next regular heartbeat repeats an extra one that has failed.
+    let third = c.ack();
+    fake.settling_heartbeat().await.respond(Err(Status::unavailable("bad gateway")));
+    regular.respond(Ok(Default::default()));
+    let repeated = fake.settling_heartbeat().await;
+    assert_eq!(repeated.request.acks, ["r3"]);
+    repeated.respond(Ok(Default::default()));
+    assert_eq!((within(first).await, within(third).await), (Ok(()), Ok(())));
+}
+
+#[tokio::test]
 async fn a_late_request_that_takes_the_session_does_not_end_it() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;

@@ -47,7 +47,8 @@ import java.util.concurrent.Future;
  * A consumer's session on one queue: a Subscribe stream that brings messages, and a Heartbeat that settles
  * them, renews their leases and says how much more the consumer can take. See docs/reference/protocol.md.
  *
- * <p>Invariants: one heartbeat is in flight, and a settlement stays pending until a heartbeat with it is
+ * <p>Invariants: one regular heartbeat is in flight, and extra heartbeats beside it carry only settlements
+ * and the status. A settlement is in one heartbeat at a time, and stays pending until a heartbeat with it is
  * answered. A message starts only while the last renewal is known to be in effect. Only the server
  * ends a lease; nothing is cancelled because the server is out of reach.
  *
@@ -61,6 +62,9 @@ final class Session implements Origin {
   private static final int NACK_GROUPS_MAX = 250;
   private static final int RESULTS_BYTES_MAX = 128 * 1024;
   private static final int PROGRESS_REPORTS_MAX = 64;
+  /** The least time from any heartbeat to an extra one, and how many of those may be in flight. */
+  private static final Duration EXTRA_INTERVAL = Duration.ofMillis(2);
+  private static final int EXTRAS_MAX = 16;
   /** How long progress waits for a heartbeat that is sent anyway. It bounds the rate of the others. */
   private static final Duration PROGRESS_DELAY = Duration.ofMillis(100);
   /** A stream that has lasted this long resets the backoff. */
@@ -115,6 +119,8 @@ final class Session implements Origin {
   /** The messages that have started and have no ack or nack, by receipt. */
   private final Map<String, Delivery> started = new HashMap<>();
   private final Map<String, Settlement> pending = new LinkedHashMap<>();
+  /** Those of {@link #pending} that are in no heartbeat, oldest first. */
+  private final Deque<Settlement> unsent = new ArrayDeque<>();
   /** The receipts whose latest progress is in no heartbeat yet. */
   private final Set<String> progressDue = new LinkedHashSet<>();
   private boolean isProgressTimerSet;
@@ -125,6 +131,11 @@ final class Session implements Origin {
   private boolean isHeartbeatDue;
   private boolean isRenewalDue;
   private boolean isBeating;
+  private long lastSentAt;
+  /** Whether a regular heartbeat is on its first attempt, and no extra one has failed since it began. */
+  private boolean allowsExtras;
+  private boolean isExtraScheduled;
+  private int extrasInFlight;
   private int reportedBusySlots;
   private Future<?> renewalTimer = CompletableFuture.completedFuture(null);
 
@@ -245,6 +256,7 @@ final class Session implements Origin {
       renewalTimer.cancel(false);
       lost = unconfirmed();
       pending.clear();
+      unsent.clear();
       waiting.clear();
       owner.changed();
     }
@@ -270,7 +282,9 @@ final class Session implements Origin {
         // A heartbeat's failures would not tell a renewal of this receipt from its settlement.
         started.remove(settlement.receipt());
         pending.put(settlement.receipt(), settlement);
+        unsent.add(settlement);
         requestHeartbeat();
+        scheduleExtra();
         return;
       }
     }
@@ -534,14 +548,73 @@ final class Session implements Origin {
   /** Sends one heartbeat after another, for as long as one is due. */
   private void sendHeartbeats() {
     Backoff backoff = new Backoff();
-    for (Beat beat = nextBeat(); beat != null; beat = nextBeat()) {
+    boolean isRepeat = false;
+    while (true) {
+      Beat beat;
+      synchronized (lock) {
+        beat = nextRegularBeat();
+        allowsExtras = beat != null && !isRepeat;
+      }
+      if (beat == null) {
+        return;
+      }
       try {
         onAnswer(beat, send(beat));
         backoff = new Backoff();
+        isRepeat = false;
       } catch (CallException error) {
-        if (onFailure(beat, error)) {
+        isRepeat = onFailure(beat, error);
+        if (isRepeat) {
           connection.pause(backoff.next(error));
         }
+      }
+    }
+  }
+
+  /**
+   * Whether settlements should go beside the regular heartbeat, instead of missing the server's next fsync. A
+   * consumer with waiting messages is not held up by that, and one with a concurrency of 0 must settle in order.
+   */
+  private boolean wantsExtra() {
+    boolean isUseful = !unsent.isEmpty() && waiting.isEmpty() && subscription.getConcurrency() > 0;
+    return isUseful && allowsExtras && extrasInFlight < EXTRAS_MAX && state != WORKER_STATE_LEAVING;
+  }
+
+  private void scheduleExtra() {
+    if (isExtraScheduled || !wantsExtra()) {
+      return;
+    }
+    isExtraScheduled = true;
+    long number = heartbeatNumber;
+    Threads.after(EXTRA_INTERVAL.minusNanos(System.nanoTime() - lastSentAt), () -> onExtraTimer(number));
+  }
+
+  /** {@code number} is that of the last heartbeat when the timer was set. */
+  private void onExtraTimer(long number) {
+    synchronized (lock) {
+      isExtraScheduled = false;
+      if (number != heartbeatNumber) {
+        // Another heartbeat has begun meanwhile, so the interval starts again.
+        scheduleExtra();
+      } else if (wantsExtra()) {
+        extrasInFlight++;
+        Beat beat = nextBeat(HeartbeatRequest.newBuilder());
+        Threads.run(calls.wrap(() -> sendExtra(beat)));
+      }
+    }
+  }
+
+  /** Makes one attempt. If it fails, the regular heartbeats take over its settlements. */
+  private void sendExtra(Beat beat) {
+    try {
+      onAnswer(beat, send(beat));
+    } catch (CallException error) {
+      onFailure(beat, error);
+    }
+    synchronized (lock) {
+      extrasInFlight--;
+      if (!unsent.isEmpty()) {
+        requestHeartbeat();
       }
     }
   }
@@ -555,45 +628,51 @@ final class Session implements Origin {
   }
 
   /** Returns null, and ends the series, if no heartbeat is due. */
-  private Beat nextBeat() {
-    synchronized (lock) {
-      if (hasEnded() || (!isHeartbeatDue && pending.isEmpty())) {
-        isBeating = false;
-        if (state == WORKER_STATE_LEAVING) {
-          lock.notifyAll();
-        }
-        return null;
+  private Beat nextRegularBeat() {
+    if (hasEnded() || !isHeartbeatDue) {
+      isBeating = false;
+      if (state == WORKER_STATE_LEAVING) {
+        lock.notifyAll();
       }
-      HeartbeatRequest.Builder request =
-          HeartbeatRequest.newBuilder().setQueue(queue()).setSession(subscription.getSession());
-      List<Settlement> settlements = addSettlements(request);
-      // LEAVING would requeue the messages whose settlements did not fit.
-      boolean mustStay = state == WORKER_STATE_LEAVING && settlements.size() < pending.size();
-      Stream opened = stream != null && stream.stableAt != null ? stream : null;
-      request.setNumber(++heartbeatNumber)
-          .setStatus(status(mustStay ? WORKER_STATE_DRAINING : state))
-          .setLastResponse(opened == null ? 0 : opened.lastResponse);
-      if (isRenewalDue && state != WORKER_STATE_LEAVING) {
-        request.setRenewal(renewal());
-      }
-      addProgress(request);
-      isHeartbeatDue = !progressDue.isEmpty();
-      isRenewalDue = false;
-      return new Beat(request.build(), settlements, opened, System.nanoTime());
+      return null;
     }
+    HeartbeatRequest.Builder request = HeartbeatRequest.newBuilder();
+    if (isRenewalDue && state != WORKER_STATE_LEAVING) {
+      request.setRenewal(renewal());
+    }
+    isRenewalDue = false;
+    addProgress(request);
+    return nextBeat(request);
   }
 
-  /** Adds the oldest settlements that fit, and returns them. Equal nacks form a group. */
+  /** Completes {@code request} with the status and the oldest unsent settlements. */
+  private Beat nextBeat(HeartbeatRequest.Builder request) {
+    List<Settlement> settlements = addSettlements(request);
+    // LEAVING would requeue the messages whose settlements are not in this heartbeat.
+    boolean mustStay = state == WORKER_STATE_LEAVING && settlements.size() < pending.size();
+    Stream opened = stream != null && stream.stableAt != null ? stream : null;
+    request.setQueue(queue())
+        .setSession(subscription.getSession())
+        .setNumber(++heartbeatNumber)
+        .setStatus(status(mustStay ? WORKER_STATE_DRAINING : state))
+        .setLastResponse(opened == null ? 0 : opened.lastResponse);
+    isHeartbeatDue = mustStay || isRenewalDue || !unsent.isEmpty() || !progressDue.isEmpty();
+    lastSentAt = System.nanoTime();
+    return new Beat(request.build(), settlements, opened, lastSentAt);
+  }
+
+  /** Adds the oldest unsent settlements that fit, and returns them. Equal nacks form a group. */
   private List<Settlement> addSettlements(HeartbeatRequest.Builder request) {
     List<Settlement> settlements = new ArrayList<>();
     Map<Nack, NackRequest.Builder> groups = new LinkedHashMap<>();
     int resultsBytes = 0;
-    for (Settlement settlement : pending.values()) {
-      resultsBytes += settlement.ackResult().size();
+    while (!unsent.isEmpty()) {
+      resultsBytes += unsent.element().ackResult().size();
       if (settlements.size() == SETTLEMENTS_MAX || groups.size() == NACK_GROUPS_MAX
           || resultsBytes > RESULTS_BYTES_MAX) {
         break;
       }
+      Settlement settlement = unsent.remove();
       settlements.add(settlement);
       if (settlement.nack().isEmpty()) {
         request.addAcks(settlement.receipt())
@@ -662,7 +741,11 @@ final class Session implements Origin {
         // `end` has cancelled the call, and reports its settlements as lost.
         return false;
       }
+      allowsExtras = false;
       if (isMissed || error.isTransient()) {
+        for (int i = beat.settlements().size() - 1; i >= 0; i--) {
+          unsent.addFirst(beat.settlements().get(i));
+        }
         // A session that holds nothing need not wait for a server that is down.
         boolean isLeaving = beat.request().getStatus().getState() == WORKER_STATE_LEAVING;
         isHeartbeatDue = !isLeaving || !started.isEmpty() || !pending.isEmpty();

@@ -8,6 +8,7 @@ import static bbq.client.Fixtures.peek;
 import static bbq.client.Fixtures.until;
 import static bbq.client.Fixtures.untilCounts;
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -81,6 +82,30 @@ class SubscriptionTest {
     until("there is a new stream", () -> relay.calls("Subscribe").size() > 1);
     second.ack();
     assertEquals(List.of(), peek(queue));
+  }
+
+  @Test
+  void anAckDoesNotWaitForTheHeartbeatInFlight() throws Exception {
+    admin().publish(queue, "c");
+    Subscription jobs = client.subscribe(queue);
+    Delivery a = jobs.next().orElseThrow();
+    Delivery b = jobs.next().orElseThrow();
+    Delivery c = jobs.next().orElseThrow();
+    BlockingQueue<Call> held = relay.hold("Heartbeat");
+    var first = a.ackAsync();
+    Call regular = next(held);
+    var second = b.ackAsync();
+    next(held).forward();
+    second.get();
+    assertFalse(first.isDone());
+    // The next regular heartbeat repeats an extra one that has failed.
+    var third = c.ackAsync();
+    next(held).fail(Status.UNAVAILABLE.asRuntimeException());
+    relay.pass("Heartbeat");
+    regular.forward();
+    first.get();
+    third.get();
+    untilCounts(queue, 0, 0);
   }
 
   @Test
