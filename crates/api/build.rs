@@ -39,7 +39,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".bbq.v1.Message.attributes")
         .compile_fds_with_config(stubs.clone(), config)?;
     // `shape.rs` reads these descriptors, and has no use for the comments.
-    stubs.file.iter_mut().for_each(|file| file.source_code_info = None);
+    for file in &mut stubs.file {
+        file.source_code_info = None;
+    }
     fs::write(out.join("stubs.bin"), stubs.encode_to_vec())?;
     Ok(())
 }

@@ -246,7 +246,9 @@ impl Repair {
     fn set_aside(&self, root: &Path, options: &StoreOptions, _lock: &DirectoryLock) -> anyhow::Result<()> {
         self.record(root)?;
         let target = self.cause.pending_directory(root);
-        if let Some(target) = target.as_deref().filter(|_| self.cause == Cause::Divergence) {
+        if self.cause == Cause::Divergence
+            && let Some(target) = target.as_deref()
+        {
             // With an identity, `bbq cluster force-new` can open the directory.
             Membership::load(root)?.context("this server is not in a cluster")?.save(target)?;
         }

@@ -265,8 +265,8 @@ impl Cluster {
                 self.peers.members.set_config(&current);
                 follow_authority(&self.hooks.certificate, &current);
                 // In a mesh, a client that dialed the nodes would get past its sidecar.
-                self.nodes_header
-                    .send_replace(router::nodes_header(&addresses).filter(|_| !self.context.config.mesh));
+                let header = if self.context.config.mesh { None } else { router::nodes_header(&addresses) };
+                self.nodes_header.send_replace(header);
             }
             if config.changed().await.is_err() {
                 return;

@@ -156,7 +156,7 @@ impl Trust {
             let margin = |peer: &Node| {
                 let others = self.lists().filter(|(from, _)| *from != peer.id && !distrusted.contains(from));
                 let (with, without): (Vec<_>, Vec<_>) = others.partition(|(_, list)| list.contains(peer));
-                without.len().checked_sub(with.len()).filter(|_| !without.is_empty())
+                if without.is_empty() { None } else { without.len().checked_sub(with.len()) }
             };
             let suspects = self.membership.peers().filter(|peer| !distrusted.contains(&peer.id));
             let margins: Vec<_> = suspects.filter_map(|peer| Some((margin(peer)?, peer.id))).collect();

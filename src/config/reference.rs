@@ -99,7 +99,9 @@ fn the_settings_page_is_current_and_short() {
     write_rows(&mut rows, &sources, "", fields_of(&sources, "Config").unwrap(), &defaults);
     assert!((key_count(&defaults)..=SETTINGS_MAX).contains(&rows.len()), "{} settings", rows.len());
     let mut table = "| key | unit | default | meaning |\n|---|---|---|---|\n".to_owned();
-    rows.iter().for_each(|row| writeln!(table, "{row}").unwrap());
+    for row in &rows {
+        writeln!(table, "{row}").unwrap();
+    }
 
     let path = "docs/reference/settings.md";
     let page = fs::read_to_string(root.join(path)).unwrap();

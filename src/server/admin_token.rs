@@ -151,10 +151,13 @@ impl AdminTokenIssuer {
         loop {
             sleep(REQUEST_INTERVAL).await;
             // A new member has no tokens until it has received the cluster's.
-            if let Some(secret) = unverified_secret.take_if(|_| self.table.has_admin(now())) {
+            if self.table.has_admin(now())
+                && let Some(secret) = unverified_secret.take()
+            {
                 self.withdraw_if_unknown(secret);
             }
-            if let Some(id) = unverified_app_id.take_if(|_| self.table.has_admin(now()))
+            if self.table.has_admin(now())
+                && let Some(id) = unverified_app_id.take()
                 && !self.table.contains(id)
             {
                 tracing::warn!(
@@ -224,8 +227,12 @@ impl AdminTokenIssuer {
 
     /// Gives a node that has joined a profile, if the first admin token comes from a file.
     pub(super) fn write_first_profile(&self) -> anyhow::Result<()> {
-        let secret = self.first_secrets.admin.as_deref().filter(|_| !self.profile_path().exists());
-        secret.map_or(Ok(()), |secret| self.write_profile(secret))
+        if let Some(secret) = &self.first_secrets.admin
+            && !self.profile_path().exists()
+        {
+            self.write_profile(secret)?;
+        }
+        Ok(())
     }
 
     fn write_profile(&self, secret: &str) -> anyhow::Result<()> {

@@ -65,7 +65,12 @@ fn check_identity(directory: &Path, report: &mut Report) {
         Ok(found) if found.value.is_none() && bbq_store::has_cluster_config(directory) => {
             "both copies are missing".to_owned()
         }
-        Ok(found) => return found.bad_copy.iter().for_each(|copy| report.add_bad_copy(copy)),
+        Ok(found) => {
+            if let Some(copy) = &found.bad_copy {
+                report.add_bad_copy(copy);
+            }
+            return;
+        }
         Err(error) => error.to_string(),
     };
     report.add(file_finding(path, problem, IDENTITY_ADVICE));

@@ -49,7 +49,9 @@ pub(super) async fn refresh_keys(
         match spawn_blocking(move || fetch(&settings_copy)).await.unwrap_or_else(|panic| Err(panic.into())) {
             Ok(keys) => {
                 jwts.set_keys(keys);
-                waiting_calls.drain(..).for_each(|call| _ = call.send(()));
+                for call in waiting_calls.drain(..) {
+                    _ = call.send(());
+                }
                 if last_error.take().is_some() {
                     tracing::info!("fetching the JWT keys succeeded again");
                 }

@@ -51,7 +51,9 @@ pub(super) async fn monitor(pressure: MemoryPressure) {
         used_gauge.set(used as f64);
         low_gauge.set(u8::from(low.is_some()));
         samples_until_warning = samples_until_warning.saturating_sub(1);
-        if let Some(low) = low.filter(|_| samples_until_warning == 0) {
+        if samples_until_warning == 0
+            && let Some(low) = low
+        {
             samples_until_warning = SAMPLES_PER_WARNING;
             tracing::warn!(
                 "refusing publishes, because {} of {} MiB of memory are in use; if this lasts, raise \

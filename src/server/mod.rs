@@ -127,7 +127,9 @@ pub async fn run(
         &config.auth.app_token_file,
         &config.tls.ca_file,
     ];
-    secrets.into_iter().flatten().for_each(|path| files::warn_if_readable(path));
+    for path in secrets.into_iter().flatten() {
+        files::warn_if_readable(path);
+    }
 
     let membership = Membership::load_to_serve(&config.data_dir)?;
     // Bind first, so that a port conflict is reported before a possibly long recovery.

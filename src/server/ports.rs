@@ -18,7 +18,7 @@ pub(super) fn bind(
 ) -> Result<(BoundPair, Config), BindError> {
     let defaults = Config::default();
     let uses_default_listen = config.listen == defaults.listen;
-    if let Some(membership) = membership.filter(|_| uses_default_listen) {
+    if uses_default_listen && let Some(membership) = membership {
         config.listen = membership.listen;
     }
     if let Some(membership) =
@@ -42,17 +42,20 @@ pub(super) fn bind(
             (&mut config.operations_listen, defaults.operations_listen, 1),
             (&mut config.web.listen, defaults.web.listen, 2),
         ] {
-            if let Some(address) = listen.0.filter(|_| *listen == default_listen) {
+            if *listen == default_listen
+                && let Some(address) = listen.0
+            {
                 let derived_address = SocketAddr::new(
                     address.ip(),
                     grpc_address.port().checked_add(offset).unwrap_or_default(),
                 );
                 let is_free =
                     |address: &SocketAddr| !is_listed(address) && TcpListener::bind(address).is_ok();
-                let free_address = [Some(address).filter(|_| is_first_node), Some(derived_address)]
-                    .into_iter()
-                    .flatten()
-                    .find(is_free);
+                let free_address = if is_first_node && is_free(&address) {
+                    Some(address)
+                } else {
+                    Some(derived_address).filter(is_free)
+                };
                 *listen = Listen(Some(free_address.unwrap_or(SocketAddr::new(address.ip(), 0))));
             }
         }

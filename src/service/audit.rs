@@ -121,7 +121,9 @@ pub(super) fn sequences(numbers: &[u64]) -> String {
             single => single.iter().map(u64::to_string).collect(),
         })
         .collect();
-    words.extend((!rest.is_empty()).then(|| format!("and {} more", rest.len())));
+    if !rest.is_empty() {
+        words.push(format!("and {} more", rest.len()));
+    }
     labelled("sequences", &words.join(" "))
 }
 
@@ -132,7 +134,7 @@ pub(super) fn attribute_keys(attributes: &HashMap<String, String>) -> String {
 }
 
 fn state(state: i32) -> String {
-    let known = proto::MessageState::try_from(state).ok().filter(|_| state != 0);
+    let known = if state != 0 { proto::MessageState::try_from(state).ok() } else { None };
     labelled("state", known.map_or("", |state| state.as_str_name().trim_start_matches("MESSAGE_STATE_")))
 }
 

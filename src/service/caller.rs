@@ -136,7 +136,8 @@ pub(super) fn allows(
     origin: QueueOrigin,
 ) -> bool {
     let allows_name = |name| any_of.iter().any(|&permission| identity.allows(permission, name));
-    let Some(source) = queue.without_dead_letter_suffix().filter(|_| origin == QueueOrigin::Server) else {
+    let source = if origin == QueueOrigin::Server { queue.without_dead_letter_suffix() } else { None };
+    let Some(source) = source else {
         return allows_name(queue.as_str());
     };
     let is_exact_grant = |grant: &Grant| {

@@ -60,8 +60,8 @@ pub(super) fn keep_leases_at_end(body: Body, lease_guard: LeaseGuard) -> Body {
             Poll::Ready(None) => true,
             Poll::Ready(Some(Err(_))) | Poll::Pending => false,
         };
-        if has_ended {
-            lease_guard.take().into_iter().for_each(LeaseGuard::keep);
+        if has_ended && let Some(guard) = lease_guard.take() {
+            guard.keep();
         }
         polled
     })

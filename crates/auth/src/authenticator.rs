@@ -57,12 +57,15 @@ impl Authenticator {
     pub fn identify_bearer(&self, token: &str) -> Result<Credentials, Rejection> {
         let now = (self.clock)();
         // JWTs contain dots, and secrets never do.
-        match self.jwts.as_ref().filter(|_| token.contains('.')) {
-            Some(jwts) => Ok(jwts
-                .cached_identity(token, now)
-                .map_or_else(|| Credentials::UnverifiedJwt(token.to_owned()), Credentials::Verified)),
-            None => self.table.authenticate(token, now).map(Credentials::Verified).ok_or(Rejection::BadToken),
+        if token.contains('.')
+            && let Some(jwts) = &self.jwts
+        {
+            return Ok(match jwts.cached_identity(token, now) {
+                Some(identity) => Credentials::Verified(identity),
+                None => Credentials::UnverifiedJwt(token.to_owned()),
+            });
         }
+        self.table.authenticate(token, now).map(Credentials::Verified).ok_or(Rejection::BadToken)
     }
 
     /// Completes authentication. The number of calls that wait for JWT verification is limited per client,

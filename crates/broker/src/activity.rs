@@ -86,7 +86,9 @@ impl Statistics {
             activity.failed += failures.len() as u64;
             activity.failed_since_ack += failures.len() as u64;
         }
-        effects.queues_with_ended_delays.iter().for_each(|&queue| self.totals.mark_changed(queue));
+        for &queue in &effects.queues_with_ended_delays {
+            self.totals.mark_changed(queue);
+        }
     }
 
     /// The last hour of `queues`, which must be sorted, or of all queues.

@@ -115,7 +115,9 @@ impl Coordinator {
         self.state.apply(batch, Command::StartEpoch { limit: 0, grace });
         self.streams.grant_grace_chunk(&mut self.state, batch);
         let queues: Vec<_> = self.state.engine().queues().map(|queue| queue.record().id).collect();
-        queues.into_iter().for_each(|id| self.state.wake_queue(id));
+        for id in queues {
+            self.state.wake_queue(id);
+        }
         self.pager.start(&self.state);
         cron::start(&mut self.cron, &mut self.state);
     }

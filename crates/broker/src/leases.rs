@@ -123,7 +123,10 @@ pub(super) fn cut_text(text: &str, cause: &str, bytes: usize) -> String {
 
 /// When the next lease or delay ends. `None` while the store is behind, because firing timers adds writes.
 pub(crate) fn next_deadline(state: &State) -> Option<Timestamp> {
-    state.engine().next_deadline().filter(|_| !state.store().is_checkpoint_lagging())
+    if state.store().is_checkpoint_lagging() {
+        return None;
+    }
+    state.engine().next_deadline()
 }
 
 /// Fires one chunk of due lease and delay timers, and further chunks while no caller is waiting.

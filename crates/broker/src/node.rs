@@ -181,7 +181,7 @@ impl NodeTask {
             if self.driver.next_log_id(&self.replica).is_some() {
                 return Ok(None);
             }
-            let leader = self.driver.leader().filter(|_| self.driver.term_if_leader().is_none());
+            let leader = if self.driver.term_if_leader().is_none() { self.driver.leader() } else { None };
             self.leadership.send_if_modified(|leadership| {
                 let current =
                     if let Leadership::Remote(current) = leadership { Some(*current) } else { None };

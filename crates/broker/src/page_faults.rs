@@ -94,7 +94,8 @@ impl Needs {
         for query @ IdQuery { key, .. } in call.id_queries(state) {
             match state.store().lookup_id(lookups, query) {
                 IdLookup::Found(record) => {
-                    if let Some(Location { queue, holder }) = record.location(key.queue).filter(|_| has_pages)
+                    if has_pages
+                        && let Some(Location { queue, holder }) = record.location(key.queue)
                         && let Some(queue) = state.engine().queue(queue)
                     {
                         self.names.add(
@@ -167,7 +168,9 @@ impl Names {
         match call {
             Call::Request(_, request) => self.add_request(state, request),
             Call::Publish(call) => {
-                call.acks.iter().for_each(|(queue, receipts)| self.add_receipts(state, queue, receipts));
+                for (queue, receipts) in &call.acks {
+                    self.add_receipts(state, queue, receipts);
+                }
             }
             Call::Schedule(_) => {}
         }
@@ -181,10 +184,9 @@ impl Names {
                 self.add_receipts(state, queue, receipts);
             }
             Request::Heartbeat { queue, heartbeat, .. } => {
-                heartbeat
-                    .settlements
-                    .iter()
-                    .for_each(|(_, receipts)| self.add_receipts(state, queue, receipts));
+                for (_, receipts) in &heartbeat.settlements {
+                    self.add_receipts(state, queue, receipts);
+                }
             }
             Request::Subscribe { queue, options, .. } => self.add_receipts(state, queue, &options.receipts),
             Request::MoveMessages { queue, messages, .. } => {
@@ -285,7 +287,9 @@ impl Round {
                 self.id_read = None;
                 // The records name further messages.
                 let mut needs = Needs::default();
-                self.calls.iter().for_each(|call| needs.add(state, batch, &self.lookups, call));
+                for call in &self.calls {
+                    needs.add(state, batch, &self.lookups, call);
+                }
                 self.load(state, batch, pins, needs);
                 continue;
             }
@@ -396,7 +400,9 @@ impl PageFaults {
         faults.published_count -= call.published_count();
         if let Some(round) = faults.round.take_if(|round| round.calls.is_empty()) {
             for (queue, pinned) in round.pinned {
-                pinned.into_iter().for_each(|(sequence, _)| pins.unpin(queue, &[sequence]));
+                for (sequence, _) in pinned {
+                    pins.unpin(queue, &[sequence]);
+                }
             }
             let faults = self.0.remove(index).filter(|faults| !faults.waiting.is_empty());
             self.0.extend(faults);

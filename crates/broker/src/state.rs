@@ -106,7 +106,9 @@ impl State {
             self.record_removal(batch.now, discarded[0], RemovalReason::Discarded, discarded.len() as u64);
         }
 
-        effects.changed_queues.iter().for_each(|&id| self.wake_queue(id));
+        for &id in &effects.changed_queues {
+            self.wake_queue(id);
+        }
         if changes_catalog {
             self.waits.wake(Wake::Catalog);
         }
@@ -243,7 +245,9 @@ impl State {
         reason: RemovalReason,
         messages: u64,
     ) {
-        if let Some(queue) = self.replica.engine.queue(id).filter(|_| messages > 0) {
+        if messages > 0
+            && let Some(queue) = self.replica.engine.queue(id)
+        {
             let dropped = &mut self.statistics.activity_mut(id).dropped;
             self.removals.record(now, &queue.record().name, dropped, reason, messages);
             self.record_event(now, id, QueueEvent::Removed(reason), messages);

@@ -268,7 +268,7 @@ impl Broker {
         let can_append = !self.is_backpressured();
         let has_calls = can_append && self.coordinator.has_admissible_calls(&self.inbox.calls);
         let now = self.clock.now();
-        let deadline = self.coordinator.next_deadline().filter(|_| !self.is_stopping);
+        let deadline = if self.is_stopping { None } else { self.coordinator.next_deadline() };
         let until_deadline = deadline.map_or(Duration::MAX, |at| at.since(now).into());
         let has_pending_work = can_append && self.has_pending_work();
         let inbox = &mut self.inbox;
@@ -304,7 +304,9 @@ impl Broker {
         match wake {
             WakeReason::DriverEvent(event) => self.on_driver_event(event)?,
             WakeReason::BrokerEvent(Some(event)) => {
-                self.is_stopping |= self.coordinator.on_event(&mut batch, event)?;
+                if self.coordinator.on_event(&mut batch, event)? {
+                    self.is_stopping = true;
+                }
             }
             WakeReason::Checkpoint if self.is_checkpoint_hung() => {
                 let reason = "a checkpoint has been running for 10 minutes, so the disk is hung or far \
@@ -381,8 +383,10 @@ impl Broker {
             if event.is_err() && request.is_none() && publish.is_none() {
                 break;
             }
-            if let Ok(event) = event {
-                self.is_stopping |= self.coordinator.on_event(batch, event)?;
+            if let Ok(event) = event
+                && self.coordinator.on_event(batch, event)?
+            {
+                self.is_stopping = true;
             }
             if let Some((permit, request)) = request {
                 self.coordinator.on_request(batch, permit, request);
@@ -474,7 +478,9 @@ impl Broker {
                     self.term = self.driver.term_if_leader();
                     self.coordinator.set_cluster_id(self.driver.cluster_id());
                 }
-                self.is_stopping |= self.driver.is_stopping();
+                if self.driver.is_stopping() {
+                    self.is_stopping = true;
+                }
             }
         }
         Ok(())

@@ -293,9 +293,10 @@ async fn count_deleted(
     let time_to_live = desired.time_to_live.and_then(|time| Duration::try_from(time).ok());
     let cutoff = time_to_live.filter(|time| !time.is_zero()).and_then(|time| now.checked_sub(time));
     let deletes_expired = !after(SettingsField::DeadLetterExpired).dead_letter_expired;
-    let Some(cutoff) = cutoff.filter(|_| is_changed(SettingsField::TimeToLive) && deletes_expired) else {
+    if !is_changed(SettingsField::TimeToLive) || !deletes_expired {
         return Ok(count);
-    };
+    }
+    let Some(cutoff) = cutoff else { return Ok(count) };
     // Messages are listed in publish order, so the first one that is young enough ends the scan.
     let mut token = String::new();
     loop {

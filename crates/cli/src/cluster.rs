@@ -175,9 +175,12 @@ fn print_status(status: &proto::GetClusterResponse, output: &mut Output) -> Resu
         "this server is standalone; the setting cluster.peers forms a cluster",
     )?;
     if !rows.is_empty() {
-        status.nodes.iter().filter_map(describe_problem).for_each(print_stderr);
-        status.nodes.iter().filter_map(|node| describe_taken_address(node, status)).for_each(print_stderr);
-        status.nodes.iter().flat_map(describe_risks).for_each(print_stderr);
+        let problems = status.nodes.iter().filter_map(describe_problem);
+        let taken_addresses = status.nodes.iter().filter_map(|node| describe_taken_address(node, status));
+        let risks = status.nodes.iter().flat_map(describe_risks);
+        for line in problems.chain(taken_addresses).chain(risks) {
+            print_stderr(line);
+        }
         if status.inconsistency.is_empty() {
             print_stderr(describe_tolerance(status));
         } else {

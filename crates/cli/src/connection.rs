@@ -60,7 +60,8 @@ fn prepare(global: &GlobalArgs) -> Result<Profile> {
 /// that it names.
 pub(super) fn load_profile(explicit_path: Option<&Path>) -> Result<Profile> {
     let source = ProfileSource::of(explicit_path);
-    let default_directory = source.path().filter(|_| source == ProfileSource::Default).and_then(Path::parent);
+    let default_directory =
+        if source == ProfileSource::Default { source.path().and_then(Path::parent) } else { None };
     let verify = |path: &Path, content| {
         let is_default = default_directory.is_some_and(|directory| path.starts_with(directory));
         files::verify(path, if is_default { Origin::DefaultPath } else { Origin::Explicit }, content)
@@ -76,7 +77,10 @@ pub(super) fn load_profile(explicit_path: Option<&Path>) -> Result<Profile> {
     }
     let has_secret = profile.token.is_some() || matches!(profile.client_key, Some(Pem::Inline(_)));
     // With BBQ_TOKEN, the token is not the file's.
-    if let Some(path) = source.path().filter(|_| has_secret && std::env::var_os("BBQ_TOKEN").is_none()) {
+    if let Some(path) = source.path()
+        && has_secret
+        && std::env::var_os("BBQ_TOKEN").is_none()
+    {
         files::warn_if_readable(path);
     }
     Ok(profile)

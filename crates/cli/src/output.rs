@@ -255,7 +255,9 @@ fn escape_bytes(text: &[u8]) -> String {
     for chunk in text.utf8_chunks() {
         escaped += &escape_except(chunk.valid(), &['\n', '\t']);
         // Some terminals interpret single bytes as C1 control characters.
-        chunk.invalid().iter().for_each(|byte| _ = write!(escaped, "\\x{byte:02x}"));
+        for byte in chunk.invalid() {
+            _ = write!(escaped, "\\x{byte:02x}");
+        }
     }
     escaped
 }

@@ -362,7 +362,9 @@ async fn list(client: &Client, queue: &str, output: &mut Output) -> Result<()> {
     let rows: Vec<_> = schedules.iter().map(|one| (table_cells(one), schedule_json(one).into())).collect();
     let hint = "no schedules; `bbq schedule create NAME --cron '0 3 * * *' --queue QUEUE` creates one";
     output.print_table(COLUMNS, &rows, hint)?;
-    schedules.iter().flat_map(warnings).for_each(print_stderr);
+    for warning in schedules.iter().flat_map(warnings) {
+        print_stderr(warning);
+    }
     Ok(())
 }
 
@@ -376,7 +378,9 @@ fn print(output: &mut Output, schedule: &Schedule, text: &str) -> Result<()> {
         format!("next runs:\n  {}", schedule.next_runs_local.join("\n  "))
     };
     output.print_result(format_args!("{text}\n{next}"), &schedule_json(schedule).into())?;
-    warnings(schedule).into_iter().for_each(print_stderr);
+    for warning in warnings(schedule) {
+        print_stderr(warning);
+    }
     Ok(())
 }
 

@@ -107,7 +107,10 @@ impl Engine {
             return id
                 .map_or_else(|| DeadLetterTarget::Missing(named.clone()), |&id| DeadLetterTarget::Queue(id));
         }
-        let Some(default) = name.default_dead_letter_queue().filter(|_| *origin == QueueOrigin::User) else {
+        if *origin != QueueOrigin::User {
+            return DeadLetterTarget::NoDefault;
+        }
+        let Some(default) = name.default_dead_letter_queue() else {
             return DeadLetterTarget::NoDefault;
         };
         match self.queue_by_name(&default).map(Queue::record) {
@@ -274,8 +277,12 @@ impl Engine {
         topics: impl IntoIterator<Item = (TopicName, Timestamp)>,
         bindings: impl IntoIterator<Item = (BindingKey, Binding)>,
     ) -> Self {
-        topics.into_iter().for_each(|(name, at)| self.topics.insert_topic(name, at));
-        bindings.into_iter().for_each(|(key, binding)| self.topics.insert(key, binding));
+        for (name, at) in topics {
+            self.topics.insert_topic(name, at);
+        }
+        for (key, binding) in bindings {
+            self.topics.insert(key, binding);
+        }
         self
     }
 

@@ -78,16 +78,15 @@ impl Engine {
                 engine.queues.entry(id).and_modify(|queue| queue.restore(sequence, state));
             }
         }
-        engine.queues.values_mut().for_each(|queue| queue.update_delay_timer(&mut engine.timers));
+        for queue in engine.queues.values_mut() {
+            queue.update_delay_timer(&mut engine.timers);
+        }
         engine.blocked_count = engine.queues.values().map(Queue::blocked_count).sum();
         engine.tracked_count = engine.queues.values().map(Queue::tracked_count).sum();
-        engine
-            .ids_by_name
-            .values()
-            .copied()
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|id| engine.recount(id));
+        let ids: Vec<_> = engine.ids_by_name.values().copied().collect();
+        for id in ids {
+            engine.recount(id);
+        }
         engine.limit_retained_results(record.retained_bytes_max);
         engine
     }
@@ -327,7 +326,9 @@ impl Engine {
         self.record.sessions_until =
             if has_grace { self.record.now.after(grace) } else { Timestamp::default() };
         // The turn is not stored. Resetting it gives the same order after a replay as after a checkpoint.
-        self.queues.values_mut().for_each(Queue::reset_turns);
+        for queue in self.queues.values_mut() {
+            queue.reset_turns();
+        }
         let released = self.release_old_streams(limit, false, effects);
         Outcome::Started { epoch: self.record.epoch, released }
     }

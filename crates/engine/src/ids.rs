@@ -116,7 +116,9 @@ impl Engine {
         let successors =
             withdrawn.filter_map(|(_, &sequence)| queue.delivery_state(sequence)?.withdrawal()?.successor);
         let purged: Vec<_> = successors.filter(|it| queue.is_untracked(it.sub_queue, it.sequence)).collect();
-        purged.into_iter().for_each(|successor| self.return_id_if_successor(id, successor.sequence, effects));
+        for successor in purged {
+            self.return_id_if_successor(id, successor.sequence, effects);
+        }
     }
 
     fn return_id_if_successor(&mut self, id: QueueId, removed: Sequence, effects: &mut Effects) {

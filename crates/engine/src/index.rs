@@ -246,7 +246,10 @@ impl LeasedSuspects {
     }
 
     fn scope_of(state: &DeliveryState) -> Option<CrashScope> {
-        let lease = state.lease().filter(|_| state.is_suspect())?;
+        if !state.is_suspect() {
+            return None;
+        }
+        let lease = state.lease()?;
         Some(CrashScope::new(lease.consumer.session, lease.epoch, lease.lease_owner.id()))
     }
 
@@ -362,7 +365,9 @@ impl Withdrawn {
     pub(super) fn remove(&mut self, queue: QueueId, state: &DeliveryState) {
         if let Some(Withdrawal { id, successor, .. }) = state.withdrawal() {
             self.by_id.remove(&(queue, id));
-            successor.inspect(|&successor| _ = self.successors.remove(&(queue, successor.sequence)));
+            if let Some(successor) = successor {
+                self.successors.remove(&(queue, successor.sequence));
+            }
         }
     }
 

@@ -56,11 +56,15 @@ impl Engine {
                 continue;
             };
             let terms = usize::try_from(index).ok().and_then(|index| all_terms.get(index));
-            let lease = terms.filter(|_| (granted.len() as u64) < allowance).map(|terms| Lease {
-                fairness_key: candidate.fairness_key.filter(|_| !queue.is_ordered()),
-                ..new_lease(queue.settings(), terms, now, epoch)
-            });
-            let state = lease.and_then(|lease| start_attempt(queue, candidate, lease, effects));
+            let state = if let Some(terms) = terms
+                && (granted.len() as u64) < allowance
+            {
+                let fairness_key = if queue.is_ordered() { None } else { candidate.fairness_key };
+                let lease = Lease { fairness_key, ..new_lease(queue.settings(), terms, now, epoch) };
+                start_attempt(queue, candidate, lease, effects)
+            } else {
+                None
+            };
             // The allowance is used up, or the message is not available to this lease owner.
             let Some(state) = state else { continue };
             // A successor is held instead of leased while the message that it replaces still runs.
@@ -480,7 +484,7 @@ fn start_attempt(
 
     effects: &mut Effects,
 ) -> Option<DeliveryState> {
-    let mut key = candidate.key.filter(|_| queue.is_by_key());
+    let mut key = if queue.is_by_key() { candidate.key } else { None };
     if !queue.may_lease(candidate.sequence, key, &lease)
         || queue.is_deleted(candidate.priority, candidate.sequence)
     {
@@ -560,7 +564,10 @@ fn block_candidate(
     effects: &mut Effects,
 ) -> Option<DeliveryState> {
     let LeaseCandidate { sequence, size, priority, .. } = candidate;
-    let key = candidate.key.filter(|_| queue.is_by_key())?;
+    if !queue.is_by_key() {
+        return None;
+    }
+    let key = candidate.key?;
     take_untracked(queue, candidate, effects)?;
     queue.block(sequence, size, key);
     Some(DeliveryState {

@@ -69,7 +69,9 @@ impl OpaqueRows {
 impl Hash for OpaqueRows {
     fn hash<H: Hasher>(&self, state: &mut H) {
         for (kind, table) in &self.tables {
-            table.rows.iter().for_each(|row| (kind, row).hash(state));
+            for row in table.rows.iter() {
+                (kind, row).hash(state);
+            }
         }
     }
 }

@@ -239,7 +239,9 @@ impl Effects {
     }
 
     pub(crate) fn settle_all(&mut self, messages: Vec<SettledMessage>) {
-        messages.into_iter().for_each(|message| self.settle(message));
+        for message in messages {
+            self.settle(message);
+        }
     }
 }
 

@@ -148,7 +148,9 @@ impl Producers {
         self.evict(&name.owner, added_bytes);
         if is_new {
             // Prune faster than producers arrive, so that expired ones cannot accumulate.
-            (0..PRUNED_PER_NEW_PRODUCER).for_each(|_| _ = self.prune_one(&name.owner, now));
+            for _ in 0..PRUNED_PER_NEW_PRODUCER {
+                self.prune_one(&name.owner, now);
+            }
         }
         self.dirty.insert(name);
     }

@@ -218,7 +218,10 @@ impl Queue {
     /// broker drops its excess afterwards.
     #[must_use]
     pub fn rejection(&self, removed: &Removals, messages: u64, bytes: u64) -> Option<LimitExceeded> {
-        self.exceeded_limit(removed, messages, bytes).filter(|_| self.settings().overflow == Overflow::Reject)
+        if self.settings().overflow != Overflow::Reject {
+            return None;
+        }
+        self.exceeded_limit(removed, messages, bytes)
     }
 
     /// The limit that the queue would exceed after removing `removed` and adding `messages` and `bytes`.
@@ -279,8 +282,11 @@ impl Engine {
                     states.push((index, state));
                     continue;
                 }
-                let key =
-                    envelope.fairness_key.filter(|_| key_lanes == KeyLanes::Use && queue.has_key_lanes());
+                let key = if key_lanes == KeyLanes::Use && queue.has_key_lanes() {
+                    envelope.fairness_key
+                } else {
+                    None
+                };
                 let delay = delays.next_if(|&(other, _)| other == index).map(|(_, delay)| delay);
                 let wait = delay.unwrap_or(queue.settings().delay);
                 let priority = envelope.priority;
@@ -427,7 +433,9 @@ impl Queue {
                     result.replaced.bytes += u64::from(replaced.size);
                 }
             }
-            result.with_ids.extend(keys().next().map(|_| stored_index));
+            if keys().next().is_some() {
+                result.with_ids.push(stored_index);
+            }
             if envelope.time_to_live.is_some() {
                 result.last_with_ttl = Some(stored_index);
             }

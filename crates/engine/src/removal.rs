@@ -368,7 +368,9 @@ impl Engine {
                 let claim = target.content.envelope().and_then(|envelope| Some(envelope.id?.claim));
                 let location =
                     self.store_moved(target, sub_queue.priority(), scheduled_for, key_lanes, effects);
-                if let Some(location) = location.filter(|_| claim == Some(IdClaim::DeadLetter)) {
+                if claim == Some(IdClaim::DeadLetter)
+                    && let Some(location) = location
+                {
                     self.link_dead_letter(id, sequence, location, effects);
                 }
                 moved += 1;
@@ -429,9 +431,10 @@ impl Engine {
         let now = self.record.now;
         let version = self.version();
         let queue = self.queues.get_mut(&id)?;
-        let scheduled_for = scheduled_for.filter(|_| !queue.is_ordered());
+        let scheduled_for = if queue.is_ordered() { None } else { scheduled_for };
         let ready_at = now.after(queue.settings().delay).max(scheduled_for.unwrap_or(now));
-        let key = content.fairness_key().filter(|_| key_lanes == KeyLanes::Use && queue.has_key_lanes());
+        let key =
+            if key_lanes == KeyLanes::Use && queue.has_key_lanes() { content.fairness_key() } else { None };
         let lane_key = key.and_then(|key| {
             let arrival = Arrival { priority, key, wait: ready_at.since(now) };
             queue.choose_lane(version, arrival, &mut OpenedLanes::default())
@@ -464,7 +467,7 @@ impl Engine {
     ) {
         let MessageRef { sequence, size, priority } = message;
         if self.advance_cursor(id, message, effects) {
-            let key = key.filter(|_| self.queues.get(&id).is_some_and(Queue::is_by_key));
+            let key = if self.queues.get(&id).is_some_and(Queue::is_by_key) { key } else { None };
             let state = DeliveryState {
                 key,
                 ..DeliveryState::unleased(size, SubQueue::of(priority), DeliveryStatus::Ready)

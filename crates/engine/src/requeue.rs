@@ -134,7 +134,9 @@ impl Engine {
             // Revoking final leases would remove their messages too.
             let revokes = is_streamed && ran_out && !lease.is_final;
             let later = if revokes { queue.leased_after(sequence) } else { Vec::new() };
-            later.iter().for_each(|&later| self.revoke(id, later, effects));
+            for &later in &later {
+                self.revoke(id, later, effects);
+            }
             let end = match cause.lease_end() {
                 // The consumer has stopped as it was asked to, which is no sign of a broken worker.
                 LeaseEnd::Failed if old.is_cancelled() => LeaseEnd::Settled,
@@ -175,7 +177,10 @@ impl Engine {
             seed,
         );
         // Dead messages and suspects have lanes of their own, whatever their fairness key.
-        if let Some(key) = lease.fairness_key.filter(|_| !state.is_dead() && !state.is_suspect()) {
+        if !state.is_dead()
+            && !state.is_suspect()
+            && let Some(key) = lease.fairness_key
+        {
             let wait = match state.status {
                 DeliveryStatus::Delayed { until } => until.since(now),
                 _ => Millis(0),
@@ -197,7 +202,9 @@ impl Engine {
             self.settle(id, sequence, OutcomeKind::Discarded, effects);
             effects.discarded.push(id);
         }
-        later.iter().for_each(|&later| self.revoke(id, later, effects));
+        for &later in &later {
+            self.revoke(id, later, effects);
+        }
         1 + later.len() as u64
     }
 
@@ -345,6 +352,9 @@ fn state_after(
         History { crashes, is_retry, last_failure: failure.or(last_failure), lapsed, ..History::default() }
             .into_shared();
     // Without a retry delay, the message keeps its place at the front.
-    let ready_at = ready_at.filter(|_| status == DeliveryStatus::Ready).unwrap_or_default();
+    let ready_at = match ready_at {
+        Some(ready_at) if status == DeliveryStatus::Ready => ready_at,
+        Some(_) | None => Timestamp::default(),
+    };
     DeliveryState { uncounted, history, status, ready_at, ..*old }
 }

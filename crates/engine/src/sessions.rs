@@ -146,7 +146,9 @@ impl Engine {
             // If there are more leases than `limit`, revoke the last ones, so that the messages that stay
             // leased are still the first ones in delivery order.
             let last_leases: Vec<_> = leased().rev().take(limit).collect();
-            last_leases.iter().for_each(|&sequence| self.revoke(id, sequence, effects));
+            for &sequence in &last_leases {
+                self.revoke(id, sequence, effects);
+            }
             return last_leases.len() as u64;
         }
         let leases: Vec<_> = self.leases_of(key).take(limit).collect();

@@ -138,8 +138,11 @@ impl FrameGuard {
             return Ok((length > 0 || self.leading_bytes.is_some()).then(|| header.into()));
         }
         let frame_bytes = self.withheld.len() as u64 + length;
-        self.leading_bytes =
-            self.leading_bytes.filter(|_| !is_known(frame_type)).map(|sum| sum + frame_bytes);
+        if is_known(frame_type) {
+            self.leading_bytes = None;
+        } else if let Some(sum) = &mut self.leading_bytes {
+            *sum += frame_bytes;
+        }
         // h3 0.0.8 buffers any other frame whole, whatever its length.
         if length.max(self.leading_bytes.unwrap_or(0)) > self.limit {
             return Err(StreamFailure::TooLarge(self.limit));

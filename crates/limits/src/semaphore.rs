@@ -87,8 +87,10 @@ impl<K: Eq + Hash + Clone> FairSemaphore<K> {
     /// Acquires `amount` if [`Self::acquire`] would not have to wait for it.
     pub fn try_acquire_in_turn(&self, owner: &K, amount: u64) -> Option<Permit<K>> {
         let mut state = self.lock();
-        (state.waiters_index(owner).is_none() && state.try_charge(owner, amount))
-            .then(|| self.new_permit(owner.clone(), amount))
+        if state.waiters_index(owner).is_some() || !state.try_charge(owner, amount) {
+            return None;
+        }
+        Some(self.new_permit(owner.clone(), amount))
     }
 
     /// The amount that `owner` holds, and the limit.

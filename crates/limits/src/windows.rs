@@ -100,7 +100,10 @@ impl Lease {
 
     /// Changes the lease to `bytes`, or to as much as the owner may have.
     fn set(&mut self, bytes: u64) {
-        let Some(owner) = self.owner.get().filter(|_| bytes != self.bytes) else { return };
+        if bytes == self.bytes {
+            return;
+        }
+        let Some(owner) = self.owner.get() else { return };
         let mut pool = lock(&self.pool);
         let bytes = bytes.min(self.bytes.saturating_add(pool.remaining_for(owner)));
         pool.add(owner.clone(), bytes.saturating_sub(self.bytes));
@@ -216,7 +219,9 @@ impl RequestMeter {
     /// Records that `data`, the next part of the body, has been read.
     pub fn record(&mut self, data: &[u8]) {
         let position = usize::try_from(self.read_bytes).unwrap_or(usize::MAX);
-        self.prefix.iter_mut().skip(position).zip(data).for_each(|(known, byte)| *known = *byte);
+        for (known, byte) in self.prefix.iter_mut().skip(position).zip(data) {
+            *known = *byte;
+        }
         self.read_bytes += data.len() as u64;
         let [flags, length @ ..] = self.prefix;
         let declared_bytes = u64::from(u32::from_be_bytes(length)) + PREFIX_BYTES as u64;

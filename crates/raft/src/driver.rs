@@ -391,7 +391,8 @@ impl RaftDriver {
         node.advance(replica)?;
         self.has_entries_to_apply = node.has_entries_to_apply(replica);
         if let Some(mailbox) = &self.mailbox {
-            let now = self.leader_clock.filter(|_| node.term_if_leader().is_some()).map(|(now, _)| now);
+            let now =
+                if node.term_if_leader().is_some() { self.leader_clock.map(|(now, _)| now) } else { None };
             for mut message in node.take_messages() {
                 // An append can wait behind others for seconds, which would make the clock look slow.
                 message.wall_ms = (!message.is_append()).then(|| system_time_us() / 1000);

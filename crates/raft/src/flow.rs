@@ -155,7 +155,8 @@ impl SendWindows {
             }
         }
         for message in messages {
-            let Some(progress) = progress(raft, message.to()).filter(|_| message.is_append()) else {
+            let progress = if message.is_append() { progress(raft, message.to()) } else { None };
+            let Some(progress) = progress else {
                 sendable.push(message);
                 continue;
             };
@@ -202,7 +203,7 @@ impl SendWindows {
 
 /// The progress of `node`, if this node is the leader.
 fn progress(raft: &Raft<impl Storage>, node: u64) -> Option<&Progress> {
-    raft.prs().get(node).filter(|_| raft.state == StateRole::Leader)
+    if raft.state == StateRole::Leader { raft.prs().get(node) } else { None }
 }
 
 /// Sends appends to `node` while raft-rs allows it, and `is_wanted` is true for the next index.

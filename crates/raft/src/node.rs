@@ -171,8 +171,10 @@ impl RaftNode {
         }
         if self.term_if_leader().is_some() && !waits_for_disk {
             let change = if self.config().is_joint() { Some(Vec::new()) } else { self.promotable_learners() };
-            // A rejected proposal is retried on the next tick.
-            _ = change.map(|change| self.propose(&ConfChange::Members(change)));
+            if let Some(change) = change {
+                // A rejected proposal is retried on the next tick.
+                _ = self.propose(&ConfChange::Members(change));
+            }
         }
         if self.leader().is_none() && self.peers.ticks() % PING_TICKS == 1 {
             // Otherwise a node that does not campaign, such as a learner, would be reported as unreachable.
@@ -532,7 +534,10 @@ impl RaftNode {
     /// The match index of `node` and whether it is reachable; `None` unless this node is the leader.
     #[must_use]
     pub fn progress(&self, node: u64) -> Option<(u64, bool)> {
-        let progress = self.raft.raft.prs().get(node).filter(|_| self.term_if_leader().is_some())?;
+        if self.raft.raft.state != StateRole::Leader {
+            return None;
+        }
+        let progress = self.raft.raft.prs().get(node)?;
         Some((progress.matched, self.is_reachable(node)))
     }
 
@@ -559,7 +564,7 @@ impl RaftNode {
     /// The cluster version that `node` offers; `None` if it has closed its connection or fallen silent.
     pub(super) fn offer_of(&self, node: u64) -> Option<ClusterVersion> {
         let is_connected = node == self.id() || self.peers.had_contact_within(node, OFFER_TICKS);
-        self.peer_report(node)?.offer.filter(|_| is_connected)
+        if is_connected { self.peer_report(node)?.offer } else { None }
     }
 
     /// Whether this leader has a membership change in progress.

@@ -359,10 +359,12 @@ impl Replica {
         {
             self.rebuild_from = Some(Arc::clone(recovered));
         }
-        match self.rebuild_from.take_if(|_| !self.journal.is_truncating()) {
-            Some(recovered) => self.rebuild(recovered),
-            None => Ok(()),
+        if !self.journal.is_truncating()
+            && let Some(recovered) = self.rebuild_from.take()
+        {
+            self.rebuild(recovered)?;
         }
+        Ok(())
     }
 
     /// The channel with the committed access tokens. A leader sends to it after the commit of each change,

@@ -58,11 +58,14 @@ pub(super) fn faster_voter(raft: &RaftNode, durable_index: u64) -> Option<u64> {
 /// reported theirs, or if there is only one voter.
 pub(super) fn quorum_disk_free(raft: &RaftNode) -> Option<u64> {
     let voters = &raft.config().voters;
+    if voters.len() < 2 {
+        return None;
+    }
     let reachable = voters.iter().filter(|node| raft.is_reachable(**node));
     let reports = reachable.filter_map(|node| raft.peer_report(*node));
     // A node reports 0 until its first tick.
     let reports = reports.filter(|report| report.disk_free > 0 || report.disk_low);
-    quorum_value(reports.map(|report| report.disk_free), voters.len()).filter(|_| voters.len() > 1)
+    quorum_value(reports.map(|report| report.disk_free), voters.len())
 }
 
 /// The largest value that a majority of `voters` reaches. `None` if there are too few `values`.

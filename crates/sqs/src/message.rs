@@ -207,7 +207,9 @@ impl MessageAttributes {
             };
             stored.insert(name, text);
         }
-        stored.extend((!types.is_empty()).then(|| (TYPES_KEY.to_owned(), Value::from(types).to_string())));
+        if !types.is_empty() {
+            stored.insert(TYPES_KEY.to_owned(), Value::from(types).to_string());
+        }
         stored
     }
 

@@ -148,7 +148,9 @@ fn write_element(xml: &mut String, action: &str, name: &str, value: &Value) {
                 "Failed" => "BatchResultErrorEntry".to_owned(),
                 _ => format!("{action}ResultEntry"),
             };
-            items.iter().for_each(|item| write_element(xml, action, &item_name, item));
+            for item in items {
+                write_element(xml, action, &item_name, item);
+            }
         }
         (Value::Object(entries), Some((entry_name, key_name))) => {
             for (key, value) in entries {
@@ -161,7 +163,9 @@ fn write_element(xml: &mut String, action: &str, name: &str, value: &Value) {
         (Value::Object(fields), None) if fields.is_empty() => xml.extend(["<", name, "/>"]),
         (Value::Object(fields), None) => {
             enclose(xml, name, |xml| {
-                fields.iter().for_each(|(name, value)| write_element(xml, action, name, value));
+                for (name, value) in fields {
+                    write_element(xml, action, name, value);
+                }
             });
         }
         (Value::String(text), _) => enclose(xml, name, |xml| xml.push_str(&escape(text))),

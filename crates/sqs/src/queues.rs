@@ -237,7 +237,7 @@ impl Call {
             self.find_names(prefix.unwrap_or_default(), after.transpose()?, size + 1, is_wanted).await?;
         let has_more = names.len() > size && max_results.is_some();
         names.truncate(size);
-        let next_token = names.last().filter(|_| has_more).map(|last| BASE64.encode(last.short()));
+        let next_token = if has_more { names.last().map(|last| BASE64.encode(last.short())) } else { None };
         Ok((names.iter().map(|name| self.queue_url(name)).collect(), next_token))
     }
 

@@ -242,7 +242,8 @@ impl Call {
         };
         let failures = by_receipt(self.unary(rpc::ACK, request).await?.failures);
         let is_fifo = !failures.is_empty() && self.config(name).await?.is_fifo();
-        let result = |handle: &String| match failures.get(handle).filter(|_| handle != NO_LEASE) {
+        let result = |handle: &String| match failures.get(handle) {
+            _ if handle == NO_LEASE => Ok(Value::Null),
             Some(Failure::Invalid) => Err(invalid_handle(handle)),
             Some(_) if is_fifo => Err(codes.outdated_handle(handle, "The receipt handle has expired.")),
             Some(_) | None => Ok(Value::Null),

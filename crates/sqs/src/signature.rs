@@ -197,10 +197,14 @@ impl Signature {
             text.extend_from_slice(name.as_bytes());
             text.push(b':');
             for (index, value) in head.headers.get_all(name).iter().enumerate() {
-                text.extend((index > 0).then_some(b','));
+                if index > 0 {
+                    text.push(b',');
+                }
                 let words = value.as_bytes().split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
                 for (index, word) in words.enumerate() {
-                    text.extend((index > 0).then_some(b' '));
+                    if index > 0 {
+                        text.push(b' ');
+                    }
                     text.extend_from_slice(word);
                 }
             }
@@ -224,8 +228,11 @@ fn has_upper_case(text: &str) -> bool {
 
 /// Checks that a request from `timestamp` is still valid. A presigned URL says for how many seconds it is.
 fn check_time(timestamp: &str, expires: Option<&str>, now: SystemTime) -> Result<(), Error> {
-    let parsed =
-        jiff::civil::DateTime::strptime(TIME_FORMAT, timestamp).ok().filter(|_| timestamp.len() == 16);
+    let parsed = if timestamp.len() == 16 {
+        jiff::civil::DateTime::strptime(TIME_FORMAT, timestamp).ok()
+    } else {
+        None
+    };
     let signed_at = parsed.and_then(|time| jiff::tz::Offset::UTC.to_timestamp(time).ok());
     let signed_at = signed_at.and_then(|time| u64::try_from(time.as_second()).ok()).map(Duration::from_secs);
     let signed_at =

@@ -707,11 +707,15 @@ fn open_state(
     let space =
         space::SpaceTracker::open((Arc::clone(&disk), &shared.threads), paths, options, sender.clone())
             .context("start the disk monitor thread for", &path)?;
-    let scrub = root.filter(|_| options.scrub_bytes_per_second > 0).map(|root| {
+    let scrub = if options.scrub_bytes_per_second > 0
+        && let Some(root) = root
+    {
         let scrubber = Scrubber::new(&root, Arc::clone(&shared), progress.clone());
-        ScrubThread::start(scrubber, options.scrub_bytes_per_second, sender.clone())
-    });
-    let scrub = scrub.transpose().context("start the scrub thread for", &path)?;
+        let thread = ScrubThread::start(scrubber, options.scrub_bytes_per_second, sender.clone());
+        Some(thread.context("start the scrub thread for", &path)?)
+    } else {
+        None
+    };
     let default_budget = disk.total_bytes(&journal).map(|bytes| bytes / OUTCOME_DISK_DIVISOR);
     let recycler = SegmentRecycler::new(disk, journal, &journal_handle);
     let checkpointer =

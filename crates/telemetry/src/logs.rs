@@ -90,7 +90,7 @@ impl LogSettings {
             let (module, level) =
                 directive.split_once('=').map_or((None, directive), |(module, level)| (Some(module), level));
             let is_level = LEVELS.iter().any(|known| known.eq_ignore_ascii_case(level));
-            let parsed = level.parse::<LevelFilter>().ok().filter(|_| is_level);
+            let parsed = if is_level { level.parse::<LevelFilter>().ok() } else { None };
             let level = parsed.ok_or_else(|| invalid_level(format!("{level:?} is not a level")))?;
             filter = match module {
                 None => filter.with_default(level),

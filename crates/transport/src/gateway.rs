@@ -325,7 +325,11 @@ impl Connection {
         if !response.status().is_success()
             && let Some(rest) = body.take_unread()
         {
-            is_last |= expects_continue || !discard(rest.into_data_stream(), Allowance::WHOLE_REQUEST).await;
+            let is_discarded =
+                !expects_continue && discard(rest.into_data_stream(), Allowance::WHOLE_REQUEST).await;
+            if !is_discarded {
+                is_last = true;
+            }
         }
         if is_last || self.is_draining.load(Ordering::Relaxed) {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

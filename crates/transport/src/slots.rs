@@ -209,7 +209,9 @@ impl ConnectionSlot {
     pub fn watch(self: &Arc<Self>) -> WatchGuard {
         self.watches.send_modify(|watches| {
             *watches += 1;
-            self.lock_unauthenticated().iter().for_each(UnauthenticatedSlot::protect);
+            for slot in self.lock_unauthenticated().iter() {
+                slot.protect();
+            }
         });
         WatchGuard(Arc::clone(self))
     }
@@ -261,7 +263,9 @@ impl Drop for WatchGuard {
         self.0.watches.send_modify(|watches| {
             *watches -= 1;
             if *watches == 0 {
-                self.0.lock_unauthenticated().iter().for_each(UnauthenticatedSlot::unprotect);
+                for slot in self.0.lock_unauthenticated().iter() {
+                    slot.unprotect();
+                }
             }
         });
     }

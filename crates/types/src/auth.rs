@@ -57,8 +57,10 @@ impl CertificateName {
             .into_iter()
             .flat_map(|spiffe_id| spiffe_id.rmatch_indices('/').map(|(slash, _)| &spiffe_id[..slash]));
         let paths = paths.map(|path| format!("{SPIFFE_PREFIX}{path}/*"));
-        let domain =
-            self.0.split_once('.').filter(|_| spiffe_id.is_none()).map(|(_, domain)| format!("*.{domain}"));
+        let domain = match self.0.split_once('.') {
+            Some((_, domain)) if spiffe_id.is_none() => Some(format!("*.{domain}")),
+            Some(_) | None => None,
+        };
         std::iter::once(self.0.clone()).chain(paths).chain(domain).map(CertificatePattern)
     }
 }

@@ -287,7 +287,9 @@ impl Circuit {
 
     /// Records an ack.
     pub fn on_ack(&mut self, breaker: CircuitBreaker, attempt: EndedAttempt, now: Timestamp) {
-        if let Some(open) = self.open.filter(|_| self.state(breaker, now) != CircuitState::TimedOut) {
+        if let Some(open) = self.open
+            && self.state(breaker, now) != CircuitState::TimedOut
+        {
             // An attempt that began before the circuit opened says nothing about the outage.
             if attempt.started_at <= open.opened_at {
                 return;

@@ -125,7 +125,9 @@ impl HeavyKeys {
         if self.0.len() < Self::COUNTERS {
             self.0.push((key, 1));
         } else {
-            self.0.iter_mut().for_each(|(_, count)| *count = count.saturating_sub(1));
+            for (_, count) in &mut self.0 {
+                *count = count.saturating_sub(1);
+            }
             self.0.retain(|&(_, count)| count > 0);
         }
         false

@@ -93,19 +93,31 @@ impl Envelope {
             out[start + 1] |= flag;
             out.extend_from_slice(bytes);
         };
-        deduplication.iter().for_each(|id| write_field(1, &id.0));
+        if let Some(id) = deduplication {
+            write_field(1, &id.0);
+        }
         if priority != Priority::default() {
             write_field(2, &[priority.number()]);
         }
         if delay != Millis::default() {
             write_field(4, &delay.0.to_be_bytes());
         }
-        time_to_live.iter().for_each(|time| write_field(8, &time.0.to_be_bytes()));
-        key.iter().for_each(|key| write_field(16, &join_u128(key.0)));
-        first_published_at.iter().for_each(|at| write_field(32, &at.0.to_be_bytes()));
-        fairness_key.iter().for_each(|key| write_field(64, &key.0.get().to_be_bytes()));
+        if let Some(time) = time_to_live {
+            write_field(8, &time.0.to_be_bytes());
+        }
+        if let Some(key) = key {
+            write_field(16, &join_u128(key.0));
+        }
+        if let Some(at) = first_published_at {
+            write_field(32, &at.0.to_be_bytes());
+        }
+        if let Some(key) = fairness_key {
+            write_field(64, &key.0.get().to_be_bytes());
+        }
         if let Some(MessageId { hash, publisher, claim }) = id {
-            [&hash.0[..], &publisher.0, &[claim as u8]].into_iter().for_each(|bytes| write_field(128, bytes));
+            for bytes in [&hash.0[..], &publisher.0, &[claim as u8]] {
+                write_field(128, bytes);
+            }
         }
     }
 

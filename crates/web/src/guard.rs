@@ -41,9 +41,10 @@ impl OriginGuard {
                 host_header.host()
             )));
         }
-        let Some(origin) = request.headers().get(ORIGIN).filter(|_| *request.method() == Method::POST) else {
+        if *request.method() != Method::POST {
             return Ok(());
-        };
+        }
+        let Some(origin) = request.headers().get(ORIGIN) else { return Ok(()) };
         let origin_authority = origin.to_str().ok().and_then(|origin| origin.parse::<Uri>().ok());
         let origin_authority = origin_authority.as_ref().and_then(Uri::authority);
         if origin_authority

@@ -135,7 +135,9 @@ impl Logins {
         let mut logins = self.current();
         if logins.len() >= LOGINS_MAX {
             let mut counts = HashMap::<&str, usize>::new();
-            logins.iter().for_each(|login| *counts.entry(&login.token_name).or_default() += 1);
+            for login in logins.iter() {
+                *counts.entry(&login.token_name).or_default() += 1;
+            }
             let most = counts.values().max();
             if let Some(oldest) = logins.iter().position(|login| counts.get(&*login.token_name) == most) {
                 logins.remove(oldest);

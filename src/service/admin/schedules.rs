@@ -139,7 +139,9 @@ impl Services {
     pub(super) async fn schedules_of(self, id: &str) -> Result<Vec<String>, Status> {
         let mut names = Vec::new();
         let mut from = Some(String::new());
-        while let Some(first) = from.filter(|_| names.len() < NAMED_MAX) {
+        while names.len() < NAMED_MAX
+            && let Some(first) = from
+        {
             let page =
                 self.broker.schedules(PageRequest { from: first, count: LIST_BATCH_SIZE }, None).await?;
             let own = page.items.into_iter().filter(|(_, schedule)| schedule.author == id);

@@ -272,8 +272,10 @@ impl Scan {
         count: usize,
         bytes: usize,
     ) -> Result<Option<Step>, Status> {
-        let has_budget = self.scanned_messages < SCAN_MESSAGES_MAX && self.scanned_bytes < SCAN_BYTES_MAX;
-        let Some((place, from)) = self.cursor.position.filter(|_| has_budget) else { return Ok(None) };
+        if self.scanned_messages >= SCAN_MESSAGES_MAX || self.scanned_bytes >= SCAN_BYTES_MAX {
+            return Ok(None);
+        }
+        let Some((place, from)) = self.cursor.position else { return Ok(None) };
         let (queue, end) = match (place, &self.dead_letter_queue) {
             (Place::Queue, _) => (self.queue.clone(), self.cursor.queue_end),
             (Place::DeadLetterQueue, Some(name)) => (name.clone(), self.cursor.dead_letters_end),
@@ -330,7 +332,7 @@ impl Scan {
         } else if place == Place::Queue && self.selector.failed {
             services.broker.peek_failed(queue, request, bytes).await
         } else {
-            let state = self.selector.state.filter(|_| !self.selector.counts_as_dead(place));
+            let state = if self.selector.counts_as_dead(place) { None } else { self.selector.state };
             services.broker.peek(queue, request, state, bytes).await
         }
     }

@@ -67,7 +67,7 @@ impl Services {
             return self.large_page(caller, build).await;
         }
         // The status is still useful without its error text, so this read may fail.
-        let permit = lacks_error(&status).then(|| self.read_permit(caller).ok()).flatten();
+        let permit = if lacks_error(&status) { self.read_permit(caller).ok() } else { None };
         let content = match permit {
             Some(_permit) => self.read_message(&status).await.unwrap_or_default(),
             None => None,
@@ -152,8 +152,11 @@ impl Services {
             let (status, changed) = self.broker.job(job.clone(), wait_for).await?;
             let is_answer = status.is_finished()
                 || version != 0 && version != status_to_proto(status.clone(), self.broker.clock()).version;
-            let Some(changed) = changed.filter(|_| !is_answer) else {
-                let has_no_room = !is_answer && matches!(permits, Some(None));
+            if is_answer {
+                return Ok((status, None));
+            }
+            let Some(changed) = changed else {
+                let has_no_room = matches!(permits, Some(None));
                 return Ok((status, has_no_room.then_some(RETRY_AFTER)));
             };
             let waited = tokio::select! {
@@ -317,6 +320,9 @@ fn final_state(kind: OutcomeKind) -> (proto::JobState, proto::DropReason) {
 
 /// The non-empty results of `receipts`. They are copied, because a slice would keep the whole request in memory.
 pub(super) fn parse_results(receipts: &[String], results: &HashMap<String, Bytes>) -> Results {
+    if results.is_empty() {
+        return Results::default();
+    }
     let parse = |receipt: &String| {
         let result = match results.get(receipt).filter(|result| !result.is_empty())? {
             result if result.len() > RESULT_BYTES_MAX => AckResult::Dropped,
@@ -324,13 +330,12 @@ pub(super) fn parse_results(receipts: &[String], results: &HashMap<String, Bytes
         };
         Some((receipt.parse().ok()?, result))
     };
-    receipts.iter().filter(|_| !results.is_empty()).filter_map(parse).collect()
+    receipts.iter().filter_map(parse).collect()
 }
 
 pub(super) fn ack_settlement(receipts: &[String], results: &HashMap<String, Bytes>) -> Settlement {
-    Some(parse_results(receipts, results))
-        .filter(|it| !it.is_empty())
-        .map_or(Settlement::Ack, Settlement::AckWithResults)
+    let results = parse_results(receipts, results);
+    if results.is_empty() { Settlement::Ack } else { Settlement::AckWithResults(results) }
 }
 
 /// Leaves out malformed receipts, and progress that is too large.

@@ -118,6 +118,9 @@ fn identity_from_claims(
 fn parse_grant(word: &str) -> Option<Grant> {
     let (name, queues) = word.split_once(':').unwrap_or((word, "*"));
     let permission = Permission::ALL.into_iter().find(|permission| permission.as_str() == name)?;
-    let queues = queues.parse().ok().filter(|_| !queues.is_empty())?;
+    if queues.is_empty() {
+        return None;
+    }
+    let queues = queues.parse().ok()?;
     (permission != Permission::Admin || queues == QueuePattern::All).then_some(Grant { permission, queues })
 }

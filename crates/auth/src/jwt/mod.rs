@@ -167,6 +167,8 @@ impl JwtVerifier {
 
 impl JwtCache {
     fn evict(&mut self, should_evict: impl Fn(&VerifiedJwt) -> bool) {
-        self.by_hash.extract_if(|_, jwt| should_evict(jwt)).for_each(|(_, jwt)| jwt.identity.expire());
+        for (_, jwt) in self.by_hash.extract_if(|_, jwt| should_evict(jwt)) {
+            jwt.identity.expire();
+        }
     }
 }

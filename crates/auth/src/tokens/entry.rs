@@ -86,7 +86,10 @@ impl TokenEntry {
 
     /// Whether the token expires soon, and somebody has to act before that.
     pub(super) fn is_expiring(&self, now: SystemTime) -> bool {
-        let Some(expires_at) = self.token.expires_at.filter(|_| self.is_valid(now)) else { return false };
+        if !self.is_valid(now) {
+            return false;
+        }
+        let Some(expires_at) = self.token.expires_at else { return false };
         let remaining = expires_at.duration_since(now).unwrap_or_default();
         if self.token.replaced_by.is_some() {
             // Only a client that has not switched to the replacement is at risk.
@@ -136,9 +139,9 @@ impl TokenLookup {
                 by_certificate.entry(pattern.clone()).or_default().push(Arc::clone(entry));
             }
         }
-        by_certificate
-            .values_mut()
-            .for_each(|entries| entries.sort_by_key(|entry| Reverse(entry.token.created_at)));
+        for entries in by_certificate.values_mut() {
+            entries.sort_by_key(|entry| Reverse(entry.token.created_at));
+        }
         Self { by_id, by_certificate }
     }
 }

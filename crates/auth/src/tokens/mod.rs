@@ -81,7 +81,9 @@ impl TokenTable {
         let tokens = TokenLookup::new(tokens);
         *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens;
         *old_rows = rows;
-        old_tokens.values().for_each(|deleted| deleted.identity().revoke());
+        for deleted in old_tokens.values() {
+            deleted.identity().revoke();
+        }
     }
 
     /// Keeps the table up to date until the channel closes.
@@ -239,7 +241,7 @@ impl TokenTable {
             return Err(RotateError::Replaced(replacement_id.clone()));
         }
         let lifetime = expires_at.and_then(|expiry| expiry.duration_since(*created_at).ok());
-        let ttl_max = ttl_max.filter(|_| !is_last_admin(&self.read().by_id, &old, now));
+        let ttl_max = if is_last_admin(&self.read().by_id, &old, now) { None } else { ttl_max };
         let grants = grants.clone();
         let lifetime = lifetime.into_iter().chain(ttl_max).min();
         let mut plan = match &old.token.access_key {
@@ -285,7 +287,9 @@ impl TokenTable {
 
     /// Aborts the streams of expired tokens. Must be called periodically.
     pub fn abort_expired(&self, now: SystemTime) {
-        self.read().by_id.values().filter(|entry| !entry.is_valid(now)).for_each(|entry| entry.expire());
+        for entry in self.read().by_id.values().filter(|entry| !entry.is_valid(now)) {
+            entry.expire();
+        }
     }
 
     /// How many tokens expire soon, and either have no replacement or are still in use.
@@ -415,7 +419,9 @@ impl TokenTable {
     /// Makes a plan take effect without a log.
     pub fn commit<T>(&self, plan: Plan<T>) -> T {
         let mut rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        plan.changes.into_iter().for_each(|change| rows.apply(change));
+        for change in plan.changes {
+            rows.apply(change);
+        }
         let (_sender, committed) = watch::channel(rows);
         self.update(&committed);
         plan.result

@@ -84,7 +84,9 @@ impl Accounts {
 
     /// Follows a command that has `changed` some items. `consumers` is the number of connected consumers.
     pub(crate) fn update(&mut self, engine: &Engine, changed: impl Iterator<Item = Item>, consumers: usize) {
-        changed.for_each(|item| self.totals.recount(engine, &item));
+        for item in changed {
+            self.totals.recount(engine, &item);
+        }
         self.pools.set_use(engine.memory(), consumers);
     }
 
@@ -128,7 +130,10 @@ impl Accounts {
         let quota = self.totals.quota(key);
         let over_quota = |amount: fn(&Account) -> u64, quota: Option<u64>, overdraft: u64| {
             let added = amount(&demand.added);
-            let quota = quota.filter(|_| added > 0)?;
+            if added == 0 {
+                return None;
+            }
+            let quota = quota?;
             let removed = amount(&demand.acked) + amount(&demand.dropped);
             let projected = amount(&account).saturating_add(added).saturating_sub(removed);
             // A call that adds no more than it removes is allowed in a full namespace, so that it can drain.

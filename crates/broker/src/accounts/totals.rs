@@ -229,7 +229,7 @@ fn account_with_queues<'a>(
     namespace: &'a str,
     quota_namespace: Option<&'a str>,
 ) -> &'a str {
-    quota_namespace.filter(|_| !quotas.contains_key(namespace)).unwrap_or(namespace)
+    if quotas.contains_key(namespace) { namespace } else { quota_namespace.unwrap_or(namespace) }
 }
 
 fn account_without_queues<'a>(quotas: &NamespaceQuotas, namespace: &'a str) -> &'a str {

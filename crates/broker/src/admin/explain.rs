@@ -66,7 +66,9 @@ impl Explainer<'_> {
         if message.is_none() || concerns_workers {
             explained.add_recent_events(&self.recent(), self.now);
             // The events now stand between the first line of the message's error and the rest.
-            if let Some(target) = message.filter(|_| !explained.trace.is_empty()) {
+            if !explained.trace.is_empty()
+                && let Some(target) = message
+            {
                 let heading = format!("\nThe error of message {} continues:", target.sequence);
                 explained.trace.insert_str(0, &heading);
             }
@@ -97,7 +99,8 @@ impl Explainer<'_> {
             return self.paused();
         }
         // Stalled dead letters come first: unlike leased or delayed messages, they need an operator.
-        if let Some(sequence) = example_of(queue).filter(|_| depth.dead > 0)
+        if depth.dead > 0
+            && let Some(sequence) = example_of(queue)
             && (depth.ready == 0 || self.stall_reason.is_some())
         {
             return self.sequence(sequence);
@@ -112,7 +115,7 @@ impl Explainer<'_> {
         // A FIFO queue waits for its first message, whatever its consumers do.
         let waits_for_first =
             queue.fifo_head().is_none() || matches!(self.blocked, Blocked::Order | Blocked::NoConsumer);
-        if let Some(blocker) = queue.blocked_by(Sequence(u64::MAX), None).filter(|_| waits_for_first) {
+        if waits_for_first && let Some(blocker) = queue.blocked_by(Sequence(u64::MAX), None) {
             return match queue.fifo_head().filter(|&head| head < blocker) {
                 // The first message is ready again, while a Receive call still holds a later one.
                 Some(head) => self.sequence(head),
@@ -204,7 +207,9 @@ impl Explainer<'_> {
         let mut explained = self.tracked(target, state);
         let Some(failure) = state.last_failure() else { return explained };
         let delete = format!("`bbq message delete {} {sequence}`", self.name());
-        if let Some(history) = state.history.as_ref().filter(|_| state.is_suspect()) {
+        if state.is_suspect()
+            && let Some(history) = state.history.as_ref()
+        {
             explained.add_text(&format!(
                 "Message {sequence} is suspected of crashing consumers: {} disconnected while they held it.",
                 history.crashes
@@ -346,7 +351,9 @@ impl Explainer<'_> {
             return self.paused();
         }
         // The queue's `delay` applies only before the first delivery.
-        if let Some(until) = queue.held_back_until(sequence).filter(|_| state.is_none()) {
+        if state.is_none()
+            && let Some(until) = queue.held_back_until(sequence)
+        {
             return self.queue_delay(Some(target), until);
         }
         // An earlier message of its ordering group is not settled yet.
@@ -872,9 +879,13 @@ pub(crate) fn explain_route(
 
 /// The message that shows what a queue is waiting for: a dead one or, if none is ready, the oldest retry.
 pub(crate) fn example_of(queue: &Queue) -> Option<Sequence> {
-    let oldest =
-        || queue.oldest_waiting().map(|oldest| oldest.sequence).min().filter(|_| queue.depth().ready == 0);
-    queue.any_dead().or_else(oldest)
+    if let Some(dead) = queue.any_dead() {
+        return Some(dead);
+    }
+    if queue.depth().ready > 0 {
+        return None;
+    }
+    queue.oldest_waiting().map(|oldest| oldest.sequence).min()
 }
 
 /// An upper bound on the number of messages that will be delivered before message `sequence`, which has no

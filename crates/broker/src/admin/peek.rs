@@ -430,7 +430,9 @@ impl PendingPeek {
         for (sub_queue, hits) in unread {
             let sequences: Vec<_> = hits.iter().map(|hit| hit.sequence).collect();
             let messages = reader.get_many(SubQueueId::new(self.queue, sub_queue), &sequences)?;
-            hits.into_iter().zip(messages).for_each(|(hit, message)| hit.message = message);
+            for (hit, message) in hits.into_iter().zip(messages) {
+                hit.message = message;
+            }
         }
         Ok(())
     }

@@ -428,7 +428,10 @@ fn record_skipped(
     skipped: u64,
     why: &str,
 ) {
-    let Some(due) = schedule.next_run.filter(|_| skipped > 0) else { return };
+    if skipped == 0 {
+        return;
+    }
+    let Some(due) = schedule.next_run else { return };
     (schedule.skipped, schedule.last_skipped_at) = (schedule.skipped + skipped, Some(wall_now(state, batch)));
     count_times("skipped", skipped);
     if index.warnings.allows(batch.now, "skipped", name.as_str()) {
@@ -544,11 +547,11 @@ pub(crate) fn put(
     // An edit that leaves the timetable alone keeps the pending time, even an overdue one.
     let next_run = old.as_ref().filter(has_same_times).and_then(|old| old.next_run);
     let next_run = next_run.or_else(|| Timetable::parse(&spec.cron, &spec.time_zone).ok()?.next_after(now));
-    let next_run = next_run.filter(|_| !spec.paused);
+    let next_run = if spec.paused { None } else { next_run };
     let problem = String::new();
     let mut schedule = match old.clone() {
         Some(old) => {
-            let replaced_run = old.replaced_run.filter(|_| next_run == old.next_run);
+            let replaced_run = if next_run == old.next_run { old.replaced_run } else { None };
             CronSchedule { spec, author, next_run, replaced_run, problem, ..old }
         }
         None => CronSchedule {

@@ -95,7 +95,9 @@ impl Buffer {
                 Some(_) | None => _ = self.runs.insert(request.sub_queue, range.start..end),
             }
         }
-        messages.into_iter().for_each(|message| self.insert(request.sub_queue, message));
+        for message in messages {
+            self.insert(request.sub_queue, message);
+        }
     }
 
     pub(super) fn remove(&mut self, sub_queue: SubQueue, sequence: Sequence) {
@@ -129,7 +131,9 @@ impl Buffer {
             let tracked_end = if sub_queue.is_delayed() { Sequence(u64::MAX) } else { cursor };
             let tracked = self.messages.range((sub_queue, Sequence(0))..(sub_queue, tracked_end));
             let stale: Vec<_> = tracked.map(|(&(_, it), _)| it).filter(|&it| !is_wanted(it)).collect();
-            stale.into_iter().for_each(|sequence| self.remove(sub_queue, sequence));
+            for sequence in stale {
+                self.remove(sub_queue, sequence);
+            }
         }
     }
 
@@ -139,7 +143,8 @@ impl Buffer {
             return None;
         }
         // Only a queue that delivers from disk has buffered messages.
-        match queue.ready_priorities().next().filter(|_| self.memory > 0) {
+        let next_priority = if self.memory > 0 { queue.ready_priorities().next() } else { None };
+        match next_priority {
             Some(priority) if queue.has_tracked_ready(priority) && self.until_tracked_prefetch == 0 => {
                 self.until_tracked_prefetch = TRACKED_READ_MAX / 8;
                 Some(Need::Tracked(priority))

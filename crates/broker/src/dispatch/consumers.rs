@@ -322,7 +322,9 @@ impl Consumers {
     /// that it did not end itself.
     pub(crate) fn follow_leases(&mut self, engine: &Engine, batch: &mut Batch, effects: &Effects) {
         for lease in &effects.restored_leases {
-            self.ring_mut(lease.queue).into_iter().for_each(|ring| ring.on_lease_restored(lease));
+            if let Some(ring) = self.ring_mut(lease.queue) {
+                ring.on_lease_restored(lease);
+            }
         }
         let mut lost: BTreeMap<LeaseOwnerId, Vec<_>> = BTreeMap::new();
         for &lease in &effects.ended_leases {
@@ -357,7 +359,9 @@ impl Consumers {
 
     /// Records that a message may have been acked after its lease had expired.
     pub(crate) fn on_late_ack(&mut self, queue: QueueId, sequence: Sequence) {
-        self.ring_mut(queue).into_iter().for_each(|ring| _ = ring.on_ack(sequence));
+        if let Some(ring) = self.ring_mut(queue) {
+            ring.on_ack(sequence);
+        }
     }
 
     /// Returns what to tell the consumer, if it did not end the lease itself.
@@ -397,7 +401,9 @@ impl Consumers {
         timed_out.retain(|(id, _)| self.by_id.contains_key(id));
         let completed: Vec<_> = timed_out.extract_if(.., |(_, at)| at.after(grace) <= batch.now).collect();
         let next = timed_out.first().map(|(_, at)| at.after(grace));
-        completed.into_iter().for_each(|(id, _)| self.deliver(batch, id, Vec::new()));
+        for (id, _) in completed {
+            self.deliver(batch, id, Vec::new());
+        }
         next
     }
 
@@ -411,12 +417,16 @@ impl Consumers {
     /// Puts a consumer back into the rotation after it has sent some deliveries.
     pub(crate) fn on_sent(&mut self, id: LeaseOwnerId) {
         let Some(queue) = self.queue_of(id) else { return };
-        self.ring_mut(queue).into_iter().for_each(|ring| ring.readmit(id));
+        if let Some(ring) = self.ring_mut(queue) {
+            ring.readmit(id);
+        }
     }
 
     /// Ends the consumers of a queue that has been deleted.
     pub(crate) fn close_queue(&mut self, batch: &mut Batch, queue: QueueId, error: &BrokerError) {
-        self.ids_of_queue(queue).into_iter().for_each(|id| self.close(batch, id, error.clone()));
+        for id in self.ids_of_queue(queue) {
+            self.close(batch, id, error.clone());
+        }
     }
 
     /// Ends a consumer's stream or call with `error`. Does not release the consumer's leases.
@@ -688,7 +698,7 @@ impl UnsentBatches {
         if next_deadline.is_none() {
             self.streams.remove(&lease_owner);
         }
-        let disconnected = disconnected.filter(|_| next_deadline.is_none());
+        let disconnected = if next_deadline.is_none() { disconnected } else { None };
         if disconnected.is_some() {
             self.disconnected.pop_front();
         }

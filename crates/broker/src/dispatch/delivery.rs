@@ -246,7 +246,9 @@ impl LeaseGuard {
     /// Confirms that the consumer has the messages. Their leases now last until they are settled or time out.
     pub fn keep(mut self) {
         self.is_done = true;
-        self.unsent.take().into_iter().for_each(UnsentResponse::mark_sent);
+        if let Some(response) = self.unsent.take() {
+            response.mark_sent();
+        }
     }
 
     fn disconnect(&mut self, disconnect: Disconnect) {

@@ -88,7 +88,7 @@ impl<'a> LaneReader<'a> {
         let first_tracked = resident.into_iter().chain(self.paged).min();
         // A message at the front needs no comparison, and so no read of the untracked ones.
         let is_at_front = first_tracked.is_some_and(|position| position.ready_at == Timestamp(0));
-        if let Some(untracked) = self.untracked.as_mut().filter(|_| !is_at_front) {
+        if !is_at_front && let Some(untracked) = self.untracked.as_mut() {
             let Ok(message) = untracked.peek(self.sources) else { return Next::UntrackedOnDisk };
             let goes_first = |message: &StoredMessage| {
                 first_tracked.is_none_or(|tracked| self.sources.position_of_untracked(message) < tracked)

@@ -136,10 +136,14 @@ impl Dispatcher {
                 state.waits_mut().block(Work::Dispatch, id, Wake::SuspectReleased);
             }
             needs.append(&mut plan.needs);
-            plan.paged_lanes.iter().for_each(|&lane| pager.supply(id, lane));
+            for &lane in &plan.paged_lanes {
+                pager.supply(id, lane);
+            }
             if self.waits_for_first_read(id, &needs, &plan, state.consumers()) {
                 // Drop the plan, so that the Receive call also gets the messages that are about to be read.
-                state.consumers_mut().ring_mut(id).into_iter().for_each(|ring| plan.unassign_all(ring));
+                if let Some(ring) = state.consumers_mut().ring_mut(id) {
+                    plan.unassign_all(ring);
+                }
                 break Blocked::Disk;
             }
             if plan.is_empty() {

@@ -197,7 +197,9 @@ impl<'a> Pass<'a> {
         let mut is_turn_of_keys = queue.is_turn_of_key_lanes();
         loop {
             let has_key_lanes = first_round.peek().is_some() || !later_rounds.is_empty();
-            if let Some(reader) = common.as_mut().filter(|_| !is_turn_of_keys || !has_key_lanes) {
+            if (!is_turn_of_keys || !has_key_lanes)
+                && let Some(reader) = common.as_mut()
+            {
                 match self.step(reader)? {
                     Step::Leased => is_turn_of_keys = true,
                     Step::Passed => {}
@@ -209,7 +211,9 @@ impl<'a> Pass<'a> {
             let reader = first_round.next().map(|lane| self.open(lane)).or_else(|| later_rounds.pop_front());
             let Some(mut reader) = reader else { return Continue(()) };
             let step = self.step(&mut reader)?;
-            is_turn_of_keys &= step != Step::Leased;
+            if step == Step::Leased {
+                is_turn_of_keys = false;
+            }
             if step != Step::LaneEnded {
                 later_rounds.push_back(reader);
             }
@@ -218,7 +222,9 @@ impl<'a> Pass<'a> {
 
     fn open(&mut self, lane: Lane) -> LaneReader<'a> {
         let reader = LaneReader::new(self.sources, lane);
-        self.plan.paged_lanes.extend(reader.paged.map(|_| lane));
+        if reader.paged.is_some() {
+            self.plan.paged_lanes.push(lane);
+        }
         reader
     }
 
@@ -255,7 +261,9 @@ impl<'a> Pass<'a> {
     }
 
     fn stall(&mut self, reason: Blocked) -> Step {
-        self.plan.has_waiting_suspect |= reason == Blocked::Suspects;
+        if reason == Blocked::Suspects {
+            self.plan.has_waiting_suspect = true;
+        }
         self.stalled = self.stalled.max(reason);
         Step::LaneEnded
     }
@@ -263,7 +271,9 @@ impl<'a> Pass<'a> {
     fn wait_for_disk(&mut self, need: Option<Need>) -> Step {
         self.plan.needs.extend(need);
         self.on_disk += 1;
-        self.is_only_looking |= self.plan.owners.is_empty();
+        if self.plan.owners.is_empty() {
+            self.is_only_looking = true;
+        }
         self.stall(Blocked::Disk)
     }
 
@@ -386,7 +396,7 @@ impl<'a> Pass<'a> {
     /// Leases or sets aside a message of an unordered or FIFO queue.
     fn offer(&mut self, lane: Lane, found: Found) -> Flow<Step> {
         let queue = self.sources.queue;
-        let key = found.message.content.fairness_key().filter(|_| !queue.is_ordered());
+        let key = if queue.is_ordered() { None } else { found.message.content.fairness_key() };
         if let Some(key) = key.filter(|&key| !self.has_key_credit(key)) {
             let Some(lane_key) = queue.lane_to_set_aside(lane, key) else {
                 return Continue(self.stall(Blocked::KeyLimit));
@@ -407,7 +417,9 @@ impl<'a> Pass<'a> {
                 _ => Continue(self.stall(Blocked::Suspects)),
             };
         };
-        if let Some(key) = key.filter(|_| queue.settings().max_in_flight_per_key.is_some()) {
+        if queue.settings().max_in_flight_per_key.is_some()
+            && let Some(key) = key
+        {
             *self.leases_by_key.entry(key).or_default() += 1;
         }
         self.add(Some(lease_owner), Keys::Fairness(key), found);
@@ -448,8 +460,10 @@ impl<'a> Pass<'a> {
         // A retry has its turn after the messages that were published before it became ready, even those of its key.
         let just_blocked = if has_more { Vec::new() } else { self.blocked_in_this_pass(key) };
         for found in followers.chain(just_blocked.into_iter().map(Some)) {
-            let found = found.filter(|found| self.is_deliverable(&found.message));
-            let Some(found) = found.filter(|_| self.check_room().is_continue()) else { return false };
+            let Some(found) = found else { return false };
+            if !self.is_deliverable(&found.message) || self.check_room().is_break() {
+                return false;
+            }
             if !self.selector.assign_to(self.ring, lease_owner, found.message.content.size()) {
                 return false;
             }

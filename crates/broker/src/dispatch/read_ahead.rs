@@ -71,7 +71,9 @@ impl ReadAhead {
     pub(super) fn remove(&mut self, queue: QueueId, messages: impl Iterator<Item = (SubQueue, Sequence)>) {
         if self.queues.contains_key(&queue) {
             self.update(queue, |it| {
-                messages.for_each(|(sub_queue, sequence)| it.buffer.remove(sub_queue, sequence));
+                for (sub_queue, sequence) in messages {
+                    it.buffer.remove(sub_queue, sequence);
+                }
             });
         }
     }
@@ -213,14 +215,19 @@ impl BodyCache for ReadAhead {
     }
 
     fn add(&mut self, state: &State, id: QueueId, messages: Vec<StoredMessage>) {
-        let Some(queue) = state.engine().queue(id).filter(|_| !messages.is_empty()) else { return };
+        if messages.is_empty() {
+            return;
+        }
+        let Some(queue) = state.engine().queue(id) else { return };
         let others = self.memory - self.buffer(id).memory();
         let free = state.settings().read_ahead_total_bytes.saturating_sub(others);
         let memory_max = (self.share(state) / 2 * 3).min(free);
         self.update(id, |QueueBuffer { buffer, .. }| {
             for message in messages {
                 let waiting = queue.delivery_state(message.sequence).filter(|it| it.lease().is_none());
-                if let Some(waiting) = waiting.filter(|_| buffer.memory() < memory_max) {
+                if buffer.memory() < memory_max
+                    && let Some(waiting) = waiting
+                {
                     buffer.insert(waiting.sub_queue, message);
                 }
             }

@@ -209,7 +209,9 @@ impl ConsumerRing {
     }
 
     fn readmit_woken(&mut self) {
-        self.workers.take_woken().into_iter().for_each(|lease_owner| self.readmit(lease_owner));
+        for lease_owner in self.workers.take_woken() {
+            self.readmit(lease_owner);
+        }
     }
 
     /// Charges the credit for an expired lease that its consumer took back, which shows that it is alive.
@@ -511,7 +513,10 @@ impl ConsumerRing {
     /// The single active consumer; `None` while the active session is disconnected, or while a stalled
     /// consumer that must give up the role still holds leases.
     fn active_consumer(&self) -> Option<LeaseOwnerId> {
-        let first = self.by_join_order.values().next().copied().filter(|_| !self.awaits_active_session)?;
+        if self.awaits_active_session {
+            return None;
+        }
+        let first = *self.by_join_order.values().next()?;
         match self.active.and_then(|active| Some((active, self.slots.get(&active)?))) {
             Some((active, slot)) => (!slot.is_stalled || active == first).then_some(active),
             None => Some(first),

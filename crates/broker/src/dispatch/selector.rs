@@ -53,7 +53,7 @@ impl<'a> ConsumerSelector<'a> {
     }
 
     fn eligible(&self) -> Option<EligibleConsumers> {
-        self.candidates.filter(|_| self.allowance > 0)
+        if self.allowance > 0 { self.candidates } else { None }
     }
 
     /// Whether an eligible consumer may have credit for another message.

@@ -134,7 +134,9 @@ impl ConsumerSlot {
             position: SlotPosition::Parked,
             join_index,
         };
-        consumer.status.into_iter().for_each(|status| slot.set_status(status));
+        if let Some(status) = consumer.status {
+            slot.set_status(status);
+        }
         slot
     }
 

@@ -417,7 +417,9 @@ fn detach_stalled(state: &mut State, batch: &mut Batch) -> bool {
             if Departure::new(state, stream, Disconnect::Silent).release_chunk(state, batch) {
                 state.consumers_mut().stall_timers.set(stream, batch.now);
             }
-        } else if let Some(deadline) = next_deadline.filter(|_| state.consumers().can_stall(stream)) {
+        } else if let Some(deadline) = next_deadline
+            && state.consumers().can_stall(stream)
+        {
             state.consumers_mut().stall_timers.set(stream, deadline);
         }
         if has_stalled {

@@ -324,7 +324,9 @@ impl UnsentShares {
         let mut registry = self.lock();
         let mut waiters: Vec<_> = registry.waiters.iter().filter_map(Weak::upgrade).collect();
         let turn_at = registry.next_turn_at.get_or_insert(now.after(TURN_INTERVAL));
-        if let Some(longest) = waiters.first().filter(|_| *turn_at <= now) {
+        if *turn_at <= now
+            && let Some(longest) = waiters.first()
+        {
             longest.has_turn.store(true, Relaxed);
             *turn_at = now.after(TURN_INTERVAL);
         }
@@ -335,7 +337,9 @@ impl UnsentShares {
         let precedence =
             |waiter: &&Arc<UnsentCounters>| (waiter.has_turn.load(Relaxed), waiter.progress.load(Relaxed));
         admitted.extend(large.into_iter().max_by_key(precedence));
-        admitted.iter().for_each(|waiter| waiter.wanted_bytes.store(0, Relaxed));
+        for waiter in &admitted {
+            waiter.wanted_bytes.store(0, Relaxed);
+        }
         let admitted = admitted.into_iter().map(|waiter| waiter.lease_owner).collect();
         waiters.retain(|waiter| wanted(waiter) > 0);
         registry.waiters = waiters.iter().map(Arc::downgrade).collect();

@@ -59,7 +59,9 @@ impl OutcomeBudget {
             return;
         }
         let bytes = budget(state);
-        if let Some(bytes) = bytes.filter(|_| bytes != state.engine().record().outcome_bytes_max) {
+        if bytes != state.engine().record().outcome_bytes_max
+            && let Some(bytes) = bytes
+        {
             tracing::info!(bytes, "set the budget for outcomes; `quotas.outcome_bytes` changes it");
             state.apply(batch, Command::LimitOutcomes { bytes });
         }

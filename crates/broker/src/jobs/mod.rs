@@ -171,7 +171,7 @@ impl MoveKeys {
     ) -> Option<Self> {
         let id = message.content.envelope()?.id?;
         let is_linked = id.claim == IdClaim::DeadLetter && *if_replaced == IfReplaced::Skip;
-        let source = dead_letter_source(&message.content).filter(|_| is_linked);
+        let source = if is_linked { dead_letter_source(&message.content) } else { None };
         let source = source.and_then(|name| state.engine().queue_by_name(&name));
         let source = source.filter(|queue| queue.record().created_at <= message.published_at);
         Some(Self {
@@ -220,7 +220,7 @@ pub(crate) fn get(
 ) -> Result<(JobStatus, Option<Changed>), BrokerError> {
     let status = status_of(state, batch, job, job.authorized_record(state, found)?.clone())?;
     let queue = state.queue_id(&job.queue)?;
-    let wait_for = wait_for.filter(|_| !status.is_finished());
+    let wait_for = if status.is_finished() { None } else { wait_for };
     let changed = wait_for.map(|wait_for| state.watchers_mut().watch(queue, status.sequence, wait_for));
     Ok((status, changed))
 }
@@ -303,7 +303,7 @@ pub(crate) fn list_outcomes(
             let expired = records.extract_if(.., has_expired).count();
             Page {
                 items: records.into_iter().map(JobStatus::of_record).collect(),
-                next: next.filter(|_| expired == 0),
+                next: if expired == 0 { next } else { None },
             }
         });
         // The caller may have gone.

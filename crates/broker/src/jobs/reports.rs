@@ -17,9 +17,10 @@ pub(crate) struct PendingResults(Vec<(Receipt, AckResult)>);
 /// Whether `receipt` is that of the latest attempt of a message that may have an id.
 fn is_current(state: &State, receipt: Receipt) -> bool {
     state.engine().queue(receipt.queue).is_some_and(|queue| {
-        let delivery_state =
-            queue.delivery_state(receipt.sequence).filter(|_| queue.may_have_id(receipt.sequence));
-        delivery_state.is_some_and(|it| it.attempt == receipt.attempt && it.epoch == receipt.epoch)
+        queue.may_have_id(receipt.sequence)
+            && queue
+                .delivery_state(receipt.sequence)
+                .is_some_and(|it| it.attempt == receipt.attempt && it.epoch == receipt.epoch)
     })
 }
 

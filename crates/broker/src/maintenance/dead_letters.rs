@@ -212,7 +212,9 @@ impl DeadLetters {
             StallReason::NotCreated(..) | StallReason::Quota => [None, Some(Wake::Tick)],
         };
         let wakes: Vec<_> = causes.into_iter().flatten().chain([Wake::Catalog]).collect();
-        wakes.iter().for_each(|&wake| state.waits_mut().block(Work::MoveDeadLetters, id, wake));
+        for &wake in &wakes {
+            state.waits_mut().block(Work::MoveDeadLetters, id, wake);
+        }
         self.stalls.insert(id, Stall { reason: stall_reason, wakes, dead });
     }
 
@@ -296,10 +298,12 @@ fn move_in_memory(
         }
     }
     // The messages on disk that have found room are still to be read.
-    let full =
-        full.filter(|_| unread == 0).map(|full| StallReason::Full(target.record().name.clone(), full.unit));
+    let result = match full {
+        Some(full) if unread == 0 => Err(StallReason::Full(target.record().name.clone(), full.unit)),
+        Some(_) | None => Ok(()),
+    };
     apply_moves(state, batch, id, MoveKind::Dead, moves);
-    full.map_or(Ok(()), Err)
+    result
 }
 
 /// Why the disk has no room for moves from queue `id`. A move writes a new copy before the old one is reclaimed.

@@ -45,7 +45,9 @@ pub(crate) struct Pager {
 impl Pager {
     /// Takes over the pages that exist when the broker starts.
     pub(crate) fn start(&mut self, state: &State) {
-        state.engine().queues().for_each(|queue| self.loader.add_pages(queue, queue.pages()));
+        for queue in state.engine().queues() {
+            self.loader.add_pages(queue, queue.pages());
+        }
     }
 
     pub(crate) fn pins_mut(&mut self) -> &mut Pins {

@@ -116,7 +116,9 @@ impl<T: Copy + Ord> Agenda<T> {
     }
 
     fn pop(&mut self) -> Option<T> {
-        self.order.pop_front().inspect(|item| _ = self.members.remove(item))
+        let item = self.order.pop_front()?;
+        self.members.remove(&item);
+        Some(item)
     }
 
     fn is_empty(&self) -> bool {
@@ -223,7 +225,7 @@ impl Loader {
                 self.visits.insert((last_due, id, page.id));
             } else {
                 let messages = if reach >= Some(last_due) { page.live.count() } else { 0 };
-                let bodies = reach.filter(|_| consumed.contains(state, queue));
+                let bodies = if consumed.contains(state, queue) { reach } else { None };
                 let bodies = bodies.map(|reach| BodyRange::Due(next_due, reach.after(READ_TIME)));
                 requests.push(PageRequest { queue: id, page: page.id, messages, bodies });
             }

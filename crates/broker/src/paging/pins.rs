@@ -13,7 +13,9 @@ pub(crate) struct Pins(BTreeMap<(QueueId, Sequence), usize>);
 
 impl Pins {
     pub(crate) fn pin(&mut self, queue: QueueId, sequences: &[Sequence]) {
-        sequences.iter().for_each(|&sequence| *self.0.entry((queue, sequence)).or_default() += 1);
+        for &sequence in sequences {
+            *self.0.entry((queue, sequence)).or_default() += 1;
+        }
     }
 
     pub(crate) fn unpin(&mut self, queue: QueueId, sequences: &[Sequence]) {

@@ -75,7 +75,9 @@ pub(super) fn read_pages(
     let mut pages: Vec<_> = requests.into_iter().map(in_memtable).collect();
     batch.read(move |reader| {
         let cold = pages.iter().filter(|page| page.entries.is_none());
-        cold.skip(1).for_each(|page| reader.prefetch_page(page.request.queue, page.request.page));
+        for page in cold.skip(1) {
+            reader.prefetch_page(page.request.queue, page.request.page);
+        }
         let mut body_bytes = 0;
         for page in pages.iter_mut().filter(|page| page.entries.is_none()) {
             page.entries = reader.read_page(page.request.queue, page.request.page)?;

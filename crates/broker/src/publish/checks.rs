@@ -60,10 +60,15 @@ pub(super) fn check_replacements(
     publication: &Publication,
     found: &FoundIds,
 ) -> Result<(), BrokerError> {
-    for fanout in publication.fanouts.iter().filter(|_| !found.is_empty()) {
+    if found.is_empty() {
+        return Ok(());
+    }
+    for fanout in &publication.fanouts {
         let Some(queue) = state.engine().queue(fanout.queue) else { continue };
         let messages = fanout.slice(&publication.messages).unwrap_or_default();
-        messages.iter().try_for_each(|message| jobs::check_replacement(state, queue, message, found))?;
+        for message in messages {
+            jobs::check_replacement(state, queue, message, found)?;
+        }
     }
     Ok(())
 }

@@ -193,7 +193,9 @@ impl Publisher {
             held.queues.retain(|&queue| trimmer.is_pending(state, queue));
             held.queues.is_empty()
         });
-        released.for_each(|held| send_when_durable(batch, held.response, held.durability));
+        for held in released {
+            send_when_durable(batch, held.response, held.durability);
+        }
     }
 }
 
@@ -406,7 +408,9 @@ fn topic_results<'a>(
             result.duplicate &= duplicate;
         }
     }
-    results.iter_mut().filter(|result| result.routed.is_empty()).for_each(|result| result.duplicate = false);
+    for result in results.iter_mut().filter(|result| result.routed.is_empty()) {
+        result.duplicate = false;
+    }
     results
 }
 

@@ -129,7 +129,9 @@ impl Queue {
     pub(crate) fn apply_new_delay(&mut self, now: Timestamp) {
         self.end_due_delays(now);
         self.held_back_count = 0;
-        std::mem::take(&mut self.record.delayed_runs).into_iter().for_each(|run| self.hold_back(run));
+        for run in std::mem::take(&mut self.record.delayed_runs) {
+            self.hold_back(run);
+        }
     }
 
     /// Updates the queue's entry in `timers` after its first run or its delay has changed.
@@ -138,8 +140,12 @@ impl Queue {
         let next = self.next_delay_end();
         let previous = std::mem::replace(&mut self.delay_timer, next);
         if previous != next {
-            previous.into_iter().for_each(|at| timers.remove(at, id, QUEUE_DELAY_TIMER));
-            next.into_iter().for_each(|at| timers.insert(at, id, QUEUE_DELAY_TIMER));
+            if let Some(at) = previous {
+                timers.remove(at, id, QUEUE_DELAY_TIMER);
+            }
+            if let Some(at) = next {
+                timers.insert(at, id, QUEUE_DELAY_TIMER);
+            }
         }
     }
 

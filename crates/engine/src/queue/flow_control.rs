@@ -157,9 +157,11 @@ impl Queue {
         }
         // A paused queue sends no probes, so the pause says nothing about the outage.
         let is_resumed = self.settings().paused && !settings.paused;
-        if let Some(breaker) = settings.circuit_breaker.filter(|_| is_resumed) {
+        if is_resumed && let Some(breaker) = settings.circuit_breaker {
             let circuit = &mut self.record.circuit;
-            circuit.open = circuit.open.map(|_| OpenCircuit::at(breaker, now));
+            if circuit.open.is_some() {
+                circuit.open = Some(OpenCircuit::at(breaker, now));
+            }
             circuit.failing_since = None;
         }
     }

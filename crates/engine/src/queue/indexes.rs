@@ -25,7 +25,9 @@ pub(super) struct Pages {
 impl Pages {
     pub(super) fn insert(&mut self, page: PageRecord) {
         self.by_age.extend(age::keys_of_page(&page));
-        self.small.extend(page.is_small.then_some((page.kind(), page.id)));
+        if page.is_small {
+            self.small.insert((page.kind(), page.id));
+        }
         let [ready, delayed] = self.totals.counters_of(&page);
         *ready += page.ready_count();
         *delayed += page.delayed_count();
@@ -36,7 +38,9 @@ impl Pages {
 
     pub(super) fn remove(&mut self, id: PageId) -> Option<PageRecord> {
         let page = self.records.remove(&id)?;
-        age::keys_of_page(&page).for_each(|key| _ = self.by_age.remove(&key));
+        for key in age::keys_of_page(&page) {
+            self.by_age.remove(&key);
+        }
         self.small.remove(&(page.kind(), id));
         let [ready, delayed] = self.totals.counters_of(&page);
         *ready -= page.ready_count();

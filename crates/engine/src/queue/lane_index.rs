@@ -167,7 +167,9 @@ impl Lanes {
                 index.pages.remove(&(old.summary.last_ready, old.id));
                 index.delayed -= old.delayed_count();
             }
-            index.pages.extend((page.ready_count() > 0).then_some((page.summary.last_ready, page.id)));
+            if page.ready_count() > 0 {
+                index.pages.insert((page.summary.last_ready, page.id));
+            }
             index.delayed += page.delayed_count();
         });
     }

@@ -331,8 +331,12 @@ impl Queue {
         if old != new {
             // The new entry comes first, so that a lane that keeps the message also keeps its turn.
             self.update_lanes(|lanes, limit| {
-                new.into_iter().for_each(|entry| lanes.insert(entry, limit));
-                old.into_iter().for_each(|entry| lanes.remove(entry, limit));
+                if let Some(entry) = new {
+                    lanes.insert(entry, limit);
+                }
+                if let Some(entry) = old {
+                    lanes.remove(entry, limit);
+                }
             });
         }
     }
@@ -351,13 +355,17 @@ impl Queue {
         let mut expected = Lanes::default();
         let limit = self.settings().max_in_flight_per_key;
         for (&sequence, state) in self.tracked() {
-            if !state.is_ready() || self.is_head(sequence, state.key) {
-                self.lane_entry(sequence, state).into_iter().for_each(|entry| expected.insert(entry, limit));
+            if (!state.is_ready() || self.is_head(sequence, state.key))
+                && let Some(entry) = self.lane_entry(sequence, state)
+            {
+                expected.insert(entry, limit);
             }
             let may_have_key = !self.is_ordered() && state.lease().is_none();
             assert!(state.lane_key.is_none() || may_have_key, "{sequence} cannot be in a key lane");
         }
-        self.pages().for_each(|page| expected.replace_page(None, page, limit));
+        for page in self.pages() {
+            expected.replace_page(None, page, limit);
+        }
         let is_needed = !expected.lanes.is_empty() || !expected.in_flight.is_empty();
         assert_eq!(self.lanes.is_some(), is_needed, "the index of lanes is stray or missing");
         let Some(lanes) = &self.lanes else { return };

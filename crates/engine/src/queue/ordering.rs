@@ -100,7 +100,10 @@ impl Queue {
     /// The first delayed message of a `FIFO` queue. Later messages must wait for it.
     #[must_use]
     pub fn fifo_barrier(&self) -> Option<Sequence> {
-        self.delayed.first().map(|&(_, sequence)| sequence).filter(|_| self.is_fifo())
+        if !self.is_fifo() {
+            return None;
+        }
+        self.delayed.first().map(|&(_, sequence)| sequence)
     }
 
     /// The next message that a `FIFO` queue can deliver.
@@ -453,7 +456,7 @@ impl Queue {
         );
         assert_eq!(heads.iter().filter(|head| blocked.contains_key(head)).count(), blocked_heads.len());
         for (sequence, state) in self.tracked() {
-            let live_group = state.key.filter(|_| !state.is_dead()).and_then(|key| groups.get(&key));
+            let live_group = if state.is_dead() { None } else { state.key.and_then(|key| groups.get(&key)) };
             let is_member = live_group.is_some_and(|group| group.tracked.binary_search(sequence).is_ok());
             assert_eq!(is_member, state.key.is_some() && !state.is_dead(), "wrong key group for {sequence}");
             assert!(!blocked.contains_key(sequence), "{sequence} is tracked and blocked");

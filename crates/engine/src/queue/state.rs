@@ -369,7 +369,9 @@ impl Queue {
             {
                 unleased.push(sequence);
             } else if let Some((&sequence, state)) = tracked.next() {
-                unleased.extend(state.lease().is_none().then_some(sequence));
+                if state.lease().is_none() {
+                    unleased.push(sequence);
+                }
             } else {
                 return (unleased, None);
             }
@@ -517,8 +519,12 @@ impl Queue {
             self.tracked_footprint = self.tracked_footprint.minus(old.footprint);
             self.retrying_count -= u64::from(old.is_retrying);
             self.successor_count -= u64::from(old.is_successor);
-            old.age.iter().for_each(|key| _ = self.by_age.remove(key));
-            old.due.iter().for_each(|&due| _ = self.delayed.remove(&(due, sequence)));
+            if let Some(key) = old.age {
+                self.by_age.remove(&key);
+            }
+            if let Some(due) = old.due {
+                self.delayed.remove(&(due, sequence));
+            }
             if is_ordered && old.set == TrackedSet::Leased {
                 self.leased.remove(&sequence);
             }
@@ -531,7 +537,9 @@ impl Queue {
             self.successor_count += u64::from(new.is_successor);
             self.by_age.extend(new.age);
             self.delayed.extend(new.due.map(|due| (due, sequence)));
-            self.leased.extend((is_ordered && new.set == TrackedSet::Leased).then_some(sequence));
+            if is_ordered && new.set == TrackedSet::Leased {
+                self.leased.insert(sequence);
+            }
         }
         let key = old.as_ref().or(new.as_ref()).and_then(|it| it.key);
         // A ready message with an ordering key is in its lane only as the key's head; see `update_head`.

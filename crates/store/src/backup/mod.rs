@@ -138,7 +138,9 @@ impl Backup {
         for key in state.page_records.iter().keys() {
             let key = PageKey::decode(&key?).map_err(invalid_key)?;
             // The pages of a deleted queue stay in the tree until they are swept.
-            pages.extend(next_sequences.contains_key(&key.queue).then_some(key));
+            if next_sequences.contains_key(&key.queue) {
+                pages.push_back(key);
+            }
         }
         let total_bytes = spooled_bytes + chunk_bytes;
         Ok(Self {

@@ -60,8 +60,10 @@ impl Pointer {
     /// Returns `None` if the row holds an inline value.
     pub(crate) fn decode(key: &[u8], row: &[u8]) -> Option<Self> {
         let layout_bytes = row.len().checked_sub(POINTER_BYTES)?;
-        let (checksum, fields) =
-            row.split_first_chunk().filter(|_| layout_bytes <= POINTER_LAYOUT_BYTES_MAX)?;
+        if layout_bytes > POINTER_LAYOUT_BYTES_MAX {
+            return None;
+        }
+        let (checksum, fields) = row.split_first_chunk()?;
         if !u64::from_be_bytes(*checksum) != xxh3_64_with_seed(fields, Seed::of_key(key).ok()?.0) {
             return None;
         }
@@ -104,7 +106,9 @@ pub(crate) fn encode_index<'a>(
     values_length: usize,
 ) -> Vec<u8> {
     let mut index = vec![0; HEADER_BYTES];
-    keys.for_each(|key| put_bytes(&mut index, key));
+    for key in keys {
+        put_bytes(&mut index, key);
+    }
     for (at, bytes) in [(8, index.len()), (12, values_length)] {
         let bytes = u32::try_from(bytes).expect("a blob file is a few megabytes at most");
         index[at..at + 4].copy_from_slice(&bytes.to_be_bytes());

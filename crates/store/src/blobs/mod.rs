@@ -243,7 +243,9 @@ impl BlobFiles {
             missing.extend(row?.last_chunk().copied().map(u64::from_be_bytes));
         }
         if !missing.is_empty() {
-            self.list()?.iter().for_each(|file| _ = missing.remove(file));
+            for file in &self.list()? {
+                missing.remove(file);
+            }
         }
         let error = Malformed("the file is missing, or state/ is older than bodies/");
         missing.first().map_or(Ok(()), |&file| Err(self.damage_error(file, 0, error)))

@@ -34,9 +34,15 @@ fn parity_width(value_bytes: usize) -> usize {
 fn add_rows(parity: &mut [u8], position: usize, bytes: &[u8]) {
     let first_column = position % parity.len();
     let (head, rest) = bytes.split_at(bytes.len().min(parity.len() - first_column));
-    let add = |sums: &mut [u8], row: &[u8]| sums.iter_mut().zip(row).for_each(|(sum, byte)| *sum ^= byte);
+    let add = |sums: &mut [u8], row: &[u8]| {
+        for (sum, byte) in sums.iter_mut().zip(row) {
+            *sum ^= byte;
+        }
+    };
     add(&mut parity[first_column..], head);
-    rest.chunks(parity.len()).for_each(|row| add(parity, row));
+    for row in rest.chunks(parity.len()) {
+        add(parity, row);
+    }
 }
 
 /// The stripe to append to a file of these consecutive `sections`, after which its rows XOR to zero. For a file of
@@ -63,11 +69,10 @@ pub(crate) fn append(out: &mut Vec<u8>, key: &[u8], value: &[u8]) {
         out.extend_from_slice(value);
     }
 
-    let Some(first) =
-        ChunkKey::decode(key).ok().filter(|_| key.len() == ChunkKey::BYTES).map(|key| key.first)
-    else {
+    if key.len() != ChunkKey::BYTES {
         return;
-    };
+    }
+    let Ok(ChunkKey { first, .. }) = ChunkKey::decode(key) else { return };
     // A restore may be given a chunk that does not decode. Its first read reports that.
     let Ok(decoded) = chunk::decode(value, first) else { return };
     let mut layout = Vec::with_capacity(4 * decoded.slots.len());

@@ -211,7 +211,7 @@ fn check_journal(
     report.last = last;
     // A broken record below the durable mark is not a torn write, and is reported as damage.
     let has_lost_tail = raft_state.as_ref().is_some_and(|state| state.lost_tail.is_some());
-    if let Some((file, from, until)) = torn.filter(|_| !has_lost_tail) {
+    if !has_lost_tail && let Some((file, from, until)) = torn {
         // A crash has interrupted the last write.
         let problem = format!("torn write: {} bytes after the last complete entry", until - from);
         report.add_leftover(&file, format!("byte {from}"), problem, ADVICE_TORN);

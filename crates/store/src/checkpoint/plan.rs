@@ -227,7 +227,9 @@ pub(super) fn pack_pages(
         }
         let is_live = !change.record.live.is_empty();
         plan.page_records.push((key.encode().to_vec(), is_live.then(|| page::encode_record(&change.record))));
-        plan.dead_pages.extend((!is_live).then_some(key));
+        if !is_live {
+            plan.dead_pages.push(key);
+        }
     }
     Ok(())
 }

@@ -281,7 +281,7 @@ impl CheckpointWorker {
     /// Purges the journal up to index `applied`, except for pinned entries.
     fn purge_journal(&mut self, applied: u64) -> Result<(), CheckpointError> {
         // Ignore pins when disk space is low. A full disk stops this node; a follower can get a new snapshot.
-        let pinned_index = self.pins.pinned_journal_index().filter(|_| !self.is_disk_low());
+        let pinned_index = if self.is_disk_low() { None } else { self.pins.pinned_journal_index() };
         self.recycler
             .purge(pinned_index.map_or(applied, |pinned_index| pinned_index.min(applied)), &self.options)
     }

@@ -21,7 +21,9 @@ pub(crate) type ProducerPage = (ProducerName, u16, Vec<u8>);
 
 fn put_name(out: &mut Vec<u8>, ProducerName { owner, id }: &ProducerName) {
     put_bytes(out, owner.as_bytes());
-    id.0.iter().for_each(|half| out.extend_from_slice(&half.to_be_bytes()));
+    for half in &id.0 {
+        out.extend_from_slice(&half.to_be_bytes());
+    }
 }
 
 fn read_name(input: &mut Input<'_>) -> Result<ProducerName, Malformed> {

@@ -72,7 +72,8 @@ impl Expiry {
         for (_, set) in due.collect::<BTreeSet<_>>() {
             let queue = state.queue(set.queue)?;
             // A sweep removes the chunks of a deleted queue.
-            if let Some(queue) = queue.as_ref().filter(|_| kind == IdKind::Message)
+            if kind == IdKind::Message
+                && let Some(queue) = queue.as_ref()
                 && !payloads::remove_expired(
                     state,
                     queue.id,
@@ -211,7 +212,7 @@ impl Removals {
     }
 
     fn has_dead_letter(&self, state: &StateDb, record: &IdRecord) -> Result<bool, ReadError> {
-        let outcome = record.outcome.as_ref().filter(|_| self.set.kind == IdKind::Message);
+        let outcome = if self.set.kind == IdKind::Message { record.outcome.as_ref() } else { None };
         let Some(&Location { queue, holder }) = outcome.and_then(|it| it.dead_letter.as_deref()) else {
             return Ok(false);
         };

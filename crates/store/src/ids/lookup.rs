@@ -184,6 +184,7 @@ impl OutcomeSearch {
             }
             records.push(record);
         }
-        Ok((records, keys.last().copied().filter(|_| keys.len() == self.count)))
+        let next = if keys.len() == self.count { keys.last().copied() } else { None };
+        Ok((records, next))
     }
 }

@@ -78,7 +78,9 @@ impl<'a> IdWriter<'a> {
             self.write_records(set, &mut hashes, &mut blobs)?;
         }
         blobs.flush()?;
-        hashes.iter().for_each(|&(key, _)| self.filter.insert(key));
+        for &(key, _) in &hashes {
+            self.filter.insert(key);
+        }
         hashes::insert(&mut self.batch, hashes)?;
         self.batch.commit()?;
         for &set in sets.iter().filter(|set| set.kind != IdKind::Deduplication) {
@@ -128,7 +130,9 @@ impl<'a> IdWriter<'a> {
             }
 
             let mut entry = LogEntry::default();
-            if let Some(outcome) = outcome.filter(|_| set.kind == IdKind::Message) {
+            if set.kind == IdKind::Message
+                && let Some(outcome) = outcome
+            {
                 let payload_bytes: usize = payloads::of(outcome).map(|(_, bytes)| bytes.len()).sum();
                 entry.outcome_bytes =
                     OUTCOME_OVERHEAD_BYTES + to_u64(record.text.len() + record.kind.len() + payload_bytes);

@@ -47,7 +47,9 @@ impl FreeSegments {
             if is_kept { disk.rename(segment, &free_path) } else { disk.remove(segment) }?;
             // Sync after each segment, or a power loss could leave a gap in the segments that followers read.
             disk.sync_directory(segment.parent().unwrap_or(Path::new(".")))?;
-            self.files().extend(is_kept.then(|| (free_path, Instant::now())));
+            if is_kept {
+                self.files().push_back((free_path, Instant::now()));
+            }
         }
         Ok(())
     }

@@ -69,7 +69,7 @@ impl Progress {
     /// The commit index. Zero while it may refer to entries that replace those of a pending truncation.
     pub(super) fn committed(&self, truncations_completed: u64) -> u64 {
         let state = self.0.borrow();
-        state.committed.filter(|_| truncations_completed == state.truncations_requested).unwrap_or(0)
+        if truncations_completed == state.truncations_requested { state.committed.unwrap_or(0) } else { 0 }
     }
 
     /// Whether a commit index has ever been set, which means that the journal is a Raft log.

@@ -290,11 +290,15 @@ pub(super) fn term_starts(
         while term < last_term
             && let Some((id, _)) = records.next().transpose()?
         {
-            starts.extend((id.term > term).then_some(id));
+            if id.term > term {
+                starts.push(id);
+            }
             term = id.term;
         }
     }
-    starts.extend((term < last.term).then(|| LogId { term: last.term, index: last.index.min(durable + 1) }));
+    if term < last.term {
+        starts.push(LogId { term: last.term, index: last.index.min(durable + 1) });
+    }
     Ok(starts)
 }
 

@@ -171,7 +171,9 @@ impl Overhead {
             }
             Change::PageUpdated { queue, page } => self.record_page(*queue, page),
             Change::Deleted { queue } => {
-                SubQueue::all().for_each(|it| _ = self.last_paged.remove(&SubQueueId::new(*queue, it)));
+                for it in SubQueue::all() {
+                    self.last_paged.remove(&SubQueueId::new(*queue, it));
+                }
             }
             _ => {}
         }

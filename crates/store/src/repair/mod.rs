@@ -108,7 +108,9 @@ impl ValueRepair {
         let (reply, result) = oneshot::channel();
         let replacement = Replacement { key: request.key.clone(), copies, if_missing, reply };
         self.checkpointer.upgrade()?.send(CheckpointRequest::Replace(replacement)).ok()?;
-        result.await.ok().inspect(|_| self.forget(&request.key))
+        let result = result.await.ok()?;
+        self.forget(&request.key);
+        Some(result)
     }
 }
 

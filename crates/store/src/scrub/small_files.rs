@@ -72,7 +72,9 @@ impl SmallFiles {
 
 fn verify_mirrored(path: &Path) -> Result<(), ScrubError> {
     let copies = MirroredFile::copies(path);
-    copies.iter().for_each(|copy| evict(copy));
+    for copy in &copies {
+        evict(copy);
+    }
     let found = MirroredFile::inspect(path)?;
     if found.value.is_none() {
         return Err(ScrubError::damaged(&copies[0], 0, "both copies are missing"));

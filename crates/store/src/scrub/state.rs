@@ -25,7 +25,9 @@ pub(super) fn verify_blob_files(shared: &SharedStateDb, pacer: &mut Pacer) -> Re
     let mut first_bad_value = None;
     while let Some(file) = catch_panic(|| verify_next_file(&*shared.get()?, from, last_file))? {
         for error in &file.bad_values {
-            error.bad_value().inspect(|key| _ = shared.damage.add_bad_key(key));
+            if let Some(key) = error.bad_value() {
+                shared.damage.add_bad_key(key);
+            }
             first_bad_value.get_or_insert_with(|| error.to_string());
         }
         pacer.record_read(file.bytes_read)?;
@@ -115,7 +117,9 @@ fn verify_some_rows(state: &StateDb, name: &str, from: IVec) -> Result<(u64, Opt
         if matches!(name, "pages" | "page_bodies") && is_inline() {
             let key = PageKey::decode(key.get(..PageKey::BYTES).unwrap_or(&key)).map_err(invalid_key)?;
             chunk::verify_checksum(&value, key.id).map_err(|malformed| pages::damaged(key, malformed))?;
-        } else if let Some(tree) = message_tree.filter(|_| is_inline()) {
+        } else if let Some(tree) = message_tree
+            && is_inline()
+        {
             let key = chunk_key(&key)?;
             chunk::verify_checksum(&value, key.first).map_err(|malformed| corrupt(tree, key, malformed))?;
         }

@@ -108,7 +108,7 @@ impl<'a> BlobWriter<'a> {
 
     pub(crate) fn flush(&mut self) -> Result<(), ReadError> {
         let is_worth_a_file = self.values.len() > self.inline_bytes_max;
-        let file = is_worth_a_file.then(|| self.write_file()).transpose()?;
+        let file = if is_worth_a_file { Some(self.write_file()?) } else { None };
         for (key, value) in self.rows.drain(..) {
             let row = match (value, &file) {
                 (RowValue::Small(value), _) => value.into_vec(),

@@ -155,10 +155,11 @@ fn try_copy(
         .min(limits.bytes)
         .min(affordable_bytes.min(retry_limit).max(ALWAYS_COPY_BYTES));
     let limits = CopyLimits { bytes, ..limits };
-    let estimate = || {
-        Ok::<_, ReadError>(
-            estimate_live_bytes(state, &limits)?.filter(|_| recovery::load_snapshot(state).is_ok()),
-        )
+    let estimate = || -> Result<_, ReadError> {
+        match estimate_live_bytes(state, &limits)? {
+            Some(bytes) if recovery::load_snapshot(state).is_ok() => Ok(Some(bytes)),
+            Some(_) | None => Ok(None),
+        }
     };
     // Give up if there is more live data than that, or if the checkpoint does not verify.
     let Some(live_size) = catch_panic(estimate).unwrap_or(None) else { return Ok(None) };

@@ -144,7 +144,8 @@ where
         let context = &self.context;
         let id = u64::from(send.id());
         let is_before_goaway = self.goaway_id.is_none_or(|goaway_id| id < goaway_id.into_inner());
-        let Some(guard) = context.admit_stream().filter(|_| is_before_goaway) else {
+        let guard = if is_before_goaway { context.admit_stream() } else { None };
+        let Some(guard) = guard else {
             // These fail only if the stream has already ended.
             _ = send.reset(quic_code(Code::H3_REQUEST_REJECTED));
             _ = recv.stop(quic_code(Code::H3_REQUEST_REJECTED));

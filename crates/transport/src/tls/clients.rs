@@ -71,15 +71,13 @@ impl TrustStore {
         // The verifier uses the first revocation list that it finds for a CA, so the newest must come first.
         crls.sort_by_cached_key(|crl| x509::crl_issued_at(crl));
         crls.reverse();
-        for name in ca_certificates
-            .iter()
-            .filter(|_| config.crl.is_some())
-            .filter_map(|ca| x509::subject_without_crl(ca, &crls))
-        {
-            tracing::warn!(
-                ca = name,
-                "tls.client_crl has no revocation list for this CA, so revocation is not checked for it"
-            );
+        if config.crl.is_some() {
+            for name in ca_certificates.iter().filter_map(|ca| x509::subject_without_crl(ca, &crls)) {
+                tracing::warn!(
+                    ca = name,
+                    "tls.client_crl has no revocation list for this CA, so revocation is not checked for it"
+                );
+            }
         }
         let verifier = WebPkiClientVerifier::builder_with_provider(
             pem::build_root_store(&config.ca, &ca_certificates)?,

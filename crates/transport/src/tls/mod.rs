@@ -102,8 +102,10 @@ impl ServerIdentity {
     /// previous CA counts too, because some clients may trust only that.
     #[must_use]
     pub fn ca_expires_at(&self, generated: &GeneratedCertificate) -> Option<u64> {
-        let authority = generated.authority().filter(|_| Arc::ptr_eq(&self.resolver, &generated.resolver))?;
-        x509::first_expiry(authority.roots())
+        if !Arc::ptr_eq(&self.resolver, &generated.resolver) {
+            return None;
+        }
+        x509::first_expiry(generated.authority()?.roots())
     }
 
     /// The earliest expiry among the CAs for client certificates.

@@ -145,7 +145,9 @@ impl Expiry {
                 // The queue is gone, or has another TTL.
                 (_, None) => {}
                 (Read::Window(pending), Some(_)) => {
-                    pending.take().into_iter().for_each(|window| self.examine(state, batch, &window));
+                    if let Some(window) = pending.take() {
+                        self.examine(state, batch, &window);
+                    }
                 }
                 // An earlier window found expired messages that may be paged. They must be paged in to be
                 // removed.

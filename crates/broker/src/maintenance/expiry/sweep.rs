@@ -73,10 +73,10 @@ impl ExpirySweep {
         if self.tail < queue.record().message_ttl_end {
             return Some(Timestamp(0));
         }
-        queue
-            .settings()
-            .expires_at(self.tail_published_at, None)
-            .filter(|_| self.tail < queue.next_sequence())
+        if self.tail >= queue.next_sequence() {
+            return None;
+        }
+        queue.settings().expires_at(self.tail_published_at, None)
     }
 
     /// When the next round starts.
@@ -108,7 +108,7 @@ impl ExpirySweep {
             self.round = Some(Round { cutoff: now, remaining: start..end, position: Sequence(0), kept: 0 });
         }
         let round = self.round.as_ref()?;
-        let for_ttl = Some(round.remaining.start).filter(|_| !round.remaining.is_empty());
+        let for_ttl = if round.remaining.is_empty() { None } else { Some(round.remaining.start) };
         if let Some(start) = for_ttl.into_iter().chain(next_tombstones(queue, round.position)).min() {
             return Some(start..end);
         }
@@ -120,7 +120,9 @@ impl ExpirySweep {
     /// Records what a window has shown.
     pub(super) fn record(&mut self, queue: &Queue, summary: &WindowSummary, now: Timestamp) {
         let range = &summary.range;
-        summary.earliest.into_iter().for_each(|at| self.expect_expiry(at));
+        if let Some(at) = summary.earliest {
+            self.expect_expiry(at);
+        }
 
         if range.contains(&self.tail) {
             self.tail = range.end;

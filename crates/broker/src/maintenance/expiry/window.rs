@@ -230,7 +230,9 @@ impl Window {
         let mut findings = Findings::default();
         findings.summary.range = self.range.clone();
         let mut cursors = [Cursor::Behind; Priority::COUNT];
-        self.at_front.iter().for_each(|priority| cursors[usize::from(priority.number())] = Cursor::Here);
+        for priority in &self.at_front {
+            cursors[usize::from(priority.number())] = Cursor::Here;
+        }
         let passes_live_messages = should_pass_live_messages(queue);
         let paged_sub_queues = queue.paged_sub_queues(self.range.clone());
         for (sub_queue, message) in &self.messages {
@@ -242,7 +244,7 @@ impl Window {
             let expires_at = expires_at(queue, message);
             let is_overdue = expires_at.is_some_and(|at| at <= cutoff);
             let state = queue.delivery_state(sequence);
-            let mut check_again_at = expires_at.filter(|_| !is_overdue);
+            let mut check_again_at = if is_overdue { None } else { expires_at };
             if queue.is_deleted(priority, sequence) {
                 // A tombstone, left by a removal ahead of the cursor. It goes only when the cursor reaches
                 // it.
@@ -288,7 +290,9 @@ impl Window {
                 }
             } else if state.is_none() && paged_sub_queues.contains(sub_queue) {
                 // The message is paged out or already settled. Only reading its page can tell which.
-                findings.summary.overdue_paged.extend(is_overdue.then_some(sequence));
+                if is_overdue {
+                    findings.summary.overdue_paged.push(sequence);
+                }
             } else if !state.map_or_else(|| queue.is_blocked(sequence), |state| !state.is_dead()) {
                 // The message has left the queue but is still stored, or it is dead and no longer expires.
                 continue;
@@ -301,7 +305,9 @@ impl Window {
             }
             findings.summary.earliest = findings.summary.earliest.into_iter().chain(check_again_at).min();
             // From `message_ttl_end` on, only the queue's TTL applies, so messages expire in sequence order.
-            findings.summary.is_rest_later |= !is_overdue && sequence >= queue.record().message_ttl_end;
+            if !is_overdue && sequence >= queue.record().message_ttl_end {
+                findings.summary.is_rest_later = true;
+            }
             if findings.summary.is_rest_later && queue.deleted_count() == 0 {
                 // The rest of the window has neither an expired message nor a tombstone.
                 findings.summary.range.end = sequence.next();

@@ -93,7 +93,9 @@ impl RowChecker<'_, '_> {
                 && self.queues.contains_key(&key.sub_queue.queue)
             {
                 let tally = self.paged.entry(key.sub_queue).or_default();
-                states.iter().for_each(|(&sequence, state)| tally.states.add(sequence, state.size.into()));
+                for (&sequence, state) in &states {
+                    tally.states.add(sequence, state.size.into());
+                }
             }
         }
         Ok(())
