@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use super::clock::ClockView;
 use super::inbox::{Handle, HandleState, Request, SharedInbox};
 use super::maintenance::attributes::dead_letter_source;
-use super::stats::{QueueMetrics, StatsPublisher};
+use super::stats::snapshots::{QueueMetrics, StatsPublisher};
 use super::types::{
     Atomicity, ConsumerOptions, NamedBinding, PublishCall, QueueView, Settlement, Target, TargetRange,
 };

@@ -35,11 +35,11 @@ use super::dispatch::heartbeat::{Heartbeat, HeartbeatResult};
 use super::dispatch::unsent::UnsentShares;
 use super::error::BrokerError;
 use super::events::BrokerEvent;
-use super::history::StatsHistory;
 use super::jobs::status::JobStatus;
 use super::jobs::watchers::{Changed, WaitFor};
 use super::jobs::{Cancellation, JobRef};
-use super::stats::{QueueMetrics, Watch};
+use super::stats::history::StatsHistory;
+use super::stats::snapshots::{QueueMetrics, Watch};
 use super::types::{
     Atomicity, ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult,
     NamedBinding, NewQueue, Page, PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition,

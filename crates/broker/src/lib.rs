@@ -3,8 +3,8 @@
 //! Calls enter through a [`Handle`] (`inbox`). The `task` passes them to the `coordinator`, which decides
 //! without I/O and fills a `batch` by applying commands to the `state`. The task appends the batch as one log
 //! entry and fills the next one while the first is being committed, which amounts to group commit. The
-//! features are in `publish`, `dispatch`, `leases`, `jobs`, `paging`, `cron`, `admin` and `maintenance`. In a cluster,
-//! `node` runs a broker whenever this node is the leader.
+//! features are in `publish`, `dispatch`, `leases`, `jobs`, `paging`, `cron`, `admin`, `maintenance` and `stats`.
+//! In a cluster, `node` runs a broker whenever this node is the leader.
 //!
 //! Invariants:
 //! - No response or delivery is sent before its entry is committed. The one exception is the response to a
@@ -22,7 +22,6 @@
 //! event loop, and fills at most one log entry.
 
 mod accounts;
-mod activity;
 mod admin;
 mod batch;
 mod bodies;
@@ -34,12 +33,9 @@ mod error;
 mod events;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
-mod gauges;
-mod history;
 mod in_flight;
 mod inbox;
 mod jobs;
-mod latency;
 mod leases;
 mod limits;
 mod maintenance;
@@ -49,8 +45,6 @@ mod page_faults;
 mod paging;
 mod publish;
 mod reads;
-mod recent;
-mod removals;
 mod settings;
 mod state;
 mod stats;
@@ -60,7 +54,6 @@ mod types;
 mod waits;
 
 pub use accounts::{Capacity, Exceeded, Limit, LoneNamespace, Pool};
-pub use activity::Activity;
 pub use admin::consumers::{ConsumerPosition, ConsumerView};
 pub use admin::explain::{ExplainTarget, RouteExplanation};
 pub use admin::explanation::Explanation;
@@ -77,7 +70,6 @@ pub use dispatch::heartbeat::{Heartbeat, HeartbeatResult};
 pub use dispatch::progress::ResponseNumber;
 pub use dispatch::unsent::UnsentCounters;
 pub use error::{BrokerError, Stopped};
-pub use history::{HISTORY_INTERVAL, HistoryPoint, StatsHistory};
 pub use inbox::Handle;
 pub use jobs::status::{JobState, JobStatus};
 pub use jobs::watchers::{Changed, WaitFor};
@@ -86,9 +78,11 @@ pub use maintenance::attributes::{attribute_value as attribute, dead_letter_attr
 pub use maintenance::stalled::StallReason;
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
 pub use reads::REPAIR_WAIT_MAX;
-pub use removals::{Dropped, RemovalReason};
 pub use settings::BrokerSettings;
-pub use stats::{QueueMetrics, Stats, StatsRow, Watch};
+pub use stats::activity::Activity;
+pub use stats::history::{HISTORY_INTERVAL, HistoryPoint, StatsHistory};
+pub use stats::removals::{Dropped, RemovalReason};
+pub use stats::snapshots::{QueueMetrics, Stats, StatsRow, Watch};
 pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{
     CircuitView, ConsumerOptions, Disconnect, FailedReceipt, IfMissing, IfReplaced, LeaseView, MessageMove,
@@ -98,11 +92,5 @@ pub use types::{
     WorkerStatus,
 };
 
-#[cfg(test)]
-mod interpreter;
-#[cfg(test)]
-mod scripts;
-#[cfg(test)]
-mod stored_journals;
 #[cfg(test)]
 mod tests;

@@ -15,9 +15,9 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::clock::Clock;
 use super::error::Stopped;
-use super::gauges;
 use super::inbox::Handle;
 use super::settings::BrokerSettings;
+use super::stats::gauges;
 use super::task::{Broker, BrokerEnd, handle_store_event, recover};
 
 const DOWNTIME_LOGGED_MIN: bbq_types::Millis = bbq_types::Millis::seconds(60);

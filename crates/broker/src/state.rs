@@ -15,15 +15,15 @@ use bbq_types::{
 };
 
 use super::accounts::{Account, Accounts, Disk, Exceeded, Item, Pool};
-use super::activity::{Activity, Statistics};
 use super::batch::Batch;
 use super::dispatch::consumers::Consumers;
 use super::error::BrokerError;
 use super::jobs::watchers::Watchers;
-use super::latency::Latencies;
-use super::recent::{QueueEvent, RecentEvent, RecentEvents, RecentPast};
-use super::removals::{RemovalLog, RemovalReason};
 use super::settings::BrokerSettings;
+use super::stats::activity::{Activity, Statistics};
+use super::stats::latency::Latencies;
+use super::stats::recent::{QueueEvent, RecentEvent, RecentEvents, RecentPast};
+use super::stats::removals::{RemovalLog, RemovalReason};
 use super::types::{IfMissing, Precondition, QueueView};
 use super::waits::{Waits, Wake, Work};
 

@@ -25,16 +25,16 @@ use super::coordinator::Coordinator;
 use super::dispatch::unsent::UnsentShares;
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
-use super::gauges::DiskSpaceReporter;
 use super::in_flight::InFlight;
 use super::inbox::{Handle, HandleState, Inbox, SharedInbox};
 use super::settings::BrokerSettings;
-use super::stats::{QueueMetrics, QueueMetricsSender, StatsPublisher};
+use super::stats::gauges::DiskSpaceReporter;
+use super::stats::snapshots::{QueueMetrics, QueueMetricsSender, StatsPublisher};
+use super::stats::{gauges, snapshots};
 use super::types::Waiting;
-use super::{gauges, stats};
 use crate::limits::FairSemaphore;
 #[cfg(test)]
-use crate::stored_journals::record::note_entry;
+use crate::tests::stored_journals::record::note_entry;
 
 /// How long a checkpoint may run before it is considered hung. Large checkpoints take seconds, or minutes on
 /// a contended disk.
@@ -164,7 +164,7 @@ impl Broker {
         let driver = self.driver;
         if error == BrokerError::LeaderChanged {
             gauges::clear_leader_gauges();
-            stats::clear_metrics(&self.queue_metrics);
+            snapshots::clear_metrics(&self.queue_metrics);
         }
         if result.is_ok() && is_deposed {
             return Ok(BrokerEnd::Deposed { replica: Box::new(replica), driver: Box::new(driver) });
@@ -315,7 +315,7 @@ impl Broker {
             }
             WakeReason::Checkpoint => {
                 self.coordinator.on_checkpoint_tick();
-                stats::publish_metrics(
+                snapshots::publish_metrics(
                     self.coordinator.state(),
                     self.coordinator.schedule_counts(),
                     &self.queue_metrics,

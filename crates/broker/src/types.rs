@@ -15,8 +15,8 @@ use bbq_types::{
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::activity::Activity;
 use super::error::BrokerError;
+use super::stats::activity::Activity;
 use crate::limits::{CallerName, Permit};
 
 /// The channel on which a request's response is sent.

@@ -16,8 +16,8 @@ use super::explanation::{Explanation, describe_consumer, first_line, pluralize, 
 use crate::dispatch::blocked::Blocked;
 use crate::error::BrokerError;
 use crate::maintenance::stalled::StallReason;
-use crate::recent::{QueueEvent, RecentPast};
 use crate::state::State;
+use crate::stats::recent::{QueueEvent, RecentPast};
 use crate::types::NamedBinding;
 
 /// The most tracked messages that are searched for an example.

@@ -6,8 +6,8 @@ use bbq_api::proto::BlockedReason;
 use bbq_engine::FailureKind;
 use bbq_types::{Consumer, Millis, Timestamp};
 
-use crate::recent::{QueueEvent, RecentEvent, RecentPast};
-use crate::removals::RemovalReason;
+use crate::stats::recent::{QueueEvent, RecentEvent, RecentPast};
+use crate::stats::removals::RemovalReason;
 
 /// Why a message or a queue is not being delivered, and what to do about it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -34,7 +34,7 @@ use super::types::{
     TargetFull, UpdatedQueue,
 };
 use crate::accounts::{Pool, quota_namespace_for};
-use crate::activity::Activity;
+use crate::stats::activity::Activity;
 
 /// Creates a queue. Succeeds without a change if it already exists with the same settings, and has
 /// the given labels.

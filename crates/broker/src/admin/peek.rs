@@ -20,10 +20,10 @@ use bbq_types::{
 
 use crate::batch::{Outgoing, prepare_response};
 use crate::error::BrokerError;
-use crate::latency::{delay_of, first_ready_at};
 use crate::paging::{Search, Wanted};
 use crate::reads::{REPAIR_WAIT_MAX, ReadFn, read_with_repair};
 use crate::state::State;
+use crate::stats::latency::{delay_of, first_ready_at};
 use crate::types::{LeaseView, MessageState, Page, PageRequest, PeekedMessage, Reply, Waiting};
 
 /// The maximum number of messages that one peek scans. Without this limit, a filter with few matches could

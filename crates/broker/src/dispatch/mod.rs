@@ -45,12 +45,12 @@ use self::pass::{Plan, Room, plan_pass};
 use self::read_ahead::ReadAhead;
 use crate::batch::Batch;
 use crate::error::Stopped;
-use crate::gauges;
-use crate::latency::{Histogram, wait_of};
 use crate::maintenance::expiry::expire;
 use crate::paging::{BodyCache, Pager};
-use crate::removals::WarningLimiter;
 use crate::state::State;
+use crate::stats::gauges;
+use crate::stats::latency::{Histogram, wait_of};
+use crate::stats::removals::WarningLimiter;
 use crate::waits::{Wake, Work};
 
 /// The most queues that one step dispatches. Those that have nothing to deliver use no other budget.

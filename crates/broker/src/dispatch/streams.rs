@@ -28,8 +28,8 @@ use crate::batch::{Batch, CHUNK_MESSAGES, Outgoing, prepare_response};
 use crate::error::BrokerError;
 use crate::leases::ParsedReceipts;
 use crate::limits::CallerName;
-use crate::recent::QueueEvent;
 use crate::state::State;
+use crate::stats::recent::QueueEvent;
 use crate::types::{ConsumerOptions, Disconnect, FailedReceipt, Reply};
 
 /// The maximum number of streams checked for overdue unsent batches in one step of the event loop. Most

@@ -14,8 +14,8 @@ use bbq_types::{Command, ExpiryKey, IdKind, Timestamp};
 
 use crate::batch::Batch;
 use crate::reads::Pending;
-use crate::removals::WarningLimiter;
 use crate::state::State;
+use crate::stats::removals::WarningLimiter;
 
 /// The outcomes of one account. Amounts are in bytes.
 #[derive(Clone, Default)]

@@ -35,9 +35,9 @@ use crate::leases::cut_text;
 use crate::overflow::Incoming;
 use crate::paging::{Fetch, Fetched, Pins, Selection};
 use crate::reads::{Pending, QueueRead, ReadSlot, ReadStatus};
-use crate::recent::QueueEvent;
-use crate::removals::{RemovalReason, WarningLimiter};
 use crate::state::State;
+use crate::stats::recent::QueueEvent;
+use crate::stats::removals::{RemovalReason, WarningLimiter};
 use crate::waits::{Wake, Work};
 
 /// The maximum number of messages that one read fetches.

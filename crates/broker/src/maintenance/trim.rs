@@ -22,8 +22,8 @@ use crate::error::Stopped;
 use crate::overflow::droppable_count;
 use crate::paging::{Fetch, Fetched, Selection};
 use crate::reads::{Pending, QueueRead, ReadSlot, ReadStatus};
-use crate::removals::RemovalReason;
 use crate::state::State;
+use crate::stats::removals::RemovalReason;
 use crate::waits::{Wake, Work};
 
 /// The maximum number of messages that one command drops.

@@ -1,5 +1,6 @@
 //! Tests of the broker task over a real store, without a network: the shared [`Rig`], and the basic life
-//! cycle of messages. The submodules each cover one feature.
+//! cycle of messages. Most submodules cover one feature. `scripts` are short scenarios in the language of
+//! `interpreter`, and `stored_journals` replays what earlier versions wrote.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,13 +31,16 @@ mod failures;
 mod fair_shares;
 mod full_disk;
 mod heartbeat;
+mod interpreter;
 mod life_cycle;
 mod limits;
 mod ordering;
 mod paging;
 mod peek;
 mod prefetch;
+mod scripts;
 mod selection;
+pub(crate) mod stored_journals;
 mod unsent;
 
 /// Returns `full` in `make test-full`, and otherwise `small`, like `bbq_harness::scaled`.

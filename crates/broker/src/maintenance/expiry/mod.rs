@@ -26,8 +26,8 @@ use crate::batch::Batch;
 use crate::error::Stopped;
 use crate::paging::{Among, Fetch, Fetched, Selection};
 use crate::reads::{Pending, QueueRead, ReadSlot, ReadStatus};
-use crate::removals::{RemovalReason, WarningLimiter};
 use crate::state::State;
+use crate::stats::removals::{RemovalReason, WarningLimiter};
 use crate::waits::{Wake, Work};
 
 /// The maximum number of messages that are examined in one step of the event loop.

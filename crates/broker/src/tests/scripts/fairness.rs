@@ -3,7 +3,7 @@
 //! In `h1&h`, `h1` is the label and `h` the fairness key. No order among keys is promised, so a light key's
 //! message only has to be among the next 30 deliveries, where publish order would put it behind 200 or more.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn a_heavy_key_does_not_delay_a_light_one() {

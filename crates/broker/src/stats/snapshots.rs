@@ -23,14 +23,14 @@ use futures_util::FutureExt as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::accounts::DiskUse;
 use super::activity::Activity;
-use super::clock::ClockView;
-use super::error::BrokerError;
 use super::latency::{QueueLatency, delay_of, first_ready_at};
 use super::removals::{RemovalReason, UNROUTABLE};
-use super::state::State;
-use super::types::CircuitView;
+use crate::accounts::DiskUse;
+use crate::clock::ClockView;
+use crate::error::BrokerError;
+use crate::state::State;
+use crate::types::CircuitView;
 
 /// The minimum time between the starts of two snapshots, and hence the shortest watch interval.
 const SNAPSHOT_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -152,7 +152,7 @@ impl Stats {
 }
 
 impl Watch {
-    pub(super) fn opened_at(&self, opened: Timestamp) -> Self {
+    pub(crate) fn opened_at(&self, opened: Timestamp) -> Self {
         Self { opened, ..self.clone() }
     }
 
@@ -193,7 +193,7 @@ impl Watch {
 }
 
 /// Builds the snapshots for all watchers, inside the broker task.
-pub(super) struct StatsPublisher {
+pub(crate) struct StatsPublisher {
     /// `None` once the broker is draining.
     senders: Option<(watch::Sender<Arc<Stats>>, watch::Sender<()>)>,
     requested: Arc<Notify>,
@@ -207,7 +207,7 @@ pub(super) struct StatsPublisher {
 }
 
 impl StatsPublisher {
-    pub(super) fn new(stop_reason: Arc<OnceLock<BrokerError>>) -> (Self, Watch) {
+    pub(crate) fn new(stop_reason: Arc<OnceLock<BrokerError>>) -> (Self, Watch) {
         let (sender, snapshots) = watch::channel(Arc::default());
         let (end, ended) = watch::channel(());
         let requested = Arc::new(Notify::new());
@@ -231,7 +231,7 @@ impl StatsPublisher {
     }
 
     /// Waits until the next step is due. Cancel safe: a watcher's request is remembered across calls.
-    pub(super) async fn wait_until_due(&mut self) {
+    pub(crate) async fn wait_until_due(&mut self) {
         if !self.is_requested {
             self.requested.notified().await;
             self.is_requested = true;
@@ -239,12 +239,12 @@ impl StatsPublisher {
         tokio::time::sleep_until(self.next_step_at).await;
     }
 
-    pub(super) fn end_watches(&mut self) {
+    pub(crate) fn end_watches(&mut self) {
         self.senders = None;
     }
 
     /// Copies the next queues into the snapshot, and publishes it once it is complete.
-    pub(super) fn extend_snapshot(&mut self, now: Timestamp, state: &State) {
+    pub(crate) fn extend_snapshot(&mut self, now: Timestamp, state: &State) {
         let from = self.next_queue.take();
         if from.is_none() {
             (self.snapshot_started_at, self.snapshot.at) = (Instant::now(), now);
@@ -278,10 +278,10 @@ pub struct QueueMetrics {
     clock: ClockView,
 }
 
-pub(super) type QueueMetricsSender = watch::Sender<MetricsSnapshot>;
+pub(crate) type QueueMetricsSender = watch::Sender<MetricsSnapshot>;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct MetricsSnapshot {
+pub(crate) struct MetricsSnapshot {
     queues: Arc<[QueueRow]>,
     /// Each topic with the number of its messages that matched no binding.
     topics: Arc<[(TopicName, u64)]>,
@@ -293,7 +293,7 @@ pub(super) struct MetricsSnapshot {
 
 /// The metrics of one queue.
 #[derive(Clone, Debug)]
-pub(super) struct QueueRow {
+pub(crate) struct QueueRow {
     stats: StatsRow,
     is_dead_letter_queue: bool,
     /// The used fraction of the queue's limits; `None` if the queue has no limits or uses DROP_OLDEST.
@@ -308,7 +308,7 @@ pub(super) struct QueueRow {
 /// A hash of the positions of the messages that may be a queue's oldest. It changes whenever that message
 /// does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct HeadFingerprint(u64);
+pub(crate) struct HeadFingerprint(u64);
 
 /// The publish time of a queue's oldest message, cached after a disk read.
 #[derive(Clone, Copy, Debug)]
@@ -359,7 +359,7 @@ fn to_sample(value: u64) -> Option<f64> {
 }
 
 impl QueueMetrics {
-    pub(super) fn channel(clock: ClockView) -> (QueueMetricsSender, Self) {
+    pub(crate) fn channel(clock: ClockView) -> (QueueMetricsSender, Self) {
         let (sender, snapshot) = watch::channel(MetricsSnapshot::default());
         (sender, Self { snapshot, head_times: Arc::default(), clock })
     }
@@ -410,12 +410,12 @@ impl QueueMetrics {
     }
 
     /// Waits for the next metrics snapshot. Returns `false` once the broker has stopped. Cancel safe.
-    pub(super) async fn changed(&mut self) -> bool {
+    pub(crate) async fn changed(&mut self) -> bool {
         self.snapshot.changed().await.is_ok()
     }
 
     /// Returns up to `limit` queues whose oldest message must be read from disk.
-    pub(super) fn unread_heads(&mut self, limit: usize) -> Vec<(QueueId, QueueName, HeadFingerprint)> {
+    pub(crate) fn unread_heads(&mut self, limit: usize) -> Vec<(QueueId, QueueName, HeadFingerprint)> {
         let snapshot = Arc::clone(&self.snapshot.borrow_and_update().queues);
         let mut head_times = self.head_times();
         let cold_rows = || snapshot.iter().filter(|row| row.stats.oldest.is_none());
@@ -432,7 +432,7 @@ impl QueueMetrics {
     }
 
     /// Caches the publish time of a queue's oldest message; `None` if the message no longer existed.
-    pub(super) fn set_head_time(
+    pub(crate) fn set_head_time(
         &self,
         queue: QueueId,
         head: HeadFingerprint,
@@ -503,7 +503,7 @@ fn write_disk_share_metrics(text: &mut String, backlogs: &[DiskUse]) {
 }
 
 /// Publishes a new metrics snapshot.
-pub(super) fn publish_metrics(state: &State, schedules: (u64, u64), sender: &QueueMetricsSender) {
+pub(crate) fn publish_metrics(state: &State, schedules: (u64, u64), sender: &QueueMetricsSender) {
     let engine = state.engine();
     let rows = engine.queues_from("").take(state.settings().queues_in_metrics).map(|queue| QueueRow {
         stats: StatsRow::new(state, queue),
@@ -529,7 +529,7 @@ pub(super) fn publish_metrics(state: &State, schedules: (u64, u64), sender: &Que
 }
 
 /// Clears the metrics after losing leadership, because the new leader reports them.
-pub(super) fn clear_metrics(sender: &QueueMetricsSender) {
+pub(crate) fn clear_metrics(sender: &QueueMetricsSender) {
     sender.send_replace(MetricsSnapshot::default());
 }
 

@@ -1,7 +1,7 @@
 //! The broker's node-wide Prometheus metrics, and the log lines that accompany them.
 //!
 //! Gauges about queues are set only by the leader and cleared when it steps down, so that summing them over a
-//! cluster counts nothing twice. Per-queue metrics are in `stats`.
+//! cluster counts nothing twice. Per-queue metrics are in `snapshots`.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use bbq_engine::Depth;
 use bbq_raft::PeerDiskSpace;
 use bbq_store::{Compacted, DiskSpace, Store, StoreEvent};
 
-use super::jobs::budget::budget;
-use super::state::State;
+use crate::jobs::budget::budget;
+use crate::state::State;
 
 /// The duration from which a step (one iteration of the broker's event loop) counts as slow and is logged as
 /// a warning.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bbq_engine::{FailedAttempt, FailureKind};
 use bbq_types::{Consumer, Failure, Millis, QueueId, Sequence, Timestamp};
 
-use crate::removals::RemovalReason;
+use super::removals::RemovalReason;
 
 /// How long a generation collects events. An event is remembered for one to two times as long.
 const GENERATION: Millis = Millis::seconds(5 * 60);

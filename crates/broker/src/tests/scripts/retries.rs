@@ -1,6 +1,6 @@
 //! Reattempts: backoff, snoozes, attempt limits, dead letters, taking turns, and session resume.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn a_nack_can_set_the_retry_delay() {

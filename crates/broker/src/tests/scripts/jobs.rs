@@ -1,6 +1,6 @@
 //! Messages with an id: keeping, replacing and cancelling them, and their outcomes.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn an_id_is_taken_until_its_message_has_finished() {

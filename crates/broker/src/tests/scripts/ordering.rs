@@ -2,7 +2,7 @@
 //!
 //! In `a1@a`, `a1` is the label and `a` the ordering key. The envelope with the key takes 18 bytes.
 
-use crate::interpreter::{check, check_unpaged};
+use crate::tests::interpreter::{check, check_unpaged};
 
 #[test]
 fn a_message_waits_for_the_previous_one() {

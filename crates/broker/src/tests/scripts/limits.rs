@@ -1,6 +1,6 @@
 //! A broker with tiny limits, which must still let consumers finish their work.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn the_limit_on_leases_frees_a_slot_with_every_ack() {

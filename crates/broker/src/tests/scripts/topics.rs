@@ -2,7 +2,7 @@
 //!
 //! In a result, `a.q` is the copy of message `a` in queue `q`.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn deleting_a_topic_deletes_its_bindings() {

@@ -2,7 +2,7 @@
 //!
 //! `release q s%x` is a crash of session `x`, unless the script lets the broker wait with `reconnect:`.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 /// Lines in which two consumers in a row lease `count` messages of `q` and crash. That makes them suspects.
 fn two_crashes(count: usize) -> String {

@@ -2,7 +2,7 @@
 //!
 //! A receipt is a fencing token: only that of the latest attempt can settle a message.
 
-use crate::interpreter::{check, check_unpaged};
+use crate::tests::interpreter::{check, check_unpaged};
 
 #[test]
 fn a_message_is_published_leased_and_acked() {

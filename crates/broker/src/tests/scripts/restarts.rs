@@ -2,7 +2,7 @@
 //!
 //! A `restart` line kills the broker, so the next one recovers from the last checkpoint and the journal.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn a_restart_releases_the_leases_of_streams() {

@@ -1,7 +1,7 @@
 //! Scripts about the end of a lease: calls that come late, processing timeouts, and a single active
 //! consumer that lets its leases run out.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn a_late_extension_restores_the_lease_and_refunds_the_attempt() {

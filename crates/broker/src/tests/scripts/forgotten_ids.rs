@@ -1,6 +1,6 @@
 //! Deduplication ids that stop counting, because their messages were removed without being processed.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn a_purge_forgets_the_ids_of_the_messages_that_it_removes() {

@@ -1,6 +1,6 @@
 //! Administration: creating, updating, purging and deleting queues, and operating on single messages.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn creating_a_queue_is_idempotent() {

@@ -1,6 +1,6 @@
 //! The queue setting `delay`.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn no_message_is_delivered_before_the_delay_in_any_kind_of_queue() {

@@ -1,10 +1,10 @@
 //! Dispatch: consumer credit, round-robin and priorities.
 //!
-//! `crate::interpreter` documents the syntax. `a:6` is a message of 6 bytes, `a!9` has priority 9, and
+//! `crate::tests::interpreter` documents the syntax. `a:6` is a message of 6 bytes, `a!9` has priority 9, and
 //! `s:a#1` is the first delivery of `a`, to stream `s`.
 //! The last two tests check the script interpreter itself.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn messages_go_round_robin() {

@@ -2,7 +2,7 @@
 //!
 //! A result lists the stored copies, and then each refused message with its reason.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn a_queue_takes_as_many_messages_as_fit() {

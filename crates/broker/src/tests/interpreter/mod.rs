@@ -124,7 +124,7 @@ async fn run_script(text: &str, storage: Storage) {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    crate::stored_journals::record::save_script(&format!("{storage:?}"));
+    crate::tests::stored_journals::record::save_script(&format!("{storage:?}"));
 }
 
 fn is_match(result: &str, expected: &str) -> bool {

@@ -1,6 +1,6 @@
 //! The behaviour of queues as a client sees it, written as scripts that run against a real broker.
 //!
-//! [`crate::interpreter`] defines the script language.
+//! [`crate::tests::interpreter`] defines the script language.
 
 mod admin;
 mod crashes;

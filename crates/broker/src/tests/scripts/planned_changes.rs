@@ -1,7 +1,7 @@
 //! Restarts, handovers and deploys of workers, as plain streams see them.
 
 use crate::batch::CHUNK_MESSAGES;
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 /// The ways in which the server ends the stream `s`.
 const SERVER_ENDS: [&str; 3] = ["release q s uncounted", "restart", "restart after 3600s"];

@@ -1,6 +1,6 @@
 //! A queue's `max_in_flight`: the limit on its leases across all consumers.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn streams_and_receive_calls_share_the_limit_of_their_queue() {

@@ -3,7 +3,7 @@
 //! An expired message is never delivered. When it stops counting is up to a paced sweep, which
 //! `broker::tests::expiry` covers, so these scripts wait only for messages at the front of a queue.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn a_delayed_message_takes_its_place_in_line_when_it_falls_due() {

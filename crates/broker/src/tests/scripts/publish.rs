@@ -2,11 +2,11 @@
 //!
 //! A rejected publish must change nothing, and a retried one must be stored only once.
 //!
-//! `crate::interpreter` documents the syntax. The message `a=x` has the deduplication id `x`, and the result
+//! `crate::tests::interpreter` documents the syntax. The message `a=x` has the deduplication id `x`, and the result
 //! `c=a` means that `c` is a duplicate of `a`. `request p 5 3` is request 5 of producer `p`, whose first
 //! unconfirmed request is 3.
 
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn a_full_queue_rejects_the_whole_publish() {

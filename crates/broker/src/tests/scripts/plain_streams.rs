@@ -1,7 +1,7 @@
 //! Streams without a session, as a client that was generated from the proto files opens them.
 
 use crate::batch::CHUNK_MESSAGES;
-use crate::interpreter::check;
+use crate::tests::interpreter::check;
 
 #[test]
 fn an_open_stream_keeps_its_lease_for_thirty_minutes() {
