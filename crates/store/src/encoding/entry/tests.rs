@@ -322,6 +322,11 @@ fn commands() -> Vec<Command> {
     golden_commands().into_iter().map(|(command, _)| command).collect()
 }
 
+/// The first byte of each command's encoding.
+fn golden_tags() -> BTreeSet<u8> {
+    golden_commands().iter().map(|(_, golden)| golden[0]).collect()
+}
+
 fn encode(now: u64, commands: &[Command]) -> Bytes {
     let mut entry = EntryBuilder::new(Timestamp(now));
     commands.iter().for_each(|command| entry.push(command));
@@ -342,7 +347,7 @@ fn commands_match_golden_bytes_and_round_trip() {
 
 #[test]
 fn every_variant_of_command_has_golden_bytes() {
-    let tags: BTreeSet<u8> = golden_commands().iter().map(|(_, golden)| golden[0]).collect();
+    let tags = golden_tags();
     for tag in 0..0x80 {
         // Only a variant that exists goes on to look for its fields.
         let exists = derived::decode::<Command>(&[tag]) == Err(Malformed("unexpected end of data"));
@@ -405,10 +410,12 @@ fn no_input_makes_decoding_panic() {
             _ = decode(&bytes.into());
         }
     }
-    for seed in 0..20_000_u64 {
+    // `every_variant_of_command_has_golden_bytes` keeps these tags complete.
+    let tags = golden_tags();
+    for (seed, &tag) in (0..20_000_u64).zip(tags.iter().cycle()) {
         let random = |n: u64| xxhash_rust::xxh3::xxh3_64_with_seed(&n.to_be_bytes(), seed).to_be_bytes();
         let bytes: Vec<u8> = (0..8).flat_map(random).collect();
-        let entry = [&[1, 0, 0, 0, 0, 0, 0, 0, 0, bytes[0] % 34][..], &bytes[1..]].concat();
+        let entry = [&[1, 0, 0, 0, 0, 0, 0, 0, 0, tag][..], &bytes].concat();
         _ = decode(&entry.into());
     }
 }
