@@ -84,12 +84,7 @@ fn colour(system: System) -> &'static str {
     match system {
         System::BbqHttp3 | System::BbqHttp2 | System::BbqPlain => OURS,
         System::NatsDefault => UNSAFE,
-        System::Redis
-        | System::RedisTls
-        | System::Rabbitmq
-        | System::Postgres
-        | System::NatsAlways
-        | System::Beanstalkd => THEIRS,
+        System::Redis | System::RedisTls | System::Rabbitmq | System::Postgres | System::NatsAlways => THEIRS,
     }
 }
 

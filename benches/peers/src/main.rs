@@ -4,7 +4,6 @@
 //! each round.
 
 mod bbq;
-mod beanstalkd;
 mod case;
 mod chart;
 mod delay;

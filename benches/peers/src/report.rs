@@ -211,7 +211,6 @@ fn how(system: System) -> &'static str {
             "work-queue stream on disk, `sync_interval: always`; asynchronous acked publishes (not its batch API), \
              pull consumer, explicit acks"
         }
-        System::Beanstalkd => "`-b`, `-f 0`; puts pipelined, reserves and deletes in pipelines of up to 16",
         System::NatsDefault => {
             "the default of NATS, an fsync every two minutes: a power cut can lose confirmed messages"
         }

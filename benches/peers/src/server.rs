@@ -7,7 +7,6 @@ use anyhow::{Context as _, Result};
 use tokio::time::{sleep, timeout};
 
 use crate::bbq::{Bbq, Transport};
-use crate::beanstalkd::Beanstalkd;
 use crate::case::Workload;
 use crate::drive::drive;
 use crate::figures::Figures;
@@ -33,7 +32,6 @@ pub enum Server {
     Redis(Box<Redis>),
     RabbitMq(RabbitMq),
     Postgres(Postgres),
-    Beanstalkd(Beanstalkd),
     Nats(Nats),
 }
 
@@ -56,7 +54,6 @@ impl Server {
                 Self::RabbitMq(RabbitMq::start(&program_home(program)?, &epmd, path, nodes).await?)
             }
             System::Postgres => Self::Postgres(Postgres::start(program, path).await?),
-            System::Beanstalkd => Self::Beanstalkd(Beanstalkd::start(program, path).await?),
             System::NatsAlways => Self::Nats(nats(Sync::Always).await?),
             System::NatsDefault => Self::Nats(nats(Sync::Default).await?),
         })
@@ -77,7 +74,6 @@ impl Server {
             Self::Redis(peer) => drive(peer.as_ref(), workload).await,
             Self::RabbitMq(peer) => drive(peer, workload).await,
             Self::Postgres(peer) => drive(peer, workload).await,
-            Self::Beanstalkd(peer) => drive(peer, workload).await,
             Self::Nats(peer) => drive(peer, workload).await,
         }
     }
@@ -89,7 +85,6 @@ impl Server {
             Self::Redis(peer) => peer.end().await,
             Self::RabbitMq(peer) => peer.end().await,
             Self::Postgres(peer) => peer.end().await,
-            Self::Beanstalkd(peer) => peer.end().await,
             Self::Nats(peer) => peer.end().await,
         }
     }

@@ -19,7 +19,6 @@ pub enum System {
     Rabbitmq,
     Postgres,
     NatsAlways,
-    Beanstalkd,
     NatsDefault,
 }
 
@@ -35,7 +34,6 @@ impl System {
             Self::Rabbitmq => "RabbitMQ quorum queue",
             Self::Postgres => "PostgreSQL SKIP LOCKED",
             Self::NatsAlways => "NATS JetStream, sync always",
-            Self::Beanstalkd => "beanstalkd -f 0",
             Self::NatsDefault => "NATS JetStream, no fsync",
         }
     }
@@ -65,7 +63,6 @@ impl System {
                 "rabbitmq-server",
             ),
             Self::Postgres => program::find("postgres", "/usr/lib/postgresql/*/bin", "postgresql"),
-            Self::Beanstalkd => program::find("beanstalkd", "", "beanstalkd"),
             Self::NatsAlways | Self::NatsDefault => match &settings.nats_server {
                 Some(program) if program.is_file() => Ok(program.clone()),
                 Some(program) => bail!("{} is not there; it is built with Go 1.26", program.display()),
@@ -78,7 +75,6 @@ impl System {
     pub fn version(self, settings: &Settings) -> Result<String> {
         let program = self.program(settings)?;
         match self {
-            Self::Beanstalkd => program::version(&program, "-v"),
             // Asking RabbitMQ would start a second Erlang node, but its directory name contains the version.
             Self::Rabbitmq => {
                 let real = program_home(&program)?.to_string_lossy().into_owned();
