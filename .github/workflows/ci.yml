@@ -53,7 +53,7 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo test --locked --no-fail-fast --lib
       # Other tests of the suite read /proc.
-      - run: cargo test --locked --test suite -- the_quick_start the_readme
+      - run: cargo test --locked --test suite -- the_quick_start three_nodes_on_one_machine
 
   # Publishes nothing. The packages are kept with the run; see docs/internals/releasing.md.
   packages:

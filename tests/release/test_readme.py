@@ -7,13 +7,17 @@ import shutil
 from conftest import ROOT, blocks
 from launcher import eventually
 
-SERVICE, GRPCURL, GENERATE, CLIENT = blocks("../README.md")
+SERVICE, GRPCURL, GENERATE, CLIENT, TASK, WORKER_COMMAND = blocks("../README.md")
 
 
 def test_the_four_calls_are_those_of_the_proto_file():
     calls = re.findall(r"rpc .*\)", SERVICE)
     declared = re.findall(r"rpc .*\)", (ROOT / "proto/bbq/v1/queue_service.proto").read_text())
     assert len(calls) == 4 and set(calls) <= set(declared)
+
+
+def test_the_task_is_that_of_its_guide():
+    assert [TASK, WORKER_COMMAND] == blocks("guides/tasks.md")[:2]
 
 
 def test_a_generated_client_acks_what_curl_and_grpcurl_have_published(shell):

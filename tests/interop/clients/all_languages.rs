@@ -169,9 +169,6 @@ async fn every_job_completes_exactly_once() {
 async fn the_documented_workers_work() {
     for language in super::prepared().await {
         super::work::run_page(language, &root().join("docs/guides/workers.md")).await;
-        if language.name == "python" {
-            super::work::run_page(language, &root().join("README.md")).await;
-        }
         super::work::run_readme(language).await;
     }
 }

@@ -229,21 +229,16 @@ pub async fn run_page(language: &Language, page: &Path) {
     let jobs = ["cat", "flaky dog"].map(|job| Message::new(job.to_owned()));
     client.publish_all("resize", jobs.to_vec()).await.unwrap();
     server.until_counts("thumbnails", 2, 0).await;
-    let rejects_empty_images = page.ends_with("workers.md");
-    if rejects_empty_images {
-        client.publish("resize", "").await.unwrap();
-        eventually("a dead letter", async || client.get_queue("resize.dead").await.ok()).await;
-        server.until_counts("resize.dead", 1, 0).await;
-    }
+    client.publish("resize", "").await.unwrap();
+    eventually("a dead letter", async || client.get_queue("resize.dead").await.ok()).await;
+    server.until_counts("resize.dead", 1, 0).await;
     stop_program(language, &mut worker, Signal::TERM).await;
     server.until_counts("resize", 0, 0).await;
     let mut thumbnails = bodies(&client, "thumbnails").await;
     thumbnails.sort();
     assert_eq!(thumbnails, ["small cat", "small flaky dog"]);
-    if rejects_empty_images {
-        shell.run_blocks(&blocks(&text, "run"), &[]).await;
-        server.until_counts("resize", 1, 0).await;
-    }
+    shell.run_blocks(&blocks(&text, "run"), &[]).await;
+    server.until_counts("resize", 1, 0).await;
 }
 
 /// Gives one job to each worker of a client's README, and stops the worker with Ctrl+C.

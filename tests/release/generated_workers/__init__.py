@@ -16,7 +16,7 @@ from conftest import ROOT, blocks
 from launcher import HOST, free_port
 
 HERE = Path(__file__).parent
-*_, PYTHON = blocks("../README.md")
+(PYTHON,) = (block for block in blocks("../README.md") if "QueueServiceStub" in block)
 RUBY, RUN_RUBY, GO, GO_TEMPLATE, BUILD_GO, RUBY_PUBLISHER, GO_DIAL = blocks("guides/other-languages.md")
 
 

@@ -59,7 +59,7 @@ async fn the_quick_start_ends_with_hello() {
 
 /// The trap stops the nodes that the script starts.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_readme_starts_a_three_node_cluster() {
+async fn the_guide_starts_three_nodes_on_one_machine() {
     let mut shell = DocShell::start().await;
     shell.server.run(&["queue", "create", "jobs"]).await.ok();
     shell.server.stop().await;
@@ -73,8 +73,10 @@ async fn the_readme_starts_a_three_node_cluster() {
         Some((documented, port)) => word.replace(documented, &port.to_string()),
         None => word.to_owned(),
     };
-    let commands: String =
-        block(&page("README.md"), "cluster").split_inclusive([' ', ':']).map(replace_port).collect();
+    let commands: String = block(&page("docs/operations/cluster.md"), "cluster")
+        .split_inclusive([' ', ':'])
+        .map(replace_port)
+        .collect();
     let listeners =
         format!("BBQ_LISTEN={} BBQ_OPERATIONS_LISTEN=off BBQ_WEB__LISTEN=off", shell.server.address);
     let script = format!("export {listeners}\n{commands}\nbbq publish jobs hello");

@@ -1,4 +1,4 @@
-//! The documentation: its commands run, its links resolve, and its checklists have been followed.
+//! The documentation: its commands run, and its links resolve.
 
 mod commands;
 mod links;
