@@ -47,6 +47,10 @@ ENVOY := $(BBQ_TOOLS)/envoy-$(call pin,envoy.txt)/bin/envoy
 HELM := $(BBQ_TOOLS)/helm-$(call pin,helm.txt)/bin/helm
 VALIDATE := $(BBQ_TOOLS)/kubernetes-validate-$(call pin,kubernetes-validate.txt)/bin/kubernetes-validate
 ZENSICAL := $(BBQ_TOOLS)/zensical-$(call pin,zensical.txt)/bin/zensical
+JAVA_FORMAT := $(BBQ_TOOLS)/google-java-format-$(call pin,google-java-format.txt)/bin/google-java-format
+PRETTIER := $(BBQ_TOOLS)/prettier-$(call pin,prettier/package-lock.json)/bin/prettier
+RUFF := $(BBQ_TOOLS)/ruff-$(call pin,ruff.txt)/bin/ruff
+FORMATTERS := $(BUF) $(JAVA_FORMAT) $(PRETTIER) $(RUFF)
 
 # Tests that run these tools read their paths from the environment.
 export BBQ_TEST_BUF := $(BUF)
@@ -71,7 +75,7 @@ TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) ca
 OPTIMISED_TEST := BBQ_ACCEPTANCE=1 cargo test --locked --release --package bbq-faults --package bbq-simulation
 LONG_RUN := BBQ_BINARY=$(RELEASE_BINARY) $(OPTIMISED_TEST) --test faults -- --nocapture
 
-.PHONY: help demo docs lint check-advisories check-macos check-workflows generate journal test-faults test-interop test-full test-network test-deploy test-sqs \
+.PHONY: help demo docs format lint check-advisories check-macos check-workflows generate journal test-faults test-interop test-full test-network test-deploy test-sqs \
 	test-release test-packages test-upgrade sim powerloss cluster-test soak hostile fuzz crash-test release packages released stored FORCE
 
 help:
@@ -87,9 +91,11 @@ docs: $(ZENSICAL) ## Build the documentation site, with the clients' API referen
 
 # Checks and generated files
 
-lint: $(BUF) $(CARGO_DENY) ## Check formats, lints, licences and API compatibility
-	$(STEP) 'format: Rust' cargo fmt --all --check
-	$(STEP) 'format: proto' $(BUF) format --diff --exit-code proto
+format: $(FORMATTERS) ## Format the sources in all languages; needs Go, Node.js, Python, Java and Maven
+	@tools/format write $(FORMATTERS)
+
+lint: $(FORMATTERS) $(CARGO_DENY) ## Check formats, lints, licences and API compatibility
+	$(STEP) 'formats' tools/format check $(FORMATTERS)
 	$(STEP) 'lint: proto' $(BUF) lint proto
 	$(STEP) 'API as released' $(BUF) breaking proto --against proto/released.binpb
 	$(STEP) 'lock file: fuzz' cargo update --workspace --locked --manifest-path fuzz/Cargo.toml
@@ -243,5 +249,5 @@ $(TARGET)/portable/%/release/bbq: FORCE
 $(SCENARIOS_BINARY): FORCE
 	$(STEP) 'build: interop' cargo build $(PACKAGES) --bin bbq-scenarios --test interop
 
-$(ACTIONLINT) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(CARGO_DENY) $(ENVOY) $(HELM) $(VALIDATE) $(ZENSICAL):
+$(ACTIONLINT) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(CARGO_DENY) $(ENVOY) $(HELM) $(VALIDATE) $(ZENSICAL) $(JAVA_FORMAT) $(PRETTIER) $(RUFF):
 	$(STEP) 'tool: $(@F)' tools/install $(@F) $(@:/bin/$(@F)=)
