@@ -240,7 +240,7 @@ $(DEBUG_BINARY): FORCE
 	$(STEP) 'build' cargo build --locked --bin bbq
 
 $(RELEASE_BINARY): FORCE
-	@tools/provenance record $@ cargo build --locked --release
+	@tools/provenance record $@ cargo build --locked --release --no-default-features --bin bbq
 endif
 
 $(TARGET)/portable/%/release/bbq: FORCE
