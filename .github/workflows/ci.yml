@@ -34,13 +34,29 @@ jobs:
   linux:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 120
+    # The tests install Debian's packages, and make network namespaces and FUSE mounts as root.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo test --locked --no-fail-fast
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: tools/go.mod
+          cache: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "20"
+      - run: >-
+          apt-get update && apt-get install --yes --no-install-recommends
+          fuse3 iproute2 maven openjdk-17-jdk-headless python3-pip python3-venv
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      # The checkout belongs to the runner's user.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run
 
   macos:
     if: github.event_name != 'schedule'
