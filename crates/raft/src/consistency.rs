@@ -21,7 +21,7 @@ const CHECK_TICKS: u64 = 10;
 /// How many of its checksums a leader keeps for followers that lag.
 const RECENT_CHECKSUMS_MAX: usize = 64;
 
-/// What a checksum covers.
+/// The log entry and the range of queues that a checksum covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Scope {
     /// The last entry that was applied.

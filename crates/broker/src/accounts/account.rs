@@ -37,7 +37,7 @@ impl Account {
         account
     }
 
-    /// A part of the index of ids with rows of `bytes`, for which sled takes about twice as much.
+    /// The disk usage of `bytes` of rows in the index of ids. sled roughly doubles their size.
     pub(super) fn of_ids(bytes: u64) -> Self {
         Self { disk: 2 * bytes, ..Self::default() }
     }
