@@ -5,7 +5,8 @@
 //!
 //! Invariants:
 //! - A reservation lasts until the response starts, because a request that waits for the broker still uses
-//!   memory. A stalled upload is aborted, because its reservation would otherwise last forever.
+//!   memory. If the call is cancelled, the broker keeps the reservation until the request is committed.
+//! - A stalled upload is aborted, because its reservation would otherwise last forever.
 //! - A call without an identity reserves nothing, so unauthenticated callers cannot use up the pool. Its
 //!   service accepts only small requests, and the number of such calls is limited.
 
@@ -98,6 +99,7 @@ where
             return UploadFuture { call: self.inner.call(request), reservation: None };
         }
         let reservation = request.extensions_mut().remove::<Reservation>().unwrap_or_default();
+        request.extensions_mut().insert(reservation.downgrade());
         // A follower forwards all calls of one caller over one connection, whatever their clients' addresses.
         let client = request.extensions().get::<PeerInfo>().filter(|peer| peer.transport != Transport::Node);
         let mut meter = Meter {

@@ -50,7 +50,8 @@ impl Services {
     /// Returns the caller, and a copy of `self` whose broker requests count against the caller's fair share.
     pub(super) fn for_caller<T>(&self, request: &Request<T>) -> Result<(Self, Caller), Status> {
         let caller = Caller::from_request(request)?;
-        let broker = self.broker.for_caller(&caller.identity.name);
+        let reservation = request.extensions().get().cloned().unwrap_or_default();
+        let broker = self.broker.for_caller(&caller.identity.name).with_reservation(reservation);
         Ok((Self { broker, ..self.clone() }, caller))
     }
 

@@ -9,7 +9,7 @@
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bbq_limits::{FairSemaphore, MemoryPressure, Permit, ReceiveWindow, UNREAD_UPLOADS_MAX};
@@ -81,7 +81,25 @@ pub struct Upload {
 #[derive(Clone, Debug, Default)]
 pub struct Reservation(Arc<Mutex<Option<Permit<Owner>>>>);
 
+/// Refers to a [`Reservation`] without holding its memory. Handlers get it as a request extension, and may keep it for
+/// as long as a stream lasts.
+#[derive(Clone, Debug, Default)]
+pub struct WeakReservation(Weak<Mutex<Option<Permit<Owner>>>>);
+
+impl WeakReservation {
+    /// The reservation, if it still holds memory.
+    #[must_use]
+    pub fn upgrade(&self) -> Option<Reservation> {
+        self.0.upgrade().map(Reservation).filter(|reservation| !reservation.is_empty())
+    }
+}
+
 impl Reservation {
+    #[must_use]
+    pub fn downgrade(&self) -> WeakReservation {
+        WeakReservation(Arc::downgrade(&self.0))
+    }
+
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.lock().is_none()

@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 
+use bbq_api::buffers::Reservation;
 use bbq_engine::{Effects, Engine, Outcome};
 use bbq_store::{EntryBuilder, ReadError, Reader};
 use bbq_types::{Change, Command, Timestamp};
@@ -73,6 +74,8 @@ pub(crate) struct BatchParts {
     pub(crate) after_write: Vec<Outgoing>,
     /// Disk reads, which start without waiting for the commit.
     pub(crate) reads: Vec<DiskRead>,
+    /// The memory of the calls that this step has taken.
+    pub(crate) reservations: Vec<Reservation>,
 }
 
 impl Batch {
@@ -82,6 +85,7 @@ impl Batch {
             after_commit: Vec::new(),
             after_write: Vec::new(),
             reads: Vec::new(),
+            reservations: Vec::new(),
         };
         Self { now, work: 0, chunked_work: 0, work_max: Stage::Timers as usize, listings: 0, parts }
     }
@@ -101,6 +105,13 @@ impl Batch {
     /// the commit.
     pub(crate) fn send_after_write(&mut self, outgoing: Outgoing) {
         self.parts.after_write.push(outgoing);
+    }
+
+    /// Keeps the memory of a call reserved until the responses of this batch are sent.
+    pub(crate) fn keep_reserved(&mut self, reservation: Option<Reservation>) {
+        if let Some(reservation) = reservation {
+            self.parts.reservations.push(reservation);
+        }
     }
 
     /// Has the task start `read` on a blocking thread at the end of this step.
@@ -206,6 +217,8 @@ pub(crate) enum Outgoing {
     Response(Box<dyn FnOnce() + Send>),
     /// Starts the disk reads of a peek, which then responds by itself.
     Read(Box<dyn FnOnce(Reader) + Send>),
+    /// Frees the memory of calls, unless their handlers still hold it.
+    Release(Vec<Reservation>),
 }
 
 /// Prepares a response. If the caller has gone by the time it is sent, the request's changes still stand.
@@ -221,6 +234,7 @@ impl Outgoing {
         match self {
             Self::Response(send) => send(),
             Self::Read(start) => start(reader()),
+            Self::Release(reservations) => drop(reservations),
         }
     }
 }

@@ -16,7 +16,7 @@ use bbq_types::{
 use tokio::sync::mpsc;
 
 use super::clock::ClockView;
-use super::inbox::{Handle, HandleState, Request, SharedInbox};
+use super::inbox::{Handle, HandleState, QueuedRequest, Request, SharedInbox};
 use super::maintenance::attributes::dead_letter_source;
 use super::stats::snapshots::{QueueMetrics, StatsPublisher};
 use super::types::{
@@ -75,7 +75,7 @@ impl Listener {
             let inbox = Arc::clone(&self.inbox);
             if let Some((_, call)) = inbox.next_publish(|_| true) {
                 self.check_publish(call);
-            } else if let Some((_, request)) = inbox.next_request() {
+            } else if let Some(QueuedRequest { request, .. }) = inbox.next_request() {
                 self.check_request(request);
             } else {
                 inbox.wait_for_arrival().await;

@@ -11,6 +11,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use bbq_api::buffers::{Reservation, WeakReservation};
 use bbq_store::LogKey;
 use bbq_store::{Backup, ReadError};
 use bbq_types::{
@@ -62,6 +63,8 @@ pub struct Handle {
     caller: CallerName,
     /// Checked with each request and publish. Almost always empty.
     preconditions: Vec<Precondition>,
+    /// The memory of the call that this handle serves.
+    reservation: WeakReservation,
 }
 
 /// The state that all handles to one broker share.
@@ -295,14 +298,31 @@ const RESERVE_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5
 
 impl Handle {
     pub(super) fn new(shared: HandleState) -> Self {
-        Self { shared: Arc::new(shared), caller: CallerName::default(), preconditions: Vec::new() }
+        Self {
+            shared: Arc::new(shared),
+            caller: CallerName::default(),
+            preconditions: Vec::new(),
+            reservation: WeakReservation::default(),
+        }
     }
 
     /// Returns a handle whose requests count towards the fair share of the caller whose token name is
     /// `caller`.
     #[must_use]
     pub fn for_caller(&self, caller: &str) -> Self {
-        Self { shared: Arc::clone(&self.shared), caller: caller.into(), preconditions: Vec::new() }
+        Self {
+            shared: Arc::clone(&self.shared),
+            caller: caller.into(),
+            preconditions: Vec::new(),
+            reservation: WeakReservation::default(),
+        }
+    }
+
+    /// Has the broker keep `reservation` until it has answered each request and publish through this handle. Otherwise
+    /// a cancelled call would free its share of memory too early, and its repeats could pile up behind a stalled disk.
+    #[must_use]
+    pub fn with_reservation(self, reservation: WeakReservation) -> Self {
+        Self { reservation, ..self }
     }
 
     /// Makes all later requests and publishes through this handle, and its later clones, fail unless
@@ -399,6 +419,7 @@ impl Handle {
             atomicity,
             reply,
             permit,
+            reservation: self.reservation.upgrade(),
             has_given_way: false,
         };
         self.shared.inbox.enqueue_publish(&self.caller, call).map_err(|_| self.stop_error())?;
@@ -540,7 +561,12 @@ impl Handle {
             true => request,
             false => Request::Conditional(self.preconditions.clone(), Box::new(request)),
         };
-        self.shared.inbox.enqueue_request(&self.caller, request).await.map_err(|_| self.stop_error())
+        let reservation = self.reservation.upgrade();
+        self.shared
+            .inbox
+            .enqueue_request(&self.caller, request, reservation)
+            .await
+            .map_err(|_| self.stop_error())
     }
 
     async fn wait<T>(&self, response: oneshot::Receiver<Result<T, BrokerError>>) -> Result<T, BrokerError> {
@@ -569,7 +595,16 @@ pub(crate) struct SharedInbox {
     /// One permit per waiting request.
     request_permits: FairSemaphore<CallerName>,
     publishes: FairQueue<PublishCall>,
-    requests: FairQueue<(Permit<CallerName>, Request)>,
+    requests: FairQueue<QueuedRequest>,
+}
+
+/// A request in the inbox.
+pub(crate) struct QueuedRequest {
+    pub(crate) request: Request,
+    /// The request counts towards its caller's share of the inbox until this is dropped.
+    pub(crate) permit: Permit<CallerName>,
+    /// See [`Handle::with_reservation`].
+    pub(crate) reservation: Option<Reservation>,
 }
 
 /// The broker task's end of the inbox. Dropping it closes the inbox.
@@ -605,10 +640,15 @@ impl SharedInbox {
     }
 
     /// Enqueues a request once it fits into the caller's share of the inbox.
-    async fn enqueue_request(&self, caller: &CallerName, request: Request) -> Result<(), Closed> {
+    async fn enqueue_request(
+        &self,
+        caller: &CallerName,
+        request: Request,
+        reservation: Option<Reservation>,
+    ) -> Result<(), Closed> {
         let permit = self.request_permits.acquire(caller, 1).await?;
         // Give all requests one destination, which keeps them in order. Some depend on that order.
-        self.requests.send(caller, 0, (permit, request))
+        self.requests.send(caller, 0, QueuedRequest { request, permit, reservation })
     }
 
     /// Dequeues the next publish from a caller that `admit` accepts.
@@ -625,8 +665,7 @@ impl SharedInbox {
         let _ = self.publishes.insert(caller, call.destination(), |queue| queue.push_front(call));
     }
 
-    /// Dequeues the next request. It counts towards its caller's share until the permit is dropped.
-    pub(crate) fn next_request(&self) -> Option<(Permit<CallerName>, Request)> {
+    pub(crate) fn next_request(&self) -> Option<QueuedRequest> {
         self.requests.next(|_| true).map(|(_, request)| request)
     }
 

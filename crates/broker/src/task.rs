@@ -19,14 +19,14 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use super::batch::{Batch, BatchParts, CommitBarrier, Outbox, Stage};
+use super::batch::{Batch, BatchParts, CommitBarrier, Outbox, Outgoing, Stage};
 use super::clock::{Clock, WallClock, wall_us};
 use super::coordinator::Coordinator;
 use super::dispatch::unsent::UnsentShares;
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
 use super::in_flight::InFlight;
-use super::inbox::{Handle, HandleState, Inbox, SharedInbox};
+use super::inbox::{Handle, HandleState, Inbox, QueuedRequest, SharedInbox};
 use super::settings::BrokerSettings;
 use super::stats::gauges::DiskSpaceReporter;
 use super::stats::snapshots::{QueueMetrics, QueueMetricsSender, StatsPublisher};
@@ -388,10 +388,12 @@ impl Broker {
             {
                 self.is_stopping = true;
             }
-            if let Some((permit, request)) = request {
+            if let Some(QueuedRequest { request, permit, reservation }) = request {
+                batch.keep_reserved(reservation);
                 self.coordinator.on_request(batch, permit, request);
             }
-            if let Some((caller, publish)) = publish {
+            if let Some((caller, mut publish)) = publish {
+                batch.keep_reserved(publish.reservation.take());
                 self.coordinator.on_publish(batch, &caller, publish);
             }
         }
@@ -416,7 +418,7 @@ impl Broker {
         );
         let has_entry = !batch.is_empty();
         let memory_bytes = batch.memory_bytes();
-        let BatchParts { entry, mut after_commit, mut after_write, reads } = batch.into_parts();
+        let BatchParts { entry, mut after_commit, mut after_write, reads, reservations } = batch.into_parts();
         for read in reads {
             read.start(&self.replica().store, self.event_sender.clone());
         }
@@ -442,6 +444,11 @@ impl Broker {
         if read_id > 0 {
             // Send the ReadIndex messages now rather than at the next tick.
             self.driver.advance(self.coordinator.replica_mut())?;
+        }
+        // This needs neither an early notification nor a confirmation of leadership, so it is added only now. It must
+        // stay out of `after_commit`, where its lower barrier would let earlier, unconfirmed reads pass.
+        if !reservations.is_empty() {
+            after_write.push(Outgoing::Release(reservations));
         }
         let log_index = self.replica().last_id().index;
         self.outbox.add(CommitBarrier { log_index, read_id }, after_commit, after_write);

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use bbq_api::buffers::Reservation;
 use bbq_engine::{Depth, Footprint};
 pub use bbq_types::Disconnect;
 use bbq_types::{
@@ -443,6 +444,8 @@ pub(crate) struct PublishCall {
     pub(crate) atomicity: Atomicity,
     pub(crate) reply: Reply<Submitted>,
     pub(crate) permit: Permit<CallerName>,
+    /// See `Handle::with_reservation`.
+    pub(crate) reservation: Option<Reservation>,
     /// Whether the call is large, and has already let the other waiting publishes go first.
     pub(crate) has_given_way: bool,
 }

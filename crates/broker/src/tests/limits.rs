@@ -5,6 +5,11 @@ use bbq_types::{
     SettingsField, TopicName,
 };
 
+use bbq_api::buffers::{BufferPool, RequestKind, Reservation, Upload};
+use bbq_limits::MemoryPressure;
+use bbq_types::{MemoryBudget, Owner};
+use futures_util::FutureExt as _;
+
 use super::*;
 
 /// Messages without attributes.
@@ -343,4 +348,38 @@ async fn a_transaction_with_the_sequence_and_hash_of_another_but_other_parts_is_
     assert_eq!(transact(&[2]).await, Ok(original));
     assert_eq!(rig.depth(&queue).await.ready, 2);
     rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_cancelled_call_keeps_its_memory_reserved_until_it_is_committed() {
+    let dir = DataDirectory::new();
+    let disk = FaultyDisk::default();
+    let opened = Rig::store_on(&disk, dir.path(), &StoreOptions::default());
+    let (handle, broker) = start(opened, BrokerSettings::default()).unwrap();
+    let rig = Rig { handle, task: tokio::spawn(broker.run()) };
+    let queue = rig.create(QueueSettings::default()).await;
+    let pool = BufferPool::new(MemoryBudget::MIN.requests(), MemoryPressure::new(MemoryBudget::MIN));
+
+    let frozen = disk.freeze();
+    let reservations = [RequestKind::Publish, RequestKind::Settle].map(|kind| {
+        let reservation = Reservation::default();
+        let upload = Upload { owner: Owner::UnixSocket, kind, connection: None, window: None, reservation };
+        assert_eq!(pool.try_reserve(&upload, 4096), Ok(true));
+        let handle = rig.handle.clone().with_reservation(upload.reservation.downgrade());
+        if kind == RequestKind::Publish {
+            assert!(handle.publish(queue.clone(), vec![Content("a".into())]).now_or_never().is_none());
+        } else {
+            assert!(handle.settle(queue.clone(), Vec::new(), Settlement::Ack).now_or_never().is_none());
+        }
+        upload.reservation.downgrade()
+    });
+    // The broker shares this thread, and takes both calls meanwhile.
+    for _ in 0..100 {
+        tokio::task::yield_now().await;
+    }
+    assert!(reservations.iter().all(|reservation| reservation.upgrade().is_some()));
+
+    drop(frozen);
+    rig.publish(&queue, &["b"]).await;
+    assert!(reservations.iter().all(|reservation| reservation.upgrade().is_none()));
 }
