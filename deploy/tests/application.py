@@ -61,7 +61,16 @@ class Application:
         self.goes_on()
         self._stopping.set()
         self._producing.result()
-        eventually("an empty queue", lambda: (stats := self._servers.stats(self._queue)).ready + stats.leased + stats.scheduled + stats.retrying == 0)
+        eventually(
+            "an empty queue",
+            lambda: (
+                (stats := self._servers.stats(self._queue)).ready
+                + stats.leased
+                + stats.scheduled
+                + stats.retrying
+                == 0
+            ),
+        )
         confirmed, handled = Counter(range(len(self._waits))), Counter(self._handled)
         print(f"{self._queue}: {len(confirmed)} messages, the slowest publish took {max(self._waits):.1f} s")
         assert not confirmed - handled, "lost"

@@ -23,9 +23,13 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         kind = x509.UniformResourceIdentifier if "://" in name else x509.DNSName
         names = x509.SubjectAlternativeName([kind(name), x509.IPAddress(ip_address(HOST))])
-        return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), self._sign("CN=holder", key, names)
+        return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), self._sign(
+            "CN=holder", key, names
+        )
 
     def _sign(self, subject, key, extension):
         name, now, day = x509.Name.from_rfc4514_string, datetime.now(UTC), timedelta(days=1)
-        builder = x509.CertificateBuilder(name(ISSUER), name(subject), key.public_key(), x509.random_serial_number(), now - day, now + day)
+        builder = x509.CertificateBuilder(
+            name(ISSUER), name(subject), key.public_key(), x509.random_serial_number(), now - day, now + day
+        )
         return builder.add_extension(extension, False).sign(self._key, SHA256()).public_bytes(Encoding.PEM)

@@ -31,7 +31,9 @@ def _count(admin_port, name):
 
 def _keep_only_defaults(listener, cluster):
     route = {"match": {"prefix": "/"}, "route": {"cluster": "bbq", "timeout": "0s"}}
-    _manager(listener)["route_config"] = {"virtual_hosts": [{"name": "bbq", "domains": ["*"], "routes": [route]}]}
+    _manager(listener)["route_config"] = {
+        "virtual_hosts": [{"name": "bbq", "domains": ["*"], "routes": [route]}]
+    }
     del listener["tcp_keepalive"], _manager(listener)["stream_idle_timeout"]
     del cluster["connect_timeout"], cluster["circuit_breakers"], cluster["outlier_detection"]
     (options,) = cluster["typed_extension_protocol_options"].values()
@@ -83,8 +85,13 @@ class Envoy:
         self.protocol, _, defaults = kind.partition("-")
         port, self._admin = free_port(), free_port()
         text = (FILES / f"{self.protocol}.yaml").read_text()
-        config = yaml.safe_load(text.replace("/etc/bbq/ca.pem", str(servers.ca)).replace("sni: bbq", f"sni: {name}"))
-        (listener,), (cluster,) = config["static_resources"]["listeners"], config["static_resources"]["clusters"]
+        config = yaml.safe_load(
+            text.replace("/etc/bbq/ca.pem", str(servers.ca)).replace("sni: bbq", f"sni: {name}")
+        )
+        (listener,), (cluster,) = (
+            config["static_resources"]["listeners"],
+            config["static_resources"]["clusters"],
+        )
         listener |= _address(port)
         ports = ports or [node.port for node in servers.nodes]
         cluster["load_assignment"]["endpoints"] = _endpoints(ports)
@@ -94,7 +101,9 @@ class Envoy:
         _start(config, self._admin, cleanup)
         self.profile = Profile(f"http://{HOST}:{port}", token=servers.profile.token)
         # Plain gRPC, because our client would hide failures by trying again.
-        self._channel = cleanup.enter_context(grpc.insecure_channel(f"{HOST}:{port}", [("grpc.enable_retries", 0)]))
+        self._channel = cleanup.enter_context(
+            grpc.insecure_channel(f"{HOST}:{port}", [("grpc.enable_retries", 0)])
+        )
         self._options = {"metadata": [("authorization", f"Bearer {self.profile.token}")], "timeout": TIMEOUT}
 
     def _adjust(self, listener, cluster):
@@ -103,11 +112,15 @@ class Envoy:
     def publish(self):
         """Returns the future of one try."""
         request = proto.PublishRequest(queue="jobs", messages=[proto.Message(body=b"hello")])
-        call = self._channel.unary_unary("/bbq.v1.QueueService/Publish", None, proto.PublishResponse.FromString)
+        call = self._channel.unary_unary(
+            "/bbq.v1.QueueService/Publish", None, proto.PublishResponse.FromString
+        )
         return call.future(request.SerializeToString(), **self._options)
 
     def subscribe(self, **fields):
-        call = self._channel.unary_stream("/bbq.v1.QueueService/Subscribe", None, proto.SubscribeResponse.FromString)
+        call = self._channel.unary_stream(
+            "/bbq.v1.QueueService/Subscribe", None, proto.SubscribeResponse.FromString
+        )
         return call(proto.SubscribeRequest(queue="jobs", **fields).SerializeToString(), **self._options)
 
     def count(self, name):
@@ -133,11 +146,20 @@ class MutualEnvoy(Envoy):
 
     def publish_as(self, name, queue="jobs", forged=None):
         """Publishes with a certificate for `name` and no secret. Returns the name of the status."""
-        credentials = grpc.ssl_channel_credentials(self._authority.file.read_bytes(), *self._authority.issue(name))
-        request = proto.PublishRequest(queue=queue, messages=[proto.Message(body=b"hello")]).SerializeToString()
+        credentials = grpc.ssl_channel_credentials(
+            self._authority.file.read_bytes(), *self._authority.issue(name)
+        )
+        request = proto.PublishRequest(
+            queue=queue, messages=[proto.Message(body=b"hello")]
+        ).SerializeToString()
         metadata = [("x-forwarded-client-cert", f"URI={forged}")] if forged else []
         with grpc.secure_channel(self.profile.url.removeprefix("http://"), credentials) as channel:
-            return channel.unary_unary("/bbq.v1.QueueService/Publish").future(request, TIMEOUT, metadata).code().name
+            return (
+                channel.unary_unary("/bbq.v1.QueueService/Publish")
+                .future(request, TIMEOUT, metadata)
+                .code()
+                .name
+            )
 
 
 class RoutingEnvoy:
@@ -154,11 +176,16 @@ class RoutingEnvoy:
     def restart(self, default, second=None, adjust=None):
         # The round trip through JSON gives each YAML alias a copy of its own.
         config = json.loads(json.dumps(yaml.safe_load((FILES / "namespaces.yaml").read_text())))
-        (listener,), clusters = config["static_resources"]["listeners"], config["static_resources"]["clusters"]
+        (listener,), clusters = (
+            config["static_resources"]["listeners"],
+            config["static_resources"]["clusters"],
+        )
         listener |= _address(self._port)
         if not second:
             clusters.pop()
-            routes(listener)[:] = [route for route in routes(listener) if route.get("route", {}).get("cluster") != "second"]
+            routes(listener)[:] = [
+                route for route in routes(listener) if route.get("route", {}).get("cluster") != "second"
+            ]
         for cluster, servers in zip(clusters, [default, second]):
             cluster["load_assignment"]["endpoints"] = _endpoints(node.port for node in servers.nodes)
             tls = cluster["transport_socket"]["typed_config"]

@@ -18,11 +18,24 @@ class Issuer:
 
     def __init__(self, directory):
         self._key, keys = Ed25519PrivateKey.generate(), directory / "jwks.json"
-        public = {"kty": "OKP", "crv": "Ed25519", "kid": "1", "x": _base64(self._key.public_key().public_bytes_raw())}
+        public = {
+            "kty": "OKP",
+            "crv": "Ed25519",
+            "kid": "1",
+            "x": _base64(self._key.public_key().public_bytes_raw()),
+        }
         keys.write_text(json.dumps({"keys": [public]}))
         self.config = f'jwt = {{ issuer = "{NAME}", audience = "{AUDIENCE}", keys = "{keys}" }}\n'
 
     def issue(self, subject, *grants):
-        claims = {"iss": NAME, "aud": AUDIENCE, "exp": int(time.time()) + 7200, "sub": subject, "bbq_grants": grants}
-        signed = ".".join(_base64(json.dumps(part).encode()) for part in [{"alg": "EdDSA", "kid": "1"}, claims])
+        claims = {
+            "iss": NAME,
+            "aud": AUDIENCE,
+            "exp": int(time.time()) + 7200,
+            "sub": subject,
+            "bbq_grants": grants,
+        }
+        signed = ".".join(
+            _base64(json.dumps(part).encode()) for part in [{"alg": "EdDSA", "kid": "1"}, claims]
+        )
         return f"{signed}.{_base64(self._key.sign(signed.encode()))}"

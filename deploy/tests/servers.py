@@ -53,14 +53,18 @@ class Servers:
             node.wait_until_ready()
         self._profile_file = self.nodes[0].directory / "bbq-data/client.toml"
         self.ca = self._profile_file.with_name("ca.pem")
-        self.profile = replace(Profile.load(self._profile_file), url=",".join(f"https://{it}" for it in addresses))
+        self.profile = replace(
+            Profile.load(self._profile_file), url=",".join(f"https://{it}" for it in addresses)
+        )
         self.admin = cleanup.enter_context(Client.connect(self.profile))
         self.admin.ensure_queue("jobs")
         self.wait_until_whole()
 
     def bbq(self, *arguments):
         """Runs a command with the admin's token."""
-        return subprocess.check_output(["bbq", "--profile", self._profile_file, *arguments], text=True, timeout=TIMEOUT)
+        return subprocess.check_output(
+            ["bbq", "--profile", self._profile_file, *arguments], text=True, timeout=TIMEOUT
+        )
 
     def wait_until_whole(self):
         if len(self.nodes) > 1:

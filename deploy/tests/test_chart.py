@@ -26,7 +26,8 @@ def render(*options, chart=CHART):
 
 def test_a_change_of_quotas_restarts_no_pod():
     plain, with_quotas, with_config = (
-        render("--set-literal", value) for value in ["config=", "quotas=quotas.tokens.a.calls = 1", "config=drain_timeout_ms = 1"]
+        render("--set-literal", value)
+        for value in ["config=", "quotas=quotas.tokens.a.calls = 1", "config=drain_timeout_ms = 1"]
     )
     assert with_quotas["ConfigMap"]["data"]["bbq.toml"] == "quotas.tokens.a.calls = 1"
     assert with_quotas["StatefulSet"] == plain["StatefulSet"] != with_config["StatefulSet"]
@@ -44,32 +45,49 @@ def test_the_usual_values_reach_the_pod():
     assert all(found["metadata"]["labels"]["team"] == "platform" for found in objects.values())
     assert pod["serviceAccountName"] == objects["ServiceAccount"]["metadata"]["name"] == "queue-account"
     assert "runAsUser" not in pod["securityContext"]
-    assert values["extraVolumes"][0] in pod["volumes"] and values["extraVolumeMounts"][0] in container["volumeMounts"]
-    assert [variable["value"] for variable in container["env"] if variable["name"] == "BBQ_LISTEN"] == ["[::]:6789"]
+    assert (
+        values["extraVolumes"][0] in pod["volumes"]
+        and values["extraVolumeMounts"][0] in container["volumeMounts"]
+    )
+    assert [variable["value"] for variable in container["env"] if variable["name"] == "BBQ_LISTEN"] == [
+        "[::]:6789"
+    ]
     assert "Secret" not in objects
 
 
 def test_only_a_single_node_creates_its_data_without_peers():
     one, three, stopped = (
-        render("--set", value)["StatefulSet"]["spec"]["template"]["spec"] for value in ["nodes=1", "nodes=3", "maintenance=true"]
+        render("--set", value)["StatefulSet"]["spec"]["template"]["spec"]
+        for value in ["nodes=1", "nodes=3", "maintenance=true"]
     )
     assert one["initContainers"][0]["env"] == one["containers"][0]["env"]
     assert "initContainers" not in three and "initContainers" not in stopped
 
 
 def test_the_service_and_the_network_policy_have_the_ports_that_are_on():
-    for options, expected in [([], {"TCP 6789", "UDP 6789"}), (EVERY_OPTION, {"TCP 6789", "TCP 9324", "TCP 6791"})]:
+    for options, expected in [
+        ([], {"TCP 6789", "UDP 6789"}),
+        (EVERY_OPTION, {"TCP 6789", "TCP 9324", "TCP 6791"}),
+    ]:
         objects = render(*options)
-        for ports in [objects["Service"]["spec"]["ports"], objects["NetworkPolicy"]["spec"]["ingress"][0]["ports"]]:
+        for ports in [
+            objects["Service"]["spec"]["ports"],
+            objects["NetworkPolicy"]["spec"]["ingress"][0]["ports"],
+        ]:
             assert {f"{port['protocol']} {port['port']}" for port in ports} == expected
 
 
 def test_it_is_a_subchart_with_an_alias_and_a_condition(tmp_path):
     dependency = {"name": "bbq", "alias": "queue", "version": "*", "condition": "queue.enabled"}
-    (tmp_path / "Chart.yaml").write_text(yaml.dump({"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]}))
+    (tmp_path / "Chart.yaml").write_text(
+        yaml.dump({"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]})
+    )
     subprocess.run(["helm", "package", CHART, "--destination", tmp_path / "charts"], check=True)
     objects = render("--set", "queue.enabled=true,queue.nodes=3,global.region=north", chart=tmp_path)
-    assert (objects["StatefulSet"]["metadata"]["name"], objects["StatefulSet"]["spec"]["replicas"]) == ("bbq-queue", 3)
+    assert (objects["StatefulSet"]["metadata"]["name"], objects["StatefulSet"]["spec"]["replicas"]) == (
+        "bbq-queue",
+        3,
+    )
 
 
 @pytest.mark.parametrize(
@@ -90,13 +108,23 @@ def test_values_that_would_not_work_are_refused(value, remedy):
 
 @pytest.mark.parametrize("release", ["123", "a.b", "x" * 53])
 def test_every_release_name_gives_a_valid_service(release):
-    text = subprocess.check_output(["helm", "template", release, CHART, "--kube-version", "1.34.0", "-s", "templates/services.yaml"])
-    assert all(re.fullmatch("[a-z][-a-z0-9]{0,62}", found["metadata"]["name"]) for found in yaml.safe_load_all(text))
+    text = subprocess.check_output(
+        ["helm", "template", release, CHART, "--kube-version", "1.34.0", "-s", "templates/services.yaml"]
+    )
+    assert all(
+        re.fullmatch("[a-z][-a-z0-9]{0,62}", found["metadata"]["name"]) for found in yaml.safe_load_all(text)
+    )
 
 
 def target_labels(endpoint, namespace):
     """The labels that the Prometheus operator gives a pod behind a ServiceMonitor."""
-    labels = {"job": "bbq-nodes", "service": "bbq-nodes", "namespace": namespace, "pod": "bbq-0", "instance": "10.0.0.1:6790"}
+    labels = {
+        "job": "bbq-nodes",
+        "service": "bbq-nodes",
+        "namespace": namespace,
+        "pod": "bbq-0",
+        "instance": "10.0.0.1:6790",
+    }
     discovered = {"__meta_kubernetes_namespace": namespace, "__meta_kubernetes_pod_name": "bbq-0"}
     for rule in endpoint.get("relabelings", []):
         joined = rule.get("separator", ";").join(discovered[name] for name in rule.get("sourceLabels", []))
@@ -112,14 +140,21 @@ def test_every_alert_fires_under_the_labels_of_the_service_monitor(tmp_path):
         own.pop("job", None)
         target = target_labels(endpoint, namespace)
         labels = target | own if endpoint.get("honorLabels") else own | target
-        return series.partition("{")[0] + "{" + ",".join(f'{name}="{value}"' for name, value in labels.items()) + "}"
+        return (
+            series.partition("{")[0]
+            + "{"
+            + ",".join(f'{name}="{value}"' for name, value in labels.items())
+            + "}"
+        )
 
     tests = yaml.safe_load((DEPLOY / "prometheus/rules_test.yaml").read_text())
     every_alert = tests["tests"][0]
     for entry in every_alert["input_series"]:
         entry["series"] = scraped(entry["series"], "shop")
     # The backups of another release don't count.
-    every_alert["input_series"].append({"series": scraped("bbq_last_backup_timestamp_seconds", "other"), "values": "0+60x120"})
+    every_alert["input_series"].append(
+        {"series": scraped("bbq_last_backup_timestamp_seconds", "other"), "values": "0+60x120"}
+    )
     every_alert["promql_expr_test"].append(
         {
             "expr": 'group by (namespace) (ALERTS{alertname="BbqDiskShareNearlyUsed"})',

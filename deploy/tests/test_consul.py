@@ -23,18 +23,35 @@ class Mesh:
         self._name = f"bbq-{self._upstream}"
         for node in self.servers.nodes:
             self._start_sidecar(
-                *("-service", self._name, "-service-addr", f"{HOST}:{node.port}", "-listen", f"{HOST}:{free_port()}"),
+                *(
+                    "-service",
+                    self._name,
+                    "-service-addr",
+                    f"{HOST}:{node.port}",
+                    "-listen",
+                    f"{HOST}:{free_port()}",
+                ),
                 *("-register", "-register-id", str(node.port)),
             )
         self._own_sidecar = self._start_own_sidecar()
         # A sidecar intercepts only TCP. UDP to the same address goes straight to the nodes.
-        service = Relay(lambda: [self._upstream], udp_targets=lambda: [node.port for node in self.servers.nodes])
+        service = Relay(
+            lambda: [self._upstream], udp_targets=lambda: [node.port for node in self.servers.nodes]
+        )
         profile = replace(self.servers.profile, url=f"https://{HOST}:{service.port}", discovery=True)
         # The sidecars pass their first health checks after some seconds.
         self.python = cleanup.enter_context(Client.connect(profile, wait=TIMEOUT))
-        variables = {"BBQ_URL": profile.url, "BBQ_CA_FILE": str(self.servers.ca), "BBQ_TOKEN": profile.token, "BBQ_DISCOVERY": "true"}
+        variables = {
+            "BBQ_URL": profile.url,
+            "BBQ_CA_FILE": str(self.servers.ca),
+            "BBQ_TOKEN": profile.token,
+            "BBQ_DISCOVERY": "true",
+        }
         self.command = subprocess.Popen(
-            ["bbq", "publish", "jobs", "--lines", "-"], stdin=subprocess.PIPE, env=clean_environment() | variables, bufsize=0
+            ["bbq", "publish", "jobs", "--lines", "-"],
+            stdin=subprocess.PIPE,
+            env=clean_environment() | variables,
+            bufsize=0,
         )
         cleanup.callback(self.command.kill)
         self.command.stdin.write(b"allowed\n")

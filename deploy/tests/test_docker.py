@@ -11,7 +11,9 @@ from certificates import Authority
 from pages import ROOT, blocks
 from readme import BINARY, bash, list_sqs_queues, log_in
 
-BUILD, RUN, CONNECT, BACKUP, COMPOSE, CLUSTER = blocks("deploy/README.md", "deploy", section="Docker", language="sh")
+BUILD, RUN, CONNECT, BACKUP, COMPOSE, CLUSTER = blocks(
+    "deploy/README.md", "deploy", section="Docker", language="sh"
+)
 
 RUST_IMAGE = r"""FROM debian:bookworm-slim
 COPY authority.pem /etc/ssl/certs/ca-certificates.crt
@@ -32,7 +34,9 @@ def checkout(tmp_path_factory, public_ca):
     (rust.directory / "Dockerfile").write_text(RUST_IMAGE)
     rust(f"strip -o bbq '{BINARY}'; docker build -t rust:1.95-bookworm .")
     directory = tmp_path_factory.mktemp("checkout")
-    shutil.copytree(ROOT / "deploy/docker", directory / "deploy/docker", ignore=shutil.ignore_patterns("secrets"))
+    shutil.copytree(
+        ROOT / "deploy/docker", directory / "deploy/docker", ignore=shutil.ignore_patterns("secrets")
+    )
     bash(directory)(BUILD)
     return directory
 
@@ -54,7 +58,12 @@ def run_with(options):
 
 def test_the_host_and_another_container_reach_the_server_and_its_page(sh):
     token = sh(f"{RUN}{CONNECT}echo $BBQ_TOKEN").split()[-1]
-    assert sh(f"BBQ_URL=https://localhost:6789 BBQ_CA_FILE=ca.pem BBQ_TOKEN={token} '{BINARY}' subscribe jobs --count 1") == "hello"
+    assert (
+        sh(
+            f"BBQ_URL=https://localhost:6789 BBQ_CA_FILE=ca.pem BBQ_TOKEN={token} '{BINARY}' subscribe jobs --count 1"
+        )
+        == "hello"
+    )
     assert "session" in sh(log_in("docker exec bbq bbq web", "curl --cacert ca.pem"))
     sh.until("docker ps", "(healthy)")
 
@@ -66,7 +75,9 @@ def test_messages_survive_a_restart_and_a_restore(sh):
     sh.until("docker exec bbq bbq peek jobs", "hello")
     sh("docker rm -f bbq; docker network rm bbq")
     sh(RUN.replace("-v bbq:", "-v restored:"))
-    assert "hello" in sh(f"BBQ_URL=https://localhost:6789 BBQ_CA_FILE=ca.pem BBQ_TOKEN={token} '{BINARY}' peek jobs")
+    assert "hello" in sh(
+        f"BBQ_URL=https://localhost:6789 BBQ_CA_FILE=ca.pem BBQ_TOKEN={token} '{BINARY}' peek jobs"
+    )
 
 
 def test_the_data_is_on_the_volume_under_another_working_directory(sh):
@@ -75,7 +86,11 @@ def test_the_data_is_on_the_volume_under_another_working_directory(sh):
 
 
 def test_variables_turn_on_sqs_and_metrics_and_the_server_sees_its_memory_limit(sh):
-    sh(run_with("-e BBQ_SQS__LISTEN=0.0.0.0:9324 -p 127.0.0.1:9324:9324 -e BBQ_OPERATIONS_LISTEN=0.0.0.0:7000 -p 127.0.0.1:7000:7000"))
+    sh(
+        run_with(
+            "-e BBQ_SQS__LISTEN=0.0.0.0:9324 -p 127.0.0.1:9324:9324 -e BBQ_OPERATIONS_LISTEN=0.0.0.0:7000 -p 127.0.0.1:7000:7000"
+        )
+    )
     sh(CONNECT)
     create_key = "docker exec bbq bbq token create old --sqs"
     assert "/jobs" in sh(list_sqs_queues("https://localhost:9324", create_key, "curl --cacert ca.pem"))
@@ -89,17 +104,23 @@ def test_a_certificate_of_a_public_ca_is_trusted_and_can_be_renewed(sh, public_c
         sh("install -D -m 640 -g 10001 -t tls server.key server.pem")
 
     install("queue.test")
-    sh(run_with("""-v "$PWD/tls:/tls:ro" -e BBQ_TLS__CERTIFICATE=/tls/server.pem -e BBQ_TLS__KEY=/tls/server.key \
-        --network-alias queue.test -e BBQ_PROFILE=bbq-data/client.toml -e BBQ_URL=https://queue.test:6789"""))
+    sh(
+        run_with("""-v "$PWD/tls:/tls:ro" -e BBQ_TLS__CERTIFICATE=/tls/server.pem -e BBQ_TLS__KEY=/tls/server.key \
+        --network-alias queue.test -e BBQ_PROFILE=bbq-data/client.toml -e BBQ_URL=https://queue.test:6789""")
+    )
     install("renewed.test")
-    sh.until(f"curl -sS --cacert {public_ca.file} --resolve renewed.test:6791:127.0.0.1 https://renewed.test:6791")
+    sh.until(
+        f"curl -sS --cacert {public_ca.file} --resolve renewed.test:6791:127.0.0.1 https://renewed.test:6791"
+    )
 
 
 def test_the_job_of_a_killed_worker_behind_a_published_port_does_not_wait_for_its_lease(sh):
     token = sh(f"{RUN}{CONNECT}echo $BBQ_TOKEN").split()[-1]
     sh("docker exec bbq bbq queue update jobs --lease-duration 1h")
     variables = {"BBQ_URL": "https://127.0.0.1:6789", "BBQ_CA_FILE": "ca.pem", "BBQ_TOKEN": token}
-    with subprocess.Popen([BINARY, "subscribe", "jobs", "--no-ack"], cwd=sh.directory, env=variables, stdout=subprocess.PIPE) as worker:
+    with subprocess.Popen(
+        [BINARY, "subscribe", "jobs", "--no-ack"], cwd=sh.directory, env=variables, stdout=subprocess.PIPE
+    ) as worker:
         line = worker.stdout.readline()
         worker.kill()
     assert b"hello" in line

@@ -55,7 +55,10 @@ def test_a_worker_keeps_a_job_that_outlasts_its_lease_and_the_default_route_time
         held.append((envoy, next(cleanup.enter_context(client.subscribe("long", max_in_flight=1)))))
     assert one.admin.receive("long", wait=20) == []
     for envoy, job in held:
-        assert envoy.count("cluster.bbq.upstream_rq_tx_reset") + envoy.count("cluster.bbq.upstream_rq_rx_reset") == 0
+        assert (
+            envoy.count("cluster.bbq.upstream_rq_tx_reset") + envoy.count("cluster.bbq.upstream_rq_rx_reset")
+            == 0
+        )
         assert not job.is_lost
         job.ack()
 
@@ -92,7 +95,10 @@ def test_a_rolling_restart_of_three_nodes_fails_no_call_and_loses_no_message(thr
     applications = [Application(three, envoy.profile, kind, cleanup) for kind, envoy in envoys.items()]
     for node in three.nodes:
         three.restart(node)
-        eventually("its return", lambda: all(envoy.node(node, "health_flags") == "healthy" for envoy in envoys.values()))
+        eventually(
+            "its return",
+            lambda: all(envoy.node(node, "health_flags") == "healthy" for envoy in envoys.values()),
+        )
     for application in applications:
         application.handled_each_message_once()
 
@@ -106,7 +112,10 @@ def test_envoy_does_not_repeat_a_publish_whose_outcome_is_unknown(kind, one, cle
     network.answering.clear()
     publish = envoy.publish()
     eventually("the publish to be stored", lambda: one.stats().ready >= 2)
-    eventually("Envoy to give up or retry", lambda: publish.done() or envoy.count("cluster.bbq.upstream_rq_retry") > 0)
+    eventually(
+        "Envoy to give up or retry",
+        lambda: publish.done() or envoy.count("cluster.bbq.upstream_rq_retry") > 0,
+    )
     network.answering.set()
     assert (publish.code(), one.stats().ready) == (grpc.StatusCode.UNAVAILABLE, 2)
     assert envoy.count("cluster.bbq.upstream_rq_retry") == 0
@@ -165,7 +174,9 @@ def test_only_a_named_envoy_gives_a_client_the_rights_of_its_certificate(kind, t
     shop, authority = "shop.example.com", Authority(tmp_path)
     one = Servers(tmp_path, 1, cleanup, f'tls.client_ca = "{authority.file}"\nauth.proxies = ["{proxy}"]')
     one.admin.ensure_queue("other")
-    for number, (name, grant) in enumerate({mail: "publish:jobs", shop: "publish:jobs", admin: "admin", proxy: "admin"}.items()):
+    for number, (name, grant) in enumerate(
+        {mail: "publish:jobs", shop: "publish:jobs", admin: "admin", proxy: "admin"}.items()
+    ):
         one.bbq("token", "create", f"token-{number}", "--for", name, "--grant", grant)
 
     named = MutualEnvoy(kind, one, cleanup, authority, proxy)

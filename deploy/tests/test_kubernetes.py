@@ -33,7 +33,11 @@ class Namespace:
     def __init__(self, directory, cleanup):
         self.name, self.directory, self._cleanup = f"test-{os.urandom(3).hex()}", directory, cleanup
         (directory / "kubeconfig").write_bytes(Path(os.environ["KUBECONFIG"]).read_bytes())
-        environment = os.environ | {"KUBECONFIG": str(directory / "kubeconfig"), "chart": "./chart.tgz", "image": "bbq"}
+        environment = os.environ | {
+            "KUBECONFIG": str(directory / "kubeconfig"),
+            "chart": "./chart.tgz",
+            "image": "bbq",
+        }
         self._shell = Shell(directory, environment, interpreter=STRICT_BASH, timeout=COMMAND_TIMEOUT)
         self.url, self.admin = f"https://bbq.{self.name}.svc:6789", None
         self.run(f"""
@@ -43,7 +47,10 @@ class Namespace:
             helm package {CHART} && mv bbq-*.tgz chart.tgz""")
         cleanup.callback(self.run, f"kubectl delete namespace {self.name} --wait=false")
         # pytest shows it if the test has failed.
-        cleanup.callback(self.run, "kubectl get pods; kubectl logs --prefix --tail=40 -l app.kubernetes.io/name=bbq || true")
+        cleanup.callback(
+            self.run,
+            "kubectl get pods; kubectl logs --prefix --tail=40 -l app.kubernetes.io/name=bbq || true",
+        )
 
     def run(self, commands, succeeds=True):
         """Returns the standard output, or the standard error of commands that must fail."""
@@ -79,12 +86,16 @@ class Namespace:
             "seccompProfile": {"type": "RuntimeDefault"},
         }
         (self.directory / "worker.json").write_text(json.dumps(pod))
-        self.run("kubectl create -f worker.json; kubectl wait --for=condition=Ready --timeout=120s pod/worker")
+        self.run(
+            "kubectl create -f worker.json; kubectl wait --for=condition=Ready --timeout=120s pod/worker"
+        )
 
     def assert_worker_gets(self, body):
         self.admin.publish("jobs", body)
         eventually(f"the worker to print {body}", lambda: body in self.run("kubectl logs worker"))
-        assert self.run("kubectl get pod worker -o jsonpath={.status.containerStatuses[0].restartCount}") == "0"
+        assert (
+            self.run("kubectl get pod worker -o jsonpath={.status.containerStatuses[0].restartCount}") == "0"
+        )
 
     def drain(self):
         jobs = self.admin.receive("jobs", max_messages=10, wait=10)
@@ -98,7 +109,9 @@ def namespace(tmp_path, cleanup):
 
 
 def test_under_load_it_grows_is_upgraded_and_survives_a_lost_volume_and_an_eviction(namespace, cleanup):
-    namespace.run("helm install bbq $chart --set image.tag=old --wait; kubectl exec bbq-0 -- bbq queue create jobs")
+    namespace.run(
+        "helm install bbq $chart --set image.tag=old --wait; kubectl exec bbq-0 -- bbq queue create jobs"
+    )
     profile = namespace.connect()
     namespace.start_worker()
     namespace.admin.ensure_queue("backlog")
@@ -117,10 +130,15 @@ def test_under_load_it_grows_is_upgraded_and_survives_a_lost_volume_and_an_evict
     old_version = namespace.members()[0]["cluster_version"]
     # This upgrade changes the image by forgetting its tag, and forgets the number of nodes too.
     namespace.run("helm upgrade bbq $chart --set config=cluster.version_delay_ms=5000 --wait")
-    assert namespace.run("kubectl get pods -l app.kubernetes.io/name=bbq -o jsonpath={..spec..image}").split() == ["bbq:0.1.0"] * 3
+    assert (
+        namespace.run("kubectl get pods -l app.kubernetes.io/name=bbq -o jsonpath={..spec..image}").split()
+        == ["bbq:0.1.0"] * 3
+    )
     [new_version] = {member["max_cluster_version"] for member in namespace.members()}
     assert new_version >= old_version
-    eventually("the cluster version to rise", lambda: namespace.members()[0]["cluster_version"] == new_version)
+    eventually(
+        "the cluster version to rise", lambda: namespace.members()[0]["cluster_version"] == new_version
+    )
     print(f"from cluster version {old_version} to {new_version}")
     check("upgraded", [1, 2, 3])
     assert "set nodes=3" in namespace.run("helm upgrade bbq $chart --set nodes=1", succeeds=False)
@@ -162,12 +180,18 @@ def test_three_nodes_come_back_from_a_lost_majority_a_backup_and_an_uninstall(na
     namespace.run("kubectl exec bbq-0 -- rm -r restored")
     namespace.members()
 
-    namespace.run("kubectl delete pvc data-bbq-0 data-bbq-1 --wait=false; kubectl delete pod bbq-0 bbq-1 --grace-period=1")
-    namespace.run(guide("Stop the servers") + guide("Recover from a lost majority") + guide("Start the servers"))
+    namespace.run(
+        "kubectl delete pvc data-bbq-0 data-bbq-1 --wait=false; kubectl delete pod bbq-0 bbq-1 --grace-period=1"
+    )
+    namespace.run(
+        guide("Stop the servers") + guide("Recover from a lost majority") + guide("Start the servers")
+    )
     assert namespace.drain() == [b"in the backup", b"after the backup"]
 
     namespace.run(guide("Stop the servers") + guide("Restore a backup") + guide("Start the servers"))
-    namespace.run("helm uninstall bbq; kubectl wait --for=delete --timeout=120s pods --all; helm install bbq $chart --wait")
+    namespace.run(
+        "helm uninstall bbq; kubectl wait --for=delete --timeout=120s pods --all; helm install bbq $chart --wait"
+    )
     assert len(namespace.members()) == 3
     assert namespace.drain() == [b"in the backup"]
 
@@ -177,7 +201,10 @@ def test_without_helms_state_it_forms_a_cluster_and_a_second_render_changes_noth
     namespace.run(commands)
     namespace.run(commands[commands.index("helm template") :])
     assert namespace.run("kubectl get statefulset bbq -o jsonpath={.metadata.generation}") == "1"
-    assert "immutable" in namespace.run("for _ in 1 2; do helm template other $chart -s templates/secrets.yaml | kubectl apply -f -; done", succeeds=False)
+    assert "immutable" in namespace.run(
+        "for _ in 1 2; do helm template other $chart -s templates/secrets.yaml | kubectl apply -f -; done",
+        succeeds=False,
+    )
     assert len(namespace.members()) == 3
     namespace.connect()
     namespace.admin.ensure_queue("jobs")
@@ -213,7 +240,9 @@ def test_an_own_certificate_serves_a_cluster_its_page_and_sqs_in_a_mesh(namespac
 
 
 def test_changes_that_would_split_the_queue_or_lock_clients_out_are_refused(namespace):
-    namespace.run("helm install bbq $chart --server-side=false --wait; kubectl scale statefulset bbq --replicas=2")
+    namespace.run(
+        "helm install bbq $chart --server-side=false --wait; kubectl scale statefulset bbq --replicas=2"
+    )
     eventually("the second pod to fail", lambda: "nodes=3" in namespace.run("kubectl logs bbq-1 || true"))
     namespace.run("kubectl scale statefulset bbq --replicas=1")
     assert "never joined" in namespace.run("helm upgrade bbq $chart", succeeds=False)

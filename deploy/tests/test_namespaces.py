@@ -51,7 +51,9 @@ def install(root, config, cleanup):
 
 
 def connect(envoy, jwt, cleanup):
-    return cleanup.enter_context(Client.connect(Profile(f"http://{envoy.address}", token=jwt))).with_deadline(HOUR)
+    return cleanup.enter_context(Client.connect(Profile(f"http://{envoy.address}", token=jwt))).with_deadline(
+        HOUR
+    )
 
 
 def queue_names(admin):
@@ -72,7 +74,9 @@ class PlainClient:
     """One gRPC connection that retries nothing and sends only the header that it is given."""
 
     def __init__(self, envoy, jwt, cleanup):
-        self._channel = cleanup.enter_context(grpc.insecure_channel(envoy.address, [("grpc.enable_retries", 0)]))
+        self._channel = cleanup.enter_context(
+            grpc.insecure_channel(envoy.address, [("grpc.enable_retries", 0)])
+        )
         self._token = [("authorization", f"Bearer {jwt}")]
 
     def call(self, method, request, namespace, timeout=TIMEOUT):
@@ -131,7 +135,9 @@ class Traffic:
 
 
 def test_envoy_accepts_the_file_with_its_yaml_aliases(tmp_path):
-    text = re.sub(r"/etc/bbq/\S+\.pem", str(Authority(tmp_path).file), (FILES / "namespaces.yaml").read_text())
+    text = re.sub(
+        r"/etc/bbq/\S+\.pem", str(Authority(tmp_path).file), (FILES / "namespaces.yaml").read_text()
+    )
     subprocess.run(["envoy", "--mode", "validate", "--config-yaml", text], check=True, timeout=TIMEOUT)
 
 
@@ -161,7 +167,9 @@ def test_the_loss_of_one_cluster_does_not_touch_the_other(lost, other, how, clus
     traffic[other].goes_on()
     if how == "killed":
         node.kill()
-    eventually("Envoy to miss the cluster", lambda: envoy.count(f"cluster.{lost}.upstream_cx_connect_fail") > 0)
+    eventually(
+        "Envoy to miss the cluster", lambda: envoy.count(f"cluster.{lost}.upstream_cx_connect_fail") > 0
+    )
     traffic[other].handled_each_message_once(clusters[other].admin)
     assert not pending.done()
 
@@ -175,11 +183,17 @@ def test_the_loss_of_one_cluster_does_not_touch_the_other(lost, other, how, clus
 
 
 def test_a_publish_to_a_lost_cluster_does_not_use_up_the_sequence_window_of_the_other(clusters, jwt, cleanup):
-    envoy, (node,), threads = RoutingEnvoy(cleanup, **clusters), clusters["second"].nodes, ThreadPoolExecutor(32)
+    envoy, (node,), threads = (
+        RoutingEnvoy(cleanup, **clusters),
+        clusters["second"].nodes,
+        ThreadPoolExecutor(32),
+    )
     client = connect(envoy, jwt, cleanup)
     node.kill()
     pending = threads.submit(client.publish, "shop/mails", "hello")
-    eventually("the publish to reach Envoy", lambda: envoy.count("cluster.second.upstream_cx_connect_fail") > 0)
+    eventually(
+        "the publish to reach Envoy", lambda: envoy.count("cluster.second.upstream_cx_connect_fail") > 0
+    )
     # More calls than a producer may make beyond its oldest unconfirmed one. `publish_all` never shares a call.
     calls = [threads.submit(client.publish_all, "jobs", ["hello"]) for _ in range(10_001)]
     for call in calls:
@@ -210,7 +224,9 @@ def test_calls_to_a_frozen_cluster_do_not_fill_the_shared_connection(resource, c
     stuck = []
     while len(stuck) < count:
         stuck += [plain.publish("shop/mails", "shop", body, HOUR) for _ in range(min(count, 500))]
-        eventually("the calls to reach Envoy", lambda: envoy.count("http.bbq.downstream_rq_total") > len(stuck))
+        eventually(
+            "the calls to reach Envoy", lambda: envoy.count("http.bbq.downstream_rq_total") > len(stuck)
+        )
     # The calls take turns on the connection, so the others have sent all that they can after the first of these.
     for _ in range(2):
         plain.publish("jobs", None, bytes(4000 << 10)).result()
@@ -220,7 +236,9 @@ def test_calls_to_a_frozen_cluster_do_not_fill_the_shared_connection(resource, c
 
 def test_envoy_answers_probes_itself_but_no_health_checks(clusters, cleanup):
     envoy, (node,) = RoutingEnvoy(cleanup, **clusters), clusters["default"].nodes
-    check = cleanup.enter_context(grpc.insecure_channel(envoy.address)).unary_unary("/grpc.health.v1.Health/Check")
+    check = cleanup.enter_context(grpc.insecure_channel(envoy.address)).unary_unary(
+        "/grpc.health.v1.Health/Check"
+    )
     check(b"", TIMEOUT, wait_for_ready=True)
     freeze(node)
     assert check.future(b"", TIMEOUT, [("bbq-probe", "1")]).code() is grpc.StatusCode.UNKNOWN
@@ -231,24 +249,52 @@ def test_a_wrong_or_missing_header_is_refused_and_stores_nothing(clusters, jwt, 
     plain = PlainClient(RoutingEnvoy(cleanup, **clusters), jwt, cleanup)
     for cluster, queue in itertools.product(clusters.values(), QUEUES.values()):
         cluster.admin.ensure_queue(queue)
-    wrong = [("shop/mails", "billing"), ("shop/mails", ""), ("shop/mails", None), ("billing/invoices", "shop"), ("jobs", "shop")]
+    wrong = [
+        ("shop/mails", "billing"),
+        ("shop/mails", ""),
+        ("shop/mails", None),
+        ("billing/invoices", "shop"),
+        ("jobs", "shop"),
+    ]
     calls = [plain.publish(queue, namespace) for queue, namespace in wrong]
     calls.append(plain.call("AdminService/CreateQueue", proto.CreateQueueRequest(name="shop/new"), None))
     for call in calls:
         assert call.code() is grpc.StatusCode.INVALID_ARGUMENT
         assert b"NAMESPACE_MISMATCH" in dict(call.trailing_metadata())["grpc-status-details-bin"]
     for cluster in clusters.values():
-        assert {queue: cluster.stats(queue).ready for queue in queue_names(cluster.admin)} == dict.fromkeys(["jobs", *QUEUES.values()], 0)
+        assert {queue: cluster.stats(queue).ready for queue in queue_names(cluster.admin)} == dict.fromkeys(
+            ["jobs", *QUEUES.values()], 0
+        )
 
 
 def test_one_certificate_has_its_permissions_in_both_clusters(tmp_path, cleanup):
     authority, proxy, name = Authority(tmp_path), "spiffe://prod/envoy", "spiffe://prod/mail"
     clusters = install(tmp_path, f'tls.client_ca = "{authority.file}"\nauth.proxies = ["{proxy}"]', cleanup)
     for cluster in clusters.values():
-        cluster.bbq("token", "create", "mail", "--for", name, "--grant", "manage:shop/*", "--grant", "manage:billing/*")
-    envoy = RoutingEnvoy(cleanup, **clusters, adjust=lambda listener, upstreams: end_mutual_tls(listener, upstreams, authority, proxy))
+        cluster.bbq(
+            "token",
+            "create",
+            "mail",
+            "--for",
+            name,
+            "--grant",
+            "manage:shop/*",
+            "--grant",
+            "manage:billing/*",
+        )
+    envoy = RoutingEnvoy(
+        cleanup,
+        **clusters,
+        adjust=lambda listener, upstreams: end_mutual_tls(listener, upstreams, authority, proxy),
+    )
     key, certificate = (pem.decode() for pem in authority.issue(name))
-    profile = Profile(f"https://{envoy.address}", str(authority.file), client_certificate=certificate, client_key=key, transport="http2")
+    profile = Profile(
+        f"https://{envoy.address}",
+        str(authority.file),
+        client_certificate=certificate,
+        client_key=key,
+        transport="http2",
+    )
     client = cleanup.enter_context(Client.connect(profile))
     for cluster, queue in QUEUES.items():
         client.ensure_queue(queue)
@@ -288,7 +334,9 @@ def test_the_documented_move_loses_and_doubles_nothing(tmp_path, issuer, jwt, cl
     shop.until("the worker to finish its jobs", lambda: old.stats(queue).leased == 0)
     shop.until("a backlog", lambda: old.stats(queue).ready >= 10)
     # It is sent again after the move, as if its response had been lost.
-    numbered = proto.PublishRequest(queue=queue, messages=[proto.Message(body=b"retried")], producer_id="p" * 32, request_sequence=1)
+    numbered = proto.PublishRequest(
+        queue=queue, messages=[proto.Message(body=b"retried")], producer_id="p" * 32, request_sequence=1
+    )
     first_response = client.call(numbered)
 
     envoy.restart(old, adjust=lambda listener, _: routes(listener).insert(0, *yaml.safe_load(hold)))
@@ -322,7 +370,11 @@ def test_the_documented_queries_name_metrics_that_a_server_exports(tmp_path, cle
     names = set(re.findall(r"\bbbq_(?!grants|cluster_)\w+", PAGE))
 
     def missing():
-        return names - set(re.findall(r"^\w+", fetch(one.nodes[0].ports["operations"], "/metrics", timeout=TIMEOUT), re.MULTILINE))
+        return names - set(
+            re.findall(
+                r"^\w+", fetch(one.nodes[0].ports["operations"], "/metrics", timeout=TIMEOUT), re.MULTILINE
+            )
+        )
 
     # The metrics of queues appear with the next checkpoint.
     eventually(f"the metrics {missing()}", lambda: not missing())

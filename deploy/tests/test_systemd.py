@@ -9,7 +9,9 @@ from certificates import Authority
 from pages import ROOT, blocks
 from readme import BINARY, bash, list_sqs_queues, log_in
 
-INSTALL_TARBALL, START, OWN_CERTIFICATE = blocks("deploy/README.md", "deploy", section="systemd", language="sh")
+INSTALL_TARBALL, START, OWN_CERTIFICATE = blocks(
+    "deploy/README.md", "deploy", section="systemd", language="sh"
+)
 BBQ = "BBQ_PROFILE=/var/lib/bbq/bbq-data/client.toml bbq"
 
 
@@ -17,7 +19,9 @@ BBQ = "BBQ_PROFILE=/var/lib/bbq/bbq-data/client.toml bbq"
 def machine(tmp_path_factory):
     """A shell on the machine, in a directory with the packages."""
     here = bash(tmp_path_factory.mktemp("packages"))
-    here(f"strip -o bbq '{BINARY}'; '{ROOT}/tools/package-server' bbq .; tar -c *.deb *.tar.gz | machine tar -x")
+    here(
+        f"strip -o bbq '{BINARY}'; '{ROOT}/tools/package-server' bbq .; tar -c *.deb *.tar.gz | machine tar -x"
+    )
     return bash(here.directory, "machine")
 
 
@@ -42,7 +46,9 @@ def configure(sh, **settings):
 
 def test_the_tarball_installs(machine):
     machine(f"tar -xzf bbq-*.tar.gz; cd bbq-*/\n{INSTALL_TARBALL}{START}")
-    machine("systemctl disable --now bbq; userdel bbq; rm -r /usr/local/bin/bbq /etc/systemd/system/bbq.service /var/{lib,log}/bbq")
+    machine(
+        "systemctl disable --now bbq; userdel bbq; rm -r /usr/local/bin/bbq /etc/systemd/system/bbq.service /var/{lib,log}/bbq"
+    )
 
 
 @pytest.mark.usefixtures("installed")
@@ -81,7 +87,9 @@ class TestDebianPackage:
         def call(name):
             return f"BBQ_URL=https://{name}:6789 BBQ_CA_FILE=ca.pem {BBQ} queue list"
 
-        sh(f"{START}echo '{authority.file.read_text()}' >ca.pem; echo 127.0.0.1 queue.test renewed.test >>/etc/hosts")
+        sh(
+            f"{START}echo '{authority.file.read_text()}' >ca.pem; echo 127.0.0.1 queue.test renewed.test >>/etc/hosts"
+        )
         issue("queue.test")
         assert "jobs" in sh(OWN_CERTIFICATE + call("queue.test"))
         issue("renewed.test")
@@ -104,14 +112,21 @@ class TestDebianPackage:
         peers = json.dumps([own, *others])
         secret = "s" * 32
         configure(sh, LISTEN=own, CLUSTER__PEERS=peers, CLUSTER__SECRET_FILE="/etc/bbq/secret")
-        sh(f"echo {secret} >secret; install -D -m 640 -g bbq -t /etc/bbq secret; systemctl start --no-block bbq")
+        sh(
+            f"echo {secret} >secret; install -D -m 640 -g bbq -t /etc/bbq secret; systemctl start --no-block bbq"
+        )
         sh.until("curl -s localhost:6790/readyz", "waiting for its peers")
-        assert sh("systemctl show bbq -p ActiveState -p TimeoutStartUSec --value").split() == ["infinity", "activating"]
+        assert sh("systemctl show bbq -p ActiveState -p TimeoutStartUSec --value").split() == [
+            "infinity",
+            "activating",
+        ]
 
         (tmp_path / "secret").write_text(secret + "\n")
         variables = {"BBQ_CLUSTER__PEERS": peers, "BBQ_CLUSTER__SECRET_FILE": "secret"}
         for address in others:
-            peer = subprocess.Popen([BINARY, "serve", "--listen", address, "--data-dir", address], cwd=tmp_path, env=variables)
+            peer = subprocess.Popen(
+                [BINARY, "serve", "--listen", address, "--data-dir", address], cwd=tmp_path, env=variables
+            )
             cleanup.callback(peer.wait)
             cleanup.callback(peer.kill)
         sh.until("curl -fs localhost:6790/readyz && systemctl is-active bbq")

@@ -51,7 +51,9 @@ def start_nodes():
     flags = ["--log-level=error", "--operations-listen=", "--memory=256MiB"]
     flags += [f"--set=cluster.peers=[{','.join(addresses)}]", f"--set=cluster.secret_file={secret}"]
     nodes = {
-        address: start(BBQ, "serve", *flags, f"--data-dir={data}", f"--listen={address}", stdout=subprocess.PIPE)
+        address: start(
+            BBQ, "serve", *flags, f"--data-dir={data}", f"--listen={address}", stdout=subprocess.PIPE
+        )
         for address, data in zip(sorted(addresses), ["bbq-data", "node-a", "node-b"])
     }
     if not all(node.stdout.readline() for node in nodes.values()):
@@ -76,7 +78,9 @@ with ExitStack() as cleanup:
     bbq("apply", "-f", HERE / "queues.toml")
     port = free_port()
     print(f"the page:        {bbq('web', '--no-open')} (logs in once, within a minute)")
-    print(f"a new login:     {shlex.quote(str(BBQ))} --profile {shlex.quote(str(directory))}/bbq-data/client.toml web")
+    print(
+        f"a new login:     {shlex.quote(str(BBQ))} --profile {shlex.quote(str(directory))}/bbq-data/client.toml web"
+    )
     print(f"place an order:  curl -d you http://127.0.0.1:{port}/orders")
     print(f"kill the leader: kill -9 {nodes[members[1]['address']].pid}")
     print("Ctrl+C stops everything.\n", flush=True)

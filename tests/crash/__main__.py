@@ -23,7 +23,11 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "python"))
 
 from launcher import HOST, Process, Server, clean_environment, free_port
 
-TITLES = {"bbq": "BBQ, defaults", "celery-defaults": "Celery and Redis, defaults", "celery-safest": "Celery and Redis, safest"}
+TITLES = {
+    "bbq": "BBQ, defaults",
+    "celery-defaults": "Celery and Redis, defaults",
+    "celery-safest": "Celery and Redis, safest",
+}
 VICTIMS = ("worker-1", "worker-2", "server")
 SECONDS_BETWEEN_KILLS = 8
 # The time without faults at the end, in which the workers catch up. Celery looks for abandoned jobs every 100 s.
@@ -43,11 +47,15 @@ class System:
         if role == "server" and self.name == "bbq":
             self.processes[role] = Server(self.bbq, self.directory, port=self.port).spawn()
         else:
-            self.processes[role] = Process(self.command(role), self.directory / f"{role}.log", cwd=self.directory, env=ENVIRONMENT)
+            self.processes[role] = Process(
+                self.command(role), self.directory / f"{role}.log", cwd=self.directory, env=ENVIRONMENT
+            )
 
     def command(self, role):
         if role == "server":
-            durability = ["--appendonly", "yes", "--appendfsync", "always"] if self.name == "celery-safest" else []
+            durability = (
+                ["--appendonly", "yes", "--appendfsync", "always"] if self.name == "celery-safest" else []
+            )
             return ["redis-server", "--bind", HOST, "--port", str(self.port), *durability]
         program = [sys.executable, Path(__file__).resolve().with_name("jobs.py"), self.name, str(self.port)]
         return [*program, "produce" if role == "producer" else "work"]
@@ -75,7 +83,10 @@ class System:
             lines = subprocess.check_output(command, cwd=self.directory, env=ENVIRONMENT).splitlines()
             return {json.loads(line)["body"] for line in lines}
         server = redis.Redis(HOST, self.port)
-        messages = [*map(json.loads, server.lrange("celery", 0, -1)), *(json.loads(it)[0] for it in server.hvals("unacked"))]
+        messages = [
+            *map(json.loads, server.lrange("celery", 0, -1)),
+            *(json.loads(it)[0] for it in server.hvals("unacked")),
+        ]
         return {message["headers"]["id"] for message in messages}
 
     def report(self):
@@ -83,7 +94,10 @@ class System:
         self.kill("producer", "worker-1", "worker-2")
         confirmed, done, stored = self.numbers("confirmed"), self.numbers("done"), self.stored()
         if not done:
-            sys.exit(f"{self.name} ran no job:\n" + "".join(log.read_text()[-2000:] for log in self.directory.glob("*.log")))
+            sys.exit(
+                f"{self.name} ran no job:\n"
+                + "".join(log.read_text()[-2000:] for log in self.directory.glob("*.log"))
+            )
         undone, doubled = confirmed.keys() - done.keys(), [number for number in done if done[number] > 1]
         columns = [confirmed, undone - stored, undone & stored, doubled, self.numbers("refused")]
         print(f"| {TITLES[self.name]} |", *(f"{len(column):,} |" for column in columns))
@@ -128,6 +142,8 @@ with ExitStack() as cleanup:
         (system.directory / "stop").touch()
     print(f"{RECOVERY_SECONDS} s to catch up", file=sys.stderr)
     run_for(RECOVERY_SECONDS, systems)
-    print("| | confirmed | lost | still waiting | ran twice | publishes that failed |\n|---|--:|--:|--:|--:|--:|")
+    print(
+        "| | confirmed | lost | still waiting | ran twice | publishes that failed |\n|---|--:|--:|--:|--:|--:|"
+    )
     is_complete = {system.name: system.report() for system in systems}
 sys.exit(0 if is_complete["bbq"] else "BBQ has left confirmed jobs undone")

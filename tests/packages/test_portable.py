@@ -60,7 +60,9 @@ def test_the_quick_start_ends_with_hello(emulated, tmp_path):
 def test_the_binary_needs_only_glibc_2_17(binary):
     versions = re.findall(r"Name: (\S+)", run("readelf", "--version-info", binary))
     assert versions
-    assert [version for version in versions if not re.fullmatch(r"GLIBC_2\.(\d|1[0-7])(\.\d+)?", version)] == []
+    assert [
+        version for version in versions if not re.fullmatch(r"GLIBC_2\.(\d|1[0-7])(\.\d+)?", version)
+    ] == []
 
 
 def test_sled_flushes_through_fsync_c(binary):
@@ -76,7 +78,12 @@ def test_backtraces_can_name_functions(binary):
 
 def test_jemalloc_accepts_the_largest_pages_of_the_architecture(architecture, emulated):
     """jemalloc aborts on a kernel whose pages are larger than those it was built for."""
-    report = run(emulated, "--version", env={**os.environ, "_RJEM_MALLOC_CONF": "stats_print:true"}, stderr=subprocess.STDOUT)
+    report = run(
+        emulated,
+        "--version",
+        env={**os.environ, "_RJEM_MALLOC_CONF": "stats_print:true"},
+        stderr=subprocess.STDOUT,
+    )
     assert f"Page size: {LARGEST_PAGE_BYTES[architecture]}\n" in report
 
 

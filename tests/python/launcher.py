@@ -48,7 +48,11 @@ def free_port():
 
 def clean_environment():
     """This process's environment, without the variables that configure BBQ or a proxy."""
-    return {name: value for name, value in os.environ.items() if not re.match(r"BBQ_|.*_proxy$", name, re.IGNORECASE)}
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if not re.match(r"BBQ_|.*_proxy$", name, re.IGNORECASE)
+    }
 
 
 def secret_setting(directory):
@@ -77,7 +81,12 @@ class Process(subprocess.Popen):
         with log.open("ab") as file:
             self._log_start = file.tell()
             super().__init__(
-                command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=start_new_session, **options
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=file,
+                start_new_session=start_new_session,
+                **options,
             )
         # unittest skips its cleanups after Ctrl+C.
         atexit.register(self.stop)
@@ -91,7 +100,11 @@ class Process(subprocess.Popen):
         with suppress(AssertionError):
             eventually(repr(text), lambda: text in self.output() or self.poll() is not None)
         if text not in self.output():
-            ending = f"timed out after {TIMEOUT} s" if self.returncode is None else f"exited with {self.returncode}"
+            ending = (
+                f"timed out after {TIMEOUT} s"
+                if self.returncode is None
+                else f"exited with {self.returncode}"
+            )
             raise AssertionError(f"{self.args} {ending} before it printed {text!r}:\n{self.output()}")
 
     def stop(self, how=signal.SIGKILL):
@@ -132,7 +145,11 @@ class Server:
         """Starts the process without waiting for it. `arguments` are flags for this start only."""
         # The server has no children. In its parent's group, it also ends if that group is killed.
         self.process = Process(
-            [*self._command, *arguments], self.log, cwd=self.directory, env=self._environment, start_new_session=False
+            [*self._command, *arguments],
+            self.log,
+            cwd=self.directory,
+            env=self._environment,
+            start_new_session=False,
         )
         return self.process
 

@@ -36,7 +36,9 @@ def parse(page):
             headings = {outer: heading for outer, heading in headings.items() if outer < level}
             headings[level] = match["heading"]
         else:
-            found.append(Block(tuple(headings.values()), match["marker"] or "", match["language"], match["text"]))
+            found.append(
+                Block(tuple(headings.values()), match["marker"] or "", match["language"], match["text"])
+            )
     return found
 
 
@@ -45,7 +47,9 @@ def blocks(page, marker=None, *, section=None, language=None):
     found = [
         block.text
         for block in parse(page)
-        if marker in (None, block.marker) and section in (None, *block.sections) and language in (None, block.language)
+        if marker in (None, block.marker)
+        and section in (None, *block.sections)
+        and language in (None, block.language)
     ]
     assert found, f"{page} has no block with {marker=}, {section=} and {language=}"
     return found
@@ -82,5 +86,7 @@ class Shell:
         """Repeats `script` until it succeeds and prints `text`."""
         deadline = time.monotonic() + self._timeout
         while (result := self.attempt(script)).returncode != 0 or text not in result.stdout:
-            assert time.monotonic() < deadline, f"{script} has not printed {text!r}:\n{result.stdout}{result.stderr}"
+            assert time.monotonic() < deadline, (
+                f"{script} has not printed {text!r}:\n{result.stdout}{result.stderr}"
+            )
             time.sleep(0.5)

@@ -60,7 +60,9 @@ class Cluster:
     def create(self, binary=BINARY):
         # The first node starts alone and admits the others in turn, so that the ids match the directories.
         # It takes the secret only once it has data.
-        self._shell.serve(f"'{binary}' serve --data-dir node-1 {self._flags}", port=NODES[1]).stop(signal.SIGTERM)
+        self._shell.serve(f"'{binary}' serve --data-dir node-1 {self._flags}", port=NODES[1]).stop(
+            signal.SIGTERM
+        )
         self.start(1, binary, "--set cluster.peers=[]")
         eventually("the admin's profile", (self._shell.directory / "node-1/client.toml").exists)
         for node in (2, 3):
@@ -87,7 +89,9 @@ class Cluster:
         def leads():
             # A transfer times out if the node is slow.
             self._shell.run(f"bbq cluster transfer-leader {node} || true")
-            return any((it["node"], it["role"]) == (node, "leader") for it in self._shell.json("bbq cluster status"))
+            return any(
+                (it["node"], it["role"]) == (node, "leader") for it in self._shell.json("bbq cluster status")
+            )
 
         eventually(f"node {node} to lead", leads)
 
@@ -96,5 +100,7 @@ class Cluster:
             self.stop(node)
             # A node that cannot read its files replaces them with a snapshot, which would hide an incompatibility.
             directory = self._shell.directory / f"node-{node}"
-            assert not [*directory.glob("damaged"), *directory.glob("lost-*")], f"node {node} discarded its data"
+            assert not [*directory.glob("damaged"), *directory.glob("lost-*")], (
+                f"node {node} discarded its data"
+            )
             self._shell.run(f"bbq check node-{node}")

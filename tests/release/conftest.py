@@ -34,7 +34,9 @@ class Shell(pages.Shell, ExitStack):
         ExitStack.__init__(self)
         (directory / "bin").mkdir()
         (directory / "bin/bbq").symlink_to(BINARY)
-        environment = {name: value for name, value in clean_environment().items() if not name.startswith("PG")}
+        environment = {
+            name: value for name, value in clean_environment().items() if not name.startswith("PG")
+        }
         environment["PATH"] = f"{directory}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
         pages.Shell.__init__(self, directory, environment)
 
@@ -55,7 +57,14 @@ class Shell(pages.Shell, ExitStack):
         assert subcommand == "serve", command
         self.addresses = {name: f"{HOST}:{free_port()}" for name in listeners}
         settings = [f"{name}={address}" for name, address in self.addresses.items()]
-        server = Server(binary, self.directory, port=port, arguments=arguments, settings=settings, environment=self.environment)
+        server = Server(
+            binary,
+            self.directory,
+            port=port,
+            arguments=arguments,
+            settings=settings,
+            environment=self.environment,
+        )
         self.address = server.address
         return self.enter_context(server).process
 
@@ -78,7 +87,9 @@ class Postgres:
         if os.geteuid() == 0:
             shutil.chown(directory, "nobody")
             run_as = "setpriv --reuid nobody"
-        shell.run(f"cd /; {run_as} {programs}/initdb --no-sync --auth trust --no-locale -E UTF8 -U postgres {directory}")
+        shell.run(
+            f"cd /; {run_as} {programs}/initdb --no-sync --auth trust --no-locale -E UTF8 -U postgres {directory}"
+        )
         shell.environment |= {"PGHOST": directory, "PGUSER": "postgres"}
         self._command = f"exec {run_as} {programs}/postgres -D {directory} -k {directory} -h ''"
         self._start()

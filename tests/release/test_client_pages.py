@@ -75,7 +75,11 @@ def test_the_calls_in_the_typescript_table_work_as_printed(shell, client):
     (shell.directory / "node_modules").symlink_to(ROOT / "target/demo/node_modules")
     shell.run("node table.mjs")
     # The table's `receive` has leased "hello".
-    for queue, bodies in {"jobs": [b"body", b"7", b"all", b"bulk"], "routed": [b"event"], "results": [b"done", b"both"]}.items():
+    for queue, bodies in {
+        "jobs": [b"body", b"7", b"all", b"bulk"],
+        "routed": [b"event"],
+        "results": [b"done", b"both"],
+    }.items():
         assert [job.body for job in client.receive(queue, max_messages=10)] == bodies
     assert client.get_schedule("nightly").spec.time_zone == "Europe/Berlin"
 
@@ -85,7 +89,12 @@ def test_the_python_tracing_example_exports_the_trace_of_its_message(shell, clie
 
     class Collector:
         def Export(self, request, context):
-            spans.extend(span for resource in request.resource_spans for scope in resource.scope_spans for span in scope.spans)
+            spans.extend(
+                span
+                for resource in request.resource_spans
+                for scope in resource.scope_spans
+                for span in scope.spans
+            )
             return trace_service_pb2.ExportTraceServiceResponse()
 
     collector = grpc.server(ThreadPoolExecutor(1))
@@ -93,7 +102,9 @@ def test_the_python_tracing_example_exports_the_trace_of_its_message(shell, clie
     port = collector.add_insecure_port("127.0.0.1:0")
     collector.start()
     shell.callback(collector.stop, None)
-    (shell.directory / "traced.py").write_text(blocks("clients/python/README.md", section="Tracing", language="python")[0])
+    (shell.directory / "traced.py").write_text(
+        blocks("clients/python/README.md", section="Tracing", language="python")[0]
+    )
     shell.run(f"no_proxy=127.0.0.1 OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:{port} python traced.py")
     [order] = [span for span in spans if span.name == "order"]
     [send] = [span for span in spans if span.parent_span_id == order.span_id]

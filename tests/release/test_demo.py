@@ -24,7 +24,9 @@ def test_the_shop_survives_its_leader_and_leaves_nothing_behind(shell):
     os.kill(int(re.search(r"kill -9 (\d+)", demo.output())[1]), signal.SIGKILL)
     assert fetch(orders, b"zoe").status == 202
     assert b"<title>" in fetch(page).read()
-    eventually("the other mails", lambda: all(text in demo.output() for text in ("to zoe", "to bob", "newsletter")))
+    eventually(
+        "the other mails", lambda: all(text in demo.output() for text in ("to zoe", "to bob", "newsletter"))
+    )
     assert demo.stop(signal.SIGINT) == 0
     assert len(children) == 7 and not any(Path(f"/proc/{child}").exists() for child in children)
     assert not Path(re.search(r"--profile (\S+)/bbq-data", demo.output())[1]).exists()

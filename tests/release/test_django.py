@@ -483,7 +483,8 @@ def test_a_django_enqueue_gives_up_after_its_timeout(site):
 @IN_THREADS_AND_PROCESSES
 def test_plain_tasks_and_their_hooks_get_working_django_connections(plain_site, postgres, slots):
     plain_site.start_worker(slots)
-    plain_site.run("""
+    plain_site.run(
+        """
 import unittest
 from bbq_client.tasks import JobFailed
 from shop.tasks import *
@@ -497,7 +498,9 @@ for task in (record, record_async):
     task.enqueue().result()
 for task in (cut, cut_async):
     unittest.TestCase().assertRaisesRegex(JobFailed, "OperationalError", task.enqueue().result)
-""", prelude="")
+""",
+        prelude="",
+    )
     names = postgres("SELECT name FROM done ORDER BY number").split()
     assert names == ["record", "record", "record_async", "record_async", "cut", "cut_async"]
 

@@ -53,8 +53,12 @@ class Site:
         self.shell = shell
         self.commands = commands
         # No grace ends in these tests, however slow the machine is.
-        self.server = shell.enter_context(Server(BINARY, shell.directory, settings=["broker.session_grace_ms=600000"]))
-        self.ports = {"direct": self.server.port} | {name: start_envoy(shell, name, [self.server.address]) for name in ROUTES[1:]}
+        self.server = shell.enter_context(
+            Server(BINARY, shell.directory, settings=["broker.session_grace_ms=600000"])
+        )
+        self.ports = {"direct": self.server.port} | {
+            name: start_envoy(shell, name, [self.server.address]) for name in ROUTES[1:]
+        }
         self.profile = Profile.load(shell.directory / "bbq-data/client.toml")
         self.client = shell.enter_context(Client.connect(self.profile))
         self.numbers = itertools.count()
@@ -75,7 +79,9 @@ class Case(ExitStack):
         self.callback(lambda: print(self))
 
     def __repr__(self):
-        errors = [line for line in self.log.read_text().splitlines() if not line.startswith(("start ", "end "))]
+        errors = [
+            line for line in self.log.read_text().splitlines() if not line.startswith(("start ", "end "))
+        ]
         return (
             f"{self.queue}: {self.published} jobs, {len(self.starts())} starts, "
             f"{self.unfinished()} unfinished, {self.dead_letters()} dead, last error {errors[-1:]}"
@@ -87,7 +93,9 @@ class Case(ExitStack):
     def publish(self, action, count=1):
         """See generated_workers/job.py for the actions."""
         numbers = range(self.published, self.published + count)
-        self.site.client.publish_all(self.queue, [Message(f"{each} {action}", ordering_key=self.key(each)) for each in numbers])
+        self.site.client.publish_all(
+            self.queue, [Message(f"{each} {action}", ordering_key=self.key(each)) for each in numbers]
+        )
         self.published += count
 
     def publish_empty(self):
@@ -111,7 +119,12 @@ class Case(ExitStack):
             "QUEUE": self.queue,
             "ACK_QUEUE": self.queue,
         }
-        worker = Process(self.site.commands[self.program], self.log, cwd=shell.directory, env=shell.environment | defaults | variables)
+        worker = Process(
+            self.site.commands[self.program],
+            self.log,
+            cwd=shell.directory,
+            env=shell.environment | defaults | variables,
+        )
         self.callback(worker.stop)
         self.workers.append(worker)
 
@@ -163,7 +176,9 @@ def site(tmp_path_factory):
 def create(site):
     """Creates a case for each combination, with the given queue settings."""
     with ExitStack() as stack:
-        yield lambda combinations, **settings: [stack.enter_context(Case(site, *each, **settings)) for each in combinations]
+        yield lambda combinations, **settings: [
+            stack.enter_context(Case(site, *each, **settings)) for each in combinations
+        ]
 
 
 def start_first_of_ten_jobs(cases):
@@ -234,7 +249,9 @@ def test_a_failing_job_costs_no_other_job(create):
         assert sorted(number for number in case.starts() if number) == list(range(1, good + 1)), case
         assert case.unfinished() + case.dead_letters() == 1, case
         if case.program != "ack_only":
-            case.wait_for("the nack's reason", lambda: case.site.client.list_failures(case.queue, search="broken"))
+            case.wait_for(
+                "the nack's reason", lambda: case.site.client.list_failures(case.queue, search="broken")
+            )
 
 
 def test_two_workers_share_a_backlog(create):
@@ -272,7 +289,9 @@ def test_a_killed_worker_repeats_only_its_job_without_waiting_for_the_long_lease
     for case in cases:
         (lease,) = site.client.call(proto.ListLeasesRequest(queue=case.queue)).leases
         assert lease.expires_at.seconds - lease.leased_at.seconds > 25 * 60, case
-        assert lease.transport == ("h3" if case.route == "http3" or (case.program, case.route) == ("go", "direct") else "h2")
+        assert lease.transport == (
+            "h3" if case.route == "http3" or (case.program, case.route) == ("go", "direct") else "h2"
+        )
         case.workers[0].stop()
         case.unblock()
         case.start_worker()
@@ -292,7 +311,9 @@ def test_a_killed_at_most_once_worker_does_not_cost_the_backlog(create):
         case.finish()
 
 
-@pytest.mark.parametrize("settings", [{"max_attempts": 1}, {"delivery": "at_most_once"}], ids=["one_attempt", "at_most_once"])
+@pytest.mark.parametrize(
+    "settings", [{"max_attempts": 1}, {"delivery": "at_most_once"}], ids=["one_attempt", "at_most_once"]
+)
 @pytest.mark.parametrize("moment", ["in_a_job", "between_jobs"])
 def test_six_workers_that_stop_beside_a_backlog_cost_no_job(create, settings, moment):
     for case in create(GUIDE if FULL else GUIDE_DIRECT, **settings):
@@ -376,7 +397,9 @@ def test_a_worker_receives_an_empty_message_and_the_largest_body(site, create):
         case.finish()
 
 
-@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL] if FULL else [signal.SIGKILL], ids=lambda how: how.name)
+@pytest.mark.parametrize(
+    "how", [signal.SIGTERM, signal.SIGKILL] if FULL else [signal.SIGKILL], ids=lambda how: how.name
+)
 def test_a_job_that_ends_while_the_server_is_down_is_acked_later(site, create, how):
     cases = start_first_of_ten_jobs(create(each for each in COMPLETE if "python" not in each))
     site.server.stop(how)
@@ -422,7 +445,9 @@ def test_a_frozen_worker_keeps_its_job_unless_it_uses_http3(create):
 
 def start_host(shell):
     """Creates a network namespace. Returns the ID of a process in it, and the prefix that runs a command there."""
-    pid = shell.start("exec unshare --net sh -ec 'ip link set lo up; echo created; exec sleep 3600'", until="created").pid
+    pid = shell.start(
+        "exec unshare --net sh -ec 'ip link set lo up; echo created; exec sleep 3600'", until="created"
+    ).pid
     return pid, f"nsenter --net --target {pid}"
 
 
@@ -432,7 +457,9 @@ def test_the_job_of_a_lost_host_is_requeued_without_waiting_for_the_long_lease(s
     shell.run(f"{on_server} ip link add wire type veth peer name wire netns {worker_host}")
     for number, on_host in enumerate([on_server, on_worker], 1):
         shell.run(f"{on_host} ip address add 192.0.2.{number}/24 dev wire; {on_host} ip link set wire up")
-    shell.start(f"exec {on_server} bbq serve --listen 0.0.0.0:6789 --set 'tls.names=[192.0.2.1]'", until=READY_BANNER)
+    shell.start(
+        f"exec {on_server} bbq serve --listen 0.0.0.0:6789 --set 'tls.names=[192.0.2.1]'", until=READY_BANNER
+    )
     shell.run(f"{on_server} bbq queue create jobs; {on_server} bbq publish jobs '0 await nothing'")
     token = Profile.load(shell.directory / "bbq-data/client.toml").token
     shell.environment |= {"SCHEME": "https", "ADDRESS": "192.0.2.1:6789", "TOKEN": token, "QUEUE": "jobs"}

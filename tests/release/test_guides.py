@@ -14,7 +14,10 @@ def test_the_tutorial_ends_with_a_deployed_worker(shell):
     shell.serve()
     (shell.directory / "mails.py").write_text(program)
     worker = shell.start(run.replace("bbq-worker", "exec bbq-worker"), until="sent to ada@example.org")
-    eventually("a dead letter", lambda: any(it["name"] == "mails.dead" and it["ready"] for it in shell.json("bbq queue list")))
+    eventually(
+        "a dead letter",
+        lambda: any(it["name"] == "mails.dead" and it["ready"] for it in shell.json("bbq queue list")),
+    )
     assert worker.stop(signal.SIGTERM) == 0
     assert "not an address" in shell.run(retry)
     assert [json.loads(job["body"])["args"] for job in shell.json("bbq peek mails")] == [["nobody"]]
@@ -46,7 +49,9 @@ def test_the_outbox_publishes_each_commit_once_wherever_its_relay_dies(shell, po
     for published, dying in [(0, "os._exit(9)"), (100, AFTER_ITS_PUBLISH)]:
         run_relay_until_it_dies(shell, dying)
         assert shell.json("bbq queue show orders")[0]["ready"] == published
-    relay_with_narrow_token = "BBQ_TOKEN=$(bbq token create relay --grant publish:orders) exec python relay.py"
+    relay_with_narrow_token = (
+        "BBQ_TOKEN=$(bbq token create relay --grant publish:orders) exec python relay.py"
+    )
     for _ in range(2):
         shell.start(relay_with_narrow_token, until="waiting:")
     shell.run("bbq queue update orders --max-messages 1000")
@@ -74,7 +79,10 @@ def test_published_rows_leave_the_outbox_although_the_queue_is_full(shell, postg
     run_relay_until_it_dies(shell, AFTER_ITS_PUBLISH)
     postgres("INSERT INTO outbox (body) SELECT generate_series(61, 110);")
     shell.start("exec python relay.py", until="waiting:")
-    eventually("the published rows to leave", lambda: postgres("SELECT min(body::int), count(*) FROM outbox") == "61|50")
+    eventually(
+        "the published rows to leave",
+        lambda: postgres("SELECT min(body::int), count(*) FROM outbox") == "61|50",
+    )
 
 
 def test_neither_a_batch_nor_a_row_that_can_never_fit_blocks_the_outbox(shell, postgres, insert):
@@ -83,7 +91,9 @@ def test_neither_a_batch_nor_a_row_that_can_never_fit_blocks_the_outbox(shell, p
     postgres("INSERT INTO outbox (body) SELECT repeat('x', 20000) FROM generate_series(1, 5);")
     shell.start("exec python relay.py", until="waiting:")
     shell.run("bbq subscribe orders --count 5")
-    eventually("only the oversized row to remain", lambda: postgres("SELECT length(body) FROM outbox") == "60000")
+    eventually(
+        "only the oversized row to remain", lambda: postgres("SELECT length(body) FROM outbox") == "60000"
+    )
 
 
 def test_a_cluster_forms_from_its_files_and_returns_from_a_backup_with_the_same_ca(shell):

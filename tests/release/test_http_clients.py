@@ -19,7 +19,9 @@ from launcher import HOST, TIMEOUT
 
 PROGRAMS = ROOT / "tests/release/http_clients"
 INSTALLED = ROOT / "target/clients/http"
-LIBRARIES = {name: ["python", PROGRAMS / "post.py", name] for name in ("requests", "urllib", "httpx", "aiohttp")} | {
+LIBRARIES = {
+    name: ["python", PROGRAMS / "post.py", name] for name in ("requests", "urllib", "httpx", "aiohttp")
+} | {
     "fetch": ["node", PROGRAMS / "post.mjs"],
     "ruby": ["ruby", PROGRAMS / "post.rb"],
     "php": ["php", PROGRAMS / "post.php"],
@@ -102,7 +104,9 @@ def test_buf_curl_needs_neither_a_schema_nor_a_protocol(site, url, queue):
     buf = f'"{os.environ["BBQ_TEST_BUF"]}" curl --cacert "$CA" -H "authorization: Bearer $TOKEN"'
 
     def call(method, **request):
-        return json.loads(site.run(f"{buf} -d {shlex.quote(json.dumps(request))} {url}/bbq.v1.QueueService/{method}"))
+        return json.loads(
+            site.run(f"{buf} -d {shlex.quote(json.dumps(request))} {url}/bbq.v1.QueueService/{method}")
+        )
 
     publish_receive_and_ack(site, queue, call)
 
@@ -114,7 +118,10 @@ def test_connect_go_receives_and_subscribes(site, url, queue, connect_go):
 
 @pytest.mark.parametrize("version", ["1.1", "2"])
 def test_connect_es_receives_and_subscribes(site, url, queue, version):
-    assert site.run(f"URL={url} QUEUE={queue} node '{INSTALLED}/connect.mjs' {version}") == "received\nstreamed\n"
+    assert (
+        site.run(f"URL={url} QUEUE={queue} node '{INSTALLED}/connect.mjs' {version}")
+        == "received\nstreamed\n"
+    )
     assert_empty(site, queue)
 
 

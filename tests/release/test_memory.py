@@ -21,7 +21,9 @@ async def leases(client, numbers):
 
 
 async def queues(client, numbers):
-    await asyncio.gather(*(client.call(proto.CreateQueueRequest(name=f"queue-{number}")) for number in numbers))
+    await asyncio.gather(
+        *(client.call(proto.CreateQueueRequest(name=f"queue-{number}")) for number in numbers)
+    )
 
 
 def documented_amounts():
@@ -34,7 +36,9 @@ def documented_amounts():
         if name == "limit":
             budgets = values
         elif name in adders:
-            amounts |= {(adders[name], budget): int(value) for budget, value in zip(budgets, values, strict=True)}
+            amounts |= {
+                (adders[name], budget): int(value) for budget, value in zip(budgets, values, strict=True)
+            }
     return [(add, budget, amounts[add, budget]) for add in adders.values() for budget in BUDGETS]
 
 

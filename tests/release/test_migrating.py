@@ -17,7 +17,9 @@ def test_the_calls_beside_celerys_work_as_printed(shell):
     module = ["from bbq_client.tasks import Tasks", set_up, declare, "def welcome(user_id): return user_id"]
     imports = ["from bbq_client.testing import run_inline", "from mails import tasks, welcome"]
     (shell.directory / "mails.py").write_text("\n".join(module))
-    (shell.directory / "calls.py").write_text("\n".join([*imports, *calls, inline, "print(job.status().state)"]))
+    (shell.directory / "calls.py").write_text(
+        "\n".join([*imports, *calls, inline, "print(job.status().state)"])
+    )
     shell.serve()
     shell.start(f"exec {worker}")
     assert shell.run("exec python calls.py") == "cancelled\n"
@@ -40,4 +42,6 @@ def test_drop_oldest_makes_no_dead_letters(shell):
     # A later dead letter shows that the server has had its chance to move an earlier one.
     (job,) = shell.json("bbq receive jobs")
     shell.run(f"bbq nack jobs {job['receipt']} --dead-letter")
-    assert [letter["body"] for letter in eventually("a dead letter", lambda: shell.json("bbq peek dead"))] == ["rejected"]
+    assert [
+        letter["body"] for letter in eventually("a dead letter", lambda: shell.json("bbq peek dead"))
+    ] == ["rejected"]

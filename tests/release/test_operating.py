@@ -25,7 +25,9 @@ def test_a_copied_cluster_keeps_the_tokens_but_shares_no_later_token_or_revocati
     serve_as_cluster(shell)
     shell.run("bbq queue create shop/mails")
     earlier = create_token(shell, "--grant publish")
-    shell.run("bbq backup old.backup; bbq restore old.backup --data-dir second --force-new-cluster --keep-tokens")
+    shell.run(
+        "bbq backup old.backup; bbq restore old.backup --data-dir second --force-new-cluster --keep-tokens"
+    )
     later = create_token(shell, "--grant publish")
     shell.serve("bbq serve --data-dir second")
     shell.run(f"bbq token revoke {earlier['id']}")
@@ -60,9 +62,14 @@ def test_the_published_counter_shows_a_message_that_reaches_a_paused_queue_after
     def counts(published):
         with closing(HTTPConnection(shell.addresses["operations_listen"], timeout=TIMEOUT)) as connection:
             connection.request("GET", "/metrics")
-            return f'bbq_queue_published_total{{queue="shop/mails"}} {published}\n' in connection.getresponse().read().decode()
+            return (
+                f'bbq_queue_published_total{{queue="shop/mails"}} {published}\n'
+                in connection.getresponse().read().decode()
+            )
 
-    shell.run("bbq queue create shop/mails; bbq publish shop/mails one two; bbq queue pause shop/mails; bbq backup backup")
+    shell.run(
+        "bbq queue create shop/mails; bbq publish shop/mails one two; bbq queue pause shop/mails; bbq backup backup"
+    )
     eventually("a count of 2", lambda: counts(2))
     shell.run("bbq publish shop/mails late")
     eventually("a count of 3", lambda: counts(3))

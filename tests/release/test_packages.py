@@ -25,7 +25,9 @@ def test_a_package_installs_and_serves(shell, packages, kind):
     serve = shell.run(f"packages={packages}\n{INSTALL[kind]}").strip()
     shell.serve(serve)
     bbq = serve.split()[0]
-    assert shell.run(f"{bbq} queue create q; {bbq} publish q hello; {bbq} subscribe q --count 1").endswith("hello\n")
+    assert shell.run(f"{bbq} queue create q; {bbq} publish q hello; {bbq} subscribe q --count 1").endswith(
+        "hello\n"
+    )
 
 
 def test_the_debian_package_keeps_its_settings_private_and_a_purge_disables_the_unit(shell, packages):

@@ -45,14 +45,20 @@ class Site:
         self._secret = secret_setting(shell.directory)
         for address in self.addresses:
             self.start(address)
-        profile, *_ = eventually("the admin's profile", lambda: list(shell.directory.glob("node-*/client.toml")))
+        profile, *_ = eventually(
+            "the admin's profile", lambda: list(shell.directory.glob("node-*/client.toml"))
+        )
         (shell.directory / "bbq-data").symlink_to(profile.parent)
-        self.profile = replace(Profile.load(profile), url=",".join(f"https://{each}" for each in self.addresses))
+        self.profile = replace(
+            Profile.load(profile), url=",".join(f"https://{each}" for each in self.addresses)
+        )
         shell.environment |= {"BBQ_PROFILE": str(profile), "BBQ_URL": self.profile.url}
         self.wait_until_healthy()
         self.client = shell.enter_context(Client.connect(self.profile))
         (shell.directory / "hosts").write_text("".join(f"{host} {NAME}\n" for host in hosts))
-        proxies = {name: f"{HOST}:{start_envoy(shell, name, self.addresses)}" for name in ("tcp", "http2", "http3")}
+        proxies = {
+            name: f"{HOST}:{start_envoy(shell, name, self.addresses)}" for name in ("tcp", "http2", "http3")
+        }
         self.routes = {
             # With these settings, gRPC gets all addresses of a name in /etc/hosts.
             "dns": f"SCHEME=https ADDRESS={NAME}:{port} GRPC_DNS_RESOLVER=native RESOLV_MULTI=on",
@@ -62,7 +68,12 @@ class Site:
         }
 
     def start(self, address):
-        settings = [self._secret, f"cluster.peers=[{','.join(self.addresses)}]", f"tls.names=[{NAME}]", *PATIENT]
+        settings = [
+            self._secret,
+            f"cluster.peers=[{','.join(self.addresses)}]",
+            f"tls.names=[{NAME}]",
+            *PATIENT,
+        ]
         flags = shlex.join(f"--set={each}" for each in [*settings, "operations_listen=off", "web.listen=off"])
         command = f"exec bbq serve --listen {address} --data-dir node-{self.addresses.index(address)} {flags}"
         self.nodes[address] = self.shell.start(command)
@@ -116,11 +127,15 @@ class Case:
         seconds = itertools.cycle([2] * self.limit + [0] * (14 - self.limit))
         jobs = [f"{self.key(number)},{number} sleep {next(seconds)}" for number in range(20_000)]
         (self.site.shell.directory / f"{self.queue}.jobs").write_text("\n".join(jobs))
-        self.publisher = self.site.shell.start(f"JOBS={self.queue}.jobs {self._command(PUBLISHERS[self.program])}")
+        self.publisher = self.site.shell.start(
+            f"JOBS={self.queue}.jobs {self._command(PUBLISHERS[self.program])}"
+        )
 
     def start_workers(self):
         for name in itertools.islice(self._names, self.limit + 1):
-            self.workers[name] = self.site.shell.start(f"WORKER={name} {self._command(self.program)} >>{self.events_file.name}")
+            self.workers[name] = self.site.shell.start(
+                f"WORKER={name} {self._command(self.program)} >>{self.events_file.name}"
+            )
 
     def consumers(self):
         return {each.consumer_name for each in self.site.client.list_consumers(self.queue)}
@@ -141,10 +156,15 @@ class Case:
         self.wait_for_workers()
 
     def events(self):
-        return [(kind, int(number)) for kind, number in re.findall(r"(start|end) (\d+)\n", self.events_file.read_text())]
+        return [
+            (kind, int(number))
+            for kind, number in re.findall(r"(start|end) (\d+)\n", self.events_file.read_text())
+        ]
 
     def confirmed(self):
-        return {int(number) for number in re.findall(r"^confirmed (\d+)\n", self.publisher.output(), re.MULTILINE)}
+        return {
+            int(number) for number in re.findall(r"^confirmed (\d+)\n", self.publisher.output(), re.MULTILINE)
+        }
 
     def unfinished(self):
         stats = self.site.client.call(proto.GetQueueRequest(name=self.queue)).queue.stats
@@ -158,7 +178,11 @@ class Case:
     def idle_cancel_races(self):
         """The jobs that were on their way to an idle worker when it cancelled its stream."""
         dead = self.site.client.call(proto.ListFailuresRequest(queue=self.queue)).dead_letter_queue
-        letters = self.site.client.call(proto.PeekMessagesRequest(queue=dead, page_size=1000)).messages if dead else []
+        letters = (
+            self.site.client.call(proto.PeekMessagesRequest(queue=dead, page_size=1000)).messages
+            if dead
+            else []
+        )
         # A cancel explains at most one failure, and none from before the signal.
         races = {}
         for letter in letters:
@@ -192,7 +216,9 @@ class Case:
         faults["failures listed"] = sum(group.retrying + group.dead for group in failures) - len(races)
         faults["never ran"] = len(published - started - races)
         faults["never ended"] = len(running)
-        print(f"{self.queue}: {len(published)} jobs, {len(races)} races in {len(self.cancelled)} idle cancels, {dict(+faults)}")
+        print(
+            f"{self.queue}: {len(published)} jobs, {len(races)} races in {len(self.cancelled)} idle cancels, {dict(+faults)}"
+        )
         for group in failures:
             print(f"  {group.retrying + group.dead} failed with: {group.summary}")
         return +faults
@@ -235,7 +261,11 @@ def stop_publishers(cases):
     failed = []
     for case in cases:
         assert case.publisher.stop(signal.SIGTERM) == 0, case.publisher.output()
-        failed += [f"{case.queue}: {line}" for line in case.publisher.output().splitlines() if line.startswith("failed")]
+        failed += [
+            f"{case.queue}: {line}"
+            for line in case.publisher.output().splitlines()
+            if line.startswith("failed")
+        ]
     print(f"{len(failed)} publishes failed", *failed, sep="\n")
     return failed
 
@@ -258,7 +288,9 @@ def test_rolling_restarts_and_deploys_fail_no_publish_and_disturb_no_job(site, c
 def test_jobs_in_hand_keep_their_place_when_the_leader_is_killed(site, cases):
     jobs = range(10)
     for case in cases:
-        site.client.publish_all(case.queue, [Message(f"{each} await unblocked", ordering_key=case.key(each)) for each in jobs])
+        site.client.publish_all(
+            case.queue, [Message(f"{each} await unblocked", ordering_key=case.key(each)) for each in jobs]
+        )
     for case in cases:
         eventually(f"the first jobs of {case.queue}", lambda: len(case.events()) == case.limit)
     site.start(site.kill_leader())

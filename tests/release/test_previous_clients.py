@@ -40,7 +40,9 @@ class Application:
 
     def _spawn(self, *command):
         environment = self._shell.environment | {"BBQ_CLIENTS_TARGET": str(CHECKOUT / "target/clients")}
-        process = Popen(command, stdin=PIPE, stdout=PIPE, text=True, bufsize=1, cwd=self._shell.directory, env=environment)
+        process = Popen(
+            command, stdin=PIPE, stdout=PIPE, text=True, bufsize=1, cwd=self._shell.directory, env=environment
+        )
         self._shell.callback(process.wait)
         self._shell.callback(process.kill)
         return process
@@ -73,7 +75,10 @@ class Application:
         """Stops the publisher."""
         self._stopping.set()
         self._publishing.result(TIMEOUT)
-        eventually(f"the {self._language} worker to handle the last message", lambda: self._confirmed in self._handled)
+        eventually(
+            f"the {self._language} worker to handle the last message",
+            lambda: self._confirmed in self._handled,
+        )
         eventually(f"the {self._language} worker to ack every message", self._is_drained)
         assert self._handled == set(range(1, self._confirmed + 1)), self._language
         print(f"{self._language}: {self._confirmed} messages")
@@ -82,7 +87,15 @@ class Application:
 class LibraryApplication(Application):
     def __init__(self, shell, language):
         super().__init__(shell, language)
-        runner = [CHECKOUT / f"clients/{language}/conformance/run", "--scenario", "scripted", "--transport", "auto", "--messages", "0"]
+        runner = [
+            CHECKOUT / f"clients/{language}/conformance/run",
+            "--scenario",
+            "scripted",
+            "--transport",
+            "auto",
+            "--messages",
+            "0",
+        ]
         self._publisher = self._spawn(*runner, "--queue", language, "--subscriptions", "0")
         self._worker = self._spawn(*runner, "--queue", self._queue, "--subscriptions", "8")
 
@@ -113,11 +126,15 @@ class CliApplication(Application):
 
 
 def test_the_previous_clients_keep_working_through_a_rolling_upgrade(shell):
-    assert not filecmp.cmp(PREVIOUS, BINARY, shallow=False), "BBQ_PREVIOUS_BINARY is the binary under test; name an older one"
+    assert not filecmp.cmp(PREVIOUS, BINARY, shallow=False), (
+        "BBQ_PREVIOUS_BINARY is the binary under test; name an older one"
+    )
     old, new = newest_version(PREVIOUS), newest_version()
     cluster = Cluster(shell, "--set cluster.version_delay_ms=200")
     cluster.create(PREVIOUS)
-    applications = [LibraryApplication(shell, language) for language in ("python", "typescript", "go", "java")]
+    applications = [
+        LibraryApplication(shell, language) for language in ("python", "typescript", "go", "java")
+    ]
     applications.append(CliApplication(shell))
 
     def all_go_on():

@@ -28,7 +28,12 @@ def test_a_generated_client_acks_what_curl_and_grpcurl_have_published(shell):
     (shell.directory / "client.py").write_text(CLIENT.replace("localhost:6789", address))
     publish = GRPCURL.replace("localhost:6789", address)
     shell.start(f"bbq queue create jobs\n{publish}{GENERATE}exec python client.py", until="hello\nhello\n")
-    eventually("the ack", lambda: [(queue["ready"], queue["leased"]) for queue in shell.json("bbq queue show jobs")] == [(0, 0)])
+    eventually(
+        "the ack",
+        lambda: (
+            [(queue["ready"], queue["leased"]) for queue in shell.json("bbq queue show jobs")] == [(0, 0)]
+        ),
+    )
 
 
 def test_the_json_worker_acks_a_backlog_and_nacks_a_failed_job(shell):
@@ -38,6 +43,11 @@ def test_the_json_worker_acks_a_backlog_and_nacks_a_failed_job(shell):
     backlog = "for body in bad one two; do bbq publish jobs $body; done\n"
     (shell.directory / "worker").write_text(publish + backlog + worker.replace("cat; echo;", "grep -v bad;"))
     shell.start("exec bash worker", until="hello\none\ntwo\n")
-    eventually("the acks", lambda: [(queue["ready"], queue["leased"]) for queue in shell.json("bbq queue show jobs")] == [(0, 0)])
+    eventually(
+        "the acks",
+        lambda: (
+            [(queue["ready"], queue["leased"]) for queue in shell.json("bbq queue show jobs")] == [(0, 0)]
+        ),
+    )
     # The job is not listed while one of its retries runs.
     eventually("the failure", lambda: "exit status 1" in shell.run("bbq failures jobs"))

@@ -14,7 +14,9 @@ def test_clients_keep_their_ca_and_token_after_a_restore_with_the_saved_key(shel
     server = shell.serve()
     shell.run("bbq queue create jobs; bbq publish jobs hello; bbq backup monday.backup")
     server.stop()
-    printed = shell.run("""bbq restore monday.backup --data-dir "Ann's data" --keep-tokens; cp bbq-data/ca.key Ann*/""")
+    printed = shell.run(
+        """bbq restore monday.backup --data-dir "Ann's data" --keep-tokens; cp bbq-data/ca.key Ann*/"""
+    )
     shell.serve(printed.split("`")[1])
     shell.environment |= {"BBQ_PROFILE": "bbq-data/client.toml", "BBQ_URL": f"https://{shell.address}"}
     assert shell.run("bbq subscribe jobs --count 1") == "hello\n"
@@ -31,12 +33,19 @@ def test_root_works_on_a_data_directory_as_its_owner(shell):
     shell.run(f"chown -R {NOBODY}:{NOBODY} bbq-data restored service open/*")
     restores = (f"restore backup --keep-tokens --data-dir {target}" for target in ("restored", "service/new"))
     for command in ("check bbq-data", "cluster force-new bbq-data", *restores):
-        assert shell.run(f"bbq {command} >&2; find bbq-data restored service -user root -o -group root") == "", command
+        assert (
+            shell.run(f"bbq {command} >&2; find bbq-data restored service -user root -o -group root") == ""
+        ), command
     for target in ("open/planted", "open/planted/new"):
         assert "belongs to another user" in shell.run(f"! bbq restore backup --data-dir {target} 2>&1")
 
     shell.run("mkdir outside; echo secret > outside/file")
-    links = ("-s ../outside/file linked/spare", "-s ../outside/file linked/identity-0", "-s ../outside linked/state", "outside/file linked/LOCK")
+    links = (
+        "-s ../outside/file linked/spare",
+        "-s ../outside/file linked/identity-0",
+        "-s ../outside linked/state",
+        "outside/file linked/LOCK",
+    )
     for link in links:
         shell.run(f"rm -rf linked; cp -a bbq-data linked; rm -rf {link.split()[-1]}; ln {link}")
         shell.run("bbq check linked || true; bbq cluster force-new linked || true")
@@ -48,7 +57,9 @@ def test_root_works_on_a_data_directory_as_its_owner(shell):
     # If the owner can reach the directory, the command cannot read root's files either.
     with tempfile.TemporaryDirectory(dir="/tmp") as parent:
         shell.run(f"chmod 755 {parent}; cp -a bbq-data {parent}/data; bbq check {parent}/data")
-        assert "Permission denied" in shell.run(f"ln -sf $PWD/bbq-data/FORMAT {parent}/data; ! bbq check {parent}/data 2>&1")
+        assert "Permission denied" in shell.run(
+            f"ln -sf $PWD/bbq-data/FORMAT {parent}/data; ! bbq check {parent}/data 2>&1"
+        )
 
         # A restore still works from a directory, or with settings, that only root can read.
         shell.run(f"mkdir {parent}/home; cp backup {parent}/home; touch {parent}/home/bbq.toml")
@@ -88,7 +99,9 @@ def test_messages_that_a_cluster_lost_are_rescued_from_the_node_that_kept_them(s
     cluster.start(1)
     cluster.wait_until_healthy()
 
-    rescue = shell.start("exec " + shell.run("bbq cluster force-new node-1/lost-*").split("start it: ")[1], until="bbq serves")
+    rescue = shell.start(
+        "exec " + shell.run("bbq cluster force-new node-1/lost-*").split("start it: ")[1], until="bbq serves"
+    )
     shell.run("BBQ_URL=https://127.0.0.1:7789 bbq subscribe jobs --count 1 | bbq publish jobs --lines -")
     assert rescue.stop(signal.SIGTERM) == 0
     shell.run("rm -r node-1/lost-*")

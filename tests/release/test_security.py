@@ -25,7 +25,13 @@ def publish_new_key(shell):
     key = Ed25519PrivateKey.generate()
     jwk = {"kty": "OKP", "crv": "Ed25519", "x": base64url(key.public_key().public_bytes_raw())}
     shell.run(f"umask 077; echo '{json.dumps({'keys': [jwk]})}' > next.json; mv next.json keys.json")
-    claims = {"iss": "login", "aud": "bbq", "exp": time.time() + 3600, "sub": "mail", "bbq_grants": ["consume:jobs"]}
+    claims = {
+        "iss": "login",
+        "aud": "bbq",
+        "exp": time.time() + 3600,
+        "sub": "mail",
+        "bbq_grants": ["consume:jobs"],
+    }
     signed = ".".join(base64url(json.dumps(part).encode()) for part in ({"alg": "EdDSA"}, claims))
     return f"{signed}.{base64url(key.sign(signed.encode()))}"
 
@@ -41,11 +47,17 @@ def create_client_ca(shell):
     for file, builder, extension in [
         ("ca.pem", ca, x509.BasicConstraints(ca=True, path_length=None)),
         ("revoked.pem", revoked, x509.SubjectAlternativeName([x509.DNSName("mail.example.com")])),
-        ("crl.pem", crl.add_revoked_certificate(x509.RevokedCertificateBuilder(2, start).build()), x509.CRLNumber(1)),
+        (
+            "crl.pem",
+            crl.add_revoked_certificate(x509.RevokedCertificateBuilder(2, start).build()),
+            x509.CRLNumber(1),
+        ),
     ]:
         signed = builder.add_extension(extension, critical=False).sign(ca_key, SHA256())
         (shell.directory / file).write_bytes(signed.public_bytes(Encoding.PEM))
-    (shell.directory / "revoked.key").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    (shell.directory / "revoked.key").write_bytes(
+        key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    )
     shell.run("chmod 600 *.pem *.key")
 
 
@@ -100,7 +112,10 @@ def test_dead_letters_and_redrives_need_the_permission_to_publish_to_their_targe
 
 def test_listeners_without_tls_accept_tokens_when_client_certificates_are_required(shell):
     create_client_ca(shell)
-    shell.serve("bbq serve --set tls.client_ca=ca.pem --set tls.client_auth=required", ["plaintext.listen", "web.listen"])
+    shell.serve(
+        "bbq serve --set tls.client_ca=ca.pem --set tls.client_auth=required",
+        ["plaintext.listen", "web.listen"],
+    )
     plaintext, web = shell.addresses["plaintext.listen"], shell.addresses["web.listen"]
     token = Profile.load(shell.directory / "bbq-data/client.toml").token
     assert "`client_certificate`" in shell.run("! bbq queue create jobs 2>&1")
@@ -113,14 +128,24 @@ def test_listeners_without_tls_accept_tokens_when_client_certificates_are_requir
 
 def test_the_revocation_list_does_not_apply_to_a_name_that_a_proxy_forwards(shell):
     create_client_ca(shell)
-    shell.serve("bbq serve --set tls.client_ca=ca.pem --set tls.client_crl=crl.pem --set 'auth.proxies=[127.0.0.1]'")
+    shell.serve(
+        "bbq serve --set tls.client_ca=ca.pem --set tls.client_crl=crl.pem --set 'auth.proxies=[127.0.0.1]'"
+    )
     shell.run("bbq token create mail --for mail.example.com --grant publish")
-    ca, key, certificate = ((shell.directory / file).read_bytes() for file in ("bbq-data/ca.pem", "revoked.key", "revoked.pem"))
+    ca, key, certificate = (
+        (shell.directory / file).read_bytes() for file in ("bbq-data/ca.pem", "revoked.key", "revoked.pem")
+    )
 
     def get_server(credentials, headers=()):
-        channel = shell.enter_context(grpc.secure_channel(shell.address, credentials, [("grpc.enable_http_proxy", 0)]))
+        channel = shell.enter_context(
+            grpc.secure_channel(shell.address, credentials, [("grpc.enable_http_proxy", 0)])
+        )
         return channel.unary_unary("/bbq.v1.AdminService/GetServer").future(b"", TIMEOUT, headers)
 
-    assert get_server(grpc.ssl_channel_credentials(ca, key, certificate)).code() is grpc.StatusCode.UNAVAILABLE
-    forwarded = get_server(grpc.ssl_channel_credentials(ca), [("x-forwarded-client-cert", "DNS=mail.example.com")])
+    assert (
+        get_server(grpc.ssl_channel_credentials(ca, key, certificate)).code() is grpc.StatusCode.UNAVAILABLE
+    )
+    forwarded = get_server(
+        grpc.ssl_channel_credentials(ca), [("x-forwarded-client-cert", "DNS=mail.example.com")]
+    )
     assert proto.GetServerResponse.FromString(forwarded.result()).token_name == "mail"

@@ -69,7 +69,10 @@ def unpack(shell, archive):
         recorded_at = max(member.mtime for member in members)
     offset = shell.directory / "clock-offset"
     offset.write_text(str(int(recorded_at + 3600 - time.time())))
-    shell.environment |= {"LD_PRELOAD": str(shell.directory / "wall_clock.so"), "WALL_CLOCK_OFFSET": str(offset)}
+    shell.environment |= {
+        "LD_PRELOAD": str(shell.directory / "wall_clock.so"),
+        "WALL_CLOCK_OFFSET": str(offset),
+    }
 
 
 def assert_complete(shell):
@@ -77,7 +80,11 @@ def assert_complete(shell):
         jobs = shell.json(f"bbq peek {name}/jobs")
         large = "".join(f"{number}\n" for number in range(1, 20_001))
         assert [job["body"] for job in jobs] == ["retried", "leased", "urgent", "delayed", "fair", large]
-        assert (jobs[2]["priority"], jobs[2]["attributes"], jobs[4]["fairness_key"]) == (9, {"a": "b"}, "tenant")
+        assert (jobs[2]["priority"], jobs[2]["attributes"], jobs[4]["fairness_key"]) == (
+            9,
+            {"a": "b"},
+            "tenant",
+        )
         for queue, error in [("jobs", "busy"), ("jobs.dead", "declined")]:
             assert error in shell.run(f"bbq peek {name}/{queue} --failures")
         [queue] = shell.json(f"bbq queue show {name}/jobs")
@@ -109,7 +116,11 @@ def test_the_state_of_a_release_is_complete(shell, archive, source):
     if source == "backup":
         shell.run("rm -r bbq-data; bbq restore backup --keep-tokens --data-dir bbq-data")
     server = shell.serve()
-    shell.environment |= {"BBQ_URL": f"https://{shell.address}", "BBQ_CA_FILE": "bbq-data/ca.pem", "BBQ_TOKEN_FILE": "token"}
+    shell.environment |= {
+        "BBQ_URL": f"https://{shell.address}",
+        "BBQ_CA_FILE": "bbq-data/ca.pem",
+        "BBQ_TOKEN_FILE": "token",
+    }
     assert archive_name(cluster_version(shell)) == archive
     assert_complete(shell)
     assert_usable(shell)
@@ -150,12 +161,16 @@ def store_standalone(shell, archive):
     shell.serve("bbq serve --data-dir copy")
     shell.run(f"BBQ_URL=https://{shell.address} bbq backup backup")
     # A server generates its keys and certificates again.
-    shell.run(f"rm bbq-data/*.pem bbq-data/*.key bbq-data/spare; tar --numeric-owner -czf '{archive}' bbq-data backup token")
+    shell.run(
+        f"rm bbq-data/*.pem bbq-data/*.key bbq-data/spare; tar --numeric-owner -czf '{archive}' bbq-data backup token"
+    )
 
 
 def store_cluster(shell, archive):
     cluster = Cluster(shell, STORE_FLAGS)
-    for name, start, ending in zip(NAMESPACES, (cluster.create, cluster.open), (signal.SIGTERM, signal.SIGKILL)):
+    for name, start, ending in zip(
+        NAMESPACES, (cluster.create, cluster.open), (signal.SIGTERM, signal.SIGKILL)
+    ):
         start()
         fill(shell, name)
         cluster.wait_until_healthy()

@@ -25,7 +25,9 @@ INDEX = GUIDES / "README.md"
 LISTED = [GUIDES / name for name in re.findall(r"\]\(([\w-]+\.md)\) \|$", INDEX.read_text(), re.MULTILINE)]
 PAGES = [page for page in LISTED if page.stem not in ("django", "tasks", "testing")]
 # Where clients/typescript/conformance/prepare builds the client.
-TYPESCRIPT_CLIENT = Path(os.environ.get("BBQ_CLIENTS_TARGET", ROOT / "target/clients")).resolve() / "typescript"
+TYPESCRIPT_CLIENT = (
+    Path(os.environ.get("BBQ_CLIENTS_TARGET", ROOT / "target/clients")).resolve() / "typescript"
+)
 
 
 class Example(NamedTuple):
@@ -50,7 +52,9 @@ UNIT, POD, RECORDS, SENTRY_PY = blocks("guides/tasks-in-production.md")
 
 
 def test_each_page_with_a_typescript_example_is_in_the_index():
-    assert set(LISTED) >= {page for page in GUIDES.glob("*.md") if "<!-- test:guide -->\n```ts\n" in page.read_text()}
+    assert set(LISTED) >= {
+        page for page in GUIDES.glob("*.md") if "<!-- test:guide -->\n```ts\n" in page.read_text()
+    }
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
@@ -72,13 +76,17 @@ def compiled(tmp_path_factory):
     (directory / "node_modules").mkdir()
     (directory / "node_modules/bbq-client").symlink_to(TYPESCRIPT_CLIENT)
     (directory / "node_modules/@types").symlink_to(TYPESCRIPT_CLIENT / "node_modules/@types")
-    programs = {f"{example.name}.mts": example.typescript for example in EXAMPLES} | {"ship.test.mts": TYPESCRIPT_TESTS}
+    programs = {f"{example.name}.mts": example.typescript for example in EXAMPLES} | {
+        "ship.test.mts": TYPESCRIPT_TESTS
+    }
     programs |= {"mails.mts": MAILS_TS, "worker.mts": WORKER_TS, "signup.mts": SIGNUP_TS}
     for name, text in programs.items():
         (directory / name).write_text(text)
     options = "--strict --noUncheckedIndexedAccess --verbatimModuleSyntax --skipLibCheck --types node --target es2022 --module nodenext"
     command = [TYPESCRIPT_CLIENT / "node_modules/.bin/tsc", *options.split(), *programs]
-    return Compiled(directory, subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=TIMEOUT))
+    return Compiled(
+        directory, subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=TIMEOUT)
+    )
 
 
 def test_the_typescript_programs_have_no_type_errors(compiled):
@@ -109,7 +117,9 @@ def test_pytest_reports_what_the_testing_guide_says(shell):
 
 
 def test_node_reports_what_the_testing_guide_says(shell, compiled):
-    report = shell.run(f"exec node --test --test-reporter=spec {shlex.quote(str(compiled.directory / 'ship.test.mjs'))}")
+    report = shell.run(
+        f"exec node --test --test-reporter=spec {shlex.quote(str(compiled.directory / 'ship.test.mjs'))}"
+    )
     assert re.findall(r"^(.*) \([\d.]+ms\)$", report, re.MULTILINE) == NODE_REPORT.splitlines()
 
 
@@ -124,7 +134,9 @@ def task_worker(request, shell, compiled):
 
 def test_a_worker_runs_the_tasks_that_either_language_enqueues(shell, compiled, task_worker):
     (shell.directory / "signup.py").write_text(SIGNUP_PY)
-    shell.environment["BBQ_TOKEN"] = shell.run("bbq queue create tasks >&2; bbq token create app --grant publish:tasks").strip()
+    shell.environment["BBQ_TOKEN"] = shell.run(
+        "bbq queue create tasks >&2; bbq token create app --grant publish:tasks"
+    ).strip()
     assert shell.run("exec python signup.py") == SIGNUP_OUTPUT
     assert shell.run(f"exec node '{compiled.directory}/signup.mjs'") == SIGNUP_OUTPUT
     assert task_worker.stop(signal.SIGTERM) == 0
@@ -222,10 +234,19 @@ def test_sentry_hears_of_each_dead_job_once_and_the_histogram_of_each_attempt(sh
 
     events = [json.loads(line) for line in (shell.directory / "events").read_text().splitlines()]
     errors = [event["exception"]["values"][-1]["type"] for event in events]
-    assert [(event["tags"]["job"], event["tags"].get("customer")) for event in events[1:3]] == [("raises", "ada"), ("hangs", None)]
+    assert [(event["tags"]["job"], event["tags"].get("customer")) for event in events[1:3]] == [
+        ("raises", "ada"),
+        ("hangs", None),
+    ]
     if slots == "--processes":
         assert errors == ["InvalidJson", "KeyError", "TaskTimeout", "CancelledError", "TaskCrashed"]
     else:
         assert errors == ["InvalidJson", "KeyError", "TaskTimeout", "CancelledError"]
         with Client.connect(shell.directory / "bbq-data/client.toml") as client:
-            assert client.get_message("tasks", last).result_json() == ["messaging.process.duration", "dead", "snoozed", "dead", "dead"]
+            assert client.get_message("tasks", last).result_json() == [
+                "messaging.process.duration",
+                "dead",
+                "snoozed",
+                "dead",
+                "dead",
+            ]

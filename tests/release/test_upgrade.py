@@ -25,7 +25,9 @@ FLAGS = f"{PATIENT} --set cluster.version_delay_ms=200"
 @pytest.fixture(autouse=True)
 def require_another_binary():
     assert PREVIOUS.is_file(), "set BBQ_PREVIOUS_BINARY to the binary of the previous release"
-    assert not filecmp.cmp(PREVIOUS, BINARY, shallow=False), "BBQ_PREVIOUS_BINARY is the binary under test; name an older one"
+    assert not filecmp.cmp(PREVIOUS, BINARY, shallow=False), (
+        "BBQ_PREVIOUS_BINARY is the binary under test; name an older one"
+    )
 
 
 def start_application(shell, data):
@@ -33,7 +35,9 @@ def start_application(shell, data):
     shell.run("bbq queue create backlog; bbq publish backlog before")
     profile = Profile.load(shell.directory / data / "client.toml")
     admin = shell.enter_context(Client.connect(profile))
-    release = SimpleNamespace(admin=admin, stats=lambda queue: admin.call(proto.GetQueueRequest(name=queue)).queue.stats)
+    release = SimpleNamespace(
+        admin=admin, stats=lambda queue: admin.call(proto.GetQueueRequest(name=queue)).queue.stats
+    )
     return Application(release, profile, "orders", shell)
 
 

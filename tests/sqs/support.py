@@ -23,7 +23,11 @@ BINARY = os.environ["BBQ_BINARY"]
 
 def clean_environment():
     """This process's environment, without anything that configures BBQ, an AWS client or a proxy."""
-    kept = {name: value for name, value in launcher.clean_environment().items() if not name.upper().startswith("AWS_")}
+    kept = {
+        name: value
+        for name, value in launcher.clean_environment().items()
+        if not name.upper().startswith("AWS_")
+    }
     return kept | {"AWS_CONFIG_FILE": os.devnull, "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
 
 
@@ -42,7 +46,11 @@ class Node(Server):
         self.operations = f"http://{operations}"
         self.sqs_port = 9324 + 10 * index
         self.url = f"http://{HOST}:{self.sqs_port}"
-        defaults = [f"sqs.listen={HOST}:{self.sqs_port}", f"operations_listen={operations}", "store.segment_bytes=16777216"]
+        defaults = [
+            f"sqs.listen={HOST}:{self.sqs_port}",
+            f"operations_listen={operations}",
+            "store.segment_bytes=16777216",
+        ]
         super().__init__(BINARY, directory, port=6789 + 10 * index, settings=[*defaults, *settings])
 
     def add_secret(self):
@@ -75,7 +83,9 @@ class Cluster:
                 node.add_secret()
                 node.start()
             if count > 1:
-                eventually("all nodes to vote", lambda: "learner" not in self.cli("cluster", "status").lower())
+                eventually(
+                    "all nodes to vote", lambda: "learner" not in self.cli("cluster", "status").lower()
+                )
         except BaseException:
             self.close()
             raise
@@ -94,7 +104,9 @@ class Cluster:
     def cli(self, *arguments):
         """Runs a `bbq` command as the admin, and returns its output."""
         command = [BINARY, "--profile", str(self.nodes[0].data / "client.toml"), *arguments]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, env=clean_environment())
+        done = subprocess.run(
+            command, capture_output=True, text=True, timeout=TIMEOUT, env=clean_environment()
+        )
         assert done.returncode == 0, f"bbq {' '.join(arguments)}: {done.stderr}"
         return done.stdout
 

@@ -177,8 +177,8 @@ export class JobView {
     return scrollContainer(html`
       <header class="bar">
         <h1>
-          <a href=${routes.queues}>Queues</a> /
-          <a href=${routes.queue(this.name, "jobs")}>${this.name}</a> / <bdi>${oneLine(this.id)}</bdi>
+          <a href=${routes.queues}>Queues</a> / <a href=${routes.queue(this.name, "jobs")}>${this.name}</a> /
+          <bdi>${oneLine(this.id)}</bdi>
         </h1>
       </header>
       ${this.#status ? this.#story(this.#status) : this.#placeholder()}
@@ -209,8 +209,8 @@ export class JobView {
         ${this.#canCancel ? html`<button type="button" @click=${() => this.#cancel()}>Cancel</button>` : nothing}
       </div>
       ${progress ? textBlock("Progress", preview(progress, Infinity)) : nothing} ${facts(status)}
-      ${this.#body?.template(2)}
-      ${lastError ? textBlock("Last error", reasonText(lastError)) : nothing} ${this.#result?.template(2)}
+      ${this.#body?.template(2)} ${lastError ? textBlock("Last error", reasonText(lastError)) : nothing}
+      ${this.#result?.template(2)}
       ${
         resultDropped
           ? html`<p class="warning">The result was not kept: it exceeded 16 KiB, or the disk was full.</p>`

@@ -113,7 +113,13 @@ export class MessageDetails {
         <span class="gap"></span>
         <button type="button" @click=${close}>Close</button>
       </div>
-      ${job ? html`<p class="job-link">Job <a href=${job}><bdi>${oneLine(message.id)}</bdi></a></p>` : nothing}
+      ${
+        job
+          ? html`<p class="job-link">
+              Job <a href=${job}><bdi>${oneLine(message.id)}</bdi></a>
+            </p>`
+          : nothing
+      }
       ${isDeadLetter(this.#peeked) && lacksConsumer(this.#explanation) ? nothing : explanation(this.#explanation)}
       ${isDeadLetter(this.#peeked) ? deadLetterInfo(this.#peeked) : nothing}
       ${actions && this.#isListed ? this.#buttons(actions) : nothing} ${this.#body.template()}

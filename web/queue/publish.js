@@ -62,7 +62,8 @@ export function publish({ name, settings }) {
       const { results } = await call("QueueService/Publish", { queue: name, messages });
       const [{ sequence, duplicate }] = results;
       // The dialog stays open, so that the user can choose another ID, or to replace.
-      if (duplicate) throw new Error(`Nothing was published: the unfinished message ${sequence} has this ID.`);
+      if (duplicate)
+        throw new Error(`Nothing was published: the unfinished message ${sequence} has this ID.`);
       closeDialog(true);
       showSuccess(`Published message ${sequence}.`);
     } catch (failure) {

@@ -34,16 +34,52 @@ def parse_flags():
 
     parser = argparse.ArgumentParser(prog="benches/applications/driver", description=__doc__)
     flag = parser.add_argument
-    flag("--bbq", type=path, default=ROOT / "target/packages/bbq", help="the server (default: that of `make release`)")
-    flag("--programs", type=path, default=ROOT / "target/applications", help="where benches/applications/install built")
+    flag(
+        "--bbq",
+        type=path,
+        default=ROOT / "target/packages/bbq",
+        help="the server (default: that of `make release`)",
+    )
+    flag(
+        "--programs",
+        type=path,
+        default=ROOT / "target/applications",
+        help="where benches/applications/install built",
+    )
     flag("--seconds", type=float, default=30, help="about how long a run measures (default: %(default)s)")
-    flag("--rounds", type=int, default=1, help="how often the rows are measured in turn (default: %(default)s)")
-    flag("--concurrency", type=int, nargs="+", choices=throughput.CONCURRENCIES, default=[8], help="a worker's slots (default: 8)")
+    flag(
+        "--rounds", type=int, default=1, help="how often the rows are measured in turn (default: %(default)s)"
+    )
+    flag(
+        "--concurrency",
+        type=int,
+        nargs="+",
+        choices=throughput.CONCURRENCIES,
+        default=[8],
+        help="a worker's slots (default: 8)",
+    )
     flag("--peer-defaults", action="store_true", help="also measure each peer with its default settings")
-    flag("--mixed", action="store_true", help="instead of jobs a second, measure waits in mixes of fast and slow jobs")
-    flag("--only", type=lambda text: text.split(","), default=[], help="only these rows, such as go or node/bbq,celery/tuned")
-    flag("--dir", type=path, help="where the servers keep their data, on a real disk (default: the temporary directory)")
-    flag("--out", type=path, help=f"the page (default: {PAGE.name} or {MIXED_PAGE.name} in docs/reference, if the build is known)")
+    flag(
+        "--mixed",
+        action="store_true",
+        help="instead of jobs a second, measure waits in mixes of fast and slow jobs",
+    )
+    flag(
+        "--only",
+        type=lambda text: text.split(","),
+        default=[],
+        help="only these rows, such as go or node/bbq,celery/tuned",
+    )
+    flag(
+        "--dir",
+        type=path,
+        help="where the servers keep their data, on a real disk (default: the temporary directory)",
+    )
+    flag(
+        "--out",
+        type=path,
+        help=f"the page (default: {PAGE.name} or {MIXED_PAGE.name} in docs/reference, if the build is known)",
+    )
     flags = parser.parse_args()
     flags.out = flags.out or (MIXED_PAGE if flags.mixed else PAGE)
     flags.concurrency = sorted(set(flags.concurrency))
@@ -64,7 +100,9 @@ def find_build(flags, rows):
     """The `page.Build` of the server and the programs, or None if it is unknown. Then docs/ is not written."""
 
     def provenance(question):
-        answer = subprocess.run([ROOT / "tools/provenance", question, flags.bbq], capture_output=True, text=True)
+        answer = subprocess.run(
+            [ROOT / "tools/provenance", question, flags.bbq], capture_output=True, text=True
+        )
         if answer.returncode != 0:
             raise Failure(answer.stderr.strip())
         return answer.stdout.strip()
@@ -73,7 +111,9 @@ def find_build(flags, rows):
         commit = provenance("check")
         stamps = {flags.programs / row.language / "commit" for row in rows}
         if not all(stamp.exists() and stamp.read_text().strip() == commit for stamp in stamps):
-            raise Failure(f"the programs were not built from {commit[:8]}; run benches/applications/install again")
+            raise Failure(
+                f"the programs were not built from {commit[:8]}; run benches/applications/install again"
+            )
         return page.Build(commit, provenance("build"))
     except Failure as problem:
         if flags.out in (PAGE, MIXED_PAGE):
@@ -117,18 +157,28 @@ def main():
             for row in rows:
                 with run(row, "mixed") as start_program:
                     waits[row] = mixed.measure(start_program)
-                    print(*(f"{mix.slot_free_ms:5.0f} ({mix.worker_not_full_ms:.0f})" for mix in waits[row].values()), end="")
+                    print(
+                        *(
+                            f"{mix.slot_free_ms:5.0f} ({mix.worker_not_full_ms:.0f})"
+                            for mix in waits[row].values()
+                        ),
+                        end="",
+                    )
         else:
             runs.update({row: {case: [] for case in ["publish", *flags.concurrency]} for row in rows})
             print(f"jobs a second: publish, then workers of concurrency {flags.concurrency}")
             for number in range(1, flags.rounds + 1):
                 for row in rows if number % 2 else reversed(rows):
                     with run(row, f"round {number}") as start_program:
-                        for case, result in throughput.measure(row, flags.concurrency, start_program, flags.seconds):
+                        for case, result in throughput.measure(
+                            row, flags.concurrency, start_program, flags.seconds
+                        ):
                             runs[row][case].append(result)
                             print(f"{result.rate:9,.0f} for {result.seconds:4.1f} s", end="", flush=True)
 
-    flags.out.write_text(page.render(results, flags=flags, build=build, rows=rows, servers=servers, machine=machine))
+    flags.out.write_text(
+        page.render(results, flags=flags, build=build, rows=rows, servers=servers, machine=machine)
+    )
     print(f"wrote {flags.out}")
     if failures:
         sys.exit(f"{len(failures)} runs failed")

@@ -56,7 +56,9 @@ def shuffled(durations):
 
 def steady_stream():
     stream = shuffled(jobs((900, FAST), (80, MEDIUM), (20, SLOW)))
-    return [Step(0, join=WORKERS)] + [Step(0.2 + first / 700, stream[first : first + 10]) for first in range(0, 1000, 10)]
+    return [Step(0, join=WORKERS)] + [
+        Step(0.2 + first / 700, stream[first : first + 10]) for first in range(0, 1000, 10)
+    ]
 
 
 # The first mix waits 10 s for slots, and the others run meanwhile.
@@ -98,7 +100,9 @@ class Mix:
                 confirmed = producer.ask("fill", queue, first=first, end=first + len(step.publish))["at"]
                 self.published += [confirmed] * len(step.publish)
             for worker in workers[len(self.joined) :][: step.join]:
-                self.joined[worker] = worker.ask("work", queue, jobs=len(durations), durations_ms=durations)["at"]
+                self.joined[worker] = worker.ask("work", queue, jobs=len(durations), durations_ms=durations)[
+                    "at"
+                ]
 
     def finish(self):
         """Waits until every job has started, and returns the `Waits`."""
@@ -136,7 +140,8 @@ def measure(start_program):
         # Let its fast jobs pass before the next mix competes for the CPU.
         time.sleep(0.7)
         results = {
-            name: Mix(f"mix{number}", steps, producer, workers).finish() for number, (name, steps) in enumerate(others)
+            name: Mix(f"mix{number}", steps, producer, workers).finish()
+            for number, (name, steps) in enumerate(others)
         }
         return {long_name: long_mix.finish(), **results}
 

@@ -50,7 +50,9 @@ def output(*command):
 def describe_machine(directory):
     file_system = output("df", "--output=fstype", directory).split()[-1]
     if file_system == "tmpfs":
-        sys.exit(f"{directory} is in memory, where an fsync costs nothing; name a directory on a disk with --dir")
+        sys.exit(
+            f"{directory} is in memory, where an fsync costs nothing; name a directory on a disk with --dir"
+        )
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
     fsyncs_ms = []
@@ -79,7 +81,9 @@ def library_versions(row):
         pins = dict(re.findall(r"^(\S+)==(\S+)", (SOURCES / "python/requirements.txt").read_text(), re.M))
     else:
         pins = dict(re.findall(r"/([\w-]+)(?:/v\d+)? v(\S+)", (SOURCES / "go/go.mod").read_text()))
-    clients = {"bullmq": ["ioredis"], "asynq": ["go-redis"], "river": ["pgx"]}.get(row.system, ["redis", "hiredis"])
+    clients = {"bullmq": ["ioredis"], "asynq": ["go-redis"], "river": ["pgx"]}.get(
+        row.system, ["redis", "hiredis"]
+    )
     return ", ".join(f"{name} {pins[name]}" for name in [row.system, *clients])
 
 
@@ -154,7 +158,9 @@ waited while one worker never had all slots taken at once. It also grows when a 
 
 
 def method_section(flags):
-    durability = "BBQ, River and the tuned rows fsync a job before they confirm it, and ack it after its handler."
+    durability = (
+        "BBQ, River and the tuned rows fsync a job before they confirm it, and ack it after its handler."
+    )
     if flags.peer_defaults:
         durability += ' Redis by default only writes occasional snapshots, so a crash loses confirmed jobs in the rows that say "no fsync".'
     return f"""## How we measure
@@ -189,7 +195,9 @@ def versions_section(rows, flags, servers, machine):
     lines = []
     for row in rows:
         options = tuned[row.server] if row.settings == "tuned" else {}
-        settings = ", ".join(f"`{name} {value or chr(34) * 2}`" for name, value in options.items()) or "defaults"
+        settings = (
+            ", ".join(f"`{name} {value or chr(34) * 2}`" for name, value in options.items()) or "defaults"
+        )
         server = f"{SERVERS[row.server]} {version(servers.programs[row.server], '--version')}, {settings}"
         runtime = f"{LANGUAGES[row.language]} {version(*runtimes[row.language])}"
         libraries = runtime if row.is_bbq else f"{runtime}, {library_versions(row)}"
@@ -211,7 +219,9 @@ def render(results, *, flags, build, rows, servers, machine):
         title, command = "Benchmarks as applications use a job queue", "make bench-applications"
     sections = [f"# {title}", f"`{command}` wrote this page on {today}. {source}"]
     if delay := os.environ.get("FSYNC_DELAY_MS"):
-        sections.append(f"**The disk is simulated**: with `FSYNC_DELAY_MS={delay}`, each fsync takes {delay} ms longer.")
+        sections.append(
+            f"**The disk is simulated**: with `FSYNC_DELAY_MS={delay}`, each fsync takes {delay} ms longer."
+        )
     if noisy := sum(part > NOISE_MAX for part in results.noise):
         sections.append(
             f"**The machine was not quiet**: in {noisy} of the rows' {len(results.noise)} turns, other programs used over "
@@ -219,7 +229,10 @@ def render(results, *, flags, build, rows, servers, machine):
         )
     if results.runs:
         languages = dict.fromkeys(row.language for row in rows)
-        sections += [legend(flags), *(throughput_section(language, results.runs, flags) for language in languages)]
+        sections += [
+            legend(flags),
+            *(throughput_section(language, results.runs, flags) for language in languages),
+        ]
     if results.waits:
         sections.append(mixed_section(results.waits))
     if results.failures:

@@ -55,7 +55,9 @@ class Program(Process):
     def ask(self, command, queue, **fields):
         self.wait_until_connected()
         try:
-            self.child.stdin.write(json.dumps({"command": command, "queue": queue, **fields}).encode() + b"\n")
+            self.child.stdin.write(
+                json.dumps({"command": command, "queue": queue, **fields}).encode() + b"\n"
+            )
             self.child.stdin.flush()
         except BrokenPipeError:
             raise self.failure("ended") from None

@@ -34,7 +34,9 @@ def measure(row, servers, flags, scratch):
         # A worker may still be starting.
         producer.ask("round_trips", "jobs", tasks=2, warm_up_s=WARM_UP_S, measured_s=0)
         for callers in CALLERS:
-            answer = producer.ask("round_trips", "jobs", tasks=callers, warm_up_s=WARM_UP_S, measured_s=flags.seconds)
+            answer = producer.ask(
+                "round_trips", "jobs", tasks=callers, warm_up_s=WARM_UP_S, measured_s=flags.seconds
+            )
             latencies = answer["latencies_ms"]
             percentiles = statistics.quantiles(latencies, n=100)
             yield callers, len(latencies) / flags.seconds, percentiles[49], percentiles[98]
@@ -46,8 +48,12 @@ def main():
 
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--bbq", type=path, required=True, help="the server")
-    parser.add_argument("--programs", type=path, required=True, help="where benches/applications/install built")
-    parser.add_argument("--rounds", type=int, default=3, help="how often the systems run in turn (default: 3)")
+    parser.add_argument(
+        "--programs", type=path, required=True, help="where benches/applications/install built"
+    )
+    parser.add_argument(
+        "--rounds", type=int, default=3, help="how often the systems run in turn (default: 3)"
+    )
     parser.add_argument("--seconds", type=float, default=10, help="how long a run measures (default: 10)")
     flags = parser.parse_args()
     rows = [row for row in ROWS if row.is_selected_by(SYSTEMS)]
@@ -63,7 +69,9 @@ def main():
     print("| | jobs in flight | jobs a second | median, ms | 99 %, ms |\n|---|---|---|---|---|")
     for (row, callers), rounds in runs.items():
         rate, median, tail = map(statistics.median, zip(*rounds))
-        print(f"| {LANGUAGES[row.language]}: {row.label} | {callers} | {rate:,.0f} | {median:.1f} | {tail:.1f} |")
+        print(
+            f"| {LANGUAGES[row.language]}: {row.label} | {callers} | {rate:,.0f} | {median:.1f} | {tail:.1f} |"
+        )
 
 
 if __name__ == "__main__":

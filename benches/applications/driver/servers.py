@@ -20,7 +20,9 @@ TUNED_POSTGRES = {"shared_buffers": "512MB", "max_wal_size": "4GB"}
 
 def find(server):
     """The program of "redis" or "postgres"."""
-    name, package = {"redis": ("redis-server", "redis-server"), "postgres": ("postgres", "postgresql")}[server]
+    name, package = {"redis": ("redis-server", "redis-server"), "postgres": ("postgres", "postgresql")}[
+        server
+    ]
     debian = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
     program = shutil.which(name) or (debian and debian[-1])
     if not program:
@@ -45,7 +47,9 @@ class Servers:
             shutil.chown(self.database, **self.database_user)
         initdb = self.programs["postgres"].with_name("initdb")
         command = [initdb, "--auth=trust", "--username=bench", "--encoding=UTF8", "--locale=C", "-D", "."]
-        subprocess.run(command, cwd=self.database, check=True, stdout=subprocess.DEVNULL, **self.database_user)
+        subprocess.run(
+            command, cwd=self.database, check=True, stdout=subprocess.DEVNULL, **self.database_user
+        )
 
     def start(self, row, directory):
         """A context manager for the row's server. Its value is the address that the programs take."""
@@ -70,7 +74,9 @@ class Servers:
         options = {"listen_addresses": "127.0.0.1", "port": port, "unix_socket_directories": ""}
         options |= TUNED_POSTGRES if settings == "tuned" else {}
         flags = [f"--{name}={value}" for name, value in options.items()]
-        with Process("server", [program, "-D", self.database, *flags], directory, **self.database_user) as server:
+        with Process(
+            "server", [program, "-D", self.database, *flags], directory, **self.database_user
+        ) as server:
             try:
                 server.wait_for_log("ready to accept connections")
                 yield f"127.0.0.1:{port}"

@@ -52,7 +52,9 @@ def measure(row, concurrencies, start_program, seconds):
 
         # One job from each task opens the connections, which can take a peer longer than the warm-up.
         producer.ask("publish", "connect", tasks=TASKS, warm_up_s=0, measured_s=0)
-        published = producer.ask("publish", "published", tasks=TASKS, warm_up_s=PUBLISH_WARM_UP_S, measured_s=seconds)
+        published = producer.ask(
+            "publish", "published", tasks=TASKS, warm_up_s=PUBLISH_WARM_UP_S, measured_s=seconds
+        )
         unused = published["jobs"]
         expect_stored(producer, "published", unused)
         yield "publish", Run(published["measured"], seconds)
@@ -142,5 +144,7 @@ def handler_starts(worker, queue):
         if not (missing := starts.count(0)):
             return starts
         if time.time() > deadline:
-            raise worker.failure(f"never handled {missing} of {len(starts)} jobs, although the queue is empty")
+            raise worker.failure(
+                f"never handled {missing} of {len(starts)} jobs, although the queue is empty"
+            )
         time.sleep(POLL_MIN_S)

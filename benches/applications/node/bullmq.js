@@ -34,7 +34,10 @@ export function connect(address, settings) {
       return async (jobId, body) => (await queue.add("job", body, { jobId })).waitUntilFinished(events);
     },
     work(name, concurrency, handle) {
-      new Worker(name, (job) => handle(job.data), { ...workerOptions, concurrency }).on("error", console.error);
+      new Worker(name, (job) => handle(job.data), { ...workerOptions, concurrency }).on(
+        "error",
+        console.error,
+      );
     },
   };
 }

@@ -47,7 +47,9 @@ const commands = {
   async fill({ queue, first, end }) {
     const producer = await system.open(queue);
     for (let from = first; from < end; from += BATCH) {
-      await producer.fill(Array.from({ length: Math.min(BATCH, end - from) }, (_, index) => body(from + index)));
+      await producer.fill(
+        Array.from({ length: Math.min(BATCH, end - from) }, (_, index) => body(from + index)),
+      );
     }
     return { at: now() };
   },
@@ -87,7 +89,8 @@ const commands = {
     async function task() {
       for (let began = now(); began < from + measured_s; began = now()) {
         const text = body(jobs++);
-        if ((await call(`job-${tasks}-${jobs}`, text)) !== text) throw new Error("a job has another's result");
+        if ((await call(`job-${tasks}-${jobs}`, text)) !== text)
+          throw new Error("a job has another's result");
         if (began >= from) latencies_ms.push(1000 * (now() - began));
       }
     }

@@ -52,7 +52,9 @@ def main():
         Path(path).write_bytes(times_by_queue[queue].values)
         return {}
 
-    commands = {command.__name__: command for command in (publish, fill, count, work, echo, round_trips, report)}
+    commands = {
+        command.__name__: command for command in (publish, fill, count, work, echo, round_trips, report)
+    }
     print("{}", flush=True)
     for line in sys.stdin:
         request = json.loads(line)

@@ -24,7 +24,9 @@ class System(with_bbq_threads.System):
 
     def publish(self, queue, publishing):
         def publish(body):
-            self.queues.Publish(PublishRequest(queue=queue, messages=[{"body": body.encode()}]), metadata=self.token)
+            self.queues.Publish(
+                PublishRequest(queue=queue, messages=[{"body": body.encode()}]), metadata=self.token
+            )
 
         return publishing.in_threads(publish)
 

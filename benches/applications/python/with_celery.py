@@ -62,7 +62,9 @@ class System:
 
     def round_trips(self, queue, round_trips):
         self.app.conf.result_backend = self.app.conf.broker_url
-        return round_trips.in_threads(lambda text: self.echo_job.apply_async((text,), queue=queue).get(timeout=60))
+        return round_trips.in_threads(
+            lambda text: self.echo_job.apply_async((text,), queue=queue).get(timeout=60)
+        )
 
     def work(self, queue, concurrency, times):
         self.times = times

@@ -143,7 +143,10 @@ function shortened(frame: string): string {
   const half = LINE_BYTES_MAX / 2;
   const bytes = Buffer.from(frame);
   if (bytes.length <= LINE_BYTES_MAX) return frame;
-  return `${truncate(frame, half - 3)}...${bytes.subarray(-half).toString().replace(/^\uFFFD+/, "")}`;
+  return `${truncate(frame, half - 3)}...${bytes
+    .subarray(-half)
+    .toString()
+    .replace(/^\uFFFD+/, "")}`;
 }
 
 /** The whole stack trace, with causes. It leaves out other properties, which often hold credentials. */

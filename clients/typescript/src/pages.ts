@@ -28,7 +28,7 @@ export async function allPages<Page extends { nextPageToken: string }>(
   call: (pageToken: string) => Promise<Page>,
 ): Promise<Page[]> {
   const pages = [await call("")];
-  for (let token; (token = pages.at(-1)!.nextPageToken) !== ""; ) pages.push(await call(token));
+  for (let token; (token = pages.at(-1)!.nextPageToken) !== "";) pages.push(await call(token));
   return pages;
 }
 

@@ -155,12 +155,22 @@ test("a chain on `next` that the middleware drops does not hide the handler's fa
   const fails = () => Promise.reject(new Error("early"));
   assert.equal(await kind(fails, (_, next) => (void next().then(() => {}), turn())), "nacked");
   assert.equal(await kind(fails, (_, next) => (void next().finally(() => {}), turn())), "nacked");
-  assert.equal(await kind(fails, (_, next) => next().then(() => {}).catch(() => {})), "acked");
+  assert.equal(
+    await kind(fails, (_, next) =>
+      next()
+        .then(() => {})
+        .catch(() => {}),
+    ),
+    "acked",
+  );
 });
 
 test("a middleware that throws early still waits for the handler", async () => {
   let hasEnded = false;
-  const handler = () => turn().then(turn).then(() => (hasEnded = true));
+  const handler = () =>
+    turn()
+      .then(turn)
+      .then(() => (hasEnded = true));
   assert.equal(await kind(handler, (_, next) => (void next(), Promise.reject(new Error()))), "nacked");
   assert(hasEnded);
 });

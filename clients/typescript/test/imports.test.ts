@@ -34,9 +34,14 @@ test("there are no import cycles", () => {
 });
 
 test("the declarations compile in a project without Node's types", () => {
-  const entries = ["index", "proto", "testing"].map((entry) => new URL(`../src/${entry}.d.ts`, import.meta.url));
+  const entries = ["index", "proto", "testing"].map(
+    (entry) => new URL(`../src/${entry}.d.ts`, import.meta.url),
+  );
   const options = { strict: true, types: [], target: ts.ScriptTarget.ES2022, module: ts.ModuleKind.NodeNext };
-  const program = ts.createProgram(entries.map((url) => fileURLToPath(url)), options);
+  const program = ts.createProgram(
+    entries.map((url) => fileURLToPath(url)),
+    options,
+  );
   assert.equal(ts.formatDiagnostics(ts.getPreEmitDiagnostics(program), ts.createCompilerHost(options)), "");
 });
 

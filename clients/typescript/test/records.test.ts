@@ -6,7 +6,14 @@ import { test } from "node:test";
 import { metrics } from "@opentelemetry/api";
 import { type Histogram, MeterProvider, MetricReader } from "@opentelemetry/sdk-metrics";
 
-import { type Handler, Permanent, type QueueSettings, Snooze, Tasks, type WorkOptions } from "../src/index.js";
+import {
+  type Handler,
+  Permanent,
+  type QueueSettings,
+  Snooze,
+  Tasks,
+  type WorkOptions,
+} from "../src/index.js";
 import { createQueue, keptLog, page, server, setUp, TIMEOUT, until } from "./server.js";
 
 const broken = () => Promise.reject(new RangeError('no "sku"'));
@@ -33,7 +40,10 @@ test("each attempt ends in one record, whose level follows its outcome", TIMEOUT
     ["warn retrying", broken],
     ["warn retrying", (job) => job.nack()],
     ["warn succeeded", (job) => job.ack().then(broken)],
-    ["warn lost", (job) => server.client.nack(job.queue, [job.receipt], { deadLetter: true }).then(() => job.ack())],
+    [
+      "warn lost",
+      (job) => server.client.nack(job.queue, [job.receipt], { deadLetter: true }).then(() => job.ack()),
+    ],
     ["error dead", () => Promise.reject(new Permanent())],
     ["error dead", (job) => job.deadLetter()],
     ["error dead", broken, { maxAttempts: 1 }],
@@ -41,14 +51,21 @@ test("each attempt ends in one record, whose level follows its outcome", TIMEOUT
   ];
   for (const [expected, handler, settings] of cases) {
     const { records } = await attempt(handler, settings, { logSuccess: true });
-    assert.deepEqual(records.map(({ level, outcome }) => `${level} ${outcome}`), [expected], String(handler));
+    assert.deepEqual(
+      records.map(({ level, outcome }) => `${level} ${outcome}`),
+      [expected],
+      String(handler),
+    );
   }
 });
 
 test("a plain handler logs no success, and a failure as logfmt with its trace", TIMEOUT, async () => {
   assert.deepEqual((await attempt(() => {})).lines, []);
   const [record, ...trace] = (await attempt(broken)).lines[0]!.split("\n");
-  assert.match(record!, /^warn queue=\S+ task=ship id="" sequence=1 attempt=1 duration_ms=\d+ outcome=retrying /);
+  assert.match(
+    record!,
+    /^warn queue=\S+ task=ship id="" sequence=1 attempt=1 duration_ms=\d+ outcome=retrying /,
+  );
   assert(record!.endsWith(String.raw` error="RangeError: no \"sku\""`));
   assert.match(trace.join(), /at broken/);
 });

@@ -259,7 +259,10 @@ export function keptLog() {
 
 /** A profile whose token may publish and consume, but not manage. */
 export async function profileWithoutManage(): Promise<Profile> {
-  const grants = [Permission.PUBLISH, Permission.CONSUME].map((permission) => ({ permission, queuePattern: "*" }));
+  const grants = [Permission.PUBLISH, Permission.CONSUME].map((permission) => ({
+    permission,
+    queuePattern: "*",
+  }));
   const { secret } = await server.client.admin.createToken({ name: "application", grants });
   return { ...profile, token: secret };
 }

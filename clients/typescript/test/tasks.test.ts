@@ -16,7 +16,17 @@ import { Runner } from "../src/tasks/runner.js";
 import { parameterCount } from "../src/tasks/signature.js";
 import { recordJobs, runHandler, runInline, TestDelivery } from "../src/testing.js";
 import { runJob } from "../src/worker.js";
-import { createQueue, gate, keptLog, NOWHERE, profile, profileWithoutManage, server, TIMEOUT, until } from "./server.js";
+import {
+  createQueue,
+  gate,
+  keptLog,
+  NOWHERE,
+  profile,
+  profileWithoutManage,
+  server,
+  TIMEOUT,
+  until,
+} from "./server.js";
 
 const HOUR_MS = 3_600_000;
 const QUIET = { logger: keptLog().logger };
@@ -87,7 +97,8 @@ test("a body in the wire format runs, and any other is dead at once", TIMEOUT, a
     await server.client.publish(queue, { body, kind: "echo", id: "a" });
     return echo.job("a").result();
   };
-  for (const body of ["", "{}", '{"args":null,"x":1}', '{"kwargs":{}}']) assert.deepEqual(await run(body), []);
+  for (const body of ["", "{}", '{"args":null,"x":1}', '{"kwargs":{}}'])
+    assert.deepEqual(await run(body), []);
   assert.deepEqual(await run('{"args":[1],"kwargs":{"a":2}}'), [1, { a: 2 }]);
   for (const body of ["x", "null", "[]", '{"x":1}', '{"args":{}}', '{"kwargs":[]}'])
     await assert.rejects(run(body), (error: JobFailed) => error.status.attempts === 1);
@@ -184,7 +195,13 @@ test("a lost lease uses an attempt", TIMEOUT, async (context) => {
 });
 
 test("the backoff grows, also after a middleware's error, and RetryAfter overrules it", async () => {
-  const task = { name: "a", queue: "q", parameters: 0, run: nothing, backoff: { initialMs: 100, maxMs: 1_000 } };
+  const task = {
+    name: "a",
+    queue: "q",
+    parameters: 0,
+    run: nothing,
+    backoff: { initialMs: 100, maxMs: 1_000 },
+  };
   const delay = async (attempt: number, error = new Error()) => {
     const { handle } = new Runner(new Map([["a", task]]), [() => Promise.reject(error)]);
     const outcome = await runHandler(handle, new TestDelivery({ body: "", kind: "a" }, { attempt }));
@@ -220,7 +237,9 @@ test("a timeout names the place where the task has thrown", TIMEOUT, async (cont
 test("a hanging job keeps its lease for 30 s, and its retry waits without an attempt", async (context) => {
   const finish = gate();
   const run = context.mock.fn(() => finish.opened);
-  const { handle } = new Runner(new Map([["a", { name: "a", queue: "q", parameters: 0, run, timeoutMs: 10 }]]));
+  const { handle } = new Runner(
+    new Map([["a", { name: "a", queue: "q", parameters: 0, run, timeoutMs: 10 }]]),
+  );
   const { logger, records } = keptLog();
   const errors: unknown[] = [];
   const reporting = { logger, logSuccess: true, onError: (error: unknown) => errors.push(error) };
@@ -242,7 +261,10 @@ test("a hanging job keeps its lease for 30 s, and its retry waits without an att
   await Promise.all([ended, retried]);
   assert.deepEqual(retry.outcome, { kind: "snoozed", delayMs: 1_000 });
   assert.deepEqual([run.mock.callCount(), errors.length], [1, 1]);
-  assert.deepEqual(records.map(({ outcome }) => outcome), ["retrying"]);
+  assert.deepEqual(
+    records.map(({ outcome }) => outcome),
+    ["retrying"],
+  );
 });
 
 test("a cancel aborts the signal and skips the hook", TIMEOUT, async (context) => {
@@ -260,7 +282,10 @@ test("a cancel aborts the signal and skips the hook", TIMEOUT, async (context) =
   await job.cancel();
   await assert.rejects(job.result(), /is cancelled/);
   assert.equal(onFailure.mock.callCount(), 0);
-  assert.deepEqual(records.map(({ level, outcome }) => `${level} ${outcome}`), ["info cancelled"]);
+  assert.deepEqual(
+    records.map(({ level, outcome }) => `${level} ${outcome}`),
+    ["info cancelled"],
+  );
   assert.throws(currentJob, /no job is running/);
 });
 
@@ -292,11 +317,16 @@ test("a call with surplus arguments waits for a newer worker, for an hour", TIME
   assert.deepEqual([attempts, finished, middleware.mock.callCount()], [0, false, 1]);
   assert.match(lines[0]!, /^error .*task refund got 3 arguments, but takes 2/);
 
-  const { handle } = new Runner(new Map([["refund", { name: "refund", queue, parameters: 2, run, attempts: 1 }]]));
+  const { handle } = new Runner(
+    new Map([["refund", { name: "refund", queue, parameters: 2, run, attempts: 1 }]]),
+  );
   const overdue = new TestDelivery(message, { publishedAt: new Date(0) });
   assert.equal((await runHandler(handle, overdue)).kind, "dead-lettered");
   const delayed = new TestDelivery(message, { publishedAt: new Date(Date.now() - 2 * HOUR_MS) });
-  assert.equal((await runHandler(new Runner(new Map(), [], logger, 2 * HOUR_MS).handle, delayed)).kind, "snoozed");
+  assert.equal(
+    (await runHandler(new Runner(new Map(), [], logger, 2 * HOUR_MS).handle, delayed)).kind,
+    "snoozed",
+  );
 });
 
 test("parameters are counted only where the source leaves no doubt", () => {

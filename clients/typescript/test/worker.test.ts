@@ -17,7 +17,18 @@ import {
   type WorkOptions,
 } from "../src/index.js";
 import { NackAction, QueueService } from "../src/proto.js";
-import { createQueue, gate, keptLog, page, peek, server, setUp, TIMEOUT, until, untilCounts } from "./server.js";
+import {
+  createQueue,
+  gate,
+  keptLog,
+  page,
+  peek,
+  server,
+  setUp,
+  TIMEOUT,
+  until,
+  untilCounts,
+} from "./server.js";
 
 const EMPTY = { ready: 0, leased: 0 };
 const forever = () => new Promise(() => {});
@@ -259,7 +270,10 @@ test("after the grace period, handlers are cancelled and never acked", TIMEOUT, 
   await stop();
   const reason = "BbqError: the worker is stopping, and its grace period has ended";
   assert.deepEqual(reported, [`returns ${reason}`, `deaf ${reason}`]);
-  assert.deepEqual(records.map(({ level, outcome }) => `${level} ${outcome}`), ["warn lost", "warn lost"]);
+  assert.deepEqual(
+    records.map(({ level, outcome }) => `${level} ${outcome}`),
+    ["warn lost", "warn lost"],
+  );
   assert.match(lines.at(-1)!, /message 2 of \S+ still run/);
   const again = await server.client.receive(queue, { maxMessages: 2 });
   assert.deepEqual(

@@ -34,14 +34,27 @@ def _with_variables(program, read):
 
 
 def _python(directory):
-    protoc = [sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT}/proto", "--python_out=.", "--grpc_python_out=."]
+    protoc = [
+        sys.executable,
+        "-m",
+        "grpc_tools.protoc",
+        f"-I{ROOT}/proto",
+        "--python_out=.",
+        "--grpc_python_out=.",
+    ]
     subprocess.check_call([*protoc, *ROOT.glob("proto/bbq/v1/*.proto")], cwd=directory)
     secure = 'grpc.secure_channel("localhost:6789", tls, options)'
-    either = f'{secure} if os.environ["SCHEME"] == "https" else grpc.insecure_channel("localhost:6789", options)'
+    either = (
+        f'{secure} if os.environ["SCHEME"] == "https" else grpc.insecure_channel("localhost:6789", options)'
+    )
     programs = {"python": _replace(PYTHON, {secure: either}), "ack_only": (HERE / "ack_only.py").read_text()}
     for name, program in programs.items():
-        program = _replace(program, {"print(delivery.message.body.decode(), flush=True)": "job(delivery.message.body)"})
-        (directory / f"{name}.py").write_text("from job import job\n" + _with_variables(program, 'os.environ["{}"]'))
+        program = _replace(
+            program, {"print(delivery.message.body.decode(), flush=True)": "job(delivery.message.body)"}
+        )
+        (directory / f"{name}.py").write_text(
+            "from job import job\n" + _with_variables(program, 'os.environ["{}"]')
+        )
     return {name: [sys.executable, directory / f"{name}.py"] for name in programs} | {
         "python_publisher": [sys.executable, directory / "publisher.py"]
     }
@@ -51,14 +64,20 @@ def _ruby(directory):
     subprocess.check_output([ROOT / "tools/generate-client", "ruby", directory])
     either = ', ENV["SCHEME"] == "https" ? tls : :this_channel_is_insecure,'
     named = 'SubscribeRequest.new(consumer_name: ENV["WORKER"], '
-    program = _replace(RUBY, {"puts delivery": "job delivery", ", tls,": either, "SubscribeRequest.new(": named})
+    program = _replace(
+        RUBY, {"puts delivery": "job delivery", ", tls,": either, "SubscribeRequest.new(": named}
+    )
     (directory / "worker.rb").write_text(_with_variables(program, 'ENV["{}"]'))
     return {"ruby": ["ruby", "-I", directory, "-r", "job", directory / "worker.rb"]}
 
 
 def _run_go(script, module):
     # The client's build has compiled the dependencies without cgo.
-    variables = {"CGO_ENABLED": "0", "CHECKOUT": str(ROOT), "PATH": f"{Path(os.environ['BBQ_TEST_BUF']).parent}:{os.environ['PATH']}"}
+    variables = {
+        "CGO_ENABLED": "0",
+        "CHECKOUT": str(ROOT),
+        "PATH": f"{Path(os.environ['BBQ_TEST_BUF']).parent}:{os.environ['PATH']}",
+    }
     subprocess.check_call(["sh", "-ec", script], cwd=module, env=os.environ | variables)
 
 
@@ -111,8 +130,14 @@ def start_envoy(shell, name, addresses):
     port = free_port()
     text = ((HERE if name == "tcp" else ROOT / "deploy/envoy") / f"{name}.yaml").read_text()
     endpoint = re.search(r".*bbq-nodes, port_value: 6789.*\n", text)[0]
-    endpoints = [endpoint.replace("bbq-nodes, port_value: 6789", each.replace(":", ", port_value: ")) for each in addresses]
-    replacements = {"127.0.0.1, port_value: 6789": f"{HOST}, port_value: {port}", endpoint: "".join(endpoints)}
+    endpoints = [
+        endpoint.replace("bbq-nodes, port_value: 6789", each.replace(":", ", port_value: "))
+        for each in addresses
+    ]
+    replacements = {
+        "127.0.0.1, port_value: 6789": f"{HOST}, port_value: {port}",
+        endpoint: "".join(endpoints),
+    }
     if name != "tcp":
         replacements |= {"sni: bbq": "sni: localhost", "/etc/bbq/ca.pem": "bbq-data/ca.pem"}
     (shell.directory / f"{name}.yaml").write_text(_replace(text, replacements))

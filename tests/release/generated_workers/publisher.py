@@ -11,7 +11,9 @@ from bbq.v1.queue_service_pb2_grpc import QueueServiceStub
 signals = []
 signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
 if os.environ["SCHEME"] == "https":
-    channel = grpc.secure_channel(os.environ["ADDRESS"], grpc.ssl_channel_credentials(open("bbq-data/ca.pem", "rb").read()))
+    channel = grpc.secure_channel(
+        os.environ["ADDRESS"], grpc.ssl_channel_credentials(open("bbq-data/ca.pem", "rb").read())
+    )
 else:
     channel = grpc.insecure_channel(os.environ["ADDRESS"])
 queues = QueueServiceStub(channel)
@@ -19,7 +21,9 @@ for number, line in enumerate(open(os.environ["JOBS"])):
     if signals:
         break
     key, body = line.split(",")
-    request = PublishRequest(queue=os.environ["QUEUE"], messages=[{"ordering_key": key, "body": body.encode()}])
+    request = PublishRequest(
+        queue=os.environ["QUEUE"], messages=[{"ordering_key": key, "body": body.encode()}]
+    )
     try:
         queues.Publish(request, timeout=60, metadata=[("authorization", "Bearer " + os.environ["TOKEN"])])
         print("confirmed", number, flush=True)

@@ -3,12 +3,18 @@ import { createClient } from "@connectrpc/connect";
 import { createConnectTransport } from "@connectrpc/connect-node";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 
-const queues = createClient(QueueService, createConnectTransport({ baseUrl: process.env.URL, httpVersion: process.argv[2] }));
+const queues = createClient(
+  QueueService,
+  createConnectTransport({ baseUrl: process.env.URL, httpVersion: process.argv[2] }),
+);
 const options = { headers: { authorization: `Bearer ${process.env.TOKEN}` } };
 const queue = process.env.QUEUE;
 
 function publish(text) {
-  return queues.publish({ target: { case: "queue", value: queue }, messages: [{ body: Buffer.from(text) }] }, options);
+  return queues.publish(
+    { target: { case: "queue", value: queue }, messages: [{ body: Buffer.from(text) }] },
+    options,
+  );
 }
 
 async function handle({ deliveries }, ackFields) {

@@ -29,7 +29,10 @@ def with_urllib():
 
     for url, request in calls():
         try:
-            response = urlopen(Request(url, json.dumps(request).encode(), HEADERS | {"content-type": "application/json"}), context=TLS)
+            response = urlopen(
+                Request(url, json.dumps(request).encode(), HEADERS | {"content-type": "application/json"}),
+                context=TLS,
+            )
         except HTTPError as error:
             response = error
         report(response.status, json.load(response))
@@ -63,5 +66,10 @@ async def with_aiohttp():
                 report(response.status, await response.json())
 
 
-LIBRARIES = {"urllib": with_urllib, "requests": with_requests, "httpx": with_httpx, "aiohttp": lambda: asyncio.run(with_aiohttp())}
+LIBRARIES = {
+    "urllib": with_urllib,
+    "requests": with_requests,
+    "httpx": with_httpx,
+    "aiohttp": lambda: asyncio.run(with_aiohttp()),
+}
 LIBRARIES[sys.argv[1]]()

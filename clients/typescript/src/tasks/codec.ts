@@ -34,7 +34,8 @@ function checkUnchanged(value: unknown, path: string): void {
   if (Array.isArray(value) && value.constructor.name === "Array") {
     for (const [index, item] of value.entries()) checkUnchanged(item, `${path}[${index}]`);
   } else if (isRecord(value) && isPlainObject(value)) {
-    if (Object.getOwnPropertySymbols({ ...value }).length > 0) throw new TypeError(`${path} has a symbol key`);
+    if (Object.getOwnPropertySymbols({ ...value }).length > 0)
+      throw new TypeError(`${path} has a symbol key`);
     for (const [key, item] of Object.entries(value))
       if (item !== undefined) checkUnchanged(item, `${path}.${key}`);
   } else {

@@ -51,7 +51,9 @@ export async function syncSchedules(
     const { id, kind = "" } = spec?.message ?? {};
     if (id !== runId(kind) || declared.has(name)) continue;
     if (!pruneSchedules) {
-      logger.warn(`this worker does not declare the schedule ${name}; if no newer one does, use pruneSchedules`);
+      logger.warn(
+        `this worker does not declare the schedule ${name}; if no newer one does, use pruneSchedules`,
+      );
       continue;
     }
     await client.deleteSchedule(name).catch(ignoreNotFound);

@@ -70,7 +70,9 @@ export function checkDeclaration(name: string, run: unknown, options: TaskOption
     throw invalidArgument(`task ${name} must be a function, and not a generator`);
   checkShape(`the options of task ${name}`, options, OPTIONS);
   if (options.cron !== undefined && run.length > 0)
-    throw invalidArgument(`task ${name} has \`cron\`, which passes no arguments; give each parameter a default`);
+    throw invalidArgument(
+      `task ${name} has \`cron\`, which passes no arguments; give each parameter a default`,
+    );
   const { attempts = 1, timeoutMs = Infinity, backoff = { initialMs: 0 } } = options;
   checkShape(`the backoff of task ${name}`, backoff, BACKOFF, ["initialMs"]);
   if (!Number.isInteger(attempts) || attempts < 1)

@@ -131,9 +131,11 @@ export class Tasks implements AsyncDisposable {
    */
   async work(options: TaskWorkOptions = {}): Promise<void> {
     const { queues = [...this.#queues], middleware, pruneSchedules = false, ...rest } = options;
-    if (this.#definitions.size === 0) throw invalidArgument("no task is declared; import their modules first");
+    if (this.#definitions.size === 0)
+      throw invalidArgument("no task is declared; import their modules first");
     const [duplicate] = this.#duplicates;
-    if (duplicate !== undefined) throw invalidArgument(`two tasks are named ${duplicate}; rename one of them`);
+    if (duplicate !== undefined)
+      throw invalidArgument(`two tasks are named ${duplicate}; rename one of them`);
     if (typeof options !== "object" || !Array.isArray(queues) || queues.length === 0)
       throw invalidArgument('name one or more queues, as in work({ queues: ["mails"] })');
     checkShape("the worker options", options, TASK_WORK_OPTIONS);
@@ -154,7 +156,8 @@ export class Tasks implements AsyncDisposable {
         break;
       } catch (error) {
         if (client === this.#closedClient) return;
-        if (!(error instanceof BbqError && error.retryable) || error.transport === "misconfigured") throw error;
+        if (!(error instanceof BbqError && error.retryable) || error.transport === "misconfigured")
+          throw error;
         if (error.reason === "TOO_MANY_SCHEDULES") throw error;
         if (isStopped()) return;
         logger.warn(`waiting for the server: ${error.message}`);
@@ -289,7 +292,9 @@ export class JobFailed extends Error {
   override readonly name = "JobFailed";
 
   constructor(readonly status: MessageStatus) {
-    super(`job ${status.id} [${status.kind}] is ${status.state}${status.lastError && ": "}${status.lastError}`);
+    super(
+      `job ${status.id} [${status.kind}] is ${status.state}${status.lastError && ": "}${status.lastError}`,
+    );
   }
 }
 

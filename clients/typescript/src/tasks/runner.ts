@@ -101,7 +101,11 @@ export class Runner {
   };
 
   /** Returns what to throw: a snooze, or an ordinary error once the job has waited long enough. */
-  #waitForNewerWorker({ kind, queue, dueAtMs, publishedAt }: Delivery, problem: string, remedy: string): Error {
+  #waitForNewerWorker(
+    { kind, queue, dueAtMs, publishedAt }: Delivery,
+    problem: string,
+    remedy: string,
+  ): Error {
     const waitedMs = Date.now() - Math.max(dueAtMs, (publishedAt?.getTime() ?? 0) + this.queueDelayMs);
     if (waitedMs > NEWER_WORKER_WAIT_MS) return new Error(`${problem}; ${remedy}`);
     this.#logWaiting(kind, `${queue}: ${problem}; such jobs wait up to an hour for a newer worker`);
@@ -206,7 +210,9 @@ async function fail(task: Definition, delivery: Delivery, error: unknown, logger
     const job = new JobContext(delivery, task.attempts);
     let stopTimer = () => {};
     const overdue = new Promise((_, reject) => {
-      stopTimer = after(HOOK_TIMEOUT_MS, () => reject(new Error(`it still runs after ${HOOK_TIMEOUT_MS} ms`)));
+      stopTimer = after(HOOK_TIMEOUT_MS, () =>
+        reject(new Error(`it still runs after ${HOOK_TIMEOUT_MS} ms`)),
+      );
     });
     try {
       await Promise.race([current.run(job, task.onFailure, job, error), overdue]);

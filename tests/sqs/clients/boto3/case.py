@@ -88,7 +88,9 @@ class Case(unittest.TestCase):
     def counts(self, url):
         """The numbers of visible, in-flight and delayed messages."""
         attributes = self.attributes(url)
-        return tuple(int(attributes["ApproximateNumberOfMessages" + it]) for it in ["", "NotVisible", "Delayed"])
+        return tuple(
+            int(attributes["ApproximateNumberOfMessages" + it]) for it in ["", "NotVisible", "Delayed"]
+        )
 
     def until_counts(self, url, *counts):
         eventually(f"the counts {counts}", lambda: self.counts(url) == counts)

@@ -41,7 +41,9 @@ class BothApis(Case):
         self.send(url)
         self.receive_one(url)
         self.send(url)
-        self.assertIn("poll or are reconnecting hold 1 of", " ".join(self.cluster.cli("explain", short(url)).split()))
+        self.assertIn(
+            "poll or are reconnecting hold 1 of", " ".join(self.cluster.cli("explain", short(url)).split())
+        )
 
     def test_writing_back_the_attributes_of_a_native_queue_changes_no_setting(self):
         url = self.native("--delay", "5s")
@@ -54,7 +56,9 @@ class BothApis(Case):
     def test_deduplication_by_content_follows_the_window_of_the_queue(self):
         name = "ContentBasedDeduplication"
         url = self.native("--ordering", "by-key", "--label", f"sqs:{name}=true")
-        self.assertEqual(self.sqs.get_queue_attributes(QueueUrl=url, AttributeNames=[name])["Attributes"], {name: "false"})
+        self.assertEqual(
+            self.sqs.get_queue_attributes(QueueUrl=url, AttributeNames=[name])["Attributes"], {name: "false"}
+        )
         self.send(url, "first", MessageGroupId="g")
         self.sqs.set_queue_attributes(QueueUrl=url, Attributes={name: "true"})
         for _ in range(2):

@@ -10,7 +10,10 @@ NOT_FOUND = "ResourceNotFoundException"
 
 class RedrivePolicy(Case):
     def test_a_dead_letter_keeps_its_id_time_count_and_attributes(self):
-        for create, ids in [(self.queue, {}), (self.fifo, {"MessageGroupId": "g", "MessageDeduplicationId": "d"})]:
+        for create, ids in [
+            (self.queue, {}),
+            (self.fifo, {"MessageGroupId": "g", "MessageDeduplicationId": "d"}),
+        ]:
             dead = create()
             url = create(RedrivePolicy=self.redrive_policy(dead, 2))
             sent = self.send(url, MessageAttributes={"k": text("1", "Number")}, **ids)
@@ -24,7 +27,10 @@ class RedrivePolicy(Case):
 
     def test_a_policy_reads_back_and_an_empty_one_removes_it(self):
         dead = self.queue()
-        policy = {"deadLetterTargetArn": f"arn:aws:sqs:eu-west-1:123456789012:{short(dead)}", "maxReceiveCount": 5}
+        policy = {
+            "deadLetterTargetArn": f"arn:aws:sqs:eu-west-1:123456789012:{short(dead)}",
+            "maxReceiveCount": 5,
+        }
         url = self.queue(RedrivePolicy=json.dumps(policy | {"maxReceiveCount": "5"}))
         self.assertEqual(json.loads(self.attributes(url)["RedrivePolicy"]), policy)
         self.assertEqual(self.sqs.list_dead_letter_source_queues(QueueUrl=dead)["queueUrls"], [url])
@@ -39,7 +45,9 @@ class RedrivePolicy(Case):
         policies = ["{", json.dumps({"maxReceiveCount": 1}), json.dumps({"deadLetterTargetArn": arn})]
         policies += [self.redrive_policy(dead, count) for count in [0, 1001, "many"]]
         policies += [self.redrive_policy(target) for target in [url, self.fifo()]]
-        policies += [json.dumps({"deadLetterTargetArn": it, "maxReceiveCount": 1}) for it in [arn + "x", "arn"]]
+        policies += [
+            json.dumps({"deadLetterTargetArn": it, "maxReceiveCount": 1}) for it in [arn + "x", "arn"]
+        ]
         for policy in policies:
             self.fails("InvalidParameterValue", self.set, url, RedrivePolicy=policy)
 
@@ -51,7 +59,9 @@ class RedrivePolicy(Case):
         self.fails("InvalidParameterValue", self.set, other, RedrivePolicy=self.redrive_policy(dead))
         self.set(dead, RedriveAllowPolicy='{"redrivePermission": "denyAll"}')
         self.fails("InvalidParameterValue", self.set, allowed, RedrivePolicy=self.redrive_policy(dead, 2))
-        self.fails("InvalidParameterValue", self.set, dead, RedriveAllowPolicy='{"redrivePermission": "byQueue"}')
+        self.fails(
+            "InvalidParameterValue", self.set, dead, RedriveAllowPolicy='{"redrivePermission": "byQueue"}'
+        )
 
 
 class MoveTasks(Case):
@@ -101,7 +111,9 @@ class MoveTasks(Case):
         self.sqs.cancel_message_move_task(TaskHandle=handle)
         task = self.until_ended(dead)
         moved = task["ApproximateNumberOfMessagesMoved"]
-        self.assertEqual((task["Status"], self.counts(url)[0], self.counts(dead)[0]), ("CANCELLED", moved, 200 - moved))
+        self.assertEqual(
+            (task["Status"], self.counts(url)[0], self.counts(dead)[0]), ("CANCELLED", moved, 200 - moved)
+        )
         self.fails("InvalidParameterValue", self.sqs.cancel_message_move_task, TaskHandle=handle)
 
     def test_a_message_without_a_source_stays_and_fails_the_task(self):

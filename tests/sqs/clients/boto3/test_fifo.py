@@ -24,7 +24,9 @@ class Order(Case):
         names = ["MessageGroupId", "MessageDeduplicationId", "SequenceNumber"]
         for number, message in enumerate(self.receive(url)):
             self.assertEqual(message["MessageId"], sent[number]["MessageId"])
-            self.assertEqual([message["Attributes"][it] for it in names], [group, str(number) * 128, numbers[number]])
+            self.assertEqual(
+                [message["Attributes"][it] for it in names], [group, str(number) * 128, numbers[number]]
+            )
 
     def test_a_group_is_locked_while_one_of_its_messages_is_in_flight(self):
         url = self.fifo()

@@ -82,13 +82,19 @@ class Signatures(Case):
 
         self.assertIn("<Account>000000000000</Account>", call("GetCallerIdentity"))
         self.assertIn("InvalidAction", call("ListQueues"))
-        self.assertIn("SignatureDoesNotMatch", call("GetCallerIdentity", self.key | {"secret_access_key": "wrong"}))
+        self.assertIn(
+            "SignatureDoesNotMatch", call("GetCallerIdentity", self.key | {"secret_access_key": "wrong"})
+        )
 
     def test_nothing_but_a_signature_authenticates(self):
         token = self.cluster.json("token", "create", "bearer", "--grant", "manage")["secret"]
         self.assertEqual(self.outcome(LIST), (403, "MissingAuthenticationToken"))
-        self.assertEqual(self.outcome(LIST | {"bbq-signed-by": self.key["id"]}), (403, "MissingAuthenticationToken"))
-        self.assertEqual(self.outcome(LIST | {"Authorization": f"Bearer {token}"}), (400, "IncompleteSignature"))
+        self.assertEqual(
+            self.outcome(LIST | {"bbq-signed-by": self.key["id"]}), (403, "MissingAuthenticationToken")
+        )
+        self.assertEqual(
+            self.outcome(LIST | {"Authorization": f"Bearer {token}"}), (400, "IncompleteSignature")
+        )
 
     def test_a_presigned_url_works_for_its_action_only(self):
         url = self.queue()
@@ -96,7 +102,9 @@ class Signatures(Case):
             query = f"{url}?Action=SendMessage&MessageBody=a%20b"
             self.assertEqual(exchange(query, sign(self.key, query, b"", {}, "GET"), b"", "GET")[0], 200)
         else:
-            query = self.sqs.generate_presigned_url("send_message", {"QueueUrl": url, "MessageBody": "a b"}, 600, "GET")
+            query = self.sqs.generate_presigned_url(
+                "send_message", {"QueueUrl": url, "MessageBody": "a b"}, 600, "GET"
+            )
             self.assertEqual(exchange(query.replace("SendMessage", "PurgeQueue"), {}, b"", "GET")[0], 403)
             self.assertEqual(exchange(query, {}, b"", "GET")[0], 200)
         self.assertEqual(self.receive_one(url)["Body"], "a b")
@@ -119,10 +127,23 @@ class Signatures(Case):
         self.assertEqual(get("SendMessage")["Error"]["Code"], "MissingParameter")
 
     def test_malformed_requests_get_the_errors_of_sqs(self):
-        for body in [b"{", b"[1, 2]", b'{"QueueNamePrefix": {}}', b"\xff", b"[" + b"0," * 5000 + b"0]", b"[" * 5000]:
+        for body in [
+            b"{",
+            b"[1, 2]",
+            b'{"QueueNamePrefix": {}}',
+            b"\xff",
+            b"[" + b"0," * 5000 + b"0]",
+            b"[" * 5000,
+        ]:
             self.assertEqual(self.outcome(self.sign(body=body), body), (400, "SerializationException"))
-        self.assertEqual(self.outcome(self.sign(headers={"X-Amz-Target": "AmazonSQS.Nope"})), (400, "InvalidAction"))
-        for body, code in [(b"Action=Nope", "InvalidAction"), (b"a=1", "MissingAction"), (b"a=%FF", "MalformedQ")]:
+        self.assertEqual(
+            self.outcome(self.sign(headers={"X-Amz-Target": "AmazonSQS.Nope"})), (400, "InvalidAction")
+        )
+        for body, code in [
+            (b"Action=Nope", "InvalidAction"),
+            (b"a=1", "MissingAction"),
+            (b"a=%FF", "MalformedQ"),
+        ]:
             status, _, text = exchange(self.cluster.url, self.sign(body=body, headers={}), body)
             self.assertTrue(status == 400 and f"<Code>{code}" in text, text)
 
@@ -143,7 +164,9 @@ class Keys(Case):
         self.fails("AccessDenied", producer.create_queue, QueueName=self.name())
 
     def test_a_policy_neither_grants_nor_denies(self):
-        policy = lambda effect: json.dumps({"Statement": [{"Effect": effect, "Principal": "*", "Action": "sqs:*"}]})
+        policy = lambda effect: json.dumps(
+            {"Statement": [{"Effect": effect, "Principal": "*", "Action": "sqs:*"}]}
+        )
         denied, allowed = self.queue(Policy=policy("Deny")), self.queue(Policy=policy("Allow"))
         producer = self.client("--grant", f"publish:{short(denied)}")
         producer.send_message(QueueUrl=denied, MessageBody="x")
@@ -190,11 +213,16 @@ class Keys(Case):
             with Cluster(settings=[f"audit.file={audit}", "log.level=debug"]) as cluster:
                 key, node = cluster.key(name="shop"), cluster.nodes[0]
                 connect(cluster.url, key).create_queue(QueueName="jobs")
-                self.fails("SignatureDoesNotMatch", connect(cluster.url, key | {"secret_access_key": "x"}).list_queues)
+                self.fails(
+                    "SignatureDoesNotMatch",
+                    connect(cluster.url, key | {"secret_access_key": "x"}).list_queues,
+                )
                 cluster.cli("backup", str(backup))
                 eventually("the audit log", lambda: "UNAUTHENTICATED" in audit.read_text())
                 entries = [json.loads(line) for line in audit.read_text().splitlines()]
-                self.assertTrue(any({"shop", "CreateQueue", "jobs"} <= set(map(str, it.values())) for it in entries))
+                self.assertTrue(
+                    any({"shop", "CreateQueue", "jobs"} <= set(map(str, it.values())) for it in entries)
+                )
                 files = [audit, backup, node.log, *(it for it in node.data.rglob("*") if it.is_file())]
                 for secret in [key["access_key_id"], key["secret_access_key"]]:
                     self.assertEqual([it for it in files if secret.encode() in it.read_bytes()], [])

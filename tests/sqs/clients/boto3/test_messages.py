@@ -92,7 +92,13 @@ class MessageAttributes(Case):
     def test_names_select_attributes_and_the_md5_covers_only_those(self):
         url, attributes = self.queue(), {name: text("v") for name in ["a.x", "a.y", "b"]}
         self.send(url, MessageAttributes=attributes)
-        for names, expected in [([], ""), (["c"], ""), (["b"], "b"), (["a.*"], "a.x a.y"), ([".*"], "a.x a.y b")]:
+        for names, expected in [
+            ([], ""),
+            (["c"], ""),
+            (["b"], "b"),
+            (["a.*"], "a.x a.y"),
+            ([".*"], "a.x a.y b"),
+        ]:
             message = self.receive_one(url, MessageAttributeNames=names, VisibilityTimeout=0)
             selected = {name: attributes[name] for name in expected.split()}
             self.assertEqual(message.get("MessageAttributes", {}), selected)
@@ -136,7 +142,11 @@ class Receive(Case):
 
     def test_numbers_out_of_range_are_refused(self):
         url = self.queue()
-        ranges = {"MaxNumberOfMessages": [0, 11], "WaitTimeSeconds": [-1, 21], "VisibilityTimeout": [-1, 43201]}
+        ranges = {
+            "MaxNumberOfMessages": [0, 11],
+            "WaitTimeSeconds": [-1, 21],
+            "VisibilityTimeout": [-1, 43201],
+        }
         for name, values in ranges.items():
             for value in values:
                 self.assertIn(name, self.fails("InvalidParameterValue", self.receive, url, **{name: value}))
@@ -148,7 +158,11 @@ class Receive(Case):
         named = self.receive_one(url, AttributeNames=["ApproximateReceiveCount"], VisibilityTimeout=0)
         self.assertEqual(named["Attributes"], {"ApproximateReceiveCount": "2"})
         if not self.speaks_query:
-            names = {"AttributeNames": None, "MessageSystemAttributeNames": ["SenderId"], "VisibilityTimeout": 0}
+            names = {
+                "AttributeNames": None,
+                "MessageSystemAttributeNames": ["SenderId"],
+                "VisibilityTimeout": 0,
+            }
             self.assertEqual(list(self.receive_one(url, **names)["Attributes"]), ["SenderId"])
         attributes = self.receive_one(url, ReceiveRequestAttemptId="ignored")["Attributes"]
         self.assertTrue(before - 1 < int(attributes["SentTimestamp"]) / 1000 < time.time() + 1, attributes)
@@ -263,7 +277,11 @@ class Batches(Case):
             {"Id": "last", "MessageBody": "2", "MessageAttributes": {"k": text("v")}},
         ]
         response = self.sqs.send_message_batch(QueueUrl=url, Entries=entries)
-        failed = {"binary": "InvalidMessageContents", "long": "InvalidParameterValue", "late": "InvalidParameterValue"}
+        failed = {
+            "binary": "InvalidMessageContents",
+            "long": "InvalidParameterValue",
+            "late": "InvalidParameterValue",
+        }
         self.assertEqual(self.outcomes(response), (["first", "last"], failed))
         sent = [(it["MessageId"], it["MD5OfMessageBody"]) for it in response["Successful"]]
         self.assertEqual([(it["MessageId"], it["MD5OfBody"]) for it in self.receive(url)], sent)
@@ -329,4 +347,6 @@ class Batches(Case):
 
     def test_a_batch_has_at_most_a_mebibyte(self):
         entries = [{"Id": "a", "MessageBody": "a" * (1 << 20)}, {"Id": "b", "MessageBody": "b"}]
-        self.fails(BATCH + "BatchRequestTooLong", self.sqs.send_message_batch, QueueUrl=self.queue(), Entries=entries)
+        self.fails(
+            BATCH + "BatchRequestTooLong", self.sqs.send_message_batch, QueueUrl=self.queue(), Entries=entries
+        )

@@ -21,7 +21,10 @@ def raw_request(key, url, action, parameters):
     body = json.dumps(parameters).encode()
     headers = sign(key, url, body, {"X-Amz-Target": f"AmazonSQS.{action}"})
     headers |= {"Host": url.removeprefix("http://"), "Content-Length": len(body)}
-    return "".join(["POST / HTTP/1.1\r\n", *(f"{k}: {v}\r\n" for k, v in headers.items()), "\r\n"]).encode() + body
+    return (
+        "".join(["POST / HTTP/1.1\r\n", *(f"{k}: {v}\r\n" for k, v in headers.items()), "\r\n"]).encode()
+        + body
+    )
 
 
 def send_raw(node, request):
@@ -37,7 +40,9 @@ class Operations(Case):
         self.sqs = connect(self.cluster.url, self.key)
 
     def until_consumers(self, url, count):
-        eventually(f"{count} polls", lambda: self.cluster.json("queue", "show", short(url))["consumers"] == count)
+        eventually(
+            f"{count} polls", lambda: self.cluster.json("queue", "show", short(url))["consumers"] == count
+        )
 
     def poll(self, node, url):
         return raw_request(self.key, node.url, "ReceiveMessage", {"QueueUrl": url, "WaitTimeSeconds": 20})
@@ -115,7 +120,9 @@ class Operations(Case):
         node, dead = self.cluster.nodes[0], self.queue()
         url, source = self.queue(RedrivePolicy=self.redrive_policy(dead)), {"SourceArn": self.arn(dead)}
         self.cluster.cli("publish", short(dead), "x", "--count", "500")
-        self.sqs.start_message_move_task(**source, DestinationArn=self.arn(url), MaxNumberOfMessagesPerSecond=1)
+        self.sqs.start_message_move_task(
+            **source, DestinationArn=self.arn(url), MaxNumberOfMessagesPerSecond=1
+        )
         eventually("progress", lambda: self.counts(url)[0])
         node.stop()
         node.start()
@@ -129,8 +136,12 @@ class Operations(Case):
 
     def test_tls_is_the_default_beyond_loopback(self):
         self.start(settings=["sqs.listen=0.0.0.0:9324"])
-        client = connect("https://localhost:9324", self.key, verify=str(self.cluster.nodes[0].data / "ca.pem"))
-        self.assertEqual(client.create_queue(QueueName="jobs")["QueueUrl"], "https://localhost:9324/000000000000/jobs")
+        client = connect(
+            "https://localhost:9324", self.key, verify=str(self.cluster.nodes[0].data / "ca.pem")
+        )
+        self.assertEqual(
+            client.create_queue(QueueName="jobs")["QueueUrl"], "https://localhost:9324/000000000000/jobs"
+        )
         self.assertRaisesRegex(Exception, "onnection|HTTP", self.sqs.list_queues)
 
     def test_plain_http_beyond_loopback_must_be_asked_for(self):
@@ -169,8 +180,12 @@ class Operations(Case):
         self.send(idle)
         self.assertEqual(self.receive_one(idle)["Attributes"]["ApproximateReceiveCount"], "1")
 
-    def test_stalled_uploads_with_a_stolen_key_id_block_neither_its_owner_nor_others_at_the_same_address(self):
-        self.start(settings=["memory=256MiB", "limits.handshake_timeout_ms=600000", "limits.upload_idle_ms=600000"])
+    def test_stalled_uploads_with_a_stolen_key_id_block_neither_its_owner_nor_others_at_the_same_address(
+        self,
+    ):
+        self.start(
+            settings=["memory=256MiB", "limits.handshake_timeout_ms=600000", "limits.upload_idle_ms=600000"]
+        )
         node, url = self.cluster.nodes[0], self.queue()
         thief = self.key | {"secret_access_key": "unknown"}
         for size in [4_100_000] + [500_000] * 19:
@@ -185,7 +200,9 @@ class Operations(Case):
     def test_a_huge_length_is_refused_before_any_of_the_body_is_sent(self):
         self.start()
         node = self.cluster.nodes[0]
-        request = raw_request(self.key, node.url, "ListQueues", {}).replace(b"Length: 2", b"Length: 99999999999")
+        request = raw_request(self.key, node.url, "ListQueues", {}).replace(
+            b"Length: 2", b"Length: 99999999999"
+        )
         with send_raw(node, request) as connection:
             self.assertIn(b" 413 ", connection.recv(4096))
 

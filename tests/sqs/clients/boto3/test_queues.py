@@ -48,7 +48,9 @@ class CreateQueue(Case):
         url = self.create(name, {"DelaySeconds": 5, "Policy": '{"a": 1, "b": 2}'})
         for same in [{}, {"DelaySeconds": "05"}, {"VisibilityTimeout": 30}, {"Policy": '{"b":2,"a":1}'}]:
             self.assertEqual(self.create(name, same), url)
-        self.assertIn("DelaySeconds", self.fails("QueueAlreadyExists", self.create, name, {"DelaySeconds": 6}))
+        self.assertIn(
+            "DelaySeconds", self.fails("QueueAlreadyExists", self.create, name, {"DelaySeconds": 6})
+        )
         self.fails("QueueAlreadyExists", self.sqs.create_queue, QueueName=name, tags={"new": "tag"})
         self.assertRaises(self.sqs.exceptions.QueueNameExists, self.create, name, {"VisibilityTimeout": 1})
 
@@ -118,7 +120,10 @@ class Attributes(Case):
 
 class Encryption(Case):
     def test_it_is_refused_instead_of_pretended(self):
-        url, on = self.queue(SqsManagedSseEnabled="false", KmsMasterKeyId=""), {"SqsManagedSseEnabled": "true"}
+        url, on = (
+            self.queue(SqsManagedSseEnabled="false", KmsMasterKeyId=""),
+            {"SqsManagedSseEnabled": "true"},
+        )
         self.assertIn("sqs.encrypted_disk", self.fails("InvalidAttributeValue", self.set, url, **on))
         self.fails("InvalidAttributeValue", self.queue, **on)
         self.fails("InvalidAttributeValue", self.queue, KmsMasterKeyId="alias/aws/sqs")

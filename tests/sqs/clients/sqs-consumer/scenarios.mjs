@@ -34,11 +34,15 @@ async function heartbeats() {
       const rival = await sqs.receiveMessage({ QueueUrl, WaitTimeSeconds: 12 });
       assert.equal(rival.Messages, undefined);
       // The last heartbeat may arrive after the delete, and is then refused.
-      consumer.off("error", assert.ifError).on("error", (error) => assert.match(error.message, /changing visibility/));
+      consumer
+        .off("error", assert.ifError)
+        .on("error", (error) => assert.match(error.message, /changing visibility/));
       return message;
     },
   });
-  await new Promise((resolve) => consumer.on("processing_error", assert.ifError).on("message_processed", resolve));
+  await new Promise((resolve) =>
+    consumer.on("processing_error", assert.ifError).on("message_processed", resolve),
+  );
   await drained();
 }
 

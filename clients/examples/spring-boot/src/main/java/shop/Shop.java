@@ -17,14 +17,20 @@ import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestBody;
 import org.springframework.web.bind.annotation.RestController;
 
-/** A Spring Boot application that publishes each order to {@code orders}, and works on {@code mails}. */
+/**
+ * A Spring Boot application that publishes each order to {@code orders}, and works on {@code
+ * mails}.
+ */
 @SpringBootApplication
 public class Shop {
   public static void main(String[] args) {
     SpringApplication.run(Shop.class, args);
   }
 
-  /** Reads BBQ_URL, BBQ_TOKEN and BBQ_CA_FILE. On SIGTERM, Spring finishes the requests, then closes it. */
+  /**
+   * Reads BBQ_URL, BBQ_TOKEN and BBQ_CA_FILE. On SIGTERM, Spring finishes the requests, then closes
+   * it.
+   */
   @Bean
   Client bbq() {
     return Client.connect();
@@ -83,11 +89,15 @@ public class Shop {
     /** Fails once the worker has, so that the application is restarted. */
     @GetMapping("/healthz")
     ResponseEntity<Void> health() {
-      return ResponseEntity.status(mailer.isRunning() ? HttpStatus.OK : HttpStatus.SERVICE_UNAVAILABLE)
+      return ResponseEntity.status(
+              mailer.isRunning() ? HttpStatus.OK : HttpStatus.SERVICE_UNAVAILABLE)
           .build();
     }
 
-    /** Answers 202 once the server has stored the order, and 503 if it has not confirmed that in 5 s. */
+    /**
+     * Answers 202 once the server has stored the order, and 503 if it has not confirmed that in 5
+     * s.
+     */
     @PostMapping("/orders")
     ResponseEntity<String> place(@RequestBody Order order) {
       try {
@@ -95,7 +105,8 @@ public class Shop {
         return ResponseEntity.accepted().build();
       } catch (CallException error) {
         System.getLogger("shop").log(System.Logger.Level.WARNING, error.getMessage());
-        return ResponseEntity.status(HttpStatus.SERVICE_UNAVAILABLE).body("the order was not confirmed");
+        return ResponseEntity.status(HttpStatus.SERVICE_UNAVAILABLE)
+            .body("the order was not confirmed");
       }
     }
   }

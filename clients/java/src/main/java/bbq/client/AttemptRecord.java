@@ -14,12 +14,20 @@ import java.util.regex.Pattern;
 record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Nack nack) {
   private static final Pattern UNQUOTED = Pattern.compile("[^\\p{Z}\\p{Cc}\"=]+");
 
-  private enum Outcome { SUCCEEDED, SNOOZED, CANCELLED, RETRYING, LOST, DEAD }
+  private enum Outcome {
+    SUCCEEDED,
+    SNOOZED,
+    CANCELLED,
+    RETRYING,
+    LOST,
+    DEAD
+  }
 
   /** Writes the record, unless nothing has failed. */
   void log() {
     Outcome outcome = outcome();
-    // An error after the handler's own ack is reported nowhere else. One after a cancel request is expected.
+    // An error after the handler's own ack is reported nowhere else. One after a cancel request is
+    // expected.
     boolean hasError = nack != null && !nack.snooze() && !delivery.isCancelRequested();
     if (outcome == Outcome.DEAD) {
       Log.error(line(outcome), printableFailure());
@@ -46,13 +54,20 @@ record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Na
   }
 
   private String line(Outcome outcome) {
-    return "queue=" + quote(delivery.queue())
-        + " task=" + quote(delivery.kind())
-        + " id=" + quote(delivery.id())
-        + " sequence=" + delivery.sequence()
-        + " attempt=" + delivery.attempt()
-        + " duration_ms=" + duration.toMillis()
-        + " outcome=" + outcome.name().toLowerCase(Locale.ROOT)
+    return "queue="
+        + quote(delivery.queue())
+        + " task="
+        + quote(delivery.kind())
+        + " id="
+        + quote(delivery.id())
+        + " sequence="
+        + delivery.sequence()
+        + " attempt="
+        + delivery.attempt()
+        + " duration_ms="
+        + duration.toMillis()
+        + " outcome="
+        + outcome.name().toLowerCase(Locale.ROOT)
         + (failure == null ? "" : " error=" + quote(Failures.headline(failure)));
   }
 

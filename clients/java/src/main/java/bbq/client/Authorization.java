@@ -18,30 +18,41 @@ import java.util.Set;
 import java.util.regex.Pattern;
 
 /**
- * Adds the profile's bearer token to each call, and decides whether a refused credential is worth waiting
- * for: one that comes from a file may be renewed at any moment.
+ * Adds the profile's bearer token to each call, and decides whether a refused credential is worth
+ * waiting for: one that comes from a file may be renewed at any moment.
  *
- * <p>An unusable token file is an error in the constructor. After that, the last good token stays in use.
+ * <p>An unusable token file is an error in the constructor. After that, the last good token stays
+ * in use.
  */
 final class Authorization implements ClientInterceptor {
   static final Metadata.Key<String> HEADER =
       Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
+
   /** How long a token from a file is used before the file is read again. */
   private static final Duration AGE_MAX = Duration.ofSeconds(1);
+
   private static final Duration WARNING_INTERVAL = Duration.ofSeconds(30);
+
   /** Failures that the server reports only to a caller whom it has authenticated. */
-  private static final Set<Status.Code> AUTHENTICATED = EnumSet.of(
-      Status.Code.NOT_FOUND, Status.Code.ALREADY_EXISTS, Status.Code.PERMISSION_DENIED,
-      Status.Code.FAILED_PRECONDITION);
+  private static final Set<Status.Code> AUTHENTICATED =
+      EnumSet.of(
+          Status.Code.NOT_FOUND,
+          Status.Code.ALREADY_EXISTS,
+          Status.Code.PERMISSION_DENIED,
+          Status.Code.FAILED_PRECONDITION);
+
   /** One of the server's own tokens, or a JWT. */
   private static final Pattern TOKEN = Pattern.compile("bbq_[\\w-]{40,}|(?<![\\w-])eyJ[\\w-]{8,}");
 
   private final String file;
+
   /** Null unless the client certificate comes from a file. */
   private final String certificateFile;
+
   private String token;
   private long readAt = System.nanoTime();
   private long warnedAt = readAt - WARNING_INTERVAL.toNanos();
+
   /** Until then, a refused token is more likely wrong than late. */
   private volatile boolean wasAccepted;
 
@@ -49,9 +60,11 @@ final class Authorization implements ClientInterceptor {
     file = profile.tokenFile();
     token = file == null ? profile.token() : read();
     if (token != null && !token.matches("[ -~]*")) {
-      throw new ProfileException("the profile's `token` contains characters that are not printable ASCII");
+      throw new ProfileException(
+          "the profile's `token` contains characters that are not printable ASCII");
     }
-    certificateFile = Profile.isPath(profile.clientCertificate()) ? profile.clientCertificate() : null;
+    certificateFile =
+        Profile.isPath(profile.clientCertificate()) ? profile.clientCertificate() : null;
   }
 
   @Override
@@ -87,12 +100,17 @@ final class Authorization implements ClientInterceptor {
     };
   }
 
-  /** Whether the server identifies this client by a certificate, which only a new connection can renew. */
+  /**
+   * Whether the server identifies this client by a certificate, which only a new connection can
+   * renew.
+   */
   boolean dependsOnConnection() {
     return certificateFile != null;
   }
 
-  /** Returns {@code error}, marked as transient if it refuses a credential that may yet be renewed. */
+  /**
+   * Returns {@code error}, marked as transient if it refuses a credential that may yet be renewed.
+   */
   CallException allowingRenewal(CallException error) {
     String renewable = null;
     if (error.source() == CallException.Source.TLS_REFUSAL) {
@@ -104,8 +122,11 @@ final class Authorization implements ClientInterceptor {
       return error;
     }
     if (isWarningDue()) {
-      Log.warn("the server refuses the credential in " + renewable
-          + "; retrying until that file is renewed: " + error.getMessage());
+      Log.warn(
+          "the server refuses the credential in "
+              + renewable
+              + "; retrying until that file is renewed: "
+              + error.getMessage());
     }
     return error.awaitingRenewal();
   }
@@ -146,8 +167,9 @@ final class Authorization implements ClientInterceptor {
       return text;
     } catch (IOException error) {
       if (TOKEN.matcher(file).find()) {
-        throw new ProfileException("BBQ_TOKEN_FILE or `token_file` names no readable file, and looks like a "
-            + "token; put a token into BBQ_TOKEN or `token`");
+        throw new ProfileException(
+            "BBQ_TOKEN_FILE or `token_file` names no readable file, and looks like a "
+                + "token; put a token into BBQ_TOKEN or `token`");
       }
       throw new ProfileException("cannot read " + name + ": " + error);
     }

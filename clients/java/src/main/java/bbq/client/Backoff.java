@@ -3,7 +3,10 @@ package bbq.client;
 import java.time.Duration;
 import java.util.concurrent.ThreadLocalRandom;
 
-/** Exponential backoff with full jitter, from 100 ms to 1 s, as specified in docs/reference/protocol.md. */
+/**
+ * Exponential backoff with full jitter, from 100 ms to 1 s, as specified in
+ * docs/reference/protocol.md.
+ */
 final class Backoff {
   private static final long INITIAL_MS = 100;
   private static final long MAX_MS = 1_000;

@@ -25,21 +25,26 @@ import java.util.function.IntPredicate;
 import java.util.stream.IntStream;
 
 /**
- * Puts single messages into shared Publish calls, for {@link Client#publish} and for {@link Publisher}. The
- * calls are {@code independent}, so the server gives each message its own result.
+ * Puts single messages into shared Publish calls, for {@link Client#publish} and for {@link
+ * Publisher}. The calls are {@code independent}, so the server gives each message its own result.
  *
- * <p>Invariants: a message waits for the answer to another call for at most 2 ms, unless its order or a limit
- * requires it. Messages that share an ordering key or an id are sent in order, and never in two calls at
- * once. A message whose error says that nothing was stored is never sent afterwards. An idle target has no
- * state.
+ * <p>Invariants: a message waits for the answer to another call for at most 2 ms, unless its order
+ * or a limit requires it. Messages that share an ordering key or an id are sent in order, and never
+ * in two calls at once. A message whose error says that nothing was stored is never sent
+ * afterwards. An idle target has no state.
  */
 final class Batcher {
   /**
-   * While calls are in flight, messages collect until one is answered, or for this long after the last flush.
-   * A message after a pause is thus sent at once, and does not miss the server's next fsync.
+   * While calls are in flight, messages collect until one is answered, or for this long after the
+   * last flush. A message after a pause is thus sent at once, and does not miss the server's next
+   * fsync.
    */
   private static final Duration FLUSH_INTERVAL = Duration.ofMillis(2);
-  /** A call that ends this soon after a message's deadline is waited for, because its error says more. */
+
+  /**
+   * A call that ends this soon after a message's deadline is waited for, because its error says
+   * more.
+   */
   private static final long DEADLINE_SLACK_MS = 50;
 
   /** The limits for one target. A message above {@code callBytesMax} is sent alone. */
@@ -51,16 +56,21 @@ final class Batcher {
   private static final class Entry {
     final Message message;
     final int bytes;
+
     /** The ordering key and the id, if set. A prefix keeps the two kinds apart. */
     final List<String> keys = new ArrayList<>();
+
     /** Null if the batcher's timeout starts when the message is sent. */
     final Deadline deadline;
+
     final CompletableFuture<Published> result = new CompletableFuture<>();
 
     Entry(Message message, Deadline deadline) {
       this.message = message;
       this.deadline = deadline;
-      bytes = CodedOutputStream.computeMessageSize(PublishRequest.MESSAGES_FIELD_NUMBER, message.wire());
+      bytes =
+          CodedOutputStream.computeMessageSize(
+              PublishRequest.MESSAGES_FIELD_NUMBER, message.wire());
       if (!message.orderingKey().isEmpty()) {
         keys.add("key:" + message.orderingKey());
       }
@@ -74,12 +84,16 @@ final class Batcher {
   private static final class Target {
     /** A request without messages. */
     final PublishRequest destination;
+
     /** The messages that are in no call, in the order of their arrival. */
     final Deque<Entry> waiting = new LinkedList<>();
+
     final Set<String> keysInFlight = new HashSet<>();
     int callsInFlight;
+
     /** When, by {@code System.nanoTime}, the waiting messages were last offered to a call. */
     long flushedAt;
+
     /** Ends the wait for an answer; null while no message waits for that. */
     Future<?> timer;
 
@@ -92,6 +106,7 @@ final class Batcher {
   private final Producers producers;
   private final Limits limits;
   private final Duration timeout;
+
   /** The targets with a call in flight. */
   private final Map<PublishRequest, Target> targets = new HashMap<>();
 
@@ -150,21 +165,27 @@ final class Batcher {
       wasWaiting = target.waiting.remove(entry);
     }
     if (wasWaiting) {
-      entry.result.completeExceptionally(cancelled != null
-          ? cancelled.unsent() : connection.unsentAtDeadline("earlier publishes were not confirmed"));
+      entry.result.completeExceptionally(
+          cancelled != null
+              ? cancelled.unsent()
+              : connection.unsentAtDeadline("earlier publishes were not confirmed"));
       return;
     }
     // The call goes on for its other messages, and may still store this one.
     if (cancelled == null) {
-      Waits.untilDone(entry.result, entry.deadline.offset(DEADLINE_SLACK_MS, TimeUnit.MILLISECONDS));
+      Waits.untilDone(
+          entry.result, entry.deadline.offset(DEADLINE_SLACK_MS, TimeUnit.MILLISECONDS));
     }
-    entry.result.completeExceptionally(cancelled != null ? cancelled : CallException.deadlineExceeded());
+    entry.result.completeExceptionally(
+        cancelled != null ? cancelled : CallException.deadlineExceeded());
   }
 
   private Target add(PublishRequest destination, Entry entry) {
     Target target = targets.computeIfAbsent(destination, Target::new);
     target.waiting.add(entry);
-    if (target.timer == null && target.callsInFlight > 0 && target.callsInFlight < limits.callsInFlight()) {
+    if (target.timer == null
+        && target.callsInFlight > 0
+        && target.callsInFlight < limits.callsInFlight()) {
       Duration wait = FLUSH_INTERVAL.minusNanos(System.nanoTime() - target.flushedAt);
       target.timer = Threads.after(wait, () -> flush(target));
     }
@@ -195,7 +216,7 @@ final class Batcher {
     List<Entry> batch = new ArrayList<>();
     long bytes = 0;
     Set<String> keysHeldBack = new HashSet<>();
-    for (Iterator<Entry> waiting = target.waiting.iterator(); waiting.hasNext();) {
+    for (Iterator<Entry> waiting = target.waiting.iterator(); waiting.hasNext(); ) {
       Entry entry = waiting.next();
       if (!disjoint(target.keysInFlight, entry.keys) || !disjoint(keysHeldBack, entry.keys)) {
         // A later message must not overtake this one on its other key either.
@@ -220,19 +241,30 @@ final class Batcher {
     PublishRequest.Builder request = target.destination.toBuilder().setIndependent(true);
     batch.forEach(entry -> request.addMessages(entry.message.wire()));
     Deadline fromNow = Waits.deadline(timeout);
-    Deadline deadline = batch.stream().map(entry -> entry.deadline == null ? fromNow : entry.deadline)
-        .max(Comparator.naturalOrder()).orElseThrow();
+    Deadline deadline =
+        batch.stream()
+            .map(entry -> entry.deadline == null ? fromNow : entry.deadline)
+            .max(Comparator.naturalOrder())
+            .orElseThrow();
     List<PublishResult> results;
     try {
-      results = Tracing.TRACING.of(batch.get(0).message).within(() -> producers.publish(request, deadline));
+      results =
+          Tracing.TRACING
+              .of(batch.get(0).message)
+              .within(() -> producers.publish(request, deadline));
     } catch (RuntimeException | Error error) {
       endCall(target, batch, List.of());
       batch.forEach(entry -> entry.result.completeExceptionally(error));
       return;
     }
-    // A topic's message may not fit into the call, through no fault of its own. Refusals may follow it.
-    IntPredicate isLeftOver = i -> i > 0 && results.get(i).getError().getReason().equals("BATCH_FULL");
-    endCall(target, batch, IntStream.range(0, batch.size()).filter(isLeftOver).mapToObj(batch::get).toList());
+    // A topic's message may not fit into the call, through no fault of its own. Refusals may follow
+    // it.
+    IntPredicate isLeftOver =
+        i -> i > 0 && results.get(i).getError().getReason().equals("BATCH_FULL");
+    endCall(
+        target,
+        batch,
+        IntStream.range(0, batch.size()).filter(isLeftOver).mapToObj(batch::get).toList());
     for (int i = 0; i < batch.size(); i++) {
       PublishResult result = results.get(i);
       if (!result.hasError()) {

@@ -24,13 +24,17 @@ import javax.net.ssl.SSLException;
 /**
  * A call failed: the server rejected it, its deadline passed, or the connection was lost.
  *
- * <p>An error is the server's only if it has a {@link #reason}. Whatever a proxy or the network makes of a
- * call is reported as {@code UNAVAILABLE}.
+ * <p>An error is the server's only if it has a {@link #reason}. Whatever a proxy or the network
+ * makes of a call is reported as {@code UNAVAILABLE}.
  */
 public sealed class CallException extends BbqException permits MessageNotFoundException {
   private static final long serialVersionUID = 1L;
   private static final String DOMAIN = "bbq.v1";
-  /** The codes that gRPC gives to a broken connection, a reset stream, and HTTP's 429 and 502 to 504. */
+
+  /**
+   * The codes that gRPC gives to a broken connection, a reset stream, and HTTP's 429 and 502 to
+   * 504.
+   */
   private static final Set<Code> DOWN_CODES =
       Set.of(Code.UNAVAILABLE, Code.CANCELLED, Code.INTERNAL, Code.DEADLINE_EXCEEDED);
 
@@ -42,9 +46,13 @@ public sealed class CallException extends BbqException permits MessageNotFoundEx
     CALLER,
     /** A transport failure that can end by itself. */
     OUTAGE,
-    /** A transport failure that probably needs a person: an untrusted certificate, a 404, no gRPC. */
+    /**
+     * A transport failure that probably needs a person: an untrusted certificate, a 404, no gRPC.
+     */
     MISCONFIGURATION,
-    /** The server has broken off the TLS handshake, as it does when it refuses a client certificate. */
+    /**
+     * The server has broken off the TLS handshake, as it does when it refuses a client certificate.
+     */
     TLS_REFUSAL,
     /** The server refuses a credential whose file may yet be renewed. */
     STALE_CREDENTIAL
@@ -53,12 +61,17 @@ public sealed class CallException extends BbqException permits MessageNotFoundEx
   /** The server's details of a failure. {@code retryAfter} may be null. */
   private record Answer(String reason, Duration retryAfter) implements Serializable {}
 
-  private enum Effect { NONE, UNKNOWN }
+  private enum Effect {
+    NONE,
+    UNKNOWN
+  }
 
   private final Code code;
   private final Source source;
+
   /** Null unless the server has answered. */
   private final Answer answer;
+
   private final Effect effect;
 
   private CallException(
@@ -77,7 +90,8 @@ public sealed class CallException extends BbqException permits MessageNotFoundEx
 
   /** A copy, for a subclass. */
   CallException(CallException error) {
-    this(error.code, error.getMessage(), error.source, error.answer, error.effect, error.getCause());
+    this(
+        error.code, error.getMessage(), error.source, error.answer, error.effect, error.getCause());
   }
 
   /** Converts an exception thrown by a generated stub. */
@@ -86,7 +100,8 @@ public sealed class CallException extends BbqException permits MessageNotFoundEx
     if (status.getCause() instanceof CallException known) {
       return known;
     }
-    Optional<ErrorInfo> info = detail(error, ErrorInfo.class).filter(one -> one.getDomain().equals(DOMAIN));
+    Optional<ErrorInfo> info =
+        detail(error, ErrorInfo.class).filter(one -> one.getDomain().equals(DOMAIN));
     if (info.isEmpty()) {
       // grpc-java may report a connection that breaks during a write as UNKNOWN.
       boolean isDown = DOWN_CODES.contains(status.getCode()) || hasCause(error, IOException.class);
@@ -95,10 +110,14 @@ public sealed class CallException extends BbqException permits MessageNotFoundEx
       return new CallException(Code.UNAVAILABLE, message, source, null, Effect.UNKNOWN, error);
     }
     Duration retryAfter =
-        detail(error, RetryInfo.class).map(retry -> Times.duration(retry.getRetryDelay())).orElse(null);
+        detail(error, RetryInfo.class)
+            .map(retry -> Times.duration(retry.getRetryDelay()))
+            .orElse(null);
     Answer answer = new Answer(info.get().getReason(), retryAfter);
-    Effect effect = "no".equals(info.get().getMetadataMap().get("applied")) ? Effect.NONE : Effect.UNKNOWN;
-    return new CallException(status.getCode(), describe(status), Source.SERVER, answer, effect, error);
+    Effect effect =
+        "no".equals(info.get().getMetadataMap().get("applied")) ? Effect.NONE : Effect.UNKNOWN;
+    return new CallException(
+        status.getCode(), describe(status), Source.SERVER, answer, effect, error);
   }
 
   /** The error of a message that an independent publish has refused. */
@@ -115,13 +134,16 @@ public sealed class CallException extends BbqException permits MessageNotFoundEx
     String remedy = "";
     if (hasCause(cause, GeneralSecurityException.class)) {
       source = Source.MISCONFIGURATION;
-      remedy = "; the profile's `ca` (or BBQ_CA_FILE) did not sign this server's certificate, "
-          + "or the certificate does not name this host";
+      remedy =
+          "; the profile's `ca` (or BBQ_CA_FILE) did not sign this server's certificate, "
+              + "or the certificate does not name this host";
     } else if (hasCause(cause, SSLException.class)) {
       source = Source.TLS_REFUSAL;
-      remedy = "; if the server speaks TLS, it has refused the profile's `client_certificate`, "
-          + "which may be missing, expired, revoked or from another authority";
-    } else if (hasCause(cause, ConnectException.class) || hasCause(cause, FileNotFoundException.class)) {
+      remedy =
+          "; if the server speaks TLS, it has refused the profile's `client_certificate`, "
+              + "which may be missing, expired, revoked or from another authority";
+    } else if (hasCause(cause, ConnectException.class)
+        || hasCause(cause, FileNotFoundException.class)) {
       remedy = "; is the server running? start it with `bbq serve`";
     }
     String message = "cannot reach " + url + ": " + describe(status) + remedy;
@@ -160,7 +182,8 @@ public sealed class CallException extends BbqException permits MessageNotFoundEx
 
   /** Returns a copy that is transient, because the refused credential may be renewed. */
   CallException awaitingRenewal() {
-    return new CallException(code, getMessage(), Source.STALE_CREDENTIAL, answer, effect, getCause());
+    return new CallException(
+        code, getMessage(), Source.STALE_CREDENTIAL, answer, effect, getCause());
   }
 
   /** Returns a copy whose message says whether anything was stored. For calls that publish. */
@@ -176,13 +199,16 @@ public sealed class CallException extends BbqException permits MessageNotFoundEx
   }
 
   /**
-   * Returns the machine-readable reason from {@code google.rpc.ErrorInfo}, such as {@code QUEUE_NOT_FOUND}.
+   * Returns the machine-readable reason from {@code google.rpc.ErrorInfo}, such as {@code
+   * QUEUE_NOT_FOUND}.
    */
   public Optional<String> reason() {
     return Optional.ofNullable(answer).map(Answer::reason);
   }
 
-  /** Returns the delay that the server requests before a retry, from {@code google.rpc.RetryInfo}. */
+  /**
+   * Returns the delay that the server requests before a retry, from {@code google.rpc.RetryInfo}.
+   */
   public Optional<Duration> retryAfter() {
     return Optional.ofNullable(answer).map(Answer::retryAfter);
   }
@@ -193,8 +219,8 @@ public sealed class CallException extends BbqException permits MessageNotFoundEx
   }
 
   /**
-   * Whether the same call may succeed later. This does not mean that a retry is safe: unless
-   * {@link #isUnprocessed} is true, the failed call may have taken effect.
+   * Whether the same call may succeed later. This does not mean that a retry is safe: unless {@link
+   * #isUnprocessed} is true, the failed call may have taken effect.
    */
   public boolean isRetryable() {
     return switch (code) {
@@ -242,7 +268,8 @@ public sealed class CallException extends BbqException permits MessageNotFoundEx
 
   /** Returns the status's description and its innermost cause, in one line. */
   private static String describe(Status status) {
-    String description = Objects.requireNonNullElse(status.getDescription(), status.getCode().name());
+    String description =
+        Objects.requireNonNullElse(status.getDescription(), status.getCode().name());
     if (status.getCause() == null) {
       return description.replace('\n', ' ');
     }

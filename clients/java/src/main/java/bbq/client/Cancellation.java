@@ -13,7 +13,10 @@ public record Cancellation(Result result, MessageStatus status) {
   public enum Result {
     /** The message is cancelled, by this call or an earlier one, and will not be delivered. */
     CANCELLED,
-    /** The message is running. Its consumer is asked to stop, and it is not retried. It can still succeed. */
+    /**
+     * The message is running. Its consumer is asked to stop, and it is not retried. It can still
+     * succeed.
+     */
     REQUESTED,
     /** The message had already finished in another way. */
     TOO_LATE,
@@ -22,12 +25,13 @@ public record Cancellation(Result result, MessageStatus status) {
   }
 
   static Cancellation of(CancelMessageResponse wire) {
-    Result result = switch (wire.getResult()) {
-      case CANCEL_RESULT_CANCELLED -> Result.CANCELLED;
-      case CANCEL_RESULT_REQUESTED -> Result.REQUESTED;
-      case CANCEL_RESULT_TOO_LATE -> Result.TOO_LATE;
-      case CANCEL_RESULT_UNSPECIFIED, UNRECOGNIZED -> Result.UNKNOWN;
-    };
+    Result result =
+        switch (wire.getResult()) {
+          case CANCEL_RESULT_CANCELLED -> Result.CANCELLED;
+          case CANCEL_RESULT_REQUESTED -> Result.REQUESTED;
+          case CANCEL_RESULT_TOO_LATE -> Result.TOO_LATE;
+          case CANCEL_RESULT_UNSPECIFIED, UNRECOGNIZED -> Result.UNKNOWN;
+        };
     return new Cancellation(result, new MessageStatus(wire.getStatus()));
   }
 }

@@ -41,7 +41,10 @@ final class Certificates {
     return credentials;
   }
 
-  /** gRPC would parse the files only when it builds a channel, and never compares the key with its chain. */
+  /**
+   * gRPC would parse the files only when it builds a channel, and never compares the key with its
+   * chain.
+   */
   private ChannelCredentials read() {
     try {
       TlsChannelCredentials.Builder tls = TlsChannelCredentials.newBuilder();
@@ -58,25 +61,32 @@ final class Certificates {
       }
       return tls.build();
     } catch (IOException | GeneralSecurityException | IllegalArgumentException error) {
-      throw new ProfileException("a certificate or key of the profile cannot be used: " + error.getMessage());
+      throw new ProfileException(
+          "a certificate or key of the profile cannot be used: " + error.getMessage());
     }
   }
 
-  private static List<Certificate> certificates(String field, String pem) throws GeneralSecurityException {
+  private static List<Certificate> certificates(String field, String pem)
+      throws GeneralSecurityException {
     List<Certificate> all = new ArrayList<>();
     for (byte[] block : blocks(field, pem, "CERTIFICATE")) {
-      all.add(CertificateFactory.getInstance("X.509").generateCertificate(new ByteArrayInputStream(block)));
+      all.add(
+          CertificateFactory.getInstance("X.509")
+              .generateCertificate(new ByteArrayInputStream(block)));
     }
     return all;
   }
 
   private static void checkKey(String pem, PublicKey publicKey) throws GeneralSecurityException {
-    PKCS8EncodedKeySpec encoded = new PKCS8EncodedKeySpec(blocks("`client_key`", pem, "PRIVATE KEY").get(0));
-    Signature signature = Signature.getInstance(switch (publicKey.getAlgorithm()) {
-      case "RSA" -> "SHA256withRSA";
-      case "EC", "ECDSA" -> "SHA256withECDSA";
-      default -> publicKey.getAlgorithm();
-    });
+    PKCS8EncodedKeySpec encoded =
+        new PKCS8EncodedKeySpec(blocks("`client_key`", pem, "PRIVATE KEY").get(0));
+    Signature signature =
+        Signature.getInstance(
+            switch (publicKey.getAlgorithm()) {
+              case "RSA" -> "SHA256withRSA";
+              case "EC", "ECDSA" -> "SHA256withECDSA";
+              default -> publicKey.getAlgorithm();
+            });
     signature.initSign(KeyFactory.getInstance(publicKey.getAlgorithm()).generatePrivate(encoded));
     byte[] signed = signature.sign();
     signature.initVerify(publicKey);
@@ -87,10 +97,15 @@ final class Certificates {
 
   /** Decodes the PEM blocks with this label (RFC 7468). There must be at least one. */
   private static List<byte[]> blocks(String field, String pem, String label) {
-    List<byte[]> blocks = Pattern.compile("-----BEGIN " + label + "-----([^-]*)-----END").matcher(pem)
-        .results().map(block -> Base64.getMimeDecoder().decode(block.group(1))).toList();
+    List<byte[]> blocks =
+        Pattern.compile("-----BEGIN " + label + "-----([^-]*)-----END")
+            .matcher(pem)
+            .results()
+            .map(block -> Base64.getMimeDecoder().decode(block.group(1)))
+            .toList();
     if (blocks.isEmpty()) {
-      throw new IllegalArgumentException(field + " has no complete block -----BEGIN " + label + "-----");
+      throw new IllegalArgumentException(
+          field + " has no complete block -----BEGIN " + label + "-----");
     }
     return blocks;
   }

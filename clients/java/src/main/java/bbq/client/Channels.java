@@ -36,55 +36,81 @@ import java.util.stream.Stream;
 /**
  * The gRPC channel that gets a client's calls, and the choice of its address.
  *
- * <p>Invariants: there is one channel at a time, though calls on an earlier one may finish. A channel that
- * fails to connect is closed, so the next one reads the certificates again and gRPC's own reconnect backoff
- * never applies. Only the profile's addresses are dialled, unless it asks for discovery.
+ * <p>Invariants: there is one channel at a time, though calls on an earlier one may finish. A
+ * channel that fails to connect is closed, so the next one reads the certificates again and gRPC's
+ * own reconnect backoff never applies. Only the profile's addresses are dialled, unless it asks for
+ * discovery.
  */
 final class Channels {
   /** From the first packet to the server's SETTINGS. */
   private static final Duration HANDSHAKE_TIMEOUT = Duration.ofSeconds(5);
-  /** The same for a client's first connection to its only address. A cold JVM loads TLS meanwhile. */
+
+  /**
+   * The same for a client's first connection to its only address. A cold JVM loads TLS meanwhile.
+   */
   private static final Duration FIRST_HANDSHAKE_TIMEOUT = Duration.ofSeconds(10);
-  /** How long all callers share a failure to connect, so that many cause no more attempts than one. */
+
+  /**
+   * How long all callers share a failure to connect, so that many cause no more attempts than one.
+   */
   private static final Duration FAILURE_SHARED = Duration.ofMillis(100);
+
   /** The least that grpc-java allows. With the timeout, a silent connection is left after 13 s. */
   private static final long KEEP_ALIVE_SECONDS = 10;
+
   private static final long KEEP_ALIVE_TIMEOUT_SECONDS = 3;
+
   /** Below the time after which NATs and load balancers forget an idle connection. */
   private static final long IDLE_SECONDS = 180;
+
   /** The server's responses stay below 4 MiB unless a single message is larger. */
   private static final int RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
+
   /** The response header that lists a cluster's nodes, as comma-separated {@code host:port}. */
   private static final Metadata.Key<String> NODES =
       Metadata.Key.of("bbq-nodes", Metadata.ASCII_STRING_MARSHALLER);
+
   private static final int DISCOVERED_MAX = 16;
 
-  /** One of an endpoint's addresses. gRPC would wait 30 s for a silent one before it tried the next. */
+  /**
+   * One of an endpoint's addresses. gRPC would wait 30 s for a silent one before it tried the next.
+   */
   private record Address(Endpoint endpoint, String target) {}
 
   private final List<Endpoint> configured;
+
   /** Null if the profile has no https URL. */
   private final Certificates certificates;
+
   private final boolean discovers;
+
   /** The configured endpoints, followed by the discovered ones. */
   private volatile List<Endpoint> endpoints;
+
   private volatile String nodesHeader = "";
+
   /** Null once it has been left. */
   private volatile ManagedChannel current;
+
   /** The channels that have not terminated. */
   private final Set<ManagedChannel> open = new HashSet<>();
+
   /** The addresses as of the last lookup, and the one that connected last. */
   private volatile List<Address> addresses = List.of();
+
   private volatile Address lastConnected;
+
   /** The pass over all addresses that is running, or that has just failed. */
   private CompletableFuture<ManagedChannel> connecting;
+
   private volatile CallException failure;
   private boolean isClosed;
 
   Channels(Profile profile, List<Endpoint> configured) {
     this.configured = configured;
     endpoints = configured;
-    certificates = configured.stream().anyMatch(Endpoint::isSecure) ? new Certificates(profile) : null;
+    certificates =
+        configured.stream().anyMatch(Endpoint::isSecure) ? new Certificates(profile) : null;
     // Without TLS, nothing would authenticate the other nodes.
     discovers = profile.discovery() && configured.get(0).isSecure();
   }
@@ -105,17 +131,18 @@ final class Channels {
     if (connecting == null) {
       CompletableFuture<ManagedChannel> pass = new CompletableFuture<>();
       connecting = pass;
-      Threads.run(() -> {
-        try {
-          ManagedChannel channel = tryAddresses();
-          failure = null;
-          endPass();
-          pass.complete(channel);
-        } catch (RuntimeException | LinkageError error) {
-          Threads.after(FAILURE_SHARED, this::endPass);
-          pass.completeExceptionally(error);
-        }
-      });
+      Threads.run(
+          () -> {
+            try {
+              ManagedChannel channel = tryAddresses();
+              failure = null;
+              endPass();
+              pass.complete(channel);
+            } catch (RuntimeException | LinkageError error) {
+              Threads.after(FAILURE_SHARED, this::endPass);
+              pass.completeExceptionally(error);
+            }
+          });
     }
     return connecting;
   }
@@ -171,7 +198,8 @@ final class Channels {
       try {
         endpoint.targets().forEach(target -> found.add(new Address(endpoint, target)));
       } catch (UnknownHostException unknown) {
-        Status status = Status.UNAVAILABLE.withDescription("cannot resolve the name").withCause(unknown);
+        Status status =
+            Status.UNAVAILABLE.withDescription("cannot resolve the name").withCause(unknown);
         errors.add(CallException.connecting(endpoint.url(), status));
         failure = mostTelling(errors);
       }
@@ -194,7 +222,9 @@ final class Channels {
 
   /** A TLS error says more than a refusal, because it proves that a server is there. */
   private static CallException mostTelling(List<CallException> errors) {
-    return errors.stream().filter(CallException::needsPerson).findFirst()
+    return errors.stream()
+        .filter(CallException::needsPerson)
+        .findFirst()
         .orElse(errors.get(errors.size() - 1));
   }
 
@@ -203,8 +233,12 @@ final class Channels {
     try {
       channel = build(address);
     } catch (RuntimeException error) {
-      throw new CallException(Status.Code.FAILED_PRECONDITION, "grpc-java cannot build a channel: " + error
-          + "; if this is a fat jar, its build must merge the files in META-INF/services").unsent();
+      throw new CallException(
+              Status.Code.FAILED_PRECONDITION,
+              "grpc-java cannot build a channel: "
+                  + error
+                  + "; if this is a fat jar, its build must merge the files in META-INF/services")
+          .unsent();
     }
     synchronized (this) {
       if (isClosed) {
@@ -221,13 +255,14 @@ final class Channels {
     Endpoint endpoint = address.endpoint();
     ChannelCredentials credentials =
         endpoint.isSecure() ? certificates.current() : InsecureChannelCredentials.create();
-    ManagedChannelBuilder<?> builder = Grpc.newChannelBuilder(address.target(), credentials)
-        .overrideAuthority(endpoint.authority())
-        .proxyDetector(target -> null)
-        .keepAliveTime(KEEP_ALIVE_SECONDS, SECONDS)
-        .keepAliveTimeout(KEEP_ALIVE_TIMEOUT_SECONDS, SECONDS)
-        .idleTimeout(IDLE_SECONDS, SECONDS)
-        .maxInboundMessageSize(RESPONSE_BYTES_MAX);
+    ManagedChannelBuilder<?> builder =
+        Grpc.newChannelBuilder(address.target(), credentials)
+            .overrideAuthority(endpoint.authority())
+            .proxyDetector(target -> null)
+            .keepAliveTime(KEEP_ALIVE_SECONDS, SECONDS)
+            .keepAliveTimeout(KEEP_ALIVE_TIMEOUT_SECONDS, SECONDS)
+            .idleTimeout(IDLE_SECONDS, SECONDS)
+            .maxInboundMessageSize(RESPONSE_BYTES_MAX);
     return (discovers ? builder.intercept(new Discovery()) : builder).build();
   }
 
@@ -252,7 +287,8 @@ final class Channels {
     }
     try {
       // Only a call reveals why the channel could not connect. It fails without being sent.
-      AdminServiceGrpc.newBlockingStub(channel).withDeadline(Waits.deadline(timeout))
+      AdminServiceGrpc.newBlockingStub(channel)
+          .withDeadline(Waits.deadline(timeout))
           .getServer(GetServerRequest.getDefaultInstance());
       return Status.OK;
     } catch (StatusRuntimeException error) {
@@ -286,20 +322,22 @@ final class Channels {
       return new SimpleForwardingClientCall<>(next.newCall(method, options)) {
         @Override
         public void start(Listener<R> listener, Metadata requestHeaders) {
-          super.start(new SimpleForwardingClientCallListener<>(listener) {
-            @Override
-            public void onHeaders(Metadata headers) {
-              discover(headers);
-              super.onHeaders(headers);
-            }
+          super.start(
+              new SimpleForwardingClientCallListener<>(listener) {
+                @Override
+                public void onHeaders(Metadata headers) {
+                  discover(headers);
+                  super.onHeaders(headers);
+                }
 
-            @Override
-            public void onClose(Status status, Metadata trailers) {
-              // A trailers-only response has its headers here.
-              discover(trailers);
-              super.onClose(status, trailers);
-            }
-          }, requestHeaders);
+                @Override
+                public void onClose(Status status, Metadata trailers) {
+                  // A trailers-only response has its headers here.
+                  discover(trailers);
+                  super.onClose(status, trailers);
+                }
+              },
+              requestHeaders);
         }
       };
     }

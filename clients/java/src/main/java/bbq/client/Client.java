@@ -50,16 +50,19 @@ import java.util.stream.Stream;
 /**
  * A client of one server or cluster. Thread-safe.
  *
- * <p>Each call fails after 30 s; see {@link #withDeadline}. Until then, a failed call is
- * retried with backoff and jitter where that is safe. The server deduplicates retries, so a message is stored
- * once. A call that still fails throws {@link CallException}, which says whether anything was stored.
+ * <p>Each call fails after 30 s; see {@link #withDeadline}. Until then, a failed call is retried
+ * with backoff and jitter where that is safe. The server deduplicates retries, so a message is
+ * stored once. A call that still fails throws {@link CallException}, which says whether anything
+ * was stored.
  *
- * <p>A client that is dropped without {@link #close} releases its connection when it is garbage collected.
+ * <p>A client that is dropped without {@link #close} releases its connection when it is garbage
+ * collected.
  */
 @SuppressWarnings("overloads") // See Handler.Async.
 public final class Client implements AutoCloseable {
   /** The default deadline of a call, retries included. */
   public static final Duration DEADLINE = Duration.ofSeconds(30);
+
   /** The server's limit on the size of a page. */
   private static final int PAGE_SIZE_MAX = 1_000;
 
@@ -69,7 +72,11 @@ public final class Client implements AutoCloseable {
   private final Duration timeout;
   private final Outstanding outstanding;
 
-  private Client(Connection connection, Producers producers, Batcher batcher, Duration timeout,
+  private Client(
+      Connection connection,
+      Producers producers,
+      Batcher batcher,
+      Duration timeout,
       Outstanding outstanding) {
     this.connection = connection;
     this.producers = producers;
@@ -94,7 +101,8 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Like {@link #connect(Profile)}, but retries for {@code wait}. {@code Duration.ZERO} means one attempt.
+   * Like {@link #connect(Profile)}, but retries for {@code wait}. {@code Duration.ZERO} means one
+   * attempt.
    */
   public static Client connect(Profile profile, Duration wait) {
     Client client = connectLazily(profile);
@@ -117,9 +125,13 @@ public final class Client implements AutoCloseable {
     return new Client(connection, producers, batcher, DEADLINE, outstanding);
   }
 
-  /** Returns a client that shares this connection and gives each call this deadline, retries included. */
+  /**
+   * Returns a client that shares this connection and gives each call this deadline, retries
+   * included.
+   */
   public Client withDeadline(Duration other) {
-    return new Client(connection, producers, batcher, Objects.requireNonNull(other, "deadline"), outstanding);
+    return new Client(
+        connection, producers, batcher, Objects.requireNonNull(other, "deadline"), outstanding);
   }
 
   /** Returns the profile's URL. */
@@ -128,8 +140,8 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Creates a queue or, if it exists, updates the explicitly set settings that differ. Other settings of an
-   * existing queue stay as they are.
+   * Creates a queue or, if it exists, updates the explicitly set settings that differ. Other
+   * settings of an existing queue stay as they are.
    */
   public void ensureQueue(String name, QueueSettings settings) {
     try {
@@ -147,7 +159,10 @@ public final class Client implements AutoCloseable {
         settings.differencesFrom(admin(calls -> calls.getQueue(request)).getQueue().getSettings());
     if (changes.getPathsCount() > 0) {
       UpdateQueueRequest update =
-          UpdateQueueRequest.newBuilder().setName(name).setSettings(settings.wire()).setUpdateMask(changes)
+          UpdateQueueRequest.newBuilder()
+              .setName(name)
+              .setSettings(settings.wire())
+              .setUpdateMask(changes)
               .build();
       admin(calls -> calls.updateQueue(update));
     }
@@ -183,25 +198,32 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Routes a topic's messages to a queue if their routing key matches {@code pattern}. A pattern consists of
-   * words separated by dots; {@code *} matches one word and {@code #} any number. An empty pattern matches
-   * every key.
+   * Routes a topic's messages to a queue if their routing key matches {@code pattern}. A pattern
+   * consists of words separated by dots; {@code *} matches one word and {@code #} any number. An
+   * empty pattern matches every key.
    */
   public void createBinding(String topic, String queue, String pattern) {
     CreateBindingRequest request =
-        CreateBindingRequest.newBuilder().setTopic(topic).setBinding(binding(queue, pattern)).build();
+        CreateBindingRequest.newBuilder()
+            .setTopic(topic)
+            .setBinding(binding(queue, pattern))
+            .build();
     admin(calls -> calls.createBinding(request));
   }
 
   /** Deletes the binding that has exactly this queue and pattern. */
   public void deleteBinding(String topic, String queue, String pattern) {
     DeleteBindingRequest request =
-        DeleteBindingRequest.newBuilder().setTopic(topic).setBinding(binding(queue, pattern)).build();
+        DeleteBindingRequest.newBuilder()
+            .setTopic(topic)
+            .setBinding(binding(queue, pattern))
+            .build();
     admin(calls -> calls.deleteBinding(request));
   }
 
   /**
-   * Creates a schedule, unless one exists with the same spec, and returns it with its next three times.
+   * Creates a schedule, unless one exists with the same spec, and returns it with its next three
+   * times.
    *
    * @throws CallException with the reason {@code SCHEDULE_EXISTS} if that spec differs, or {@code
    *     TOO_MANY_SCHEDULES}; with the code {@code INVALID_ARGUMENT} for a bad cron line or zone
@@ -216,7 +238,11 @@ public final class Client implements AutoCloseable {
   public Schedule updateSchedule(String name, ScheduleSpec spec) {
     FieldMask mask = spec.updateMask();
     UpdateScheduleRequest request =
-        UpdateScheduleRequest.newBuilder().setName(name).setSpec(spec.wire()).setUpdateMask(mask).build();
+        UpdateScheduleRequest.newBuilder()
+            .setName(name)
+            .setSpec(spec.wire())
+            .setUpdateMask(mask)
+            .build();
     return admin(calls -> calls.updateSchedule(request)).getSchedule();
   }
 
@@ -226,7 +252,10 @@ public final class Client implements AutoCloseable {
     return admin(calls -> calls.getSchedule(request)).getSchedule();
   }
 
-  /** Returns the schedules of a queue, ordered by name; for an empty name, all that the token may manage. */
+  /**
+   * Returns the schedules of a queue, ordered by name; for an empty name, all that the token may
+   * manage.
+   */
   public List<Schedule> listSchedules(String queue) {
     List<Schedule> schedules = new ArrayList<>();
     ListSchedulesRequest.Builder request = ListSchedulesRequest.newBuilder().setQueue(queue);
@@ -238,15 +267,18 @@ public final class Client implements AutoCloseable {
     return schedules;
   }
 
-  /** Deletes a schedule; its messages stay. Fails with {@code SCHEDULE_NOT_FOUND} if there is none. */
+  /**
+   * Deletes a schedule; its messages stay. Fails with {@code SCHEDULE_NOT_FOUND} if there is none.
+   */
   public void deleteSchedule(String name) {
     DeleteScheduleRequest request = DeleteScheduleRequest.newBuilder().setName(name).build();
     admin(calls -> calls.deleteSchedule(request));
   }
 
   /**
-   * Publishes a schedule's message now, even if the schedule is paused. The result is a duplicate if the
-   * message has an id and the last run is unfinished. Fails with {@code SCHEDULE_NOT_FOUND} if there is none.
+   * Publishes a schedule's message now, even if the schedule is paused. The result is a duplicate
+   * if the message has an id and the last run is unfinished. Fails with {@code SCHEDULE_NOT_FOUND}
+   * if there is none.
    */
   public Published runSchedule(String name) {
     RunScheduleRequest request = RunScheduleRequest.newBuilder().setName(name).build();
@@ -255,12 +287,12 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Publishes one message and waits for the confirmation. The result has the message's sequence number, and
-   * says whether it was a duplicate and so not stored.
+   * Publishes one message and waits for the confirmation. The result has the message's sequence
+   * number, and says whether it was a duplicate and so not stored.
    *
-   * <p>Concurrent publishes to one queue share calls: while one is in flight, the messages of other threads
-   * collect for at most 2 ms. Each keeps its own result, deadline and span. A message with an ordering key
-   * or an id waits while an earlier call with the same one is in flight.
+   * <p>Concurrent publishes to one queue share calls: while one is in flight, the messages of other
+   * threads collect for at most 2 ms. Each keeps its own result, deadline and span. A message with
+   * an ordering key or an id waits while an earlier call with the same one is in flight.
    */
   public Published publish(String queue, Message message) {
     return publishOne(PublishRequest.newBuilder().setQueue(queue), message);
@@ -277,58 +309,68 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Publishes messages atomically and in order, and returns one result for each. The limits are 10,000
-   * messages and the server's {@code limits.request_bytes}.
+   * Publishes messages atomically and in order, and returns one result for each. The limits are
+   * 10,000 messages and the server's {@code limits.request_bytes}.
    */
   public List<Published> publishAll(String queue, List<Message> messages) {
     return publishAll(PublishRequest.newBuilder().setQueue(queue), messages);
   }
 
   /**
-   * Publishes one message to a topic. The result lists the queues that received it. Concurrent publishes with
-   * the same topic and routing key share a call, as in {@link #publish(String, Message)}.
+   * Publishes one message to a topic. The result lists the queues that received it. Concurrent
+   * publishes with the same topic and routing key share a call, as in {@link #publish(String,
+   * Message)}.
    */
   public Published publishToTopic(String topic, String routingKey, Message message) {
-    return publishOne(PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey), message);
+    return publishOne(
+        PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey), message);
   }
 
   /**
-   * Publishes messages to a topic atomically, with one routing key. Each result lists the queues that
-   * received the message.
+   * Publishes messages to a topic atomically, with one routing key. Each result lists the queues
+   * that received the message.
    */
-  public List<Published> publishAllToTopic(String topic, String routingKey, List<Message> messages) {
-    return publishAll(PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey), messages);
+  public List<Published> publishAllToTopic(
+      String topic, String routingKey, List<Message> messages) {
+    return publishAll(
+        PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey), messages);
   }
 
   private Published publishOne(PublishRequest.Builder request, Message message) {
     List<Message> messages = List.of(message);
     Tracing.Span span = TRACING.send(destination(request), messages, false);
-    return span.during(() -> {
-      Message traced = span.injectInto(messages).get(0);
-      Published published = storing(() -> batcher.publish(request.build(), traced, deadline()));
-      if (!request.hasTopic()) {
-        span.setMessageId(published.sequence());
-      }
-      return published;
-    });
+    return span.during(
+        () -> {
+          Message traced = span.injectInto(messages).get(0);
+          Published published = storing(() -> batcher.publish(request.build(), traced, deadline()));
+          if (!request.hasTopic()) {
+            span.setMessageId(published.sequence());
+          }
+          return published;
+        });
   }
 
   private List<Published> publishAll(PublishRequest.Builder request, List<Message> messages) {
     Tracing.Span span = TRACING.send(destination(request), messages, true);
-    return span.during(() -> {
-      if (messages.isEmpty()) {
-        return List.of();
-      }
-      span.injectInto(messages).forEach(message -> request.addMessages(message.wire()));
-      return storing(() -> producers.publish(request, deadline())).stream().map(Published::of).toList();
-    });
+    return span.during(
+        () -> {
+          if (messages.isEmpty()) {
+            return List.of();
+          }
+          span.injectInto(messages).forEach(message -> request.addMessages(message.wire()));
+          return storing(() -> producers.publish(request, deadline())).stream()
+              .map(Published::of)
+              .toList();
+        });
   }
 
   static String destination(PublishRequest.Builder request) {
     return request.hasTopic() ? request.getTopic() : request.getQueue();
   }
 
-  /** Runs a publish that {@code close} waits for, and whose error says whether anything was stored. */
+  /**
+   * Runs a publish that {@code close} waits for, and whose error says whether anything was stored.
+   */
   private <R> R storing(Supplier<R> publish) {
     try {
       return outstanding.writing(publish);
@@ -350,16 +392,17 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Acks and publishes atomically across the queues of one namespace. Unless the request has a producer id,
-   * the client gives it its own, so that the retries of this call are applied once.
+   * Acks and publishes atomically across the queues of one namespace. Unless the request has a
+   * producer id, the client gives it its own, so that the retries of this call are applied once.
    */
   public List<PublishResponse> transact(TransactRequest request) {
     return storing(() -> producers.transact(request, deadline()));
   }
 
   /**
-   * Returns the state or outcome of the newest message with this {@link Message#id(String) id}. The token
-   * name that published it needs the permission {@code publish}, and any other {@code manage}.
+   * Returns the state or outcome of the newest message with this {@link Message#id(String) id}. The
+   * token name that published it needs the permission {@code publish}, and any other {@code
+   * manage}.
    *
    * @throws MessageNotFoundException if the id is unknown, or its outcome is no longer kept
    */
@@ -373,36 +416,39 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Waits until the message with this id has finished, successfully or not, and returns its outcome. The wait
-   * survives lost connections and server restarts. Throws like {@link #getMessage}.
+   * Waits until the message with this id has finished, successfully or not, and returns its
+   * outcome. The wait survives lost connections and server restarts. Throws like {@link
+   * #getMessage}.
    *
-   * @throws TimeoutException if no outcome is known after {@code timeout}; up to 5 s later if the server does
-   *     not answer. The message is not affected
+   * @throws TimeoutException if no outcome is known after {@code timeout}; up to 5 s later if the
+   *     server does not answer. The message is not affected
    */
-  public MessageStatus waitForMessage(String queue, String id, Duration timeout) throws TimeoutException {
+  public MessageStatus waitForMessage(String queue, String id, Duration timeout)
+      throws TimeoutException {
     return messageCalls(queue, id).awaitOutcome(timeout);
   }
 
   /**
-   * Returns the current status of the message with this id and then each new one, and ends with its outcome.
-   * Changes in quick succession may be seen as one. The stream blocks while it waits, survives lost
-   * connections and server restarts, and need not be closed. It throws like {@link #getMessage}.
+   * Returns the current status of the message with this id and then each new one, and ends with its
+   * outcome. Changes in quick succession may be seen as one. The stream blocks while it waits,
+   * survives lost connections and server restarts, and need not be closed. It throws like {@link
+   * #getMessage}.
    */
   public Stream<MessageStatus> watchMessage(String queue, String id) {
     return messageCalls(queue, id).watch();
   }
 
   /**
-   * Removes the waiting message with this id, or asks the consumer of a running one to stop. Throws like
-   * {@link #getMessage}.
+   * Removes the waiting message with this id, or asks the consumer of a running one to stop. Throws
+   * like {@link #getMessage}.
    */
   public Cancellation cancelMessage(String queue, String id) {
     return messageCalls(queue, id).cancel();
   }
 
   /**
-   * Returns up to {@code max} outcomes of a queue's finished messages that have an id, newest first, without
-   * their results. Needs the permission {@code manage}.
+   * Returns up to {@code max} outcomes of a queue's finished messages that have an id, newest
+   * first, without their results. Needs the permission {@code manage}.
    */
   public List<MessageStatus> listOutcomes(String queue, int max) {
     List<MessageStatus> outcomes = new ArrayList<>();
@@ -419,7 +465,9 @@ public final class Client implements AutoCloseable {
     return outcomes;
   }
 
-  /** Like {@link #work(String, Handler, WorkOptions)}, with default options: 8 concurrent handlers. */
+  /**
+   * Like {@link #work(String, Handler, WorkOptions)}, with default options: 8 concurrent handlers.
+   */
   public void work(String queue, Handler handler) {
     work(queue, handler, new WorkOptions());
   }
@@ -429,7 +477,10 @@ public final class Client implements AutoCloseable {
     work(queue, handler, new WorkOptions());
   }
 
-  /** Like {@link #work(String, Handler, WorkOptions)}, and waits for the future that the handler returns. */
+  /**
+   * Like {@link #work(String, Handler, WorkOptions)}, and waits for the future that the handler
+   * returns.
+   */
   public void work(String queue, Handler.Async handler, WorkOptions options) {
     work(queue, (Handler) handler, options);
   }
@@ -437,14 +488,14 @@ public final class Client implements AutoCloseable {
   /**
    * Runs {@code handler} for each message of a queue, and blocks until the worker is stopped.
    *
-   * <p>The JVM's shutdown, an interrupt of this thread and {@link #close} all stop it in the same way. It
-   * accepts no more messages, returns those that no handler has started, and gives running handlers the grace
-   * period to finish. Then it interrupts them and returns their messages too. No returned message loses an
-   * attempt. The worker survives lost connections and server restarts.
+   * <p>The JVM's shutdown, an interrupt of this thread and {@link #close} all stop it in the same
+   * way. It accepts no more messages, returns those that no handler has started, and gives running
+   * handlers the grace period to finish. Then it interrupts them and returns their messages too. No
+   * returned message loses an attempt. The worker survives lost connections and server restarts.
    *
-   * @throws CallException after such a stop, on a permanent error such as a missing queue or a token that may
-   *     not consume from it; or with {@code ABORTED} if cancelled handlers hold all slots for the grace
-   *     period
+   * @throws CallException after such a stop, on a permanent error such as a missing queue or a
+   *     token that may not consume from it; or with {@code ABORTED} if cancelled handlers hold all
+   *     slots for the grace period
    */
   public void work(String queue, Handler handler, WorkOptions options) {
     work(new QueueHandlers().on(queue, handler), options);
@@ -461,7 +512,8 @@ public final class Client implements AutoCloseable {
    */
   public void work(QueueHandlers handlers, WorkOptions options) {
     if (handlers.byQueue().isEmpty()) {
-      throw new IllegalArgumentException("a worker needs at least one queue; add it with QueueHandlers.on");
+      throw new IllegalArgumentException(
+          "a worker needs at least one queue; add it with QueueHandlers.on");
     }
     Worker worker = new Worker(connection, this::plainCalls, handlers, options);
     outstanding.workers.add(worker);
@@ -483,12 +535,17 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Long-polls for up to {@code wait} (at most 60 s) and returns up to {@code max} messages (at most 1,000),
-   * or an empty list. Their leases last for the queue's lease duration and are not extended automatically.
+   * Long-polls for up to {@code wait} (at most 60 s) and returns up to {@code max} messages (at
+   * most 1,000), or an empty list. Their leases last for the queue's lease duration and are not
+   * extended automatically.
    */
   public List<Delivery> receive(String queue, int max, Duration wait) {
     return receive(
-        ReceiveRequest.newBuilder().setQueue(queue).setMaxMessages(max).setWait(Times.wire(wait)).build());
+        ReceiveRequest.newBuilder()
+            .setQueue(queue)
+            .setMaxMessages(max)
+            .setWait(Times.wire(wait))
+            .build());
   }
 
   /** Like {@link #receive(String, int, Duration)}, with access to every field of the request. */
@@ -496,60 +553,70 @@ public final class Client implements AutoCloseable {
     Deadline deadline =
         deadline().offset(NANOSECONDS.convert(Times.duration(request.getWait())), NANOSECONDS);
     ReceiveRequest named =
-        request.toBuilder().setConsumerName(ConsumerName.orDefault(request.getConsumerName())).build();
+        request.toBuilder()
+            .setConsumerName(ConsumerName.orDefault(request.getConsumerName()))
+            .build();
     PlainCalls origin = plainCalls(request.getQueue());
     Tracing.Span span = TRACING.receive(request.getQueue());
-    return span.during(() -> {
-      List<Delivery> deliveries = outstanding
-          .polling(() -> connection.unary(QueueServiceGrpc.getReceiveMethod(), named, deadline))
-          .getDeliveriesList().stream()
-          .map(wire -> new Delivery(wire, origin))
-          .toList();
-      span.recordReceived(deliveries);
-      return deliveries;
-    });
+    return span.during(
+        () -> {
+          List<Delivery> deliveries =
+              outstanding
+                  .polling(
+                      () -> connection.unary(QueueServiceGrpc.getReceiveMethod(), named, deadline))
+                  .getDeliveriesList()
+                  .stream()
+                  .map(wire -> new Delivery(wire, origin))
+                  .toList();
+          span.recordReceived(deliveries);
+          return deliveries;
+        });
   }
 
   /** Acks messages by receipt. Returns the receipts that failed; all others succeeded. */
   public List<ReceiptFailure> ack(String queue, List<String> receipts) {
-    return TRACING.settleAll("ack", queue, receipts.size())
+    return TRACING
+        .settleAll("ack", queue, receipts.size())
         .during(() -> outstanding.writing(() -> plainCalls(queue).ack(receipts)));
   }
 
   /** Nacks messages by receipt. Returns the receipts that failed; all others succeeded. */
   public List<ReceiptFailure> nack(String queue, List<String> receipts, Nack how) {
-    return TRACING.settleAll("nack", queue, receipts.size())
+    return TRACING
+        .settleAll("nack", queue, receipts.size())
         .during(() -> outstanding.writing(() -> plainCalls(queue).nack(receipts, how)));
   }
 
   /**
-   * Makes leases end {@code lease} from now; null means the queue's lease duration. Returns the receipts that
-   * failed.
+   * Makes leases end {@code lease} from now; null means the queue's lease duration. Returns the
+   * receipts that failed.
    */
   public List<ReceiptFailure> extend(String queue, List<String> receipts, Duration lease) {
     return plainCalls(queue).extend(receipts, lease);
   }
 
   /**
-   * Calls the generated AdminService stub: {@code client.admin(calls -> calls.getQueue(request))}. Unary
-   * calls are retried where that is safe. A stream's iterator throws gRPC's own exception, which
-   * {@link CallException#from} converts.
+   * Calls the generated AdminService stub: {@code client.admin(calls -> calls.getQueue(request))}.
+   * Unary calls are retried where that is safe. A stream's iterator throws gRPC's own exception,
+   * which {@link CallException#from} converts.
    */
   public <R> R admin(Function<AdminServiceBlockingStub, R> calls) {
     try {
-      return calls.apply(AdminServiceGrpc.newBlockingStub(new RetryingChannel(connection, timeout)));
+      return calls.apply(
+          AdminServiceGrpc.newBlockingStub(new RetryingChannel(connection, timeout)));
     } catch (StatusRuntimeException error) {
       throw CallException.from(error);
     }
   }
 
   /**
-   * Stops the workers, with their grace period, and ends long polls and deliveries. Then it waits up to 10 s
-   * for the publishes, acks, nacks and transactions that any thread has started, closes all subscriptions
-   * like {@link Subscription#close}, cancels all calls and closes the connection. Later calls fail with
-   * {@code CANCELLED}, also on clients from {@link #withDeadline}.
+   * Stops the workers, with their grace period, and ends long polls and deliveries. Then it waits
+   * up to 10 s for the publishes, acks, nacks and transactions that any thread has started, closes
+   * all subscriptions like {@link Subscription#close}, cancels all calls and closes the connection.
+   * Later calls fail with {@code CANCELLED}, also on clients from {@link #withDeadline}.
    *
-   * @throws BbqException after closing, if a message accepted by a {@link Publisher} was not confirmed
+   * @throws BbqException after closing, if a message accepted by a {@link Publisher} was not
+   *     confirmed
    */
   @Override
   public void close() {

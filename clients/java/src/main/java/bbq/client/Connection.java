@@ -29,25 +29,33 @@ import java.util.concurrent.CompletableFuture;
 /**
  * Makes calls to the server, with deadlines and retries. {@link Channels} chooses where they go.
  *
- * <p>A failed call is repeated until its deadline if the server asks for that, or after a transport failure.
- * Invariant: a call that may have had an effect is repeated only if it is idempotent.
+ * <p>A failed call is repeated until its deadline if the server asks for that, or after a transport
+ * failure. Invariant: a call that may have had an effect is repeated only if it is idempotent.
  */
 final class Connection {
   /** The calls that the server deduplicates by their producer's sequence number. */
   private static final Set<MethodDescriptor<?, ?>> NUMBERED =
       Set.of(QueueServiceGrpc.getPublishMethod(), QueueServiceGrpc.getTransactMethod());
+
   /** The server does so for 10 minutes. The margin covers transit. */
   private static final Duration NUMBERED_WINDOW = Duration.ofMinutes(9);
+
   /** The calls that are idempotent if NOT_FOUND from a repeat counts as success. */
-  private static final Set<MethodDescriptor<?, ?>> DELETES = Set.of(
-      AdminServiceGrpc.getDeleteQueueMethod(), AdminServiceGrpc.getDeleteTopicMethod(),
-      AdminServiceGrpc.getDeleteBindingMethod(), AdminServiceGrpc.getDeleteScheduleMethod(),
-      AdminServiceGrpc.getRevokeTokenMethod());
+  private static final Set<MethodDescriptor<?, ?>> DELETES =
+      Set.of(
+          AdminServiceGrpc.getDeleteQueueMethod(),
+          AdminServiceGrpc.getDeleteTopicMethod(),
+          AdminServiceGrpc.getDeleteBindingMethod(),
+          AdminServiceGrpc.getDeleteScheduleMethod(),
+          AdminServiceGrpc.getRevokeTokenMethod());
+
   /** Lets the server refuse an attempt that arrives after a later one. */
   private static final Metadata.Key<String> ATTEMPT_HEADER =
       Metadata.Key.of("bbq-attempt", Metadata.ASCII_STRING_MARSHALLER);
+
   /** With less time left than this, a deadline counts as passed. */
   private static final Duration ATTEMPT_MIN = Duration.ofMillis(20);
+
   private static final Namespaces NAMESPACES = new Namespaces();
   private static final Cleaner CLEANER = Cleaner.create();
 
@@ -61,7 +69,8 @@ final class Connection {
   Connection(Profile profile) {
     url = profile.url();
     List<Endpoint> endpoints = Endpoint.parseAll(url);
-    if (profile.transport() != null && Profile.checkedTransport(profile.transport()).equals("http3")) {
+    if (profile.transport() != null
+        && Profile.checkedTransport(profile.transport()).equals("http3")) {
       throw Endpoint.invalid(
           url, "grpc-java has no HTTP/3; set `transport` or BBQ_TRANSPORT to auto or http2");
     }
@@ -99,7 +108,9 @@ final class Connection {
     }
   }
 
-  /** Returns a connected channel. Throws if one attempt on each address fails, or at the deadline. */
+  /**
+   * Returns a connected channel. Throws if one attempt on each address fails, or at the deadline.
+   */
   ManagedChannel connect(Deadline deadline) {
     throwIfCancelled();
     ManagedChannel ready = channels.ready();
@@ -108,7 +119,8 @@ final class Connection {
     }
     CompletableFuture<ManagedChannel> connecting = channels.connect();
     Deadline inherited = Context.current().getDeadline();
-    boolean isDone = Waits.untilDone(connecting, inherited == null ? deadline : deadline.minimum(inherited));
+    boolean isDone =
+        Waits.untilDone(connecting, inherited == null ? deadline : deadline.minimum(inherited));
     throwIfCancelled();
     if (!isDone) {
       throw unsentAtDeadline("there was no connection to " + url);
@@ -123,8 +135,10 @@ final class Connection {
 
   /** The error of a request whose deadline has passed before it was sent. */
   CallException unsentAtDeadline(String why) {
-    return channels.failure()
-        .orElseGet(() -> new CallException(Status.Code.DEADLINE_EXCEEDED, why + " before the deadline"))
+    return channels
+        .failure()
+        .orElseGet(
+            () -> new CallException(Status.Code.DEADLINE_EXCEEDED, why + " before the deadline"))
         .unsent();
   }
 
@@ -169,7 +183,9 @@ final class Connection {
     }
   }
 
-  /** Makes one attempt of a call that tests the connection: without an answer in time, it is left. */
+  /**
+   * Makes one attempt of a call that tests the connection: without an answer in time, it is left.
+   */
   <Q, R> R probe(MethodDescriptor<Q, R> method, Q request, Deadline deadline) {
     ManagedChannel channel = connect(deadline);
     try {
@@ -184,7 +200,8 @@ final class Connection {
 
   /** Returns a channel that adds the token, the namespace and the trace context to each call. */
   Channel withHeaders(ManagedChannel channel) {
-    return Tracing.TRACING.propagating(ClientInterceptors.intercept(channel, authorization, NAMESPACES));
+    return Tracing.TRACING.propagating(
+        ClientInterceptors.intercept(channel, authorization, NAMESPACES));
   }
 
   /** Records that a call or a stream has had a response. */
@@ -192,7 +209,9 @@ final class Connection {
     hasAnswered = true;
   }
 
-  /** Converts the status of a failed attempt, and leaves the channel if another one may do better. */
+  /**
+   * Converts the status of a failed attempt, and leaves the channel if another one may do better.
+   */
   CallException failed(ManagedChannel channel, StatusRuntimeException status, Deadline deadline) {
     CallException error = authorization.allowingRenewal(CallException.from(status));
     if (error.isTransportFailure()) {
@@ -253,11 +272,16 @@ final class Connection {
   }
 
   private <Q, R> R send(
-      ManagedChannel channel, MethodDescriptor<Q, R> method, Q request, Metadata headers, Deadline deadline) {
+      ManagedChannel channel,
+      MethodDescriptor<Q, R> method,
+      Q request,
+      Metadata headers,
+      Deadline deadline) {
     try {
       CallOptions options = CallOptions.DEFAULT.withDeadline(deadline);
-      Channel sender = ClientInterceptors.intercept(
-          withHeaders(channel), MetadataUtils.newAttachHeadersInterceptor(headers));
+      Channel sender =
+          ClientInterceptors.intercept(
+              withHeaders(channel), MetadataUtils.newAttachHeadersInterceptor(headers));
       R response = ClientCalls.blockingUnaryCall(sender, method, options, request);
       answered();
       return response;
@@ -287,9 +311,10 @@ final class Connection {
     if (NUMBERED.contains(method)) {
       return Waits.deadline(NUMBERED_WINDOW);
     }
-    boolean isIdempotent = method.getSchemaDescriptor() instanceof ProtoMethodDescriptorSupplier schema
-        && schema.getMethodDescriptor().getOptions().getIdempotencyLevel()
-            != IdempotencyLevel.IDEMPOTENCY_UNKNOWN;
+    boolean isIdempotent =
+        method.getSchemaDescriptor() instanceof ProtoMethodDescriptorSupplier schema
+            && schema.getMethodDescriptor().getOptions().getIdempotencyLevel()
+                != IdempotencyLevel.IDEMPOTENCY_UNKNOWN;
     return isIdempotent || DELETES.contains(method) ? Waits.NEVER : Waits.deadline(Duration.ZERO);
   }
 }

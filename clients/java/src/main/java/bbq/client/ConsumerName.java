@@ -5,13 +5,23 @@ import java.net.InetAddress;
 import java.nio.file.Files;
 import java.nio.file.Path;
 
-/** The default name of a consumer, {@code PROGRAM@HOST:PID}, which lets an operator find its process. */
+/**
+ * The default name of a consumer, {@code PROGRAM@HOST:PID}, which lets an operator find its
+ * process.
+ */
 final class ConsumerName {
-  /** Each of the two names is cut to this, so that the whole stays within the server's 128 bytes. */
+  /**
+   * Each of the two names is cut to this, so that the whole stays within the server's 128 bytes.
+   */
   private static final int PART_BYTES_MAX = 56;
-  private static final String DEFAULT = of(
-      program(System.getProperty("sun.java.command", ""), System.getProperty("java.class.path", "")), host(),
-      ProcessHandle.current().pid());
+
+  private static final String DEFAULT =
+      of(
+          program(
+              System.getProperty("sun.java.command", ""),
+              System.getProperty("java.class.path", "")),
+          host(),
+          ProcessHandle.current().pid());
 
   private ConsumerName() {}
 
@@ -20,7 +30,11 @@ final class ConsumerName {
   }
 
   static String of(String program, String host, long pid) {
-    return Nack.truncate(program, PART_BYTES_MAX) + "@" + Nack.truncate(host, PART_BYTES_MAX) + ":" + pid;
+    return Nack.truncate(program, PART_BYTES_MAX)
+        + "@"
+        + Nack.truncate(host, PART_BYTES_MAX)
+        + ":"
+        + pid;
   }
 
   /** Returns the base name of the jar, source file or main class. Arguments may be secret. */
@@ -38,7 +52,8 @@ final class ConsumerName {
     try {
       // Linux has the name without a DNS lookup, which can be slow or fail.
       Path kernel = Path.of("/proc/sys/kernel/hostname");
-      return Files.exists(kernel) ? Files.readString(kernel).strip()
+      return Files.exists(kernel)
+          ? Files.readString(kernel).strip()
           : InetAddress.getLocalHost().getHostName();
     } catch (IOException unknown) {
       return "unknown";

@@ -18,26 +18,36 @@ import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
 
 /**
- * A message that is leased to this consumer until it is settled (acked or nacked) or the lease expires.
+ * A message that is leased to this consumer until it is settled (acked or nacked) or the lease
+ * expires.
  *
- * <p>The client keeps extending the leases of a subscription's messages, so every delivery must be settled
- * eventually. A message from an at-most-once queue is already settled, and acking it does nothing.
+ * <p>The client keeps extending the leases of a subscription's messages, so every delivery must be
+ * settled eventually. A message from an at-most-once queue is already settled, and acking it does
+ * nothing.
  */
 public final class Delivery {
   private final bbq.v1.Delivery wire;
   private final Origin origin;
+
   /** The settlement that counts. It is replaced only if its call failed. */
   private volatile CompletableFuture<Void> settlement;
+
   /** The nack of {@link #settlement}; null for an ack. */
   private volatile Nack sentNack;
+
   /** Why the lease has ended, or null. It is lost only if no settlement is the cause. */
   private String leaseEnd;
+
   private boolean isLost;
+
   /** Cancels the handler; null outside a worker. */
   private Consumer<String> onLost;
+
   private boolean isCancelRequested;
+
   /** Interrupts the handler; null outside a worker, and once it has run. */
   private Runnable onCancelRequested;
+
   private volatile ByteString result = ByteString.EMPTY;
   private volatile ByteString progress = ByteString.EMPTY;
 
@@ -47,8 +57,8 @@ public final class Delivery {
   }
 
   /**
-   * Returns the message as it was published, but without {@link Message#replace}, so that publishing it again
-   * cannot displace a newer message with its id.
+   * Returns the message as it was published, but without {@link Message#replace}, so that
+   * publishing it again cannot displace a newer message with its id.
    */
   public Message message() {
     return Message.of(wire.getMessage().toBuilder().clearIfExists().build());
@@ -66,7 +76,11 @@ public final class Delivery {
 
   /** Names the message in a log line. */
   String label() {
-    return "message " + sequence() + (kind().isEmpty() ? "" : " [" + kind() + "]") + " of " + queue();
+    return "message "
+        + sequence()
+        + (kind().isEmpty() ? "" : " [" + kind() + "]")
+        + " of "
+        + queue();
   }
 
   /** Returns a copy of the body. */
@@ -121,7 +135,9 @@ public final class Delivery {
     return wire.getAttempt();
   }
 
-  /** Whether {@code max_attempts} allows no attempt after this one. A circuit breaker can repeat it. */
+  /**
+   * Whether {@code max_attempts} allows no attempt after this one. A circuit breaker can repeat it.
+   */
   public boolean isLastAttempt() {
     return wire.getLastAttempt();
   }
@@ -132,20 +148,22 @@ public final class Delivery {
   }
 
   /**
-   * When the lease expires unless extended, by the server's clock at delivery. Empty in an at-most-once
-   * queue.
+   * When the lease expires unless extended, by the server's clock at delivery. Empty in an
+   * at-most-once queue.
    */
   public Optional<Instant> leaseExpiresAt() {
-    return wire.hasLeaseExpiresAt() ? Optional.of(Times.instant(wire.getLeaseExpiresAt())) : Optional.empty();
+    return wire.hasLeaseExpiresAt()
+        ? Optional.of(Times.instant(wire.getLeaseExpiresAt()))
+        : Optional.empty();
   }
 
   /**
-   * Sets the result that the ack will carry, for {@link MessageStatus#result}. A {@code byte[]} is sent as it
-   * is, a {@code String} as UTF-8, and anything else as JSON; null means no result. Does nothing if the
-   * message has no id.
+   * Sets the result that the ack will carry, for {@link MessageStatus#result}. A {@code byte[]} is
+   * sent as it is, a {@code String} as UTF-8, and anything else as JSON; null means no result. Does
+   * nothing if the message has no id.
    *
-   * <p>It never throws: a result that cannot be encoded, exceeds 16 KiB or comes after the ack is dropped
-   * with a warning. So call this before {@link #ackAndPublish(String, Message)}.
+   * <p>It never throws: a result that cannot be encoded, exceeds 16 KiB or comes after the ack is
+   * dropped with a warning. So call this before {@link #ackAndPublish(String, Message)}.
    */
   public void setResult(Object value) {
     if (id().isEmpty() || receipt().isEmpty()) {
@@ -154,16 +172,18 @@ public final class Delivery {
     if (!isSettled()) {
       result = Reports.encodeResult(this, value);
     } else if (value != null && !(value instanceof Published)) {
-      // A lambda that ends with ackAndPublish returns its confirmation, without meaning it as a result.
-      Endings.log(this, "has a result that is dropped; call setResult before you settle the message", null);
+      // A lambda that ends with ackAndPublish returns its confirmation, without meaning it as a
+      // result.
+      Endings.log(
+          this, "has a result that is dropped; call setResult before you settle the message", null);
     }
   }
 
   /**
-   * Reports how far the work is, for {@link MessageStatus#progress}, encoded as in {@link #setResult}. It
-   * does not block, and only the latest value counts. A worker or subscription sends it within about 100 ms.
-   * For a message from {@code receive}, it goes with the next {@link #extend}. The progress of a message
-   * without an id is ignored.
+   * Reports how far the work is, for {@link MessageStatus#progress}, encoded as in {@link
+   * #setResult}. It does not block, and only the latest value counts. A worker or subscription
+   * sends it within about 100 ms. For a message from {@code receive}, it goes with the next {@link
+   * #extend}. The progress of a message without an id is ignored.
    *
    * @throws IllegalArgumentException if the value cannot be encoded or exceeds 1 KiB
    */
@@ -178,27 +198,36 @@ public final class Delivery {
   /**
    * Acks the message, which removes it from the queue, and waits for the response.
    *
-   * <p>Only the first settlement of a delivery is sent; any later ack or nack returns its outcome. If the
-   * call itself failed, the message can be settled again.
+   * <p>Only the first settlement of a delivery is sent; any later ack or nack returns its outcome.
+   * If the call itself failed, the message can be settled again.
    *
    * @throws ReceiptException if the receipt is no longer valid
-   * @throws CallException if the call failed. After {@code DEADLINE_EXCEEDED}, a subscription goes on trying
+   * @throws CallException if the call failed. After {@code DEADLINE_EXCEEDED}, a subscription goes
+   *     on trying
    */
   public void ack() {
     Waits.result(settle(Optional.empty()), origin.settlementDeadline());
   }
 
-  /** Returns the message for another attempt after the queue's backoff, and waits for the response. */
+  /**
+   * Returns the message for another attempt after the queue's backoff, and waits for the response.
+   */
   public void nack() {
     nack(Nack.withBackoff());
   }
 
-  /** Nacks the message as {@code how} specifies, and waits for the response. Throws like {@link #ack}. */
+  /**
+   * Nacks the message as {@code how} specifies, and waits for the response. Throws like {@link
+   * #ack}.
+   */
   public void nack(Nack how) {
     Waits.result(settle(Optional.of(how)), origin.settlementDeadline());
   }
 
-  /** Postpones the message by {@code delay} without counting the attempt, and waits for the response. */
+  /**
+   * Postpones the message by {@code delay} without counting the attempt, and waits for the
+   * response.
+   */
   public void snooze(Duration delay) {
     nack(Nack.snooze(delay));
   }
@@ -209,8 +238,8 @@ public final class Delivery {
   }
 
   /**
-   * Like {@link #ack}, but does not wait. A subscription batches its acks. The callbacks of these futures run
-   * one after another, so one must not wait for another such future.
+   * Like {@link #ack}, but does not wait. A subscription batches its acks. The callbacks of these
+   * futures run one after another, so one must not wait for another such future.
    */
   public CompletableFuture<Void> ackAsync() {
     return forApplication(settle(Optional.empty()));
@@ -233,7 +262,8 @@ public final class Delivery {
 
   /** Atomically acks this message and publishes another one to a topic. */
   public Published ackAndPublishToTopic(String topic, String routingKey, Message message) {
-    return ackAndPublish(PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey), message);
+    return ackAndPublish(
+        PublishRequest.newBuilder().setTopic(topic).setRoutingKey(routingKey), message);
   }
 
   private Published ackAndPublish(PublishRequest.Builder target, Message message) {
@@ -241,8 +271,11 @@ public final class Delivery {
     target.addMessages(sending.injectInto(List.of(message)).get(0).wire());
     TransactRequest.Builder request = TransactRequest.newBuilder().addPublishes(target);
     if (!receipt().isEmpty()) {
-      request.addAcks(AckRequest.newBuilder().setQueue(queue()).addReceipts(receipt())
-          .putAllResults(Reports.byReceipt(receipt(), result)));
+      request.addAcks(
+          AckRequest.newBuilder()
+              .setQueue(queue())
+              .addReceipts(receipt())
+              .putAllResults(Reports.byReceipt(receipt(), result)));
     }
     CompletableFuture<Void> done = new CompletableFuture<>();
     if (!receipt().isEmpty()) {
@@ -271,8 +304,8 @@ public final class Delivery {
   }
 
   /**
-   * Makes the lease end {@code lease} from now: 1 s to 12 h. It is for messages from {@code receive}; a
-   * subscription extends its leases by itself.
+   * Makes the lease end {@code lease} from now: 1 s to 12 h. It is for messages from {@code
+   * receive}; a subscription extends its leases by itself.
    *
    * @throws ReceiptException if the receipt is no longer valid
    */
@@ -280,8 +313,11 @@ public final class Delivery {
     if (receipt().isEmpty()) {
       return;
     }
-    ExtendRequest.Builder request = ExtendRequest.newBuilder().setQueue(queue()).addReceipts(receipt())
-        .putAllProgress(Reports.byReceipt(receipt(), progress));
+    ExtendRequest.Builder request =
+        ExtendRequest.newBuilder()
+            .setQueue(queue())
+            .addReceipts(receipt())
+            .putAllProgress(Reports.byReceipt(receipt(), progress));
     if (lease != null) {
       request.setLeaseDuration(Times.wire(lease));
     }
@@ -301,19 +337,19 @@ public final class Delivery {
   }
 
   /**
-   * Whether the lease was lost, or given up at the end of a worker's grace period, before the message was
-   * settled. Another consumer may then have it. A handler that ignores interrupts can poll this. Always false
-   * for messages from {@code receive}.
+   * Whether the lease was lost, or given up at the end of a worker's grace period, before the
+   * message was settled. Another consumer may then have it. A handler that ignores interrupts can
+   * poll this. Always false for messages from {@code receive}.
    */
   public synchronized boolean isLost() {
     return isLost;
   }
 
   /**
-   * Whether {@link Client#cancelMessage} has asked for the work to stop. The lease goes on for up to the
-   * server's {@code broker.cancel_grace_ms}, which is 30 s by default. During that time, an ack still
-   * counts, and any nack ends the message as cancelled. A worker also interrupts the handler, once. A message
-   * from {@code receive} learns of the request in {@link #extend}.
+   * Whether {@link Client#cancelMessage} has asked for the work to stop. The lease goes on for up
+   * to the server's {@code broker.cancel_grace_ms}, which is 30 s by default. During that time, an
+   * ack still counts, and any nack ends the message as cancelled. A worker also interrupts the
+   * handler, once. A message from {@code receive} learns of the request in {@link #extend}.
    */
   public synchronized boolean isCancelRequested() {
     return isCancelRequested;
@@ -354,7 +390,10 @@ public final class Delivery {
     cancelIfLost();
   }
 
-  /** Sets the callback that gets the reason for a lost lease. It runs immediately if that has happened. */
+  /**
+   * Sets the callback that gets the reason for a lost lease. It runs immediately if that has
+   * happened.
+   */
   synchronized void onLost(Consumer<String> callback) {
     onLost = callback;
     if (isLost && callback != null) {
@@ -362,7 +401,9 @@ public final class Delivery {
     }
   }
 
-  /** Spares a handler that has settled its message, because the settlement itself ends the lease. */
+  /**
+   * Spares a handler that has settled its message, because the settlement itself ends the lease.
+   */
   private synchronized void cancelIfLost() {
     if (leaseEnd != null && !isLost && !isSettled()) {
       isLost = true;
@@ -372,7 +413,10 @@ public final class Delivery {
     }
   }
 
-  /** Starts an ack if {@code nack} is empty, else a nack. The future completes on the thread of the call. */
+  /**
+   * Starts an ack if {@code nack} is empty, else a nack. The future completes on the thread of the
+   * call.
+   */
   CompletableFuture<Void> settle(Optional<Nack> nack) {
     if (receipt().isEmpty()) {
       return CompletableFuture.completedFuture(null);
@@ -393,21 +437,29 @@ public final class Delivery {
     return result;
   }
 
-  /** Whether the message is from an at-most-once queue, and must go through {@link #ackBeforeStart}. */
+  /**
+   * Whether the message is from an at-most-once queue, and must go through {@link #ackBeforeStart}.
+   */
   boolean needsAckFirst() {
     return wire.getAckFirst();
   }
 
   /** Acks the message. The result is the delivery to process, or empty if the ack has failed. */
   CompletableFuture<Optional<Delivery>> ackBeforeStart() {
-    return settle(Optional.empty()).handle((done, error) -> {
-      if (error != null) {
-        Endings.log(this, "is skipped, because it is at most once and its ack failed: " + error, null);
-        return Optional.empty();
-      }
-      bbq.v1.Delivery acked = wire.toBuilder().clearReceipt().clearAckFirst().clearLeaseExpiresAt().build();
-      return Optional.of(new Delivery(acked, origin));
-    });
+    return settle(Optional.empty())
+        .handle(
+            (done, error) -> {
+              if (error != null) {
+                Endings.log(
+                    this,
+                    "is skipped, because it is at most once and its ack failed: " + error,
+                    null);
+                return Optional.empty();
+              }
+              bbq.v1.Delivery acked =
+                  wire.toBuilder().clearReceipt().clearAckFirst().clearLeaseExpiresAt().build();
+              return Optional.of(new Delivery(acked, origin));
+            });
   }
 
   /** Returns a copy whose callbacks cannot hold up the thread that sends settlements. */
@@ -416,13 +468,15 @@ public final class Delivery {
       return result.copy();
     }
     CompletableFuture<Void> copy = new CompletableFuture<>();
-    result.whenCompleteAsync((done, error) -> {
-      if (error == null) {
-        copy.complete(null);
-      } else {
-        copy.completeExceptionally(error);
-      }
-    }, origin.callbacks());
+    result.whenCompleteAsync(
+        (done, error) -> {
+          if (error == null) {
+            copy.complete(null);
+          } else {
+            copy.completeExceptionally(error);
+          }
+        },
+        origin.callbacks());
     return copy;
   }
 

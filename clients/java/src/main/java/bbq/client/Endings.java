@@ -18,24 +18,32 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 
 /**
- * Runs a handler to its real end, and settles its message accordingly. Workers and the testing package share
- * this code.
+ * Runs a handler to its real end, and settles its message accordingly. Workers and the testing
+ * package share this code.
  *
- * <p>Invariant: a message is acked only if the work has finished. Every other ending is a nack with a reason.
+ * <p>Invariant: a message is acked only if the work has finished. Every other ending is a nack with
+ * a reason.
  */
 final class Endings {
   /** Results that stand for work which has not been started, or whose outcome cannot be known. */
-  private static final Set<String> UNFINISHED = Set.of(
-      "java.lang.Runnable", "java.util.concurrent.Callable", "java.util.stream.BaseStream",
-      "java.lang.Process", "java.util.concurrent.Flow$Publisher", "org.reactivestreams.Publisher");
-  private static final ClassValue<Boolean> IS_UNFINISHED = new ClassValue<>() {
-    @Override
-    protected Boolean computeValue(Class<?> type) {
-      return UNFINISHED.contains(type.getName())
-          || Arrays.stream(type.getInterfaces()).anyMatch(this::get)
-          || (type.getSuperclass() != null && get(type.getSuperclass()));
-    }
-  };
+  private static final Set<String> UNFINISHED =
+      Set.of(
+          "java.lang.Runnable",
+          "java.util.concurrent.Callable",
+          "java.util.stream.BaseStream",
+          "java.lang.Process",
+          "java.util.concurrent.Flow$Publisher",
+          "org.reactivestreams.Publisher");
+
+  private static final ClassValue<Boolean> IS_UNFINISHED =
+      new ClassValue<>() {
+        @Override
+        protected Boolean computeValue(Class<?> type) {
+          return UNFINISHED.contains(type.getName())
+              || Arrays.stream(type.getInterfaces()).anyMatch(this::get)
+              || (type.getSuperclass() != null && get(type.getSuperclass()));
+        }
+      };
 
   private Endings() {}
 
@@ -56,7 +64,8 @@ final class Endings {
       handler.handle(job);
       if (Thread.interrupted() && !job.isSettled()) {
         throw new InterruptedException(
-            "the handler returned with its thread's interrupt flag set, so its work may be unfinished");
+            "the handler returned with its thread's interrupt flag set, so its work may be"
+                + " unfinished");
       }
     };
   }
@@ -72,8 +81,9 @@ final class Endings {
   }
 
   /**
-   * Waits for all the work that a handler's result stands for or contains, and throws the first failure.
-   * Returns the result without the futures and optionals around it, or null if it has futures inside.
+   * Waits for all the work that a handler's result stands for or contains, and throws the first
+   * failure. Returns the result without the futures and optionals around it, or null if it has
+   * futures inside.
    */
   static Object await(Object result) throws Exception {
     if (result == null) {
@@ -116,7 +126,8 @@ final class Endings {
   /** Returns the value of a future, or the elements of a container. */
   private static Object[] awaitParts(Object value) throws Exception {
     if (isFuture(value)) {
-      Future<?> future = value instanceof CompletionStage<?> stage ? futureOf(stage) : (Future<?>) value;
+      Future<?> future =
+          value instanceof CompletionStage<?> stage ? futureOf(stage) : (Future<?>) value;
       return new Object[] {get(future, value)};
     } else if (value instanceof Throwable failure) {
       rethrow(failure);
@@ -131,22 +142,28 @@ final class Endings {
     } else if (value instanceof Optional<?> optional) {
       return optional.stream().toArray();
     } else if (IS_UNFINISHED.get(value.getClass())) {
-      throw new IllegalStateException("the handler returned a " + value.getClass().getName()
-          + ", which the worker cannot wait for; finish that work first, or return a Future of it");
+      throw new IllegalStateException(
+          "the handler returned a "
+              + value.getClass().getName()
+              + ", which the worker cannot wait for; finish that work first, or return a Future of"
+              + " it");
     }
     return new Object[0];
   }
 
-  /** A stage need not support {@code toCompletableFuture}, nor {@code get} if it is a minimal one. */
+  /**
+   * A stage need not support {@code toCompletableFuture}, nor {@code get} if it is a minimal one.
+   */
   private static Future<?> futureOf(CompletionStage<?> stage) {
     CompletableFuture<Object> future = new CompletableFuture<>();
-    stage.whenComplete((value, failure) -> {
-      if (failure == null) {
-        future.complete(value);
-      } else {
-        future.completeExceptionally(failure);
-      }
-    });
+    stage.whenComplete(
+        (value, failure) -> {
+          if (failure == null) {
+            future.complete(value);
+          } else {
+            future.completeExceptionally(failure);
+          }
+        });
     return future;
   }
 
@@ -165,7 +182,9 @@ final class Endings {
   private static void cancel(Object work) {
     try {
       Future<?> future =
-          work instanceof Future<?> plain ? plain : ((CompletionStage<?>) work).toCompletableFuture();
+          work instanceof Future<?> plain
+              ? plain
+              : ((CompletionStage<?>) work).toCompletableFuture();
       future.cancel(true);
     } catch (UnsupportedOperationException uncancellable) {
       // The work goes on, like a handler that ignores its interrupt.
@@ -188,11 +207,17 @@ final class Endings {
       return;
     }
     // If the handler has settled the message itself, this returns the outcome of that settlement.
-    delivery.settle(Optional.ofNullable(nack)).whenComplete((done, error) -> {
-      if (error != null && error != failure) {
-        log(delivery, "was handled, but not settled, and may be redelivered: " + error, null);
-      }
-    });
+    delivery
+        .settle(Optional.ofNullable(nack))
+        .whenComplete(
+            (done, error) -> {
+              if (error != null && error != failure) {
+                log(
+                    delivery,
+                    "was handled, but not settled, and may be redelivered: " + error,
+                    null);
+              }
+            });
   }
 
   /** Logs a warning about a delivery, with the stack trace of {@code error} unless that is null. */

@@ -9,12 +9,17 @@ import java.util.Arrays;
 import java.util.List;
 
 /**
- * One URL of a server, parsed. It is resolved again for every new connection, and never goes through a proxy.
+ * One URL of a server, parsed. It is resolved again for every new connection, and never goes
+ * through a proxy.
  *
  * @param host a name, an IPv4 literal, an IPv6 literal in brackets, or the path of a Unix socket
  */
 record Endpoint(Scheme scheme, String host, int port) {
-  enum Scheme { HTTPS, HTTP, UNIX }
+  enum Scheme {
+    HTTPS,
+    HTTP,
+    UNIX
+  }
 
   private static final int PORT = 6789;
 
@@ -74,7 +79,9 @@ record Endpoint(Scheme scheme, String host, int port) {
   }
 
   String url() {
-    return scheme == Scheme.UNIX ? "unix:" + host : (isSecure() ? "https://" : "http://") + authority();
+    return scheme == Scheme.UNIX
+        ? "unix:" + host
+        : (isSecure() ? "https://" : "http://") + authority();
   }
 
   /** Blocks for a lookup, and returns a gRPC target for each address. */
@@ -88,7 +95,8 @@ record Endpoint(Scheme scheme, String host, int port) {
   private String target(InetAddress address) {
     String literal = address.getHostAddress();
     // The brackets and the sign before an IPv6 zone are escaped, because this is the path of a URI.
-    String escaped = address instanceof Inet6Address ? "%5B" + literal.replace("%", "%25") + "%5D" : literal;
+    String escaped =
+        address instanceof Inet6Address ? "%5B" + literal.replace("%", "%25") + "%5D" : literal;
     return "dns:///" + escaped + ":" + port;
   }
 }

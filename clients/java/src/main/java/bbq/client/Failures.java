@@ -9,14 +9,16 @@ import java.util.function.Supplier;
 import java.util.stream.Collectors;
 
 /**
- * Reads what a handler has thrown. Any method of a {@link Throwable} may be overridden to throw or to return
- * a cycle, and nothing here fails because of that.
+ * Reads what a handler has thrown. Any method of a {@link Throwable} may be overridden to throw or
+ * to return a cycle, and nothing here fails because of that.
  */
 final class Failures {
   /** The limit of a message that frames or causes follow. */
   private static final int MESSAGE_BYTES_MAX = 512;
+
   /** The most room that the frames must leave for the causes. */
   private static final int CAUSES_BYTES_RESERVED = 256;
+
   private static final int CAUSES_MAX = 100;
   private static final String HANDLER_CALLER = Endings.class.getName();
 
@@ -25,7 +27,7 @@ final class Failures {
   /** Returns the failure followed by its causes. */
   static List<Throwable> chain(Throwable failure) {
     List<Throwable> chain = new ArrayList<>();
-    for (Throwable next = failure; next != null && chain.size() <= CAUSES_MAX;) {
+    for (Throwable next = failure; next != null && chain.size() <= CAUSES_MAX; ) {
       Throwable link = next;
       if (chain.stream().anyMatch(known -> known == link)) {
         break;
@@ -36,13 +38,21 @@ final class Failures {
     return chain;
   }
 
-  /** Returns a nack's reason: {@code Type: message}, the application's frames innermost first, the causes. */
+  /**
+   * Returns a nack's reason: {@code Type: message}, the application's frames innermost first, the
+   * causes.
+   */
   static String report(Throwable failure) {
     List<String> frames = frames(failure);
-    String causes = chain(failure).stream().skip(1)
-        .map(cause -> "\nCaused by: " + headline(cause, CAUSES_BYTES_RESERVED)
-            + frames(cause).stream().findFirst().orElse(""))
-        .collect(Collectors.joining());
+    String causes =
+        chain(failure).stream()
+            .skip(1)
+            .map(
+                cause ->
+                    "\nCaused by: "
+                        + headline(cause, CAUSES_BYTES_RESERVED)
+                        + frames(cause).stream().findFirst().orElse(""))
+            .collect(Collectors.joining());
     boolean isAlone = frames.isEmpty() && causes.isEmpty();
     String headline = headline(failure, isAlone ? Nack.REASON_BYTES_MAX : MESSAGE_BYTES_MAX);
     int room = Nack.REASON_BYTES_MAX - Math.min(Nack.bytes(causes), CAUSES_BYTES_RESERVED);
@@ -53,7 +63,10 @@ final class Failures {
     return headline + bothEnds(frames, kept) + causes;
   }
 
-  /** Joins {@code kept} frames. The innermost show what failed, and the outermost are the handler's own. */
+  /**
+   * Joins {@code kept} frames. The innermost show what failed, and the outermost are the handler's
+   * own.
+   */
   private static String bothEnds(List<String> frames, int kept) {
     int inner = kept / 2;
     int outer = kept - inner;
@@ -68,7 +81,8 @@ final class Failures {
   }
 
   private static String headline(Throwable failure, int messageBytesMax) {
-    String message = Nack.truncate(message(failure), messageBytesMax).replaceAll("\\s*\\R\\s*", " ");
+    String message =
+        Nack.truncate(message(failure), messageBytesMax).replaceAll("\\s*\\R\\s*", " ");
     return failure.getClass().getName() + (message.isEmpty() ? "" : ": " + message);
   }
 
@@ -90,26 +104,37 @@ final class Failures {
     }
   }
 
-  /** Returns one line for each frame, except for the client's own and those that led to the handler. */
+  /**
+   * Returns one line for each frame, except for the client's own and those that led to the handler.
+   */
   private static List<String> frames(Throwable failure) {
-    List<StackTraceElement> frames = Arrays.stream(stackTrace(failure))
-        .takeWhile(frame -> !frame.getClassName().equals(HANDLER_CALLER))
-        .filter(frame -> !frame.getClassName().startsWith("bbq.client."))
-        .toList();
+    List<StackTraceElement> frames =
+        Arrays.stream(stackTrace(failure))
+            .takeWhile(frame -> !frame.getClassName().equals(HANDLER_CALLER))
+            .filter(frame -> !frame.getClassName().startsWith("bbq.client."))
+            .toList();
     // The stack of a failed future ends in the frames of a thread pool.
     int end = frames.size();
     while (end > 0 && frames.get(end - 1).getClassName().startsWith("java.")) {
       end--;
     }
-    return (end == 0 ? frames : frames.subList(0, end)).stream()
-        .map(frame -> "\n\tat " + new StackTraceElement(
-            frame.getClassName(), frame.getMethodName(), frame.getFileName(), frame.getLineNumber()))
-        .toList();
+    return (end == 0 ? frames : frames.subList(0, end))
+        .stream()
+            .map(
+                frame ->
+                    "\n\tat "
+                        + new StackTraceElement(
+                            frame.getClassName(),
+                            frame.getMethodName(),
+                            frame.getFileName(),
+                            frame.getLineNumber()))
+            .toList();
   }
 
   private static StackTraceElement[] stackTrace(Throwable failure) {
     return orElse(
-        () -> List.of(failure.getStackTrace()).toArray(StackTraceElement[]::new), new StackTraceElement[0]);
+        () -> List.of(failure.getStackTrace()).toArray(StackTraceElement[]::new),
+        new StackTraceElement[0]);
   }
 
   private static <T> T orElse(Supplier<T> overridable, T fallback) {

@@ -11,17 +11,22 @@ import java.time.Duration;
 import java.util.Optional;
 
 /**
- * Gives {@code bbq.client.testing} access to this package. It is not API, and may change in any release.
+ * Gives {@code bbq.client.testing} access to this package. It is not API, and may change in any
+ * release.
  *
  * @hidden
  */
 public final class Internal {
   /** Gets the calls of a delivery that has no server. */
   public interface Recorder {
-    /** Records an ack if {@code how} is empty, else a nack. Returns false if the message is settled. */
+    /**
+     * Records an ack if {@code how} is empty, else a nack. Returns false if the message is settled.
+     */
     boolean settle(Optional<Nack> how);
 
-    /** Records a message; of {@code target}, only the queue, topic and routing key are of interest. */
+    /**
+     * Records a message; of {@code target}, only the queue, topic and routing key are of interest.
+     */
     void publish(PublishRequest target, Message message);
   }
 
@@ -33,7 +38,9 @@ public final class Internal {
     return new Delivery(wire.setMessage(message.wire()).build(), new Recording(queue, recorder));
   }
 
-  /** Runs a handler and settles its message as a worker does. Returns what it has thrown, or null. */
+  /**
+   * Runs a handler and settles its message as a worker does. Returns what it has thrown, or null.
+   */
   public static Throwable run(Delivery delivery, Handler handler, WorkOptions options) {
     long startedAtNanos = System.nanoTime();
     Throwable failure = Endings.run(Endings.wrap(handler, options.middleware()), delivery);
@@ -67,12 +74,14 @@ public final class Internal {
     @Override
     public PublishResponse transact(TransactRequest request) {
       if (!recorder.settle(Optional.empty())) {
-        throw new CallException(Status.Code.ABORTED, "the message is already settled; nothing was stored");
+        throw new CallException(
+            Status.Code.ABORTED, "the message is already settled; nothing was stored");
       }
       PublishRequest publish = request.getPublishes(0);
       recorder.publish(publish, Message.of(publish.getMessages(0)));
       return PublishResponse.newBuilder()
-          .addResults(PublishResult.newBuilder().setSequence(publish.hasTopic() ? 0 : 1)).build();
+          .addResults(PublishResult.newBuilder().setSequence(publish.hasTopic() ? 0 : 1))
+          .build();
     }
 
     @Override

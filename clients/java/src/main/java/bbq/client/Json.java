@@ -19,25 +19,31 @@ import com.google.protobuf.ByteString;
 import java.io.IOException;
 import java.lang.reflect.Type;
 
-/** Encodes and decodes JSON bodies with Jackson, in the form that the clients of other languages use. */
+/**
+ * Encodes and decodes JSON bodies with Jackson, in the form that the clients of other languages
+ * use.
+ */
 final class Json {
-  private static final ObjectMapper MAPPER = JsonMapper.builder()
-      .addModules(new JavaTimeModule(), new Jdk8Module())
-      .disable(SerializationFeature.WRITE_DATES_AS_TIMESTAMPS)
-      .disable(SerializationFeature.WRITE_DURATIONS_AS_TIMESTAMPS)
-      // A producer may add a field before its consumers know it.
-      .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
-      .disable(DeserializationFeature.ACCEPT_FLOAT_AS_INT)
-      .disable(MapperFeature.ALLOW_COERCION_OF_SCALARS)
-      // That feature does not cover strings and enums.
-      .withCoercionConfig(LogicalType.Textual, text -> text
-          .setCoercion(CoercionInputShape.Integer, CoercionAction.Fail)
-          .setCoercion(CoercionInputShape.Float, CoercionAction.Fail)
-          .setCoercion(CoercionInputShape.Boolean, CoercionAction.Fail))
-      .enable(DeserializationFeature.FAIL_ON_NUMBERS_FOR_ENUMS)
-      .enable(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)
-      .enable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES)
-      .build();
+  private static final ObjectMapper MAPPER =
+      JsonMapper.builder()
+          .addModules(new JavaTimeModule(), new Jdk8Module())
+          .disable(SerializationFeature.WRITE_DATES_AS_TIMESTAMPS)
+          .disable(SerializationFeature.WRITE_DURATIONS_AS_TIMESTAMPS)
+          // A producer may add a field before its consumers know it.
+          .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
+          .disable(DeserializationFeature.ACCEPT_FLOAT_AS_INT)
+          .disable(MapperFeature.ALLOW_COERCION_OF_SCALARS)
+          // That feature does not cover strings and enums.
+          .withCoercionConfig(
+              LogicalType.Textual,
+              text ->
+                  text.setCoercion(CoercionInputShape.Integer, CoercionAction.Fail)
+                      .setCoercion(CoercionInputShape.Float, CoercionAction.Fail)
+                      .setCoercion(CoercionInputShape.Boolean, CoercionAction.Fail))
+          .enable(DeserializationFeature.FAIL_ON_NUMBERS_FOR_ENUMS)
+          .enable(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)
+          .enable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES)
+          .build();
 
   private Json() {}
 
@@ -46,7 +52,8 @@ final class Json {
     try (JsonGenerator generator = new FiniteNumbers(MAPPER.createGenerator(body))) {
       MAPPER.writeValue(generator, value);
     } catch (IOException | StackOverflowError invalid) {
-      String why = invalid instanceof JsonProcessingException known ? known.getOriginalMessage() : "a cycle";
+      String why =
+          invalid instanceof JsonProcessingException known ? known.getOriginalMessage() : "a cycle";
       throw new IllegalArgumentException(
           "cannot encode a " + value.getClass().getName() + " as JSON: " + why, invalid);
     }
@@ -58,11 +65,14 @@ final class Json {
     try {
       value = MAPPER.readValue(body.newInput(), MAPPER.constructType(type));
     } catch (InvalidDefinitionException unusable) {
-      // The program is at fault and the message is not, so it must survive until the program is fixed.
+      // The program is at fault and the message is not, so it must survive until the program is
+      // fixed.
       throw new IllegalArgumentException(
-          "Jackson cannot create a " + type.getTypeName() + ": " + unusable.getOriginalMessage(), unusable);
+          "Jackson cannot create a " + type.getTypeName() + ": " + unusable.getOriginalMessage(),
+          unusable);
     } catch (IOException invalid) {
-      throw new Permanent("the body is not JSON for a " + type.getTypeName() + ": " + invalid.getMessage());
+      throw new Permanent(
+          "the body is not JSON for a " + type.getTypeName() + ": " + invalid.getMessage());
     }
     if (value == null) {
       throw new Permanent("the body is the JSON value null, not a " + type.getTypeName());

@@ -5,8 +5,8 @@ import java.util.Deque;
 import java.util.concurrent.Executor;
 
 /**
- * Runs tasks in order on a limited number of the shared threads. With a limit of 1 it completes the futures
- * that the application sees, so that a callback which blocks cannot hold up calls.
+ * Runs tasks in order on a limited number of the shared threads. With a limit of 1 it completes the
+ * futures that the application sees, so that a callback which blocks cannot hold up calls.
  */
 final class LimitedExecutor implements Executor {
   private static final ThreadLocal<LimitedExecutor> CURRENT = new ThreadLocal<>();

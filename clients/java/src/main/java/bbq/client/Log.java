@@ -4,8 +4,8 @@ import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 
 /**
- * The client's log. While the JVM exits it writes to standard error instead, because the shutdown hook of the
- * logging framework may already have closed its handlers.
+ * The client's log. While the JVM exits it writes to standard error instead, because the shutdown
+ * hook of the logging framework may already have closed its handlers.
  */
 final class Log {
   private static final Logger LOGGER = System.getLogger("bbq.client");

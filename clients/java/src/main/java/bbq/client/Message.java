@@ -11,7 +11,8 @@ import java.util.Objects;
 import java.util.Optional;
 
 /**
- * A message body with its options: {@code Message.of("hello").priority(5).attribute("from", "Ann")}.
+ * A message body with its options: {@code Message.of("hello").priority(5).attribute("from",
+ * "Ann")}.
  *
  * <p>Immutable: each setter returns a copy. A null argument throws {@link NullPointerException}.
  */
@@ -34,14 +35,18 @@ public final class Message {
 
   /**
    * Creates a message whose body is this value as JSON, with the attribute {@code content-type:
-   * application/json}. Jackson 2 encodes it, so its annotations apply; times are written in ISO 8601.
+   * application/json}. Jackson 2 encodes it, so its annotations apply; times are written in ISO
+   * 8601.
    *
    * @throws IllegalArgumentException if JSON cannot represent the value, as with NaN or a cycle
    */
   public static Message ofJson(Object value) {
     Objects.requireNonNull(value, "value");
-    return new Message(bbq.v1.Message.newBuilder().setBody(Json.encode(value))
-        .putAttributes("content-type", "application/json").build());
+    return new Message(
+        bbq.v1.Message.newBuilder()
+            .setBody(Json.encode(value))
+            .putAttributes("content-type", "application/json")
+            .build());
   }
 
   static Message of(bbq.v1.Message wire) {
@@ -57,14 +62,17 @@ public final class Message {
     return new Message(wire.toBuilder().putAttributes(name, value).build());
   }
 
-  /** Sets the ordering key, at most 256 bytes. A BY_KEY queue delivers the messages of one key in order. */
+  /**
+   * Sets the ordering key, at most 256 bytes. A BY_KEY queue delivers the messages of one key in
+   * order.
+   */
   public Message orderingKey(String key) {
     return new Message(wire.toBuilder().setOrderingKey(key).build());
   }
 
   /**
-   * Sets the fairness key, at most 256 bytes: typically a tenant's id. In an UNORDERED queue the keys take
-   * turns. Other queues reject it with {@code FAIRNESS_KEY_NOT_SUPPORTED}.
+   * Sets the fairness key, at most 256 bytes: typically a tenant's id. In an UNORDERED queue the
+   * keys take turns. Other queues reject it with {@code FAIRNESS_KEY_NOT_SUPPORTED}.
    */
   public Message fairnessKey(String key) {
     return new Message(wire.toBuilder().setFairnessKey(key).build());
@@ -81,8 +89,8 @@ public final class Message {
   }
 
   /**
-   * Delays the first delivery until this time on the server's clock, at most 10 years ahead. A time in the
-   * past means no delay. Overrides {@link #delay(Duration)}.
+   * Delays the first delivery until this time on the server's clock, at most 10 years ahead. A time
+   * in the past means no delay. Overrides {@link #delay(Duration)}.
    */
   public Message deliverAt(Instant time) {
     return new Message(wire.toBuilder().clearDelay().setDeliverAt(Times.wire(time)).build());
@@ -94,33 +102,35 @@ public final class Message {
   }
 
   /**
-   * Sets an id of at most 256 bytes. Within the queue's deduplication window, messages with the same id are
-   * stored once.
+   * Sets an id of at most 256 bytes. Within the queue's deduplication window, messages with the
+   * same id are stored once.
    */
   public Message deduplicationId(String id) {
     return new Message(wire.toBuilder().setDeduplicationId(id).build());
   }
 
   /**
-   * Names the message within its queue, for {@link Client#getMessage} and {@link Client#cancelMessage}: at
-   * most 256 bytes; empty means no id. While a message with this id is unfinished, another one is not stored
-   * and is reported as a {@link Published#duplicate}, unless it has {@link #replace}.
+   * Names the message within its queue, for {@link Client#getMessage} and {@link
+   * Client#cancelMessage}: at most 256 bytes; empty means no id. While a message with this id is
+   * unfinished, another one is not stored and is reported as a {@link Published#duplicate}, unless
+   * it has {@link #replace}.
    */
   public Message id(String id) {
     return new Message(wire.toBuilder().setId(id).build());
   }
 
   /**
-   * Makes the message take the place of an unfinished one with its {@link #id(String) id}, which it must
-   * have. If that one is running, it may finish but is not retried, and this one waits until then.
+   * Makes the message take the place of an unfinished one with its {@link #id(String) id}, which it
+   * must have. If that one is running, it may finish but is not retried, and this one waits until
+   * then.
    */
   public Message replace() {
     return new Message(wire.toBuilder().setIfExists(IfExists.IF_EXISTS_REPLACE).build());
   }
 
   /**
-   * Sets the type of the job, such as {@code send_invoice}, for a queue that carries several. It is shown in
-   * lists, logs and spans. At most 128 bytes, without control characters.
+   * Sets the type of the job, such as {@code send_invoice}, for a queue that carries several. It is
+   * shown in lists, logs and spans. At most 128 bytes, without control characters.
    */
   public Message kind(String kind) {
     return new Message(wire.toBuilder().setKind(kind).build());
@@ -183,7 +193,9 @@ public final class Message {
 
   /** Returns the time to live, if set. */
   public Optional<Duration> timeToLive() {
-    return wire.hasTimeToLive() ? Optional.of(Times.duration(wire.getTimeToLive())) : Optional.empty();
+    return wire.hasTimeToLive()
+        ? Optional.of(Times.duration(wire.getTimeToLive()))
+        : Optional.empty();
   }
 
   /** Returns the deduplication id, or an empty string. */

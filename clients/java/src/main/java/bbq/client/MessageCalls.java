@@ -22,8 +22,10 @@ import java.util.stream.Stream;
 final class MessageCalls {
   /** The wait of one poll. It stays below 60 s, which is nginx's default timeout. */
   private static final Duration POLL_MAX = Duration.ofSeconds(30);
+
   /** How long after the end of a wait its last poll may be answered. */
   private static final Duration ANSWER_SLACK = Duration.ofSeconds(5);
+
   /** The version with which a poll waits for the outcome only. */
   private static final long NO_VERSION = 0;
 
@@ -46,12 +48,15 @@ final class MessageCalls {
   MessageDetails inspect() {
     GetMessageRequest request =
         GetMessageRequest.newBuilder().setQueue(queue).setId(id).setIncludeMessage(true).build();
-    return MessageDetails.of(call(QueueServiceGrpc.getGetMessageMethod(), request, Waits.deadline(timeout)));
+    return MessageDetails.of(
+        call(QueueServiceGrpc.getGetMessageMethod(), request, Waits.deadline(timeout)));
   }
 
   Cancellation cancel() {
-    CancelMessageRequest request = CancelMessageRequest.newBuilder().setQueue(queue).setId(id).build();
-    return Cancellation.of(call(QueueServiceGrpc.getCancelMessageMethod(), request, Waits.deadline(timeout)));
+    CancelMessageRequest request =
+        CancelMessageRequest.newBuilder().setQueue(queue).setId(id).build();
+    return Cancellation.of(
+        call(QueueServiceGrpc.getCancelMessageMethod(), request, Waits.deadline(timeout)));
   }
 
   MessageStatus awaitOutcome(Duration wait) throws TimeoutException {
@@ -59,7 +64,8 @@ final class MessageCalls {
   }
 
   Stream<MessageStatus> watch() {
-    return Stream.iterate(get(), Objects::nonNull, seen -> seen.isFinished() ? null : awaitChange(seen));
+    return Stream.iterate(
+        get(), Objects::nonNull, seen -> seen.isFinished() ? null : awaitChange(seen));
   }
 
   private MessageStatus awaitChange(MessageStatus seen) {
@@ -77,7 +83,8 @@ final class MessageCalls {
     String latest;
     do {
       Duration wait = limit(POLL_MAX, end);
-      Deadline deadline = Waits.deadline(timeout).offset(wait.toNanos(), NANOSECONDS).minimum(lastAnswer);
+      Deadline deadline =
+          Waits.deadline(timeout).offset(wait.toNanos(), NANOSECONDS).minimum(lastAnswer);
       Duration pause;
       try {
         GetMessageResponse response = poll(version, wait, deadline);
@@ -89,7 +96,8 @@ final class MessageCalls {
         pause = Times.duration(response.getRetryAfter());
       } catch (CallException error) {
         connection.throwIfCancelled();
-        // A poll that is repeated after a restart waits anew, so it can time out on a healthy server.
+        // A poll that is repeated after a restart waits anew, so it can time out on a healthy
+        // server.
         boolean isOutage = error.isTransient() || error.code() == Status.Code.DEADLINE_EXCEEDED;
         if (!isOutage || error.needsPerson()) {
           throw error;
@@ -99,7 +107,8 @@ final class MessageCalls {
       }
       connection.pause(limit(pause, end));
     } while (!end.isExpired());
-    throw new TimeoutException("the message " + id + " of " + queue + " has no outcome yet: " + latest);
+    throw new TimeoutException(
+        "the message " + id + " of " + queue + " has no outcome yet: " + latest);
   }
 
   /** Shortens {@code time} to what is left until {@code end}. */
@@ -108,8 +117,13 @@ final class MessageCalls {
   }
 
   private GetMessageResponse poll(long version, Duration wait, Deadline deadline) {
-    GetMessageRequest request = GetMessageRequest.newBuilder().setQueue(queue).setId(id)
-        .setWait(Times.wire(wait)).setVersion(version).build();
+    GetMessageRequest request =
+        GetMessageRequest.newBuilder()
+            .setQueue(queue)
+            .setId(id)
+            .setWait(Times.wire(wait))
+            .setVersion(version)
+            .build();
     return call(QueueServiceGrpc.getGetMessageMethod(), request, deadline);
   }
 

@@ -8,8 +8,8 @@ import java.time.Instant;
 import java.util.Optional;
 
 /**
- * The state of a message with an id or, once it has finished, its outcome. Immutable. All times are by the
- * server's clock.
+ * The state of a message with an id or, once it has finished, its outcome. Immutable. All times are
+ * by the server's clock.
  */
 public final class MessageStatus {
   /** Where a message is in its life cycle. */
@@ -112,7 +112,9 @@ public final class MessageStatus {
 
   /** When the message finished. Empty before that. */
   public Optional<Instant> finishedAt() {
-    return wire.hasFinishedAt() ? Optional.of(Times.instant(wire.getFinishedAt())) : Optional.empty();
+    return wire.hasFinishedAt()
+        ? Optional.of(Times.instant(wire.getFinishedAt()))
+        : Optional.empty();
   }
 
   /** Returns the number of attempts so far, including a running one. */
@@ -120,12 +122,18 @@ public final class MessageStatus {
     return wire.getAttempts();
   }
 
-  /** Returns why the latest failed attempt failed, or why the message is dead. Empty if none has failed. */
+  /**
+   * Returns why the latest failed attempt failed, or why the message is dead. Empty if none has
+   * failed.
+   */
   public String lastError() {
     return wire.getLastError();
   }
 
-  /** Returns the latest {@link Delivery#reportProgress progress} of the running attempt, or no bytes. */
+  /**
+   * Returns the latest {@link Delivery#reportProgress progress} of the running attempt, or no
+   * bytes.
+   */
   public byte[] progress() {
     return wire.getProgress().toByteArray();
   }
@@ -151,7 +159,8 @@ public final class MessageStatus {
   }
 
   /**
-   * Decodes the result as JSON. Empty if there is none. For a {@code String}, use {@link #resultText}.
+   * Decodes the result as JSON. Empty if there is none. For a {@code String}, use {@link
+   * #resultText}.
    *
    * @throws IllegalArgumentException if it is not JSON of this type
    */
@@ -164,7 +173,10 @@ public final class MessageStatus {
     return json("result", wire.getResult(), type.getType());
   }
 
-  /** Whether the ack had a result that was not kept: it exceeded 16 KiB, or the server had no room for it. */
+  /**
+   * Whether the ack had a result that was not kept: it exceeded 16 KiB, or the server had no room
+   * for it.
+   */
   public boolean isResultDropped() {
     return wire.getResultDropped();
   }
@@ -195,8 +207,16 @@ public final class MessageStatus {
       return bytes.isEmpty() ? Optional.empty() : Optional.of(Json.decode(bytes, type));
     } catch (Permanent invalid) {
       // Inside a handler, Permanent would dead-letter a message that is not at fault.
-      throw new IllegalArgumentException("the " + what + " of the message " + id() + " is not JSON for a "
-          + type.getTypeName() + "; read it with " + what + "Text()");
+      throw new IllegalArgumentException(
+          "the "
+              + what
+              + " of the message "
+              + id()
+              + " is not JSON for a "
+              + type.getTypeName()
+              + "; read it with "
+              + what
+              + "Text()");
     }
   }
 

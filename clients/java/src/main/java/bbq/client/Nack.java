@@ -9,17 +9,20 @@ import java.util.stream.Stream;
 /**
  * The options of a nack, which returns messages to their queue.
  *
- * @param delay the time before the next delivery, clamped to the range from 0 to 30 days; null means the
- *     queue's backoff
+ * @param delay the time before the next delivery, clamped to the range from 0 to 30 days; null
+ *     means the queue's backoff
  * @param deadLetter whether to dead-letter the messages instead of retrying them
  * @param reason kept as the messages' last failure, and with their dead letters; truncated to 1 KiB
- * @param unstarted whether processing never began, so that the attempt does not count and the messages are
- *     ready immediately
- * @param snooze whether the messages have not failed but are postponed, so that the attempt does not count
+ * @param unstarted whether processing never began, so that the attempt does not count and the
+ *     messages are ready immediately
+ * @param snooze whether the messages have not failed but are postponed, so that the attempt does
+ *     not count
  */
-public record Nack(Duration delay, boolean deadLetter, String reason, boolean unstarted, boolean snooze) {
+public record Nack(
+    Duration delay, boolean deadLetter, String reason, boolean unstarted, boolean snooze) {
   /** The server's limit on the length of a reason. */
   static final int REASON_BYTES_MAX = 1_024;
+
   /** The server's limit on the delay. */
   private static final Duration DELAY_MAX = Duration.ofDays(30);
 
@@ -31,11 +34,13 @@ public record Nack(Duration delay, boolean deadLetter, String reason, boolean un
    */
   public Nack {
     if (delay != null) {
-      delay = delay.isNegative() ? Duration.ZERO : delay.compareTo(DELAY_MAX) > 0 ? DELAY_MAX : delay;
+      delay =
+          delay.isNegative() ? Duration.ZERO : delay.compareTo(DELAY_MAX) > 0 ? DELAY_MAX : delay;
     }
     reason = reason == null ? "" : truncate(reason, REASON_BYTES_MAX);
     if (Stream.of(deadLetter, unstarted, snooze).filter(isSet -> isSet).count() > 1) {
-      throw new IllegalArgumentException("a nack may set only one of deadLetter, unstarted and snooze");
+      throw new IllegalArgumentException(
+          "a nack may set only one of deadLetter, unstarted and snooze");
     }
     // The server would refuse the whole heartbeat that carries such a nack.
     if ((deadLetter || unstarted) && delay != null && !delay.isZero()) {
@@ -85,7 +90,10 @@ public record Nack(Duration delay, boolean deadLetter, String reason, boolean un
     return NackAction.NACK_ACTION_RETRY;
   }
 
-  /** Maps a handler's exception to a nack. The outermost instruction among it and its causes applies. */
+  /**
+   * Maps a handler's exception to a nack. The outermost instruction among it and its causes
+   * applies.
+   */
   static Nack forFailure(Throwable failure) {
     for (Throwable cause : Failures.chain(failure)) {
       if (cause instanceof Snooze later) {

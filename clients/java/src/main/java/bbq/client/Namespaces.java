@@ -16,20 +16,26 @@ import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
 /**
- * Repeats the namespace of each request in the header {@code bbq-namespace}, by which a proxy can choose a
- * cluster.
+ * Repeats the namespace of each request in the header {@code bbq-namespace}, by which a proxy can
+ * choose a cluster.
  *
- * <p>The headers depend on the request, so a call starts only when it has one. Every method of the server
- * takes exactly one request.
+ * <p>The headers depend on the request, so a call starts only when it has one. Every method of the
+ * server takes exactly one request.
  */
 final class Namespaces implements ClientInterceptor {
   private static final Metadata.Key<String> HEADER =
       Metadata.Key.of("bbq-namespace", Metadata.ASCII_STRING_MARSHALLER);
+
   /** Anything else may be illegal in a header, and the server rejects the name anyway. */
   private static final Pattern NAMESPACE = Pattern.compile("([A-Za-z0-9._-]{1,128})/");
+
   /** The fields of requests that hold the name of a queue or topic, or its beginning. */
   private static final List<String> NAME_FIELDS = List.of("queue", "topic", "prefix");
-  /** Requests such as GetQueueRequest call that field {@code name}. So does a token, which is no queue. */
+
+  /**
+   * Requests such as GetQueueRequest call that field {@code name}. So does a token, which is no
+   * queue.
+   */
   private static final List<String> TYPES_WITH_NAME =
       List.of("QueueRequest", "TopicRequest", "ScheduleRequest");
 
@@ -41,7 +47,8 @@ final class Namespaces implements ClientInterceptor {
 
   private static String name(MessageOrBuilder request) {
     if (request instanceof TransactRequest transaction) {
-      return transaction.getAcksCount() > 0 ? transaction.getAcks(0).getQueue()
+      return transaction.getAcksCount() > 0
+          ? transaction.getAcks(0).getQueue()
           : transaction.getPublishesCount() > 0 ? name(transaction.getPublishes(0)) : "";
     }
     Descriptor type = request.getDescriptorForType();
@@ -64,8 +71,10 @@ final class Namespaces implements ClientInterceptor {
   private static final class DeferredCall<Q, R> extends SimpleForwardingClientCall<Q, R> {
     private Listener<R> listener;
     private Metadata headers;
+
     /** The number of responses that were requested before the start. */
     private int requested;
+
     private volatile boolean isStarted;
 
     DeferredCall(ClientCall<Q, R> call) {

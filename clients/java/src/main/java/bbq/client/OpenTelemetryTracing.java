@@ -26,25 +26,27 @@ import java.util.concurrent.Executor;
 import java.util.function.Supplier;
 
 /**
- * Records OpenTelemetry spans once the application has set {@code GlobalOpenTelemetry}. The client never
- * initializes the global itself, because it can be set only once.
+ * Records OpenTelemetry spans once the application has set {@code GlobalOpenTelemetry}. The client
+ * never initializes the global itself, because it can be set only once.
  */
 final class OpenTelemetryTracing extends Tracing {
   /** The server's limits on a message's attributes. */
   private static final int ATTRIBUTES_MAX = 64;
+
   private static final int ATTRIBUTE_BYTES_MAX = 64 * 1024;
 
-  private static final TextMapGetter<Map<String, String>> ATTRIBUTES = new TextMapGetter<>() {
-    @Override
-    public Iterable<String> keys(Map<String, String> attributes) {
-      return attributes.keySet();
-    }
+  private static final TextMapGetter<Map<String, String>> ATTRIBUTES =
+      new TextMapGetter<>() {
+        @Override
+        public Iterable<String> keys(Map<String, String> attributes) {
+          return attributes.keySet();
+        }
 
-    @Override
-    public String get(Map<String, String> attributes, String key) {
-      return attributes.get(key);
-    }
-  };
+        @Override
+        public String get(Map<String, String> attributes, String key) {
+          return attributes.get(key);
+        }
+      };
 
   OpenTelemetryTracing() {
     // Throws a LinkageError if the API is missing or too old.
@@ -71,7 +73,8 @@ final class OpenTelemetryTracing extends Tracing {
       Map<String, String> carrier = new HashMap<>();
       propagator().inject(context, carrier, Map::put);
       return carrier.isEmpty()
-          ? messages : messages.stream().map(message -> withContext(message, carrier)).toList();
+          ? messages
+          : messages.stream().map(message -> withContext(message, carrier)).toList();
     }
 
     @Override
@@ -82,15 +85,19 @@ final class OpenTelemetryTracing extends Tracing {
     @Override
     void recordReceived(List<Delivery> deliveries) {
       span().setAttribute("messaging.batch.message_count", deliveries.size());
-      deliveries.stream().map(delivery -> creationContext(delivery.attributes())).filter(SpanContext::isValid)
+      deliveries.stream()
+          .map(delivery -> creationContext(delivery.attributes()))
+          .filter(SpanContext::isValid)
           .forEach(span()::addLink);
     }
 
     @Override
     void end(Throwable error) {
       if (error != null) {
-        String reason = error instanceof CallException failed
-            ? failed.reason().orElse(failed.code().name()) : error.getClass().getName();
+        String reason =
+            error instanceof CallException failed
+                ? failed.reason().orElse(failed.code().name())
+                : error.getClass().getName();
         span().setAttribute("error.type", reason);
         span().setStatus(StatusCode.ERROR, Failures.message(error));
       }
@@ -99,12 +106,13 @@ final class OpenTelemetryTracing extends Tracing {
 
     @Override
     void endWith(CompletableFuture<?> future) {
-      future.whenComplete((result, error) -> {
-        if (result instanceof Published published) {
-          setMessageId(published.sequence());
-        }
-        end(error);
-      });
+      future.whenComplete(
+          (result, error) -> {
+            if (result instanceof Published published) {
+              setMessageId(published.sequence());
+            }
+            end(error);
+          });
     }
 
     private io.opentelemetry.api.trace.Span span() {
@@ -117,10 +125,14 @@ final class OpenTelemetryTracing extends Tracing {
     if (!GlobalOpenTelemetry.isSet()) {
       return super.send(destination, messages, isBatch);
     }
-    List<SpanContext> own = messages.stream().map(message -> creationContext(message.attributes()))
-        .filter(SpanContext::isValid).toList();
+    List<SpanContext> own =
+        messages.stream()
+            .map(message -> creationContext(message.attributes()))
+            .filter(SpanContext::isValid)
+            .toList();
     boolean isAllOwn = !own.isEmpty() && own.size() == messages.size();
-    SpanBuilder span = span(isAllOwn ? SpanKind.CLIENT : SpanKind.PRODUCER, "send", "send", destination);
+    SpanBuilder span =
+        span(isAllOwn ? SpanKind.CLIENT : SpanKind.PRODUCER, "send", "send", destination);
     own.forEach(span::addLink);
     if (isBatch) {
       span.setAttribute("messaging.batch.message_count", messages.size());
@@ -147,13 +159,15 @@ final class OpenTelemetryTracing extends Tracing {
   @Override
   Span process(Delivery delivery) {
     return GlobalOpenTelemetry.isSet()
-        ? deliverySpan(SpanKind.CONSUMER, "process", "process", delivery) : super.process(delivery);
+        ? deliverySpan(SpanKind.CONSUMER, "process", "process", delivery)
+        : super.process(delivery);
   }
 
   @Override
   Span settle(String how, Delivery delivery) {
     return GlobalOpenTelemetry.isSet()
-        ? deliverySpan(SpanKind.CLIENT, "settle", how, delivery) : super.settle(how, delivery);
+        ? deliverySpan(SpanKind.CLIENT, "settle", how, delivery)
+        : super.settle(how, delivery);
   }
 
   @Override
@@ -162,14 +176,16 @@ final class OpenTelemetryTracing extends Tracing {
       return super.settleAll(how, queue, count);
     }
     SpanBuilder span =
-        span(SpanKind.CLIENT, "settle", how, queue).setAttribute("messaging.batch.message_count", count);
+        span(SpanKind.CLIENT, "settle", how, queue)
+            .setAttribute("messaging.batch.message_count", count);
     return begin(span, Context.current());
   }
 
   @Override
   Span of(Message message) {
     return GlobalOpenTelemetry.isSet()
-        ? new Traced(context(Context.root(), message.attributes())) : super.of(message);
+        ? new Traced(context(Context.root(), message.attributes()))
+        : super.of(message);
   }
 
   @Override
@@ -183,19 +199,22 @@ final class OpenTelemetryTracing extends Tracing {
   }
 
   /**
-   * Starts a span for one delivery, linked to the message's send span. Its parent is the current span if
-   * there is one, else the send span.
+   * Starts a span for one delivery, linked to the message's send span. Its parent is the current
+   * span if there is one, else the send span.
    */
-  private static Span deliverySpan(SpanKind kind, String operation, String name, Delivery delivery) {
-    SpanBuilder span = span(kind, operation, name, delivery.queue())
-        .setAttribute("messaging.message.id", Long.toString(delivery.sequence()));
+  private static Span deliverySpan(
+      SpanKind kind, String operation, String name, Delivery delivery) {
+    SpanBuilder span =
+        span(kind, operation, name, delivery.queue())
+            .setAttribute("messaging.message.id", Long.toString(delivery.sequence()));
     setMessageKind(span, delivery.kind());
     SpanContext created = creationContext(delivery.attributes());
     if (created.isValid()) {
       span.addLink(created);
     }
     Context current = Context.current();
-    boolean isWithin = io.opentelemetry.api.trace.Span.fromContext(current).getSpanContext().isValid();
+    boolean isWithin =
+        io.opentelemetry.api.trace.Span.fromContext(current).getSpanContext().isValid();
     return begin(span, isWithin ? current : context(current, delivery.attributes()));
   }
 
@@ -205,8 +224,10 @@ final class OpenTelemetryTracing extends Tracing {
     }
   }
 
-  private static SpanBuilder span(SpanKind kind, String operation, String name, String destination) {
-    return GlobalOpenTelemetry.getOrNoop().getTracer("bbq-client")
+  private static SpanBuilder span(
+      SpanKind kind, String operation, String name, String destination) {
+    return GlobalOpenTelemetry.getOrNoop()
+        .getTracer("bbq-client")
         .spanBuilder(name + " " + destination)
         .setSpanKind(kind)
         .setAttribute("messaging.system", "bbq")
@@ -229,17 +250,23 @@ final class OpenTelemetryTracing extends Tracing {
 
   /** Extracts the message's creation context: the span that sent it. */
   private static SpanContext creationContext(Map<String, String> attributes) {
-    return io.opentelemetry.api.trace.Span.fromContext(context(Context.root(), attributes)).getSpanContext();
+    return io.opentelemetry.api.trace.Span.fromContext(context(Context.root(), attributes))
+        .getSpanContext();
   }
 
-  /** Adds the trace context to a message, unless it has one or would exceed the attribute limits. */
+  /**
+   * Adds the trace context to a message, unless it has one or would exceed the attribute limits.
+   */
   private static Message withContext(Message message, Map<String, String> carrier) {
     if (creationContext(message.attributes()).isValid()) {
       return message;
     }
     Map<String, String> both = new HashMap<>(carrier);
     both.putAll(message.attributes());
-    long bytes = both.entrySet().stream().mapToLong(one -> bytes(one.getKey()) + bytes(one.getValue())).sum();
+    long bytes =
+        both.entrySet().stream()
+            .mapToLong(one -> bytes(one.getKey()) + bytes(one.getValue()))
+            .sum();
     if (both.size() > ATTRIBUTES_MAX || bytes > ATTRIBUTE_BYTES_MAX) {
       return message;
     }
@@ -251,7 +278,8 @@ final class OpenTelemetryTracing extends Tracing {
   }
 
   /**
-   * Adds the current trace context to the headers of unary calls. Streams outlive the span that opens them.
+   * Adds the current trace context to the headers of unary calls. Streams outlive the span that
+   * opens them.
    */
   private static final class ContextInterceptor implements ClientInterceptor {
     @Override
@@ -264,8 +292,12 @@ final class OpenTelemetryTracing extends Tracing {
       return new SimpleForwardingClientCall<>(call) {
         @Override
         public void start(Listener<R> listener, Metadata headers) {
-          propagator().inject(Context.current(), headers, (carrier, key, value) ->
-              carrier.put(Metadata.Key.of(key, Metadata.ASCII_STRING_MARSHALLER), value));
+          propagator()
+              .inject(
+                  Context.current(),
+                  headers,
+                  (carrier, key, value) ->
+                      carrier.put(Metadata.Key.of(key, Metadata.ASCII_STRING_MARSHALLER), value));
           super.start(listener, headers);
         }
       };

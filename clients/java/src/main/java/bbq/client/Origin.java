@@ -19,7 +19,10 @@ interface Origin {
 
   ExtendResponse extend(ExtendRequest request);
 
-  /** Sends the latest progress of a delivery soon. Without a session, it goes with the next extension. */
+  /**
+   * Sends the latest progress of a delivery soon. Without a session, it goes with the next
+   * extension.
+   */
   default void reportProgress(Delivery delivery) {}
 
   /** Stops renewing the lease of a delivery. */

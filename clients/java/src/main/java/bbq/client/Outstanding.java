@@ -13,27 +13,39 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Supplier;
 
 /**
- * The unfinished work of one connection, which {@link Client#close} drains. Until then, a shutdown hook stops
- * the workers and flushes the rest when the JVM exits, and reports on standard error what may be lost.
+ * The unfinished work of one connection, which {@link Client#close} drains. Until then, a shutdown
+ * hook stops the workers and flushes the rest when the JVM exits, and reports on standard error
+ * what may be lost.
  *
- * <p>The hook closes nothing, because the hooks of a framework run beside it and may still use the client. It
- * refers to the connection only through unfinished work, so an idle client can be garbage collected.
+ * <p>The hook closes nothing, because the hooks of a framework run beside it and may still use the
+ * client. It refers to the connection only through unfinished work, so an idle client can be
+ * garbage collected.
  */
 final class Outstanding {
-  /** How long closing and the hook wait for unconfirmed writes. Abandoning one can lose a message. */
+  /**
+   * How long closing and the hook wait for unconfirmed writes. Abandoning one can lose a message.
+   */
   private static final Duration WRITES_TIMEOUT = Duration.ofSeconds(10);
+
   /** How long closing waits for cancelled publishes to report their failure. */
   private static final Duration CANCELLED_TIMEOUT = Duration.ofSeconds(1);
 
   /** Those that are busy or open; each adds and removes itself. */
   final Set<Publisher> publishers = ConcurrentHashMap.newKeySet();
+
   final Set<Subscription> subscriptions = ConcurrentHashMap.newKeySet();
   final Set<Worker> workers = ConcurrentHashMap.newKeySet();
+
   /** The other publishes, acks, nacks and transactions. */
   private final Set<CompletableFuture<?>> writes = ConcurrentHashMap.newKeySet();
+
   private final Set<Context.CancellableContext> polls = ConcurrentHashMap.newKeySet();
-  /** By queue, the number of a publisher's messages whose failure no {@code flush} has thrown yet. */
+
+  /**
+   * By queue, the number of a publisher's messages whose failure no {@code flush} has thrown yet.
+   */
   private final Map<String, Integer> unreported = new ConcurrentHashMap<>();
+
   private final Thread hook = new Thread(this::onExit, "bbq-exit");
   private volatile boolean isClosing;
 
@@ -75,7 +87,10 @@ final class Outstanding {
     }
   }
 
-  /** Adds to the number of unreported failures; {@code count} is negative once they have been thrown. */
+  /**
+   * Adds to the number of unreported failures; {@code count} is negative once they have been
+   * thrown.
+   */
   void addUnreported(String queue, int count) {
     unreported.merge(queue, count, Integer::sum);
     unreported.remove(queue, 0);
@@ -90,7 +105,8 @@ final class Outstanding {
   void close(Connection connection) {
     // Handlers may still publish, so the workers go first.
     Worker.stopAll(List.copyOf(workers));
-    // An interrupt is a way to stop a worker, so the flag is often set here. It must not skip the waits.
+    // An interrupt is a way to stop a worker, so the flag is often set here. It must not skip the
+    // waits.
     boolean wasInterrupted = Thread.interrupted();
     try {
       flushAndClose(connection);
@@ -155,15 +171,25 @@ final class Outstanding {
   private void logLosses(String when) {
     Map<String, Integer> messages = new TreeMap<>(unreported);
     publishers.forEach(one -> messages.merge(one.queue(), one.unconfirmed().size(), Integer::sum));
-    messages.forEach((queue, count) -> {
-      if (count > 0) {
-        Log.warn(when + count + " messages for the queue " + queue + " were not confirmed and may not be "
-            + "stored; Publisher.close() waits for them and throws their error");
-      }
-    });
-    int others = writes.size() + subscriptions.stream().mapToInt(one -> one.unconfirmed().size()).sum();
+    messages.forEach(
+        (queue, count) -> {
+          if (count > 0) {
+            Log.warn(
+                when
+                    + count
+                    + " messages for the queue "
+                    + queue
+                    + " were not confirmed and may not be "
+                    + "stored; Publisher.close() waits for them and throws their error");
+          }
+        });
+    int others =
+        writes.size() + subscriptions.stream().mapToInt(one -> one.unconfirmed().size()).sum();
     if (others > 0) {
-      Log.warn(when + others + " publishes, acks or nacks were not confirmed and may have had no effect");
+      Log.warn(
+          when
+              + others
+              + " publishes, acks or nacks were not confirmed and may have had no effect");
     }
   }
 }

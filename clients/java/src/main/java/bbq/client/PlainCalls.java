@@ -16,10 +16,14 @@ import java.util.Map;
 import java.util.concurrent.Executor;
 import java.util.function.Function;
 
-/** Ack, Nack, Extend and Transact for the receipts of one queue, without a session and without batching. */
+/**
+ * Ack, Nack, Extend and Transact for the receipts of one queue, without a session and without
+ * batching.
+ */
 final class PlainCalls implements Origin {
   /** The server's limit on the receipts in one call. */
   static final int RECEIPTS_MAX = 10_000;
+
   /** How many settlements are in flight at once. Each takes a thread. */
   private static final int CALLS_MAX = 64;
 
@@ -32,7 +36,11 @@ final class PlainCalls implements Origin {
   private final Executor callbacks = new LimitedExecutor(1);
 
   PlainCalls(
-      Connection connection, Producers producers, Outstanding outstanding, String queue, Duration timeout) {
+      Connection connection,
+      Producers producers,
+      Outstanding outstanding,
+      String queue,
+      Duration timeout) {
     this.connection = connection;
     this.producers = producers;
     this.outstanding = outstanding;
@@ -51,26 +59,37 @@ final class PlainCalls implements Origin {
 
   private List<ReceiptFailure> ack(List<String> receipts, Map<String, ByteString> results) {
     AckRequest request =
-        AckRequest.newBuilder().setQueue(queue).addAllReceipts(receipts).putAllResults(results).build();
+        AckRequest.newBuilder()
+            .setQueue(queue)
+            .addAllReceipts(receipts)
+            .putAllResults(results)
+            .build();
     return connection.unary(QueueServiceGrpc.getAckMethod(), request, deadline()).getFailuresList();
   }
 
   List<ReceiptFailure> nack(List<String> receipts, Nack how) {
-    return inChunks(receipts, chunk -> {
-      var request = how.wire().setQueue(queue).addAllReceipts(chunk).build();
-      return connection.unary(QueueServiceGrpc.getNackMethod(), request, deadline()).getFailuresList();
-    });
+    return inChunks(
+        receipts,
+        chunk -> {
+          var request = how.wire().setQueue(queue).addAllReceipts(chunk).build();
+          return connection
+              .unary(QueueServiceGrpc.getNackMethod(), request, deadline())
+              .getFailuresList();
+        });
   }
 
   /** A null lease means the queue's lease duration. */
   List<ReceiptFailure> extend(List<String> receipts, Duration lease) {
-    return inChunks(receipts, chunk -> {
-      ExtendRequest.Builder request = ExtendRequest.newBuilder().setQueue(queue).addAllReceipts(chunk);
-      if (lease != null) {
-        request.setLeaseDuration(Times.wire(lease));
-      }
-      return extend(request.build()).getFailuresList();
-    });
+    return inChunks(
+        receipts,
+        chunk -> {
+          ExtendRequest.Builder request =
+              ExtendRequest.newBuilder().setQueue(queue).addAllReceipts(chunk);
+          if (lease != null) {
+            request.setLeaseDuration(Times.wire(lease));
+          }
+          return extend(request.build()).getFailuresList();
+        });
   }
 
   @Override
@@ -82,16 +101,25 @@ final class PlainCalls implements Origin {
   public void settle(Settlement settlement) {
     outstanding.track(settlement.result());
     List<String> receipts = List.of(settlement.receipt());
-    Map<String, ByteString> results = Reports.byReceipt(settlement.receipt(), settlement.ackResult());
-    background.execute(() -> {
-      try {
-        List<ReceiptFailure> failures = settlement.span().within(
-            () -> settlement.nack().map(how -> nack(receipts, how)).orElseGet(() -> ack(receipts, results)));
-        settlement.complete(failures.isEmpty() ? null : failures.get(0));
-      } catch (RuntimeException error) {
-        settlement.result().completeExceptionally(error);
-      }
-    });
+    Map<String, ByteString> results =
+        Reports.byReceipt(settlement.receipt(), settlement.ackResult());
+    background.execute(
+        () -> {
+          try {
+            List<ReceiptFailure> failures =
+                settlement
+                    .span()
+                    .within(
+                        () ->
+                            settlement
+                                .nack()
+                                .map(how -> nack(receipts, how))
+                                .orElseGet(() -> ack(receipts, results)));
+            settlement.complete(failures.isEmpty() ? null : failures.get(0));
+          } catch (RuntimeException error) {
+            settlement.result().completeExceptionally(error);
+          }
+        });
   }
 
   @Override
@@ -117,7 +145,8 @@ final class PlainCalls implements Origin {
       List<String> receipts, Function<List<String>, List<ReceiptFailure>> call) {
     List<ReceiptFailure> failures = new ArrayList<>();
     for (int start = 0; start < receipts.size(); start += RECEIPTS_MAX) {
-      failures.addAll(call.apply(receipts.subList(start, Math.min(start + RECEIPTS_MAX, receipts.size()))));
+      failures.addAll(
+          call.apply(receipts.subList(start, Math.min(start + RECEIPTS_MAX, receipts.size()))));
     }
     return failures;
   }

@@ -16,15 +16,22 @@ import java.util.Map;
 import java.util.TreeSet;
 
 /**
- * Makes Publish and Transact calls idempotent, by giving each a producer id and a sequence number. Each
- * namespace has its own producer, because a proxy may send it to its own cluster.
+ * Makes Publish and Transact calls idempotent, by giving each a producer id and a sequence number.
+ * Each namespace has its own producer, because a proxy may send it to its own cluster.
  *
  * <p>Invariant: a retry keeps its producer id and sequence number, so the server applies it once.
  */
 final class Producers {
-  /** The widest span of unconfirmed sequence numbers. The server remembers no more outcomes than this. */
+  /**
+   * The widest span of unconfirmed sequence numbers. The server remembers no more outcomes than
+   * this.
+   */
   private static final int UNCONFIRMED_MAX = 10_000;
-  /** The server forgets a producer after this long without a request, so a new one then costs it nothing. */
+
+  /**
+   * The server forgets a producer after this long without a request, so a new one then costs it
+   * nothing.
+   */
   private static final Duration IDLE_MAX = Duration.ofMinutes(10);
 
   /** The numbers of one call. */
@@ -42,7 +49,11 @@ final class Producers {
   }
 
   private final Connection connection;
-  /** Keyed by namespace, least recently used first. A call keeps its producer even if that is dropped. */
+
+  /**
+   * Keyed by namespace, least recently used first. A call keeps its producer even if that is
+   * dropped.
+   */
   private final Map<String, Producer> producers = new LinkedHashMap<>(16, 0.75f, true);
 
   Producers(Connection connection) {
@@ -53,10 +64,14 @@ final class Producers {
   List<PublishResult> publish(PublishRequest.Builder request, Deadline deadline) {
     Ticket ticket = begin(request);
     try {
-      request.setProducerId(ticket.producer().id).setRequestSequence(ticket.sequence())
+      request
+          .setProducerId(ticket.producer().id)
+          .setRequestSequence(ticket.sequence())
           .setFirstUnconfirmedSequence(ticket.firstUnconfirmed());
       List<PublishResult> results =
-          connection.unary(QueueServiceGrpc.getPublishMethod(), request.build(), deadline).getResultsList();
+          connection
+              .unary(QueueServiceGrpc.getPublishMethod(), request.build(), deadline)
+              .getResultsList();
       if (results.size() != request.getMessagesCount()) {
         throw new CallException(
             Status.Code.INTERNAL, "the server's response does not have one result per message");
@@ -70,13 +85,18 @@ final class Producers {
   /** Makes one Transact call. A request that has a producer id keeps it. */
   List<PublishResponse> transact(TransactRequest request, Deadline deadline) {
     if (!request.getProducerId().isEmpty()) {
-      return connection.unary(QueueServiceGrpc.getTransactMethod(), request, deadline).getPublishesList();
+      return connection
+          .unary(QueueServiceGrpc.getTransactMethod(), request, deadline)
+          .getPublishesList();
     }
     Ticket ticket = begin(request);
     try {
-      TransactRequest numbered = request.toBuilder().setProducerId(ticket.producer().id)
-          .setRequestSequence(ticket.sequence()).setFirstUnconfirmedSequence(ticket.firstUnconfirmed())
-          .build();
+      TransactRequest numbered =
+          request.toBuilder()
+              .setProducerId(ticket.producer().id)
+              .setRequestSequence(ticket.sequence())
+              .setFirstUnconfirmedSequence(ticket.firstUnconfirmed())
+              .build();
       return transact(numbered, deadline);
     } finally {
       end(ticket);
@@ -90,8 +110,10 @@ final class Producers {
       oldest.remove();
     }
     // A call that is stuck must not hold up later ones, so they get a new producer.
-    Producer producer = producers.compute(Namespaces.of(request),
-        (namespace, known) -> known == null || known.isFull() ? new Producer() : known);
+    Producer producer =
+        producers.compute(
+            Namespaces.of(request),
+            (namespace, known) -> known == null || known.isFull() ? new Producer() : known);
     producer.usedAt = now;
     producer.unconfirmed.add(++producer.lastSequence);
     return new Ticket(producer, producer.lastSequence, producer.unconfirmed.first());

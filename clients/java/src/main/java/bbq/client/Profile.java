@@ -11,11 +11,13 @@ import java.util.Set;
 import java.util.function.Function;
 
 /**
- * The server's address and the client's credentials. Certificates and keys are PEM text or the path of a PEM
- * file, and files may be replaced while the client runs. Every field but {@code url} may be null.
+ * The server's address and the client's credentials. Certificates and keys are PEM text or the path
+ * of a PEM file, and files may be replaced while the client runs. Every field but {@code url} may
+ * be null.
  *
- * @param url {@code https://host:port} for TLS, {@code http://127.0.0.1:port} for plaintext on loopback, or
- *     {@code unix:/path}. The default port is 6789. For a cluster, list its nodes separated by commas
+ * @param url {@code https://host:port} for TLS, {@code http://127.0.0.1:port} for plaintext on
+ *     loopback, or {@code unix:/path}. The default port is 6789. For a cluster, list its nodes
+ *     separated by commas
  * @param ca the CA that signed the server's certificate; null means Java's trust store
  * @param token sent with each call as {@code authorization: Bearer}
  * @param clientCertificate the client's certificate chain, for mutual TLS
@@ -25,8 +27,14 @@ import java.util.function.Function;
  * @param discovery whether the other nodes that a cluster names are dialled too; false by default
  */
 public record Profile(
-    String url, String ca, String token, String clientCertificate, String clientKey, String transport,
-    String tokenFile, boolean discovery) {
+    String url,
+    String ca,
+    String token,
+    String clientCertificate,
+    String clientKey,
+    String transport,
+    String tokenFile,
+    boolean discovery) {
   /** The default path for {@link #find}, where {@code bbq serve} writes its profile. */
   public static final String PATH = "bbq-data/client.toml";
 
@@ -39,7 +47,8 @@ public record Profile(
   private static final String TOKEN_FILE_VARIABLE = "BBQ_TOKEN_FILE";
   private static final String TRANSPORT_VARIABLE = "BBQ_TRANSPORT";
   private static final String DISCOVERY_VARIABLE = "BBQ_DISCOVERY";
-  private static final Set<String> PATH_KEYS = Set.of("ca", "client_certificate", "client_key", "token_file");
+  private static final Set<String> PATH_KEYS =
+      Set.of("ca", "client_certificate", "client_key", "token_file");
   private static final Set<String> TEXT_KEYS = Set.of("url", "token", "transport");
 
   /** Throws {@link ProfileException} if both a token and a token file are given. */
@@ -50,14 +59,25 @@ public record Profile(
   }
 
   /** Creates a profile without discovery. */
-  public Profile(String url, String ca, String token, String clientCertificate, String clientKey,
-      String transport, String tokenFile) {
+  public Profile(
+      String url,
+      String ca,
+      String token,
+      String clientCertificate,
+      String clientKey,
+      String transport,
+      String tokenFile) {
     this(url, ca, token, clientCertificate, clientKey, transport, tokenFile, false);
   }
 
   /** Creates a profile without a token file and without discovery. */
   public Profile(
-      String url, String ca, String token, String clientCertificate, String clientKey, String transport) {
+      String url,
+      String ca,
+      String token,
+      String clientCertificate,
+      String clientKey,
+      String transport) {
     this(url, ca, token, clientCertificate, clientKey, transport, null);
   }
 
@@ -76,17 +96,22 @@ public record Profile(
     return new Profile(url, ca, null, clientCertificate, clientKey, transport, file, discovery);
   }
 
-  /** Returns a copy that also dials the other nodes of a cluster, or only the addresses in its URL. */
+  /**
+   * Returns a copy that also dials the other nodes of a cluster, or only the addresses in its URL.
+   */
   public Profile withDiscovery(boolean discovers) {
-    return new Profile(url, ca, token, clientCertificate, clientKey, transport, tokenFile, discovers);
+    return new Profile(
+        url, ca, token, clientCertificate, clientKey, transport, tokenFile, discovers);
   }
 
   Profile withUrl(String other) {
-    return new Profile(other, ca, token, clientCertificate, clientKey, transport, tokenFile, discovery);
+    return new Profile(
+        other, ca, token, clientCertificate, clientKey, transport, tokenFile, discovery);
   }
 
   /**
-   * Reads a profile from a TOML file. Paths in it are relative to that file. The environment is ignored.
+   * Reads a profile from a TOML file. Paths in it are relative to that file. The environment is
+   * ignored.
    *
    * @throws ProfileException if the file is unreadable or invalid
    */
@@ -97,7 +122,10 @@ public record Profile(
     } catch (IOException error) {
       String why = error.getMessage().lines().findFirst().orElse("it cannot be read");
       throw new ProfileException(
-          "cannot read the profile " + path + ": " + why
+          "cannot read the profile "
+              + path
+              + ": "
+              + why
               + "; `bbq serve` writes one into its data directory");
     }
     for (Map.Entry<String, JsonNode> entry : table.properties()) {
@@ -131,20 +159,22 @@ public record Profile(
   }
 
   /**
-   * Finds the profile from the environment. It starts with the file that {@code BBQ_PROFILE} names, else with
-   * nothing if {@code BBQ_URL} is set, else with {@code ./bbq-data/client.toml}. Then {@code BBQ_URL},
-   * {@code BBQ_CA_FILE}, {@code BBQ_TRANSPORT}, {@code BBQ_DISCOVERY}, and {@code BBQ_TOKEN} or
-   * {@code BBQ_TOKEN_FILE} replace those fields. Values are trimmed, and an empty one counts as unset.
+   * Finds the profile from the environment. It starts with the file that {@code BBQ_PROFILE} names,
+   * else with nothing if {@code BBQ_URL} is set, else with {@code ./bbq-data/client.toml}. Then
+   * {@code BBQ_URL}, {@code BBQ_CA_FILE}, {@code BBQ_TRANSPORT}, {@code BBQ_DISCOVERY}, and {@code
+   * BBQ_TOKEN} or {@code BBQ_TOKEN_FILE} replace those fields. Values are trimmed, and an empty one
+   * counts as unset.
    *
-   * @throws ProfileException if there is no profile, a variable is invalid, or both token variables are set
+   * @throws ProfileException if there is no profile, a variable is invalid, or both token variables
+   *     are set
    */
   public static Profile find() {
     return find(System.getenv());
   }
 
   /**
-   * Like {@link #find()}, for a path that the user has chosen, as with a command-line option. That file wins
-   * over all variables but {@code BBQ_TOKEN_FILE}.
+   * Like {@link #find()}, for a path that the user has chosen, as with a command-line option. That
+   * file wins over all variables but {@code BBQ_TOKEN_FILE}.
    */
   public static Profile find(Path path) {
     return find(path, System.getenv());
@@ -157,21 +187,36 @@ public record Profile(
 
   static Profile find(Map<String, String> environment) {
     Optional<String> tokenFile = tokenFile(environment);
-    Optional<String> url = variable(environment, URL_VARIABLE, value -> {
-      Endpoint.parseAll(value);
-      return value;
-    });
+    Optional<String> url =
+        variable(
+            environment,
+            URL_VARIABLE,
+            value -> {
+              Endpoint.parseAll(value);
+              return value;
+            });
     // The default file has an administrator's token, which must not go to another server.
-    Profile base = variable(environment, VARIABLE, path -> load(Path.of(path)))
-        .or(() -> url.map(value -> of(value, null, null)))
-        .orElseGet(Profile::loadDefault);
+    Profile base =
+        variable(environment, VARIABLE, path -> load(Path.of(path)))
+            .or(() -> url.map(value -> of(value, null, null)))
+            .orElseGet(Profile::loadDefault);
     String ca = variable(environment, CA_VARIABLE, Profile::checkedCaFile).orElse(base.ca);
     String transport =
         variable(environment, TRANSPORT_VARIABLE, Profile::checkedTransport).orElse(base.transport);
-    boolean discovery = variable(environment, DISCOVERY_VARIABLE, Profile::parseFlag).orElse(base.discovery);
-    Profile profile = new Profile(url.orElse(base.url), ca, base.token, base.clientCertificate,
-        base.clientKey, transport, base.tokenFile, discovery);
-    return variable(environment, TOKEN_VARIABLE, Profile::checkedToken).map(profile::withToken)
+    boolean discovery =
+        variable(environment, DISCOVERY_VARIABLE, Profile::parseFlag).orElse(base.discovery);
+    Profile profile =
+        new Profile(
+            url.orElse(base.url),
+            ca,
+            base.token,
+            base.clientCertificate,
+            base.clientKey,
+            transport,
+            base.tokenFile,
+            discovery);
+    return variable(environment, TOKEN_VARIABLE, Profile::checkedToken)
+        .map(profile::withToken)
         .or(() -> tokenFile.map(profile::withTokenFile))
         .orElse(profile);
   }
@@ -180,7 +225,9 @@ public record Profile(
   private static <T> Optional<T> variable(
       Map<String, String> environment, String name, Function<String, T> parse) {
     try {
-      return Optional.ofNullable(environment.get(name)).map(String::strip).filter(value -> !value.isEmpty())
+      return Optional.ofNullable(environment.get(name))
+          .map(String::strip)
+          .filter(value -> !value.isEmpty())
           .map(parse);
     } catch (ProfileException invalid) {
       throw new ProfileException(name + ": " + invalid.getMessage());
@@ -190,22 +237,30 @@ public record Profile(
   private static Optional<String> tokenFile(Map<String, String> environment) {
     Optional<String> file = variable(environment, TOKEN_FILE_VARIABLE, path -> path);
     if (file.isPresent() && variable(environment, TOKEN_VARIABLE, token -> token).isPresent()) {
-      throw new ProfileException(TOKEN_VARIABLE + " and " + TOKEN_FILE_VARIABLE + " are both set; unset one");
+      throw new ProfileException(
+          TOKEN_VARIABLE + " and " + TOKEN_FILE_VARIABLE + " are both set; unset one");
     }
     return file;
   }
 
   private static Profile loadDefault() {
     if (!Files.exists(Path.of(PATH))) {
-      throw new ProfileException("there is no profile at ./" + PATH + "; start a server here with `bbq serve`"
-          + ", name a profile with " + VARIABLE + ", or set " + URL_VARIABLE);
+      throw new ProfileException(
+          "there is no profile at ./"
+              + PATH
+              + "; start a server here with `bbq serve`"
+              + ", name a profile with "
+              + VARIABLE
+              + ", or set "
+              + URL_VARIABLE);
     }
     return load(Path.of(PATH));
   }
 
   private static String checkedCaFile(String path) {
     if (!isPath(path)) {
-      throw new ProfileException("it must be the path of a file, not PEM text; write the text to a file");
+      throw new ProfileException(
+          "it must be the path of a file, not PEM text; write the text to a file");
     }
     if (!pem(path).contains("-----BEGIN")) {
       throw new ProfileException(path + " contains no certificate in PEM format");
@@ -215,7 +270,8 @@ public record Profile(
 
   static String checkedTransport(String transport) {
     if (!Set.of("auto", "http2", "http3").contains(transport)) {
-      throw new ProfileException("the transport is `" + transport + "`; it must be auto, http2 or http3");
+      throw new ProfileException(
+          "the transport is `" + transport + "`; it must be auto, http2 or http3");
     }
     return transport;
   }
@@ -229,17 +285,23 @@ public record Profile(
 
   private static String checkedToken(String token) {
     if (!token.matches("[!-~]+")) {
-      throw new ProfileException("the token contains spaces or characters that are not printable ASCII");
+      throw new ProfileException(
+          "the token contains spaces or characters that are not printable ASCII");
     }
     return token;
   }
 
-  /** Whether a certificate or key is given as the path of a file, rather than as PEM text or not at all. */
+  /**
+   * Whether a certificate or key is given as the path of a file, rather than as PEM text or not at
+   * all.
+   */
   static boolean isPath(String value) {
     return value != null && !value.contains("-----BEGIN");
   }
 
-  /** Returns {@code value} if it is PEM text or null, else the content of the file that it names. */
+  /**
+   * Returns {@code value} if it is PEM text or null, else the content of the file that it names.
+   */
   static String pem(String value) {
     if (!isPath(value)) {
       return value;

@@ -10,14 +10,15 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 
 /**
- * Batches messages for one queue. There is no linger time: a message is sent at once if no call is in flight,
- * and the next batch fills meanwhile. Thread-safe.
+ * Batches messages for one queue. There is no linger time: a message is sent at once if no call is
+ * in flight, and the next batch fills meanwhile. Thread-safe.
  *
- * <p>With one call in flight, messages are stored in the order of the {@code publish} calls. A message that
- * the server refuses fails alone, together with the later ones in its call that have its ordering key.
+ * <p>With one call in flight, messages are stored in the order of the {@code publish} calls. A
+ * message that the server refuses fails alone, together with the later ones in its call that have
+ * its ordering key.
  *
- * <p>The callbacks of the futures run one after another. They may call any method of the client, but must not
- * wait for another future of this publisher.
+ * <p>The callbacks of the futures run one after another. They may call any method of the client,
+ * but must not wait for another future of this publisher.
  */
 public final class Publisher implements AutoCloseable {
   /**
@@ -25,11 +26,12 @@ public final class Publisher implements AutoCloseable {
    *
    * @param callMessagesMax the most messages per call: 1 to 10,000
    * @param callBytesMax the most bytes per call; a larger message is sent in a call of its own
-   * @param callsInFlight the most concurrent calls; more than one hides the round trip, but keeps the order
-   *     only within each ordering key and each id
+   * @param callsInFlight the most concurrent calls; more than one hides the round trip, but keeps
+   *     the order only within each ordering key and each id
    * @param unconfirmedMax how many messages may be unconfirmed before {@code publish} blocks
    */
-  public record Options(int callMessagesMax, int callBytesMax, int callsInFlight, int unconfirmedMax) {
+  public record Options(
+      int callMessagesMax, int callBytesMax, int callsInFlight, int unconfirmedMax) {
     /** Throws {@link IllegalArgumentException} if a limit is below 1. */
     public Options {
       if (callMessagesMax < 1 || callBytesMax < 1 || callsInFlight < 1 || unconfirmedMax < 1) {
@@ -37,9 +39,16 @@ public final class Publisher implements AutoCloseable {
       }
     }
 
-    /** The defaults: 1,000 messages and 256 KiB per call, one call in flight, 10,000 unconfirmed messages. */
+    /**
+     * The defaults: 1,000 messages and 256 KiB per call, one call in flight, 10,000 unconfirmed
+     * messages.
+     */
     public Options() {
-      this(Batcher.Limits.DEFAULT.callMessagesMax(), Batcher.Limits.DEFAULT.callBytesMax(), 1, 10_000);
+      this(
+          Batcher.Limits.DEFAULT.callMessagesMax(),
+          Batcher.Limits.DEFAULT.callBytesMax(),
+          1,
+          10_000);
     }
 
     Batcher.Limits limits() {
@@ -53,13 +62,22 @@ public final class Publisher implements AutoCloseable {
   private final int unconfirmedMax;
   private final LimitedExecutor callbacks = new LimitedExecutor(1);
   private final Object lock = new Object();
-  /** One future for each message without a result. It completes once the result has been recorded. */
+
+  /**
+   * One future for each message without a result. It completes once the result has been recorded.
+   */
   private final Set<CompletableFuture<Void>> unconfirmed = new HashSet<>();
-  /** The first failure since the last flush, and the number of messages that have failed since then. */
+
+  /**
+   * The first failure since the last flush, and the number of messages that have failed since then.
+   */
   private CallException firstFailure;
+
   private int failedMessages;
+
   /** The most recent failure. A flush does not clear it. */
   private CallException lastFailure;
+
   private boolean isClosed;
 
   /** The publisher keeps itself in {@code outstanding} while it has unconfirmed messages. */
@@ -71,8 +89,9 @@ public final class Publisher implements AutoCloseable {
   }
 
   /**
-   * Queues a message, blocking while {@code unconfirmedMax} messages are unconfirmed. The message is
-   * published whether or not the caller waits for the returned future. Its deadline starts when it is sent.
+   * Queues a message, blocking while {@code unconfirmedMax} messages are unconfirmed. The message
+   * is published whether or not the caller waits for the returned future. Its deadline starts when
+   * it is sent.
    *
    * @throws CallException if the publisher or its client is closed
    */
@@ -89,16 +108,20 @@ public final class Publisher implements AutoCloseable {
       }
       unconfirmed.add(recorded);
       CompletableFuture<Published> confirmed = new CompletableFuture<>();
-      result.whenComplete((published, thrown) -> {
-        CallException error = thrown == null ? null : describe(thrown);
-        record(recorded, error, () -> {
-          if (error == null) {
-            confirmed.complete(published);
-          } else {
-            confirmed.completeExceptionally(error);
-          }
-        });
-      });
+      result.whenComplete(
+          (published, thrown) -> {
+            CallException error = thrown == null ? null : describe(thrown);
+            record(
+                recorded,
+                error,
+                () -> {
+                  if (error == null) {
+                    confirmed.complete(published);
+                  } else {
+                    confirmed.completeExceptionally(error);
+                  }
+                });
+          });
       return confirmed;
     }
   }
@@ -108,7 +131,10 @@ public final class Publisher implements AutoCloseable {
     return publish(Message.of(body));
   }
 
-  /** Waits for the outcome of every accepted message. Throws the first error since the previous flush. */
+  /**
+   * Waits for the outcome of every accepted message. Throws the first error since the previous
+   * flush.
+   */
   public void flush() {
     if (!awaitResults(Waits.NEVER)) {
       throw CallException.interrupted();
@@ -150,7 +176,10 @@ public final class Publisher implements AutoCloseable {
     }
   }
 
-  /** Waits until the messages accepted so far have results and, unless a callback asks, their futures too. */
+  /**
+   * Waits until the messages accepted so far have results and, unless a callback asks, their
+   * futures too.
+   */
   boolean awaitResults(Deadline deadline) {
     if (!Waits.untilAllDone(unconfirmed(), deadline)) {
       return false;
@@ -172,8 +201,10 @@ public final class Publisher implements AutoCloseable {
   }
 
   private static CallException describe(Throwable thrown) {
-    CallException error = thrown instanceof CallException known
-        ? known : new CallException(Status.Code.INTERNAL, thrown.toString());
+    CallException error =
+        thrown instanceof CallException known
+            ? known
+            : new CallException(Status.Code.INTERNAL, thrown.toString());
     return error.withStorageOutcome();
   }
 

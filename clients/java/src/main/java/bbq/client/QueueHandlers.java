@@ -6,8 +6,8 @@ import java.util.Map;
 import java.util.Objects;
 
 /**
- * The queues of one worker, each with its handler:
- * {@code new QueueHandlers().on("mails", this::send).on("reports", this::render)}.
+ * The queues of one worker, each with its handler: {@code new QueueHandlers().on("mails",
+ * this::send).on("reports", this::render)}.
  *
  * <p>Immutable. Unlike a {@code Map} of handlers, it cannot discard a future that a lambda returns.
  */
@@ -48,13 +48,16 @@ public final class QueueHandlers {
   }
 
   /**
-   * Returns a copy in which {@code queue} has this concurrency instead of {@link WorkOptions#concurrency()}.
+   * Returns a copy in which {@code queue} has this concurrency instead of {@link
+   * WorkOptions#concurrency()}.
    *
-   * @throws IllegalArgumentException if the queue has no handler yet, or {@code messages} is below 1
+   * @throws IllegalArgumentException if the queue has no handler yet, or {@code messages} is below
+   *     1
    */
   public QueueHandlers concurrency(String queue, int messages) {
     if (!byQueue.containsKey(queue)) {
-      throw new IllegalArgumentException("the queue " + queue + " has no handler; add it first, with on");
+      throw new IllegalArgumentException(
+          "the queue " + queue + " has no handler; add it first, with on");
     }
     if (messages < 1) {
       throw new IllegalArgumentException("concurrency is " + messages + "; it must be at least 1");

@@ -9,8 +9,8 @@ import java.util.TreeSet;
 /**
  * The settings of a queue: {@code new QueueSettings().maxAttempts(5).deadLetterQueue("failed")}.
  *
- * <p>A setting that is not set here has its default in a new queue, and is left unchanged in an existing one.
- * Immutable: each setter returns a copy.
+ * <p>A setting that is not set here has its default in a new queue, and is left unchanged in an
+ * existing one. Immutable: each setter returns a copy.
  */
 public final class QueueSettings {
   /** The delivery order that the queue guarantees. */
@@ -67,12 +67,14 @@ public final class QueueSettings {
 
   /** AT_LEAST_ONCE by default. An existing queue must be empty to change it. */
   public QueueSettings delivery(DeliveryMode mode) {
-    return with("delivery", bbq.v1.DeliveryMode.valueOf("DELIVERY_MODE_" + mode).getValueDescriptor());
+    return with(
+        "delivery", bbq.v1.DeliveryMode.valueOf("DELIVERY_MODE_" + mode).getValueDescriptor());
   }
 
   /** SYNCED by default. */
   public QueueSettings durability(Durability durability) {
-    return with("durability", bbq.v1.Durability.valueOf("DURABILITY_" + durability).getValueDescriptor());
+    return with(
+        "durability", bbq.v1.Durability.valueOf("DURABILITY_" + durability).getValueDescriptor());
   }
 
   /** How long a lease lasts unless it is extended: 1 s to 12 h, 30 s by default. */
@@ -81,8 +83,8 @@ public final class QueueSettings {
   }
 
   /**
-   * The attempts after which a message is dead-lettered; 0 means no limit. The default is 25 in an UNORDERED
-   * queue, and no limit in others.
+   * The attempts after which a message is dead-lettered; 0 means no limit. The default is 25 in an
+   * UNORDERED queue, and no limit in others.
    */
   public QueueSettings maxAttempts(int attempts) {
     return with("max_attempts", attempts);
@@ -94,23 +96,31 @@ public final class QueueSettings {
   }
 
   /**
-   * An exponential retry delay with jitter: {@code initial}, growing by {@code multiplier} up to {@code max}
-   * (at most 30 days). An {@code initial} of zero means none. The default is 1 s, doubling up to 1 h.
+   * An exponential retry delay with jitter: {@code initial}, growing by {@code multiplier} up to
+   * {@code max} (at most 30 days). An {@code initial} of zero means none. The default is 1 s,
+   * doubling up to 1 h.
    */
   public QueueSettings retryBackoff(Duration initial, double multiplier, Duration max) {
-    bbq.v1.RetryBackoff.Builder backoff = bbq.v1.RetryBackoff.newBuilder().setInitial(Times.wire(initial));
+    bbq.v1.RetryBackoff.Builder backoff =
+        bbq.v1.RetryBackoff.newBuilder().setInitial(Times.wire(initial));
     if (!initial.isZero()) {
       backoff.setMultiplier(multiplier).setMax(Times.wire(max));
     }
     return with("retry_backoff", backoff.build());
   }
 
-  /** An attempt fails after this time, even if its lease is extended. Null, the default, means never. */
+  /**
+   * An attempt fails after this time, even if its lease is extended. Null, the default, means
+   * never.
+   */
   public QueueSettings processingTimeout(Duration timeout) {
     return with("processing_timeout", timeout);
   }
 
-  /** The time from a publish until the message is ready, at most 30 days. Null, the default, means none. */
+  /**
+   * The time from a publish until the message is ready, at most 30 days. Null, the default, means
+   * none.
+   */
   public QueueSettings delay(Duration delay) {
     return with("delay", delay);
   }
@@ -150,20 +160,25 @@ public final class QueueSettings {
     return with("overflow", bbq.v1.Overflow.valueOf("OVERFLOW_" + overflow).getValueDescriptor());
   }
 
-  /** How long deduplication ids are remembered, at most 24 h. Null, the default, disables deduplication. */
+  /**
+   * How long deduplication ids are remembered, at most 24 h. Null, the default, disables
+   * deduplication.
+   */
   public QueueSettings deduplicationWindow(Duration window) {
     return with("deduplication_window", window);
   }
 
   /**
-   * How long the outcome of a finished message with an id is kept: 1 s to 365 days, 3 days by default. While
-   * outcomes exceed the server's budget, the oldest go earlier.
+   * How long the outcome of a finished message with an id is kept: 1 s to 365 days, 3 days by
+   * default. While outcomes exceed the server's budget, the oldest go earlier.
    */
   public QueueSettings outcomeRetention(Duration time) {
     return with("outcome_retention", time);
   }
 
-  /** Whether only one consumer at a time gets messages while the others stand by. False by default. */
+  /**
+   * Whether only one consumer at a time gets messages while the others stand by. False by default.
+   */
   public QueueSettings singleActiveConsumer(boolean single) {
     return with("single_active_consumer", single);
   }
@@ -178,18 +193,27 @@ public final class QueueSettings {
     return with("description", description);
   }
 
-  /** Like {@link #rateLimit(int, Duration, int)} with a burst of 1, which spaces all deliveries evenly. */
+  /**
+   * Like {@link #rateLimit(int, Duration, int)} with a burst of 1, which spaces all deliveries
+   * evenly.
+   */
   public QueueSettings rateLimit(int messages, Duration period) {
     return rateLimit(messages, period, 1);
   }
 
   /**
-   * Limits deliveries across all consumers to {@code messages} (1 to 1,000,000) per {@code period} (1 s to 30
-   * days). After an idle time, {@code burst} can be delivered at once. Waiting uses no attempts.
+   * Limits deliveries across all consumers to {@code messages} (1 to 1,000,000) per {@code period}
+   * (1 s to 30 days). After an idle time, {@code burst} can be delivered at once. Waiting uses no
+   * attempts.
    */
   public QueueSettings rateLimit(int messages, Duration period, int burst) {
-    return with("rate_limit", bbq.v1.RateLimit.newBuilder().setMessages(messages)
-        .setPeriod(Times.wire(period)).setBurst(burst == 0 ? 1 : burst).build());
+    return with(
+        "rate_limit",
+        bbq.v1.RateLimit.newBuilder()
+            .setMessages(messages)
+            .setPeriod(Times.wire(period))
+            .setBurst(burst == 0 ? 1 : burst)
+            .build());
   }
 
   /** Removes the rate limit. A new queue has none. */
@@ -198,16 +222,16 @@ public final class QueueSettings {
   }
 
   /**
-   * The most leased messages across all consumers, in an AT_LEAST_ONCE queue; 0, the default, means no
-   * limit.
+   * The most leased messages across all consumers, in an AT_LEAST_ONCE queue; 0, the default, means
+   * no limit.
    */
   public QueueSettings maxInFlight(int messages) {
     return with("max_in_flight", messages);
   }
 
   /**
-   * The most leased messages with the same fairness key, in an UNORDERED, AT_LEAST_ONCE queue; 0, the
-   * default, means no limit. Messages without a key are not limited.
+   * The most leased messages with the same fairness key, in an UNORDERED, AT_LEAST_ONCE queue; 0,
+   * the default, means no limit. Messages without a key are not limited.
    */
   public QueueSettings maxInFlightPerKey(int messages) {
     return with("max_in_flight_per_key", messages);
@@ -219,13 +243,19 @@ public final class QueueSettings {
   }
 
   /**
-   * After {@code failures} (1 to 10,000) different messages have failed in a row, the queue delivers only
-   * probes, at most {@code maxProbeInterval} (1 ms to 1 h) apart, and failures use no attempts. That ends
-   * with an ack, or after {@code maxOpen} (1 s to 30 days). Not for FIFO or AT_MOST_ONCE queues.
+   * After {@code failures} (1 to 10,000) different messages have failed in a row, the queue
+   * delivers only probes, at most {@code maxProbeInterval} (1 ms to 1 h) apart, and failures use no
+   * attempts. That ends with an ack, or after {@code maxOpen} (1 s to 30 days). Not for FIFO or
+   * AT_MOST_ONCE queues.
    */
   public QueueSettings circuitBreaker(int failures, Duration maxProbeInterval, Duration maxOpen) {
-    return with("circuit_breaker", bbq.v1.CircuitBreaker.newBuilder().setFailures(failures)
-        .setMaxProbeInterval(Times.wire(maxProbeInterval)).setMaxOpen(Times.wire(maxOpen)).build());
+    return with(
+        "circuit_breaker",
+        bbq.v1.CircuitBreaker.newBuilder()
+            .setFailures(failures)
+            .setMaxProbeInterval(Times.wire(maxProbeInterval))
+            .setMaxOpen(Times.wire(maxOpen))
+            .build());
   }
 
   /** Removes the circuit breaker. A new queue has none. */

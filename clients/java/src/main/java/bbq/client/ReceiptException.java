@@ -10,7 +10,9 @@ public final class ReceiptException extends BbqException {
   private final ReceiptFailureReason reason;
 
   ReceiptException(ReceiptFailure failure) {
-    super("receipt " + failure.getReceipt() + " changed nothing: " + explain(failure.getReason()), null);
+    super(
+        "receipt " + failure.getReceipt() + " changed nothing: " + explain(failure.getReason()),
+        null);
     this.receipt = failure.getReceipt();
     this.reason = failure.getReason();
   }
@@ -28,7 +30,8 @@ public final class ReceiptException extends BbqException {
   static String explain(ReceiptFailureReason reason) {
     return switch (reason) {
       case RECEIPT_FAILURE_REASON_SUPERSEDED -> "the message has been delivered again since";
-      case RECEIPT_FAILURE_REASON_EXPIRED -> "its lease ended, and the message waits for its next delivery";
+      case RECEIPT_FAILURE_REASON_EXPIRED ->
+          "its lease ended, and the message waits for its next delivery";
       case RECEIPT_FAILURE_REASON_GONE -> "the message has been acked, purged or dropped";
       case RECEIPT_FAILURE_REASON_DEAD_LETTERED -> "the message has become a dead letter";
       case RECEIPT_FAILURE_REASON_TIMED_OUT ->

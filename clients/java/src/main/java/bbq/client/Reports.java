@@ -11,6 +11,7 @@ import java.util.Map;
 final class Reports {
   /** The server's limits. */
   private static final int RESULT_BYTES_MAX = 16 * 1024;
+
   private static final int PROGRESS_BYTES_MAX = 1024;
 
   private Reports() {}
@@ -28,8 +29,14 @@ final class Reports {
     if (result.size() <= RESULT_BYTES_MAX) {
       return result;
     }
-    Endings.log(delivery, "has a result of " + result.size() + " bytes, which is dropped; the limit is "
-        + RESULT_BYTES_MAX + ", so store it elsewhere and return a reference", null);
+    Endings.log(
+        delivery,
+        "has a result of "
+            + result.size()
+            + " bytes, which is dropped; the limit is "
+            + RESULT_BYTES_MAX
+            + ", so store it elsewhere and return a reference",
+        null);
     // One byte too many makes the outcome say that it was dropped. The copy releases the rest.
     return ByteString.copyFrom(result.substring(0, RESULT_BYTES_MAX + 1).toByteArray());
   }
@@ -37,8 +44,12 @@ final class Reports {
   static ByteString encodeProgress(Object value) {
     ByteString progress = encode(value);
     if (progress.size() > PROGRESS_BYTES_MAX) {
-      throw new IllegalArgumentException("the progress is " + progress.size() + " bytes, the limit is "
-          + PROGRESS_BYTES_MAX + "; report less");
+      throw new IllegalArgumentException(
+          "the progress is "
+              + progress.size()
+              + " bytes, the limit is "
+              + PROGRESS_BYTES_MAX
+              + "; report less");
     }
     return progress;
   }

@@ -7,7 +7,9 @@ public class RetryAfter extends RuntimeException {
   private static final long serialVersionUID = 1L;
   private final Duration delay;
 
-  /** Creates the exception. The attempt counts. The delay is clamped to the range from 0 to 30 days. */
+  /**
+   * Creates the exception. The attempt counts. The delay is clamped to the range from 0 to 30 days.
+   */
   public RetryAfter(Duration delay, String reason) {
     super(reason);
     this.delay = delay;

@@ -14,8 +14,8 @@ import io.grpc.Status;
 import java.time.Duration;
 
 /**
- * A channel for the generated blocking stubs that gives unary calls the client's deadline and retries.
- * Streams get no deadline, and their heartbeats are filtered out.
+ * A channel for the generated blocking stubs that gives unary calls the client's deadline and
+ * retries. Streams get no deadline, and their heartbeats are filtered out.
  */
 final class RetryingChannel extends Channel {
   private final Connection connection;
@@ -38,7 +38,8 @@ final class RetryingChannel extends Channel {
     }
     Deadline deadline = Waits.deadline(timeout);
     connection.waitUntilConnected(deadline);
-    return new Stream<>(connection.withHeaders(connection.connect(deadline)).newCall(method, options));
+    return new Stream<>(
+        connection.withHeaders(connection.connect(deadline)).newCall(method, options));
   }
 
   /** Runs the whole call, with its retries, on the stub's thread in {@code halfClose}. */
@@ -65,14 +66,16 @@ final class RetryingChannel extends Channel {
 
     @Override
     public void halfClose() {
-      Deadline deadline = options.getDeadline() == null ? Waits.deadline(timeout) : options.getDeadline();
+      Deadline deadline =
+          options.getDeadline() == null ? Waits.deadline(timeout) : options.getDeadline();
       try {
         R response = connection.unary(method, request, deadline);
         listener.onHeaders(new Metadata());
         listener.onMessage(response);
         listener.onClose(Status.OK, new Metadata());
       } catch (CallException error) {
-        Status status = Status.fromCode(error.code()).withDescription(error.getMessage()).withCause(error);
+        Status status =
+            Status.fromCode(error.code()).withDescription(error.getMessage()).withCause(error);
         listener.onClose(status, new Metadata());
       }
     }

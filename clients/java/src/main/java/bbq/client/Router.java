@@ -7,12 +7,12 @@ import java.util.Map;
 import java.util.Objects;
 
 /**
- * A handler that chooses another by the message's {@link Delivery#kind() kind}:
- * {@code new Router().on("welcome", this::welcome).on("invoice", this::invoice)}. Immutable.
+ * A handler that chooses another by the message's {@link Delivery#kind() kind}: {@code new
+ * Router().on("welcome", this::welcome).on("invoice", this::invoice)}. Immutable.
  *
- * <p>A message of an unknown kind is snoozed for 5 s to 5 min, because during a deployment a newer worker may
- * know it, and its kind is logged as an error once a minute. An hour after it was due, it fails like any other
- * message.
+ * <p>A message of an unknown kind is snoozed for 5 s to 5 min, because during a deployment a newer
+ * worker may know it, and its kind is logged as an error once a minute. An hour after it was due,
+ * it fails like any other message.
  */
 @SuppressWarnings("overloads") // See Handler.Async.
 public final class Router implements Handler {
@@ -40,7 +40,8 @@ public final class Router implements Handler {
    */
   public Router on(String kind, Handler handler) {
     Map<String, Handler> all = new HashMap<>(byKind);
-    if (all.put(Objects.requireNonNull(kind, "kind"), Objects.requireNonNull(handler, "handler")) != null) {
+    if (all.put(Objects.requireNonNull(kind, "kind"), Objects.requireNonNull(handler, "handler"))
+        != null) {
       throw new IllegalArgumentException("the kind \"" + kind + "\" has two handlers; remove one");
     }
     return new Router(all);
@@ -67,9 +68,15 @@ public final class Router implements Handler {
       return new IllegalStateException(problem + "; add one with Router.on");
     }
     if (shouldLog(job.kind())) {
-      Log.error(job.queue() + ": " + problem + "; its messages wait up to an hour for a worker that has one", null);
+      Log.error(
+          job.queue()
+              + ": "
+              + problem
+              + "; its messages wait up to an hour for a worker that has one",
+          null);
     }
-    long seconds = Math.min(Math.max(waited.toSeconds() / 10, SNOOZE_SECONDS_MIN), SNOOZE_SECONDS_MAX);
+    long seconds =
+        Math.min(Math.max(waited.toSeconds() / 10, SNOOZE_SECONDS_MIN), SNOOZE_SECONDS_MAX);
     return new Snooze(Duration.ofSeconds(seconds));
   }
 

@@ -5,7 +5,8 @@ import com.google.protobuf.FieldMask;
 import java.time.Duration;
 
 /**
- * The configuration of a schedule: {@code ScheduleSpec.of("0 3 * * *", "jobs").timeZone("Europe/Berlin")}.
+ * The configuration of a schedule: {@code ScheduleSpec.of("0 3 * * *",
+ * "jobs").timeZone("Europe/Berlin")}.
  *
  * <p>Immutable: each setter returns a copy. A null argument throws {@link NullPointerException}.
  */
@@ -20,8 +21,8 @@ public final class ScheduleSpec {
   }
 
   /**
-   * Publishes to {@code queue}, which must exist in the schedule's namespace. {@code cron} has five fields:
-   * minute, hour, day of month, month and day of week. A sixth in front gives the second.
+   * Publishes to {@code queue}, which must exist in the schedule's namespace. {@code cron} has five
+   * fields: minute, hour, day of month, month and day of week. A sixth in front gives the second.
    */
   public static ScheduleSpec of(String cron, String queue) {
     return new ScheduleSpec(bbq.v1.ScheduleSpec.newBuilder().setCron(cron).setQueue(queue));
@@ -33,11 +34,11 @@ public final class ScheduleSpec {
   }
 
   /**
-   * The message to publish: at most 16 KiB, without a deduplication id or {@code deliverAt}; empty by
-   * default. The server adds the attributes {@code bbq-schedule} and {@code bbq-scheduled-at}.
+   * The message to publish: at most 16 KiB, without a deduplication id or {@code deliverAt}; empty
+   * by default. The server adds the attributes {@code bbq-schedule} and {@code bbq-scheduled-at}.
    *
-   * <p>With an {@link Message#id(String) id}, runs never overlap: a time is skipped while the last run is
-   * unfinished or, with {@link Message#replace}, one run waits for it.
+   * <p>With an {@link Message#id(String) id}, runs never overlap: a time is skipped while the last
+   * run is unfinished or, with {@link Message#replace}, one run waits for it.
    */
   public ScheduleSpec message(Message message) {
     return new ScheduleSpec(wire.toBuilder().setMessage(message.wire()));
@@ -62,7 +63,10 @@ public final class ScheduleSpec {
     return wire;
   }
 
-  /** Names the fields to replace. A newer one is named only if it is set, or older servers would refuse. */
+  /**
+   * Names the fields to replace. A newer one is named only if it is set, or older servers would
+   * refuse.
+   */
   FieldMask updateMask() {
     FieldMask.Builder mask = FieldMask.newBuilder();
     for (var field : bbq.v1.ScheduleSpec.getDescriptor().getFields()) {

@@ -44,38 +44,55 @@ import java.util.concurrent.Executor;
 import java.util.concurrent.Future;
 
 /**
- * A consumer's session on one queue: a Subscribe stream that brings messages, and a Heartbeat that settles
- * them, renews their leases and says how much more the consumer can take. See docs/reference/protocol.md.
+ * A consumer's session on one queue: a Subscribe stream that brings messages, and a Heartbeat that
+ * settles them, renews their leases and says how much more the consumer can take. See
+ * docs/reference/protocol.md.
  *
- * <p>Invariants: one regular heartbeat is in flight, and extra heartbeats beside it carry only settlements
- * and the status. A settlement is in one heartbeat at a time, and stays pending until a heartbeat with it is
- * answered. A message starts only while the last renewal is known to be in effect. Only the server
- * ends a lease; nothing is cancelled because the server is out of reach.
+ * <p>Invariants: one regular heartbeat is in flight, and extra heartbeats beside it carry only
+ * settlements and the status. A settlement is in one heartbeat at a time, and stays pending until a
+ * heartbeat with it is answered. A message starts only while the last renewal is known to be in
+ * effect. Only the server ends a lease; nothing is cancelled because the server is out of reach.
  *
  * <p>The owner's lock guards all state. The methods that only the owner calls expect it to be held.
  */
 final class Session implements Origin {
-  /** How long the server may take to answer a heartbeat, or to send the first response of a stream. */
+  /**
+   * How long the server may take to answer a heartbeat, or to send the first response of a stream.
+   */
   private static final Duration ANSWER_TIMEOUT = Duration.ofSeconds(10);
+
   /** The limits of one heartbeat. They keep it below 1 MiB, which is nginx's default limit. */
   private static final int SETTLEMENTS_MAX = 5_000;
+
   private static final int NACK_GROUPS_MAX = 250;
   private static final int RESULTS_BYTES_MAX = 128 * 1024;
   private static final int PROGRESS_REPORTS_MAX = 64;
+
   /** The least time from any heartbeat to an extra one, and how many of those may be in flight. */
   private static final Duration EXTRA_INTERVAL = Duration.ofMillis(2);
+
   private static final int EXTRAS_MAX = 16;
-  /** How long progress waits for a heartbeat that is sent anyway. It bounds the rate of the others. */
+
+  /**
+   * How long progress waits for a heartbeat that is sent anyway. It bounds the rate of the others.
+   */
   private static final Duration PROGRESS_DELAY = Duration.ofMillis(100);
+
   /** A stream that has lasted this long resets the backoff. */
   private static final Duration STABLE_STREAM = Duration.ofSeconds(1);
+
   /** An outage is logged once it has lasted this long. */
   private static final Duration OUTAGE_UNLOGGED = Duration.ofSeconds(3);
+
   /** How long leaving tries to reach the server. */
   private static final Duration LEAVE_TIMEOUT = Duration.ofSeconds(2);
+
   static final Optional<Nack> UNSTARTED = Optional.of(Nack.notStarted());
 
-  /** The worker or subscription that takes a session's messages. Its methods are called under its lock. */
+  /**
+   * The worker or subscription that takes a session's messages. Its methods are called under its
+   * lock.
+   */
   interface Owner {
     /** A message may have become startable, or the session may have opened, drained or failed. */
     void changed();
@@ -84,8 +101,11 @@ final class Session implements Origin {
     int busySlots();
   }
 
-  /** One heartbeat. {@code stream} is null unless one had had its first response when it was sent. */
-  private record Beat(HeartbeatRequest request, List<Settlement> settlements, Stream stream, long sentAt) {}
+  /**
+   * One heartbeat. {@code stream} is null unless one had had its first response when it was sent.
+   */
+  private record Beat(
+      HeartbeatRequest request, List<Settlement> settlements, Stream stream, long sentAt) {}
 
   /** A series of attempts to open a stream. */
   private static final class Outage {
@@ -96,51 +116,73 @@ final class Session implements Origin {
 
   private final Connection connection;
   private final PlainCalls plain;
+
   /** The fields that all streams of this session have in common. */
   private final SubscribeRequest subscription;
+
   private final Owner owner;
   private final Object lock;
   private final Executor callbacks = new LimitedExecutor(1);
+
   /** The context of all calls. It is cancelled when the session has ended. */
   private final Context.CancellableContext calls = Context.ROOT.withCancellation();
 
   private WorkerState state = WORKER_STATE_WORKING;
+
   /** Null between two streams. */
   private Stream stream;
+
   private boolean hasOpened;
   private Outage outage = new Outage();
+
   /** Why the latest stream has ended. */
   private CallException streamError;
+
   /** The error that has ended the stream or the heartbeats for good. */
   private CallException fatalError;
 
   /** The messages that have not started. */
   private final Deque<Delivery> waiting = new ArrayDeque<>();
+
   /** The messages that have started and have no ack or nack, by receipt. */
   private final Map<String, Delivery> started = new HashMap<>();
+
   private final Map<String, Settlement> pending = new LinkedHashMap<>();
+
   /** Those of {@link #pending} that are in no heartbeat, oldest first. */
   private final Deque<Settlement> unsent = new ArrayDeque<>();
+
   /** The receipts whose latest progress is in no heartbeat yet. */
   private final Set<String> progressDue = new LinkedHashSet<>();
+
   private boolean isProgressTimerSet;
 
   /** Until when, by {@code System.nanoTime}, the leases of the waiting messages certainly last. */
   private long validUntil = System.nanoTime();
+
   private long heartbeatNumber;
   private boolean isHeartbeatDue;
   private boolean isRenewalDue;
   private boolean isBeating;
   private long lastSentAt;
-  /** Whether a regular heartbeat is on its first attempt, and no extra one has failed since it began. */
+
+  /**
+   * Whether a regular heartbeat is on its first attempt, and no extra one has failed since it
+   * began.
+   */
   private boolean allowsExtras;
+
   private boolean isExtraScheduled;
   private int extrasInFlight;
   private int reportedBusySlots;
   private Future<?> renewalTimer = CompletableFuture.completedFuture(null);
 
   Session(
-      Connection connection, PlainCalls plain, SubscribeRequest.Builder options, Owner owner, Object lock) {
+      Connection connection,
+      PlainCalls plain,
+      SubscribeRequest.Builder options,
+      Owner owner,
+      Object lock) {
     this.connection = connection;
     this.plain = plain;
     this.owner = owner;
@@ -178,7 +220,9 @@ final class Session implements Origin {
     return !waiting.isEmpty() && System.nanoTime() - validUntil < 0;
   }
 
-  /** Starts the oldest message, which the owner must settle or release. Requires {@link #canStart}. */
+  /**
+   * Starts the oldest message, which the owner must settle or release. Requires {@link #canStart}.
+   */
   Delivery take() {
     Delivery delivery = waiting.remove();
     started.put(delivery.receipt(), delivery);
@@ -198,17 +242,25 @@ final class Session implements Origin {
     }
   }
 
-  /** Called when a handler has returned. The server sends nothing for a slot that it believes to be busy. */
+  /**
+   * Called when a handler has returned. The server sends nothing for a slot that it believes to be
+   * busy.
+   */
   void reportFreedSlot() {
     if (reportedBusySlots > 0) {
       reportBusySlots();
     }
   }
 
-  /** Returns the results of the application's pending settlements. Leaving does the work of the others. */
+  /**
+   * Returns the results of the application's pending settlements. Leaving does the work of the
+   * others.
+   */
   List<CompletableFuture<Void>> unconfirmed() {
-    return pending.values().stream().filter(settlement -> settlement.nack() != UNSTARTED)
-        .map(Settlement::result).toList();
+    return pending.values().stream()
+        .filter(settlement -> settlement.nack() != UNSTARTED)
+        .map(Settlement::result)
+        .toList();
   }
 
   /** Takes no more messages, and returns the waiting ones. The started ones keep their leases. */
@@ -228,8 +280,8 @@ final class Session implements Origin {
   }
 
   /**
-   * Ends sessions, side by side. The server requeues their unsettled messages without counting an attempt.
-   * The caller must not hold their locks.
+   * Ends sessions, side by side. The server requeues their unsettled messages without counting an
+   * attempt. The caller must not hold their locks.
    */
   static void leaveAll(List<Session> sessions) {
     Deadline deadline = Waits.deadline(LEAVE_TIMEOUT);
@@ -342,8 +394,10 @@ final class Session implements Origin {
     try {
       channel = connection.connect(Waits.NEVER);
     } catch (RuntimeException error) {
-      onStreamEnd(error instanceof CallException known
-          ? known : new CallException(Status.Code.INTERNAL, "cannot open a channel: " + error));
+      onStreamEnd(
+          error instanceof CallException known
+              ? known
+              : new CallException(Status.Code.INTERNAL, "cannot open a channel: " + error));
       return;
     }
     Stream opening;
@@ -356,11 +410,16 @@ final class Session implements Origin {
       stream = opening;
       List<String> receipts = new ArrayList<>(started.keySet());
       receipts.addAll(pending.keySet());
-      request = subscription.toBuilder().setStatus(status(state))
-          .addAllReceipts(receipts.subList(0, Math.min(receipts.size(), PlainCalls.RECEIPTS_MAX))).build();
+      request =
+          subscription.toBuilder()
+              .setStatus(status(state))
+              .addAllReceipts(
+                  receipts.subList(0, Math.min(receipts.size(), PlainCalls.RECEIPTS_MAX)))
+              .build();
     }
     opening.context.run(
-        () -> QueueServiceGrpc.newStub(connection.withHeaders(channel)).subscribe(request, opening));
+        () ->
+            QueueServiceGrpc.newStub(connection.withHeaders(channel)).subscribe(request, opening));
   }
 
   /** One Subscribe call. */
@@ -368,8 +427,10 @@ final class Session implements Origin {
     final ManagedChannel channel;
     final Context.CancellableContext context = calls.withCancellation();
     final Future<?> answerTimer = Threads.after(ANSWER_TIMEOUT, this::onUnanswered);
+
     /** Null before the first response. */
     Deadline stableAt;
+
     long lastResponse;
 
     Stream(ManagedChannel channel) {
@@ -394,7 +455,8 @@ final class Session implements Origin {
           connection.answered();
           hasOpened = true;
           // A restart or a change of leader has cleared the progress on the server.
-          started.values().stream().filter(delivery -> !delivery.progress().isEmpty())
+          started.values().stream()
+              .filter(delivery -> !delivery.progress().isEmpty())
               .forEach(delivery -> progressDue.add(delivery.receipt()));
           requestRenewal();
         }
@@ -441,7 +503,8 @@ final class Session implements Origin {
         fail(error);
       } else if (state != WORKER_STATE_LEAVING) {
         // A refused credential has its own warning.
-        boolean isLogged = outage.isLogged || error.source() == CallException.Source.STALE_CREDENTIAL;
+        boolean isLogged =
+            outage.isLogged || error.source() == CallException.Source.STALE_CREDENTIAL;
         if (!isLogged && outage.logAt.isExpired()) {
           outage.isLogged = true;
           log("waiting for the server: " + error.getMessage());
@@ -480,8 +543,9 @@ final class Session implements Origin {
       return;
     }
     boolean wasWaiting = waiting.removeIf(one -> one.receipt().equals(receipt));
-    boolean ranOut = failure.getReason() == RECEIPT_FAILURE_REASON_EXPIRED
-        || failure.getReason() == RECEIPT_FAILURE_REASON_TIMED_OUT;
+    boolean ranOut =
+        failure.getReason() == RECEIPT_FAILURE_REASON_EXPIRED
+            || failure.getReason() == RECEIPT_FAILURE_REASON_TIMED_OUT;
     if (wasWaiting && ranOut) {
       // This refunds the attempt, unless another consumer has the message by now.
       returnUnstarted(receipt);
@@ -505,7 +569,9 @@ final class Session implements Origin {
 
   private void returnUnstarted(String receipt) {
     if (state != WORKER_STATE_LEAVING) {
-      settle(new Settlement(receipt, UNSTARTED, ByteString.EMPTY, Tracing.NONE, new CompletableFuture<>()));
+      settle(
+          new Settlement(
+              receipt, UNSTARTED, ByteString.EMPTY, Tracing.NONE, new CompletableFuture<>()));
     }
   }
 
@@ -572,8 +638,9 @@ final class Session implements Origin {
   }
 
   /**
-   * Whether settlements should go beside the regular heartbeat, instead of missing the server's next fsync. A
-   * consumer with waiting messages is not held up by that, and one with a concurrency of 0 must settle in order.
+   * Whether settlements should go beside the regular heartbeat, instead of missing the server's
+   * next fsync. A consumer with waiting messages is not held up by that, and one with a concurrency
+   * of 0 must settle in order.
    */
   private boolean wantsExtra() {
     boolean isUseful = !unsent.isEmpty() && waiting.isEmpty() && subscription.getConcurrency() > 0;
@@ -586,7 +653,8 @@ final class Session implements Origin {
     }
     isExtraScheduled = true;
     long number = heartbeatNumber;
-    Threads.after(EXTRA_INTERVAL.minusNanos(System.nanoTime() - lastSentAt), () -> onExtraTimer(number));
+    Threads.after(
+        EXTRA_INTERVAL.minusNanos(System.nanoTime() - lastSentAt), () -> onExtraTimer(number));
   }
 
   /** {@code number} is that of the last heartbeat when the timer was set. */
@@ -621,7 +689,8 @@ final class Session implements Origin {
 
   /** The call belongs to the trace of its first settlement. */
   private HeartbeatResponse send(Beat beat) {
-    Tracing.Span span = beat.settlements().isEmpty() ? Tracing.NONE : beat.settlements().get(0).span();
+    Tracing.Span span =
+        beat.settlements().isEmpty() ? Tracing.NONE : beat.settlements().get(0).span();
     Deadline deadline = Waits.deadline(ANSWER_TIMEOUT);
     return span.within(
         () -> connection.probe(QueueServiceGrpc.getHeartbeatMethod(), beat.request(), deadline));
@@ -651,7 +720,8 @@ final class Session implements Origin {
     // LEAVING would requeue the messages whose settlements are not in this heartbeat.
     boolean mustStay = state == WORKER_STATE_LEAVING && settlements.size() < pending.size();
     Stream opened = stream != null && stream.stableAt != null ? stream : null;
-    request.setQueue(queue())
+    request
+        .setQueue(queue())
         .setSession(subscription.getSession())
         .setNumber(++heartbeatNumber)
         .setStatus(status(mustStay ? WORKER_STATE_DRAINING : state))
@@ -668,17 +738,21 @@ final class Session implements Origin {
     int resultsBytes = 0;
     while (!unsent.isEmpty()) {
       resultsBytes += unsent.element().ackResult().size();
-      if (settlements.size() == SETTLEMENTS_MAX || groups.size() == NACK_GROUPS_MAX
+      if (settlements.size() == SETTLEMENTS_MAX
+          || groups.size() == NACK_GROUPS_MAX
           || resultsBytes > RESULTS_BYTES_MAX) {
         break;
       }
       Settlement settlement = unsent.remove();
       settlements.add(settlement);
       if (settlement.nack().isEmpty()) {
-        request.addAcks(settlement.receipt())
+        request
+            .addAcks(settlement.receipt())
             .putAllResults(Reports.byReceipt(settlement.receipt(), settlement.ackResult()));
       } else {
-        groups.computeIfAbsent(settlement.nack().get(), Nack::wire).addReceipts(settlement.receipt());
+        groups
+            .computeIfAbsent(settlement.nack().get(), Nack::wire)
+            .addReceipts(settlement.receipt());
       }
     }
     groups.values().forEach(request::addNacks);
@@ -701,7 +775,8 @@ final class Session implements Origin {
     Renewal.Builder renewal =
         Renewal.newBuilder().addAllReceipts(started.keySet()).addAllReceipts(waitingReceipts());
     return subscription.hasLeaseDuration()
-        ? renewal.setLeaseDuration(subscription.getLeaseDuration()) : renewal;
+        ? renewal.setLeaseDuration(subscription.getLeaseDuration())
+        : renewal;
   }
 
   private WorkerStatus status(WorkerState reported) {
@@ -713,7 +788,8 @@ final class Session implements Origin {
     Map<String, ReceiptFailure> failures = new HashMap<>();
     response.getFailuresList().forEach(failure -> failures.put(failure.getReceipt(), failure));
     // First, so that a rejection is logged before a drained worker lets the process exit.
-    beat.settlements().forEach(settlement -> settlement.complete(failures.remove(settlement.receipt())));
+    beat.settlements()
+        .forEach(settlement -> settlement.complete(failures.remove(settlement.receipt())));
     synchronized (lock) {
       beat.settlements().forEach(settlement -> pending.remove(settlement.receipt(), settlement));
       failures.values().forEach(this::lose);

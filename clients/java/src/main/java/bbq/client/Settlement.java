@@ -13,7 +13,10 @@ import java.util.concurrent.CompletableFuture;
  * @param result fails with a {@link ReceiptException} or a {@link CallException}
  */
 record Settlement(
-    String receipt, Optional<Nack> nack, ByteString ackResult, Tracing.Span span,
+    String receipt,
+    Optional<Nack> nack,
+    ByteString ackResult,
+    Tracing.Span span,
     CompletableFuture<Void> result) {
   /** Completes the result with the server's answer; {@code failure} is null on success. */
   void complete(ReceiptFailure failure) {

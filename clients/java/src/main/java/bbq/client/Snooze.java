@@ -2,7 +2,10 @@ package bbq.client;
 
 import java.time.Duration;
 
-/** Thrown by a handler if the message has not failed but cannot be processed yet. Uses up no attempt. */
+/**
+ * Thrown by a handler if the message has not failed but cannot be processed yet. Uses up no
+ * attempt.
+ */
 public class Snooze extends RuntimeException {
   private static final long serialVersionUID = 1L;
   private final Duration delay;

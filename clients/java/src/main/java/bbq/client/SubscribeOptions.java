@@ -7,12 +7,13 @@ import java.time.Duration;
  * The options of a subscription: {@code new SubscribeOptions().maxInFlight(10)}.
  *
  * @param maxInFlight the most messages leased at once: 1 to 10,000; 0 means 100
- * @param maxInFlightBytes the most bytes leased at once; 0 means 16 MiB. One message is always allowed
+ * @param maxInFlightBytes the most bytes leased at once; 0 means 16 MiB. One message is always
+ *     allowed
  * @param concurrency how many messages the program processes at once; 1 by default.
- * @param lease how long the program may be disconnected before its messages are redelivered: 1 s to 12 h;
- *     null means the queue's lease duration
- * @param consumerName the name shown by {@code bbq leases}; at most 128 bytes. Empty means
- *     {@code PROGRAM@HOST:PID}
+ * @param lease how long the program may be disconnected before its messages are redelivered: 1 s to
+ *     12 h; null means the queue's lease duration
+ * @param consumerName the name shown by {@code bbq leases}; at most 128 bytes. Empty means {@code
+ *     PROGRAM@HOST:PID}
  */
 public record SubscribeOptions(
     int maxInFlight, long maxInFlightBytes, int concurrency, Duration lease, String consumerName) {
@@ -50,12 +51,13 @@ public record SubscribeOptions(
   }
 
   SubscribeRequest.Builder wire(String sessionId) {
-    SubscribeRequest.Builder request = SubscribeRequest.newBuilder()
-        .setSession(sessionId)
-        .setMaxInFlight(maxInFlight == 0 ? IN_FLIGHT_DEFAULT : maxInFlight)
-        .setMaxInFlightBytes(maxInFlightBytes)
-        .setConcurrency(concurrency)
-        .setConsumerName(ConsumerName.orDefault(consumerName));
+    SubscribeRequest.Builder request =
+        SubscribeRequest.newBuilder()
+            .setSession(sessionId)
+            .setMaxInFlight(maxInFlight == 0 ? IN_FLIGHT_DEFAULT : maxInFlight)
+            .setMaxInFlightBytes(maxInFlightBytes)
+            .setConcurrency(concurrency)
+            .setConsumerName(ConsumerName.orDefault(consumerName));
     return lease == null ? request : request.setLeaseDuration(Times.wire(lease));
   }
 }

@@ -15,11 +15,13 @@ import java.util.stream.Stream;
 /**
  * A stream of leased messages. Iterate over it or call {@link #next()}. Thread-safe.
  *
- * <p>Its leases belong to a session, so after a transient failure it opens a new stream and keeps them. It
- * ends with an error on a permanent one, such as a missing queue or a token that may not consume from it.
+ * <p>Its leases belong to a session, so after a transient failure it opens a new stream and keeps
+ * them. It ends with an error on a permanent one, such as a missing queue or a token that may not
+ * consume from it.
  *
- * <p>A message is returned only while its lease is valid. The lease is then extended until the message is
- * settled or the subscription is closed. A subscription stays open until it or its client is closed.
+ * <p>A message is returned only while its lease is valid. The lease is then extended until the
+ * message is settled or the subscription is closed. A subscription stays open until it or its
+ * client is closed.
  */
 public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   /** How long {@code close} waits for pending settlements before it ends the session. */
@@ -28,11 +30,14 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private final Object lock = new Object();
   private final Session session;
   private final Outstanding outstanding;
+
   /** The at-most-once messages whose ack was pending when the wait of {@code next} ended. */
   private final Queue<CompletableFuture<Optional<Delivery>>> acking = new ConcurrentLinkedQueue<>();
+
   private boolean hasFailed;
 
-  Subscription(Connection connection, PlainCalls plain, SubscribeOptions options, Outstanding outstanding) {
+  Subscription(
+      Connection connection, PlainCalls plain, SubscribeOptions options, Outstanding outstanding) {
     this.outstanding = outstanding;
     session = new Session(connection, plain, options.wire(RandomId.generate()), new Owner(), lock);
   }
@@ -64,7 +69,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
         if (session.hasOpened()) {
           return this;
         }
-        error = Objects.requireNonNullElseGet(session.streamError(), CallException::deadlineExceeded);
+        error =
+            Objects.requireNonNullElseGet(session.streamError(), CallException::deadlineExceeded);
       } catch (InterruptedException interrupted) {
         error = CallException.interrupted();
       }
@@ -74,8 +80,8 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   }
 
   /**
-   * Waits for the next message. Returns empty once the subscription is closed. An at-most-once message is
-   * acked first, which takes a round trip.
+   * Waits for the next message. Returns empty once the subscription is closed. An at-most-once
+   * message is acked first, which takes a round trip.
    *
    * @throws CallException if an error ended the subscription, or the thread is interrupted
    */
@@ -126,15 +132,18 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     }
   }
 
-  /** Iterates until the subscription ends. Leaving the loop does not end it; call {@link #close}. */
+  /**
+   * Iterates until the subscription ends. Leaving the loop does not end it; call {@link #close}.
+   */
   @Override
   public Iterator<Delivery> iterator() {
     return Stream.generate(this::next).takeWhile(Optional::isPresent).map(Optional::get).iterator();
   }
 
   /**
-   * Runs {@code action} for each message until the subscription ends. If it throws, the message is nacked
-   * first, so that a poison message uses up its attempts. {@link #close} alone cannot see the exception.
+   * Runs {@code action} for each message until the subscription ends. If it throws, the message is
+   * nacked first, so that a poison message uses up its attempts. {@link #close} alone cannot see
+   * the exception.
    */
   @Override
   public void forEach(Consumer<? super Delivery> action) {
@@ -149,9 +158,9 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   }
 
   /**
-   * Sends the pending acks and nacks, and then returns all unsettled messages to the queue without counting
-   * their attempt. Waits up to 2 s for each step, even if the thread is interrupted; an ack or nack that is
-   * still pending then fails.
+   * Sends the pending acks and nacks, and then returns all unsettled messages to the queue without
+   * counting their attempt. Waits up to 2 s for each step, even if the thread is interrupted; an
+   * ack or nack that is still pending then fails.
    */
   @Override
   public void close() {
@@ -164,15 +173,18 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     Deadline deadline = Waits.deadline(DRAIN_TIMEOUT);
     for (Subscription one : all) {
       synchronized (one.lock) {
-        Waits.uninterruptibly(one.lock, () -> one.session.hasEnded() || one.session.isDrained(), deadline);
+        Waits.uninterruptibly(
+            one.lock, () -> one.session.hasEnded() || one.session.isDrained(), deadline);
       }
     }
     Session.leaveAll(all.stream().map(one -> one.session).toList());
     for (Subscription one : all) {
       one.outstanding.subscriptions.remove(one);
       while (one.acking.poll() != null) {
-        Log.warn("an at-most-once message of " + one.session.queue()
-            + " was acked for a call of next that ended first, and is lost");
+        Log.warn(
+            "an at-most-once message of "
+                + one.session.queue()
+                + " was acked for a call of next that ended first, and is lost");
       }
     }
   }

@@ -11,13 +11,15 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 
 /**
- * The background threads, which all clients share. They are daemons and end when they are idle, so a client
- * owns no thread that it could leak.
+ * The background threads, which all clients share. They are daemons and end when they are idle, so
+ * a client owns no thread that it could leak.
  */
 final class Threads {
   private static final long IDLE_SECONDS = 10;
+
   /** From this version on, {@code synchronized} no longer pins a virtual thread. */
   private static final int VIRTUAL_SINCE = 24;
+
   private static final ExecutorService CALLS = pool(named("bbq-call", Threads::platformThread));
   private static final ScheduledThreadPoolExecutor TIMER =
       new ScheduledThreadPoolExecutor(1, named("bbq-timer", Threads::platformThread));
@@ -43,7 +45,8 @@ final class Threads {
   /** Returns a pool for a worker's handlers. Its threads have the caller's context class loader. */
   static ExecutorService forHandlers() {
     boolean hasVirtualThreads = Runtime.version().feature() >= VIRTUAL_SINCE;
-    return pool(named("bbq-handler", hasVirtualThreads ? virtualThreads() : Threads::platformThread));
+    return pool(
+        named("bbq-handler", hasVirtualThreads ? virtualThreads() : Threads::platformThread));
   }
 
   /** The JVM reveals its shutdown only by refusing to change the hooks. This thread is not one. */
@@ -81,7 +84,8 @@ final class Threads {
   private static ThreadFactory virtualThreads() {
     try {
       Object builder = Thread.class.getMethod("ofVirtual").invoke(null);
-      return (ThreadFactory) Class.forName("java.lang.Thread$Builder").getMethod("factory").invoke(builder);
+      return (ThreadFactory)
+          Class.forName("java.lang.Thread$Builder").getMethod("factory").invoke(builder);
     } catch (ReflectiveOperationException missing) {
       throw new IllegalStateException("this Java has no virtual threads", missing);
     }

@@ -9,12 +9,17 @@ final class Times {
   private Times() {}
 
   static com.google.protobuf.Duration wire(Duration duration) {
-    return com.google.protobuf.Duration.newBuilder().setSeconds(duration.getSeconds())
-        .setNanos(duration.getNano()).build();
+    return com.google.protobuf.Duration.newBuilder()
+        .setSeconds(duration.getSeconds())
+        .setNanos(duration.getNano())
+        .build();
   }
 
   static Timestamp wire(Instant time) {
-    return Timestamp.newBuilder().setSeconds(time.getEpochSecond()).setNanos(time.getNano()).build();
+    return Timestamp.newBuilder()
+        .setSeconds(time.getEpochSecond())
+        .setNanos(time.getNano())
+        .build();
   }
 
   static Duration duration(com.google.protobuf.Duration wire) {

@@ -7,9 +7,9 @@ import java.util.concurrent.Executor;
 import java.util.function.Supplier;
 
 /**
- * The client's tracing hooks. This base class does nothing; {@link OpenTelemetryTracing} replaces it if the
- * OpenTelemetry API is on the class path. Background work, such as extending leases, is not traced. See
- * "Tracing" in docs/reference/protocol.md.
+ * The client's tracing hooks. This base class does nothing; {@link OpenTelemetryTracing} replaces
+ * it if the OpenTelemetry API is on the class path. Background work, such as extending leases, is
+ * not traced. See "Tracing" in docs/reference/protocol.md.
  */
 class Tracing {
   static final Tracing TRACING = load();
@@ -62,7 +62,9 @@ class Tracing {
     }
   }
 
-  /** Starts a send span. {@code isBatch} is true for the batch methods, even with a single message. */
+  /**
+   * Starts a send span. {@code isBatch} is true for the batch methods, even with a single message.
+   */
   Span send(String destination, List<Message> messages, boolean isBatch) {
     return NONE;
   }
@@ -90,7 +92,10 @@ class Tracing {
     return NONE;
   }
 
-  /** Returns the message's own trace context. A batched call belongs to the trace of its first message. */
+  /**
+   * Returns the message's own trace context. A batched call belongs to the trace of its first
+   * message.
+   */
   Span of(Message message) {
     return NONE;
   }

@@ -10,7 +10,9 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeoutException;
 import java.util.function.BooleanSupplier;
 
-/** Waits for futures and monitors until a deadline. No method clears the thread's interrupt flag. */
+/**
+ * Waits for futures and monitors until a deadline. No method clears the thread's interrupt flag.
+ */
 final class Waits {
   /** gRPC cuts a deadline to 100 years. */
   static final Deadline NEVER = Deadline.after(Long.MAX_VALUE, NANOSECONDS);
@@ -37,15 +39,18 @@ final class Waits {
     return future.isDone();
   }
 
-  static boolean untilAllDone(Collection<? extends CompletableFuture<?>> futures, Deadline deadline) {
-    return untilDone(CompletableFuture.allOf(futures.toArray(CompletableFuture<?>[]::new)), deadline);
+  static boolean untilAllDone(
+      Collection<? extends CompletableFuture<?>> futures, Deadline deadline) {
+    return untilDone(
+        CompletableFuture.allOf(futures.toArray(CompletableFuture<?>[]::new)), deadline);
   }
 
   /** Returns the future's result, or throws its exception without a wrapper. */
   static <T> T result(CompletableFuture<T> future, Deadline deadline) {
     if (!untilDone(future, deadline)) {
       throw Thread.currentThread().isInterrupted()
-          ? CallException.interrupted() : CallException.deadlineExceeded();
+          ? CallException.interrupted()
+          : CallException.deadlineExceeded();
     }
     if (future.handle((value, error) -> error).join() instanceof BbqException error) {
       throw error;
@@ -53,7 +58,9 @@ final class Waits {
     return future.join();
   }
 
-  /** Waits on {@code monitor}, which the caller holds, and returns whether the condition came true. */
+  /**
+   * Waits on {@code monitor}, which the caller holds, and returns whether the condition came true.
+   */
   static boolean until(Object monitor, BooleanSupplier condition, Deadline deadline)
       throws InterruptedException {
     while (!condition.getAsBoolean()) {

@@ -20,40 +20,58 @@ import java.util.function.Function;
 import java.util.stream.Collectors;
 
 /**
- * Implements {@link Client#work}: runs a handler for each message of one or more queues. Each queue has its
- * own slots.
+ * Implements {@link Client#work}: runs a handler for each message of one or more queues. Each queue
+ * has its own slots.
  *
- * <p>Invariants: a handler owns its slot until it returns, even if it was cancelled. The worker does not
- * settle a message whose lease is lost. An interrupt meant for one message never reaches the handler of the
- * next. Every way to stop gives the handlers the same grace period.
+ * <p>Invariants: a handler owns its slot until it returns, even if it was cancelled. The worker
+ * does not settle a message whose lease is lost. An interrupt meant for one message never reaches
+ * the handler of the next. Every way to stop gives the handlers the same grace period.
  */
 final class Worker {
   /** How long cancelled handlers get to return before their messages are requeued anyway. */
   private static final Duration CLEANUP_TIMEOUT = Duration.ofSeconds(2);
+
   /** How often the server is told about a rise in the busy slots, at most. */
   private static final Duration SLOTS_CHECK = Duration.ofMillis(50);
+
   private static final String EXIT = "java.lang.Runtime.exit";
 
   private final WorkOptions options;
   private final List<Slots> queues = new ArrayList<>();
+
   /** The same for all queues, so that the server sees a crash of the worker as one event. */
   private final String sessionId = RandomId.generate();
+
   private final ExecutorService pool = Threads.forHandlers();
   private final Executor threads = TRACING.withCurrentContext(pool);
   private final CompletableFuture<Void> stopped = new CompletableFuture<>();
+
   /** Guards the fields below and the sessions. Only the thread in {@link #run} waits on it. */
   private final Object lock = new Object();
+
   /** Whether a handler has run since the last check of the slots. */
   private boolean isCheckDue;
+
   private boolean isStopping;
   private boolean isGraceOver;
   private CallException failure;
 
   Worker(
-      Connection connection, Function<String, PlainCalls> plain, QueueHandlers byName, WorkOptions options) {
+      Connection connection,
+      Function<String, PlainCalls> plain,
+      QueueHandlers byName,
+      WorkOptions options) {
     this.options = options;
-    byName.byQueue().forEach((queue, handler) ->
-        queues.add(new Slots(connection, plain.apply(queue), handler, byName.optionsOf(queue, options))));
+    byName
+        .byQueue()
+        .forEach(
+            (queue, handler) ->
+                queues.add(
+                    new Slots(
+                        connection,
+                        plain.apply(queue),
+                        handler,
+                        byName.optionsOf(queue, options))));
   }
 
   /** Blocks until the worker has stopped. Throws the error that has stopped it, if any. */
@@ -88,7 +106,8 @@ final class Worker {
     synchronized (lock) {
       isStopping = true;
       // A handler that closes the client cannot return before the worker has stopped.
-      queues.forEach(slots -> slots.running.removeIf(attempt -> attempt.thread == Thread.currentThread()));
+      queues.forEach(
+          slots -> slots.running.removeIf(attempt -> attempt.thread == Thread.currentThread()));
       lock.notifyAll();
     }
   }
@@ -141,8 +160,7 @@ final class Worker {
   }
 
   private static String describe(Collection<Attempt> running) {
-    return running.stream().map(one -> one.delivery.label())
-        .collect(Collectors.joining(", "));
+    return running.stream().map(one -> one.delivery.label()).collect(Collectors.joining(", "));
   }
 
   /** The slots of one queue. */
@@ -151,6 +169,7 @@ final class Worker {
     private final Handler handler;
     private final int concurrency;
     final Set<Attempt> running = new LinkedHashSet<>();
+
     /** When the worker fails as stuck; null unless cancelled handlers hold all slots. */
     private Deadline stuckAt;
 
@@ -185,16 +204,20 @@ final class Worker {
     }
 
     void failIfStuck() {
-      if (running.size() < concurrency || !running.stream().allMatch(one -> one.delivery.isLost())) {
+      if (running.size() < concurrency
+          || !running.stream().allMatch(one -> one.delivery.isLost())) {
         stuckAt = null;
       } else if (stuckAt == null) {
         // Even without a grace period, a handler gets time to clean up.
         stuckAt = Waits.deadline(Collections.max(List.of(options.grace(), CLEANUP_TIMEOUT)));
       } else if (stuckAt.isExpired()) {
         isStopping = true;
-        failure = new CallException(Status.Code.ABORTED,
-            "all slots of a queue are held by cancelled handlers that do not return: " + describe(running)
-                + "; make them react to interrupts, and restart the process");
+        failure =
+            new CallException(
+                Status.Code.ABORTED,
+                "all slots of a queue are held by cancelled handlers that do not return: "
+                    + describe(running)
+                    + "; make them react to interrupts, and restart the process");
       }
     }
 
@@ -204,7 +227,9 @@ final class Worker {
       return (running.isEmpty() || isStuck) && session.isDrained();
     }
 
-    /** Gives a free slot to the oldest message that may start. Returns null if either is missing. */
+    /**
+     * Gives a free slot to the oldest message that may start. Returns null if either is missing.
+     */
     private Attempt nextAttempt() {
       if (isStopping || running.size() >= concurrency || !session.canStart()) {
         return null;
@@ -220,7 +245,7 @@ final class Worker {
 
     /** Runs one handler after another on this thread, for as long as messages wait. */
     private void runSlot(Attempt first) {
-      for (Attempt attempt = first; attempt != null;) {
+      for (Attempt attempt = first; attempt != null; ) {
         try {
           attempt.run();
         } catch (RuntimeException | Error unexpected) {
@@ -243,10 +268,13 @@ final class Worker {
   /** One run of a handler. */
   private final class Attempt {
     final Handler handler;
+
     /** An at-most-once message is replaced once it is acked, under the worker's lock. */
     Delivery delivery;
+
     /** Null unless the handler is running. */
     volatile Thread thread;
+
     private volatile long startedAtNanos;
 
     Attempt(Handler handler, Delivery delivery) {
@@ -277,22 +305,26 @@ final class Worker {
         return;
       }
       Tracing.Span span = TRACING.process(delivery);
-      span.within(() -> {
-        startedAtNanos = System.nanoTime();
-        setThread(Thread.currentThread());
-        delivery.onLost(why -> {
-          Endings.log(
-              delivery, "is cancelled, because " + why + "; it keeps its slot until it returns", null);
-          interrupt();
-        });
-        delivery.onCancelRequested(this::interrupt);
-        Throwable failure = Endings.run(handler, delivery);
-        delivery.onLost(null);
-        setThread(null);
-        span.end(failure);
-        Endings.settle(delivery, failure, Duration.ofNanos(System.nanoTime() - startedAtNanos));
-        return null;
-      });
+      span.within(
+          () -> {
+            startedAtNanos = System.nanoTime();
+            setThread(Thread.currentThread());
+            delivery.onLost(
+                why -> {
+                  Endings.log(
+                      delivery,
+                      "is cancelled, because " + why + "; it keeps its slot until it returns",
+                      null);
+                  interrupt();
+                });
+            delivery.onCancelRequested(this::interrupt);
+            Throwable failure = Endings.run(handler, delivery);
+            delivery.onLost(null);
+            setThread(null);
+            span.end(failure);
+            Endings.settle(delivery, failure, Duration.ofNanos(System.nanoTime() - startedAtNanos));
+            return null;
+          });
     }
 
     /** Also clears an interrupt that was meant for an earlier handler. */
@@ -318,10 +350,13 @@ final class Worker {
     /** If the handler is inside {@code System.exit}, which never returns, nacks its message. */
     boolean failIfExiting() {
       Thread current = thread;
-      StackTraceElement[] stack = current == null ? new StackTraceElement[0] : current.getStackTrace();
-      StackTraceElement[] fromExit = Arrays.stream(stack)
-          .dropWhile(frame -> !(frame.getClassName() + "." + frame.getMethodName()).equals(EXIT))
-          .toArray(StackTraceElement[]::new);
+      StackTraceElement[] stack =
+          current == null ? new StackTraceElement[0] : current.getStackTrace();
+      StackTraceElement[] fromExit =
+          Arrays.stream(stack)
+              .dropWhile(
+                  frame -> !(frame.getClassName() + "." + frame.getMethodName()).equals(EXIT))
+              .toArray(StackTraceElement[]::new);
       if (fromExit.length > 0) {
         Throwable failure = new IllegalStateException("the handler called System.exit");
         failure.setStackTrace(fromExit);

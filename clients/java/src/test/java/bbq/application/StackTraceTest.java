@@ -9,13 +9,19 @@ import bbq.client.testing.TestDelivery;
 import java.util.concurrent.CompletableFuture;
 import org.junit.jupiter.api.Test;
 
-/** Tests the frames in a nack's reason. It is outside the client's package, whose frames are left out. */
+/**
+ * Tests the frames in a nack's reason. It is outside the client's package, whose frames are left
+ * out.
+ */
 class StackTraceTest {
   @Test
   void theHandlersFrameSurvivesBetweenADeepLibraryAndDeepMiddleware() {
-    WorkOptions options = new WorkOptions().middleware((job, next) -> {
-      intercept(50, job, next);
-    });
+    WorkOptions options =
+        new WorkOptions()
+            .middleware(
+                (job, next) -> {
+                  intercept(50, job, next);
+                });
     assertHasBothEnds(TestDelivery.of("x").run(job -> importOrders(), options).reason());
   }
 
@@ -26,7 +32,11 @@ class StackTraceTest {
   }
 
   private static void assertHasBothEnds(String reason) {
-    assertTrue(reason.length() <= 1024 && reason.contains(".library(") && reason.contains(".importOrders("), reason);
+    assertTrue(
+        reason.length() <= 1024
+            && reason.contains(".library(")
+            && reason.contains(".importOrders("),
+        reason);
   }
 
   private static void intercept(int depth, Delivery job, Handler next) throws Exception {

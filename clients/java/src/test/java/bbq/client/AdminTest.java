@@ -46,16 +46,21 @@ class AdminTest extends AdminServiceImplBase {
   private static final GetQueueRequest GET = GetQueueRequest.getDefaultInstance();
   private static final CreateTokenRequest CREATE = CreateTokenRequest.getDefaultInstance();
   private final java.util.Queue<String> made = new ConcurrentLinkedQueue<>();
+
   /** The errors of the next calls, in order. Calls succeed once it is empty. */
   private final java.util.Queue<Throwable> failures = new ConcurrentLinkedQueue<>();
+
   private bbq.v1.QueueSettings present = bbq.v1.QueueSettings.getDefaultInstance();
   private io.grpc.Server server;
   private Client client;
 
   @BeforeEach
   void serve() throws Exception {
-    server = Grpc.newServerBuilderForPort(0, InsecureServerCredentials.create()).addService(this).build()
-        .start();
+    server =
+        Grpc.newServerBuilderForPort(0, InsecureServerCredentials.create())
+            .addService(this)
+            .build()
+            .start();
     client = Client.connect(Profile.of("http://127.0.0.1:" + server.getPort(), null, null));
   }
 
@@ -83,11 +88,12 @@ class AdminTest extends AdminServiceImplBase {
 
   @Test
   void eachCallInOneLambdaIsRetriedSeparately() {
-    client.admin(calls -> {
-      calls.createToken(CREATE);
-      failures.add(Status.UNAVAILABLE.asRuntimeException());
-      return calls.getQueue(GET);
-    });
+    client.admin(
+        calls -> {
+          calls.createToken(CREATE);
+          failures.add(Status.UNAVAILABLE.asRuntimeException());
+          return calls.getQueue(GET);
+        });
     assertEquals(List.of("create", "get", "get"), List.copyOf(made));
   }
 
@@ -102,7 +108,8 @@ class AdminTest extends AdminServiceImplBase {
 
   @Test
   void ensureQueueUpdatesTheGivenSettingsThatDiffer() {
-    present = bbq.v1.QueueSettings.newBuilder().setMaxAttempts(5).setPaused(true).setMaxBytes(7).build();
+    present =
+        bbq.v1.QueueSettings.newBuilder().setMaxAttempts(5).setPaused(true).setMaxBytes(7).build();
     client.ensureQueue(
         "q", new QueueSettings().maxAttempts(5).paused(false).leaseDuration(Duration.ofMinutes(1)));
     assertEquals(List.of("create", "get", "update lease_duration paused"), List.copyOf(made));
@@ -116,8 +123,11 @@ class AdminTest extends AdminServiceImplBase {
   void ensureQueueTellsNoLimitAndNoBackoffFromTheDefaults() {
     QueueSettings settings = new QueueSettings().maxAttempts(0).retryBackoff(Duration.ZERO);
     assertTrue(settings.wire().hasMaxAttempts() && settings.wire().getRetryBackoff().hasInitial());
-    present = bbq.v1.QueueSettings.newBuilder().setMaxAttempts(0)
-        .setRetryBackoff(RetryBackoff.newBuilder().setInitial(Times.wire(Duration.ZERO))).build();
+    present =
+        bbq.v1.QueueSettings.newBuilder()
+            .setMaxAttempts(0)
+            .setRetryBackoff(RetryBackoff.newBuilder().setInitial(Times.wire(Duration.ZERO)))
+            .build();
     client.ensureQueue("q", settings);
     assertEquals(List.of("create", "get"), List.copyOf(made));
   }
@@ -125,26 +135,53 @@ class AdminTest extends AdminServiceImplBase {
   @Test
   void everyFieldOfTheSettingsHasASetter() {
     Duration time = Duration.ofSeconds(1);
-    QueueSettings all = new QueueSettings().ordering(QueueSettings.Ordering.FIFO)
-        .delivery(QueueSettings.DeliveryMode.AT_MOST_ONCE).durability(QueueSettings.Durability.BUFFERED)
-        .overflow(QueueSettings.Overflow.DROP_OLDEST).leaseDuration(time).maxAttempts(1).retryBackoff(time)
-        .processingTimeout(time).delay(time).deadLetterQueue("x").discardDeadLetters(true)
-        .deadLetterExpired(true).timeToLive(time).maxMessages(1).maxBytes(1).deduplicationWindow(time)
-        .singleActiveConsumer(true).paused(true).description("x").rateLimit(1, time).maxInFlightPerKey(1)
-        .circuitBreaker(1).outcomeRetention(time).maxInFlight(1);
-    assertEquals(bbq.v1.QueueSettings.getDescriptor().getFields().size(), all.wire().getAllFields().size());
+    QueueSettings all =
+        new QueueSettings()
+            .ordering(QueueSettings.Ordering.FIFO)
+            .delivery(QueueSettings.DeliveryMode.AT_MOST_ONCE)
+            .durability(QueueSettings.Durability.BUFFERED)
+            .overflow(QueueSettings.Overflow.DROP_OLDEST)
+            .leaseDuration(time)
+            .maxAttempts(1)
+            .retryBackoff(time)
+            .processingTimeout(time)
+            .delay(time)
+            .deadLetterQueue("x")
+            .discardDeadLetters(true)
+            .deadLetterExpired(true)
+            .timeToLive(time)
+            .maxMessages(1)
+            .maxBytes(1)
+            .deduplicationWindow(time)
+            .singleActiveConsumer(true)
+            .paused(true)
+            .description("x")
+            .rateLimit(1, time)
+            .maxInFlightPerKey(1)
+            .circuitBreaker(1)
+            .outcomeRetention(time)
+            .maxInFlight(1);
+    assertEquals(
+        bbq.v1.QueueSettings.getDescriptor().getFields().size(), all.wire().getAllFields().size());
   }
 
   @Test
   void listSchedulesReadsAllPages() {
-    assertEquals(List.of("q", "q2"), client.listSchedules("q").stream().map(Schedule::getName).toList());
+    assertEquals(
+        List.of("q", "q2"), client.listSchedules("q").stream().map(Schedule::getName).toList());
   }
 
   @Override
-  public void listSchedules(ListSchedulesRequest request, StreamObserver<ListSchedulesResponse> answer) {
+  public void listSchedules(
+      ListSchedulesRequest request, StreamObserver<ListSchedulesResponse> answer) {
     String token = request.getPageToken();
-    answer("list", answer, ListSchedulesResponse.newBuilder().setNextPageToken(token.isEmpty() ? "2" : "")
-        .addSchedules(Schedule.newBuilder().setName(request.getQueue() + token)).build());
+    answer(
+        "list",
+        answer,
+        ListSchedulesResponse.newBuilder()
+            .setNextPageToken(token.isEmpty() ? "2" : "")
+            .addSchedules(Schedule.newBuilder().setName(request.getQueue() + token))
+            .build());
   }
 
   @Override
@@ -155,7 +192,9 @@ class AdminTest extends AdminServiceImplBase {
 
   @Override
   public void updateQueue(UpdateQueueRequest request, StreamObserver<UpdateQueueResponse> answer) {
-    answer("update " + String.join(" ", request.getUpdateMask().getPathsList()), answer,
+    answer(
+        "update " + String.join(" ", request.getUpdateMask().getPathsList()),
+        answer,
         UpdateQueueResponse.getDefaultInstance());
   }
 
@@ -170,7 +209,9 @@ class AdminTest extends AdminServiceImplBase {
 
   @Override
   public void getQueue(GetQueueRequest request, StreamObserver<GetQueueResponse> answer) {
-    answer("get", answer,
+    answer(
+        "get",
+        answer,
         GetQueueResponse.newBuilder().setQueue(Queue.newBuilder().setSettings(present)).build());
   }
 

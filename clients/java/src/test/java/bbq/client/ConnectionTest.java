@@ -39,12 +39,14 @@ class ConnectionTest {
   @Test
   void withoutAServerACallIsUnprocessedAndNamesTheRemedy() throws IOException {
     Profile profile = Profile.of(unusedUrl(), null, null);
-    CallException refused = assertThrows(CallException.class, () -> Client.connect(profile, Duration.ZERO));
+    CallException refused =
+        assertThrows(CallException.class, () -> Client.connect(profile, Duration.ZERO));
     assertTrue(refused.getMessage().contains("bbq serve"), refused.getMessage());
     try (Client client = Client.connectLazily(profile)) {
       Client impatient = client.withDeadline(Duration.ofMillis(300));
       CallException error = assertThrows(CallException.class, () -> impatient.publish("q", "x"));
-      assertTrue(error.isUnprocessed() && error.getMessage().endsWith("nothing was stored"),
+      assertTrue(
+          error.isUnprocessed() && error.getMessage().endsWith("nothing was stored"),
           error.toString());
     }
   }
@@ -52,7 +54,8 @@ class ConnectionTest {
   @Test
   void anUntrustedCertificateFailsCallsAndWorkersAtOnce() throws IOException {
     Profile real = Fixtures.server().profile();
-    Profile untrusting = Profile.of(unusedUrl() + "," + real.url(), Fixtures.pem("ours.pem"), real.token());
+    Profile untrusting =
+        Profile.of(unusedUrl() + "," + real.url(), Fixtures.pem("ours.pem"), real.token());
     try (Client client = Client.connectLazily(untrusting).withDeadline(Duration.ofHours(1))) {
       String said = assertThrows(CallException.class, () -> client.publish("q", "x")).getMessage();
       assertTrue(said.contains("`ca`"), said);
@@ -73,9 +76,11 @@ class ConnectionTest {
 
   @Test
   void aNodeWithoutALeaderIsLeft() throws IOException {
-    try (Relay first = new Relay(); Relay second = new Relay();
+    try (Relay first = new Relay();
+        Relay second = new Relay();
         Client client = Client.connect(Profile.of(first.url() + "," + second.url(), null, null))) {
-      first.once("Publish",
+      first.once(
+          "Publish",
           call -> call.fail(Fixtures.rejection(Status.Code.UNAVAILABLE, "NO_LEADER", RETRY_NOW)));
       client.publish(newQueue(), "x");
       assertEquals(1, second.calls("Publish").size());
@@ -84,9 +89,11 @@ class ConnectionTest {
 
   @Test
   void aCallThatTimesOutAfterNoLeaderReportsThat() throws Exception {
-    try (Relay relay = new Relay(); Client client = relay.client()) {
+    try (Relay relay = new Relay();
+        Client client = relay.client()) {
       BlockingQueue<Call> held = relay.hold("Publish");
-      var published = inBackground(() -> client.withDeadline(Duration.ofSeconds(5)).publish("q", "x"));
+      var published =
+          inBackground(() -> client.withDeadline(Duration.ofSeconds(5)).publish("q", "x"));
       next(held).fail(Fixtures.rejection(Status.Code.UNAVAILABLE, "NO_LEADER", RETRY_NOW));
       next(held);
       CallException error = failureOf(published);
@@ -97,7 +104,8 @@ class ConnectionTest {
   @Test
   void aPublishWhoseAnswerIsLostIsStoredOnce() throws IOException {
     String queue = newQueue();
-    try (Relay relay = new Relay(); Client client = relay.client()) {
+    try (Relay relay = new Relay();
+        Client client = relay.client()) {
       relay.once("Publish", Call::loseAnswer);
       assertEquals(1, client.publish(queue, "x").sequence());
       assertEquals(List.of(2, 1), List.of(relay.calls("Publish").size(), peek(queue).size()));
@@ -107,7 +115,8 @@ class ConnectionTest {
   @Test
   void aRepeatedDeleteSucceedsButAPurgeIsNotRepeated() throws IOException {
     String queue = newQueue();
-    try (Relay relay = new Relay(); Client client = relay.client()) {
+    try (Relay relay = new Relay();
+        Client client = relay.client()) {
       relay.once("PurgeQueue", Call::loseAnswer);
       PurgeQueueRequest purge = PurgeQueueRequest.newBuilder().setName(queue).build();
       assertFalse(
@@ -123,17 +132,23 @@ class ConnectionTest {
   @Test
   void theAttemptsOfAdminCallsAndCancellationsAreNumbered() throws IOException {
     String queue = newQueue();
-    try (Relay relay = new Relay(); Client client = relay.client()) {
+    try (Relay relay = new Relay();
+        Client client = relay.client()) {
       client.publish(queue, Message.of("x").id("job"));
       relay.once("CancelMessage", Call::loseAnswer);
       client.cancelMessage(queue, "job");
       relay.once("DeleteQueue", Call::loseAnswer);
-      client.admin(calls -> calls.deleteQueue(DeleteQueueRequest.newBuilder().setName(queue).build()));
-      List<String> headers = Stream.of("Publish", "CancelMessage", "DeleteQueue")
-          .flatMap(method -> relay.calls(method).stream()).map(call -> call.header("bbq-attempt")).toList();
+      client.admin(
+          calls -> calls.deleteQueue(DeleteQueueRequest.newBuilder().setName(queue).build()));
+      List<String> headers =
+          Stream.of("Publish", "CancelMessage", "DeleteQueue")
+              .flatMap(method -> relay.calls(method).stream())
+              .map(call -> call.header("bbq-attempt"))
+              .toList();
       String cancel = headers.get(1).split("\\.")[0];
       String delete = headers.get(3).split("\\.")[0];
-      assertEquals(Arrays.asList(null, cancel + ".1", cancel + ".2", delete + ".1", delete + ".2"), headers);
+      assertEquals(
+          Arrays.asList(null, cancel + ".1", cancel + ".2", delete + ".1", delete + ".2"), headers);
       assertNotEquals(cancel, delete);
     }
   }
@@ -141,14 +156,16 @@ class ConnectionTest {
   @Test
   void goAwayFailsNoCallAndEndsNoStream() throws IOException {
     String queue = newQueue();
-    try (Relay relay = new Relay(); Client client = relay.client();
+    try (Relay relay = new Relay();
+        Client client = relay.client();
         Subscription jobs = client.subscribe(queue)) {
       for (long sequence = 1; sequence <= 10; sequence++) {
         relay.goAway(InsecureServerCredentials.create());
         assertEquals(sequence, client.publish(queue, "x").sequence());
         jobs.next().orElseThrow().ack();
       }
-      assertEquals(List.of(10, 1), List.of(relay.calls("Publish").size(), relay.calls("Subscribe").size()));
+      assertEquals(
+          List.of(10, 1), List.of(relay.calls("Publish").size(), relay.calls("Subscribe").size()));
     }
   }
 
@@ -189,10 +206,12 @@ class ConnectionTest {
       for (int i = 0; i < 30; i++) {
         useAndDrop(relay.client(), queue);
       }
-      until("the sockets are closed", () -> {
-        System.gc();
-        return relay.openConnections.get() == 0;
-      });
+      until(
+          "the sockets are closed",
+          () -> {
+            System.gc();
+            return relay.openConnections.get() == 0;
+          });
       // The shared timer and a call's thread may still serve the other tests' clients.
       until("the threads have ended", () -> threads() <= before + 2);
     }
@@ -206,7 +225,8 @@ class ConnectionTest {
 
   private static long threads() {
     return Thread.getAllStackTraces().keySet().stream()
-        .filter(one -> one.getName().startsWith("bbq-")).count();
+        .filter(one -> one.getName().startsWith("bbq-"))
+        .count();
   }
 
   private static String unusedUrl() throws IOException {

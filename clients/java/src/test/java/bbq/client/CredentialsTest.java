@@ -26,11 +26,13 @@ class CredentialsTest {
   @Test
   void aProfileHasOneUsableToken() throws IOException {
     assertThrows(
-        ProfileException.class, () -> new Profile("https://a", null, "t", null, null, "auto", "token"));
+        ProfileException.class,
+        () -> new Profile("https://a", null, "t", null, null, "auto", "token"));
     String path = write("client.toml", "url = 'https://a'\ntoken = 't'");
     for (String file : List.of("missing", write("empty", "\n"), write("long", "two\nlines"))) {
       Profile profile = Profile.find(Map.of("BBQ_PROFILE", path, "BBQ_TOKEN_FILE", file));
-      String said = assertThrows(ProfileException.class, () -> Client.connectLazily(profile)).getMessage();
+      String said =
+          assertThrows(ProfileException.class, () -> Client.connectLazily(profile)).getMessage();
       assertTrue(said.contains(file), said);
     }
   }
@@ -38,8 +40,10 @@ class CredentialsTest {
   @Test
   void aTokenFileIsReadAgainAfterASecond() throws Exception {
     write("token", "old\n");
-    Profile profile = Profile.load(Path.of(write("client.toml", "url = 'https://a'\ntoken_file = 'token'")));
-    try (Relay relay = new Relay(); Client client = Client.connect(profile.withUrl(relay.url()))) {
+    Profile profile =
+        Profile.load(Path.of(write("client.toml", "url = 'https://a'\ntoken_file = 'token'")));
+    try (Relay relay = new Relay();
+        Client client = Client.connect(profile.withUrl(relay.url()))) {
       client.listTopics();
       assertEquals("Bearer old", relay.calls("ListTopics").get(0).header("authorization"));
     }
@@ -55,7 +59,8 @@ class CredentialsTest {
   @Test
   void aNewConnectionHasTheLastGoodCertificates() throws Exception {
     try (Relay relay = new Relay(mutual("ours"));
-        Client client = Client.connect(files("ours", "ours").withUrl("https://127.0.0.1:" + relay.port()))) {
+        Client client =
+            Client.connect(files("ours", "ours").withUrl("https://127.0.0.1:" + relay.port()))) {
       client.listTopics();
       files("another", "another");
       relay.goAway(mutual("another"));
@@ -72,7 +77,8 @@ class CredentialsTest {
   @Test
   void aRefusedClientCertificateIsNamed() throws IOException {
     try (Relay relay = new Relay(mutual("ours"))) {
-      Profile without = Profile.of("https://127.0.0.1:" + relay.port(), Fixtures.pem("ours.pem"), null);
+      Profile without =
+          Profile.of("https://127.0.0.1:" + relay.port(), Fixtures.pem("ours.pem"), null);
       String said = assertThrows(CallException.class, () -> Client.connect(without)).getMessage();
       assertTrue(said.contains("`client_certificate`") && !said.contains("`ca`"), said);
     }
@@ -82,13 +88,17 @@ class CredentialsTest {
   private ServerCredentials mutual(String name) throws IOException {
     File chain = new File(write("server.pem", Fixtures.pem(name + ".pem")));
     File key = new File(write("server.key", Fixtures.pem(name + ".key")));
-    return TlsServerCredentials.newBuilder().keyManager(chain, key).trustManager(chain)
-        .clientAuth(TlsServerCredentials.ClientAuth.REQUIRE).build();
+    return TlsServerCredentials.newBuilder()
+        .keyManager(chain, key)
+        .trustManager(chain)
+        .clientAuth(TlsServerCredentials.ClientAuth.REQUIRE)
+        .build();
   }
 
   private Profile files(String certificate, String key) throws IOException {
     String chain = write("chain", Fixtures.pem(certificate + ".pem"));
-    return new Profile("https://a", chain, null, chain, write("key", Fixtures.pem(key + ".key")), "auto");
+    return new Profile(
+        "https://a", chain, null, chain, write("key", Fixtures.pem(key + ".key")), "auto");
   }
 
   private String write(String name, String text) throws IOException {

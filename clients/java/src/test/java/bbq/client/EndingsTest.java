@@ -33,16 +33,18 @@ class EndingsTest {
   @Test
   void theOutermostInstructionAmongTheCausesApplies() {
     assertEquals(Kind.SNOOZED, thrown(new IOException(new Snooze(DELAY))).kind());
-    assertEquals(DELAY, thrown(new IOException(new IOException(new RetryAfter(DELAY, "busy")))).delay());
+    assertEquals(
+        DELAY, thrown(new IOException(new IOException(new RetryAfter(DELAY, "busy")))).delay());
     assertEquals(Kind.DEAD_LETTERED, thrown(new Permanent("no", new Snooze(DELAY))).kind());
   }
 
   @Test
   void aLongMessageAndADeepStackLeaveRoomForEachOtherAndForTheCause() {
     Exception failure = new IOException("ä".repeat(3_000), new Error("the root"));
-    failure.setStackTrace(IntStream.range(0, 100)
-        .mapToObj(i -> new StackTraceElement("shop.Orders", "step" + i, "Orders.java", i))
-        .toArray(StackTraceElement[]::new));
+    failure.setStackTrace(
+        IntStream.range(0, 100)
+            .mapToObj(i -> new StackTraceElement("shop.Orders", "step" + i, "Orders.java", i))
+            .toArray(StackTraceElement[]::new));
     List<String> lines = thrown(failure).reason().lines().toList();
     assertEquals("java.io.IOException: " + "ä".repeat(256), lines.get(0));
     assertEquals("\tat shop.Orders.step0(Orders.java:0)", lines.get(1));
@@ -51,13 +53,16 @@ class EndingsTest {
 
   @Test
   void middlewareSeesTheFailureOfAFutureAndCanChangeIt() {
-    WorkOptions forgiving = new WorkOptions().middleware((job, next) -> {
-      try {
-        next.handle(job);
-      } catch (IOException late) {
-        throw new Snooze(DELAY);
-      }
-    });
+    WorkOptions forgiving =
+        new WorkOptions()
+            .middleware(
+                (job, next) -> {
+                  try {
+                    next.handle(job);
+                  } catch (IOException late) {
+                    throw new Snooze(DELAY);
+                  }
+                });
     Handler.Async failing = job -> CompletableFuture.failedFuture(new IOException());
     assertEquals(Kind.SNOOZED, TestDelivery.of("x").run(failing, forgiving).kind());
   }
@@ -71,18 +76,29 @@ class EndingsTest {
 
   @Test
   void theFutureOfAMiddlewareIsAwaited() {
-    WorkOptions options = new WorkOptions().middleware((job, next) -> CompletableFuture.runAsync(() -> {
-      throw new Permanent("late");
-    }));
+    WorkOptions options =
+        new WorkOptions()
+            .middleware(
+                (job, next) ->
+                    CompletableFuture.runAsync(
+                        () -> {
+                          throw new Permanent("late");
+                        }));
     assertEquals(Kind.DEAD_LETTERED, TestDelivery.of("x").run(job -> {}, options).kind());
   }
 
   @Test
   void futuresInsideAResultAreAwaited() {
     Future<?> failed = CompletableFuture.failedFuture(new Permanent("inner"));
-    for (Object result : List.of(List.of(1, failed), Optional.of(failed), Map.of("k", List.of(failed)),
-        new Future<?>[] {null, failed}, CompletableFuture.completedFuture(List.of(failed)))) {
-      assertEquals(Kind.DEAD_LETTERED, TestDelivery.of("x").run((Handler.Async) job -> result).kind());
+    for (Object result :
+        List.of(
+            List.of(1, failed),
+            Optional.of(failed),
+            Map.of("k", List.of(failed)),
+            new Future<?>[] {null, failed},
+            CompletableFuture.completedFuture(List.of(failed)))) {
+      assertEquals(
+          Kind.DEAD_LETTERED, TestDelivery.of("x").run((Handler.Async) job -> result).kind());
     }
     List<Object> cyclic = new ArrayList<>(List.of(CompletableFuture.completedFuture("done")));
     cyclic.add(cyclic);
@@ -98,11 +114,13 @@ class EndingsTest {
 
   @Test
   void eachFailedAttemptHasOneRecord() {
-    String fields = " queue=recorded task=greet id=\"a\\n\\\"b\" sequence=7 attempt=2 duration_ms=N outcome=";
+    String fields =
+        " queue=recorded task=greet id=\"a\\n\\\"b\" sequence=7 attempt=2 duration_ms=N outcome=";
     String error = " error=\"java.io.IOException: no\"";
-    Handler fails = job -> {
-      throw new IOException("no");
-    };
+    Handler fails =
+        job -> {
+          throw new IOException("no");
+        };
     assertEquals("WARNING" + fields + "retrying" + error, logOf(greeting(), fails));
     assertEquals("SEVERE" + fields + "dead" + error, logOf(greeting().lastAttempt(), fails));
     assertEquals("SEVERE" + fields + "dead", logOf(greeting(), job -> job.deadLetter("no")));
@@ -115,10 +133,13 @@ class EndingsTest {
   @Test
   void aFailureAfterAnAckIsNotLoggedAsADeadLetter() {
     TestDelivery delivery = greeting();
-    String log = logOf(delivery, job -> {
-      job.ack();
-      throw new Permanent("late");
-    });
+    String log =
+        logOf(
+            delivery,
+            job -> {
+              job.ack();
+              throw new Permanent("late");
+            });
     assertEquals(Kind.ACKED, delivery.outcome().kind());
     assertTrue(log.matches("WARNING .* outcome=succeeded error=.*late\""), log);
   }
@@ -130,7 +151,10 @@ class EndingsTest {
   }
 
   private static TestDelivery greeting() {
-    return TestDelivery.of(Message.of("").kind("greet").id("a\n\"b")).queue("recorded").sequence(7).attempt(2);
+    return TestDelivery.of(Message.of("").kind("greet").id("a\n\"b"))
+        .queue("recorded")
+        .sequence(7)
+        .attempt(2);
   }
 
   private static String logOf(TestDelivery delivery, Handler handler) {
@@ -152,7 +176,8 @@ class EndingsTest {
     assertEquals("Mailer", ConsumerName.program("shop/shop.Mailer", ""));
     assertEquals("a b.jar", ConsumerName.program("/my apps/a b.jar x", "/my apps/a b.jar"));
     assertEquals(
-        "M.java", ConsumerName.program("jdk.compiler/com.sun.tools.javac.launcher.Main a/M.java", ""));
+        "M.java",
+        ConsumerName.program("jdk.compiler/com.sun.tools.javac.launcher.Main a/M.java", ""));
     assertEquals("java", ConsumerName.program("", ""));
     String longest = ConsumerName.of("ä".repeat(200), "h".repeat(200), Integer.MAX_VALUE);
     assertTrue(Nack.bytes(longest) <= 128 && longest.endsWith("h:" + Integer.MAX_VALUE), longest);
@@ -160,22 +185,30 @@ class EndingsTest {
 
   @Test
   void aTestServerThatCannotStartNamesTheRemedy() {
-    for (String[] row : new String[][] {{"/no/such/bbq", "BBQ_BINARY"}, {"false", "its standard error"}}) {
+    for (String[] row :
+        new String[][] {{"/no/such/bbq", "BBQ_BINARY"}, {"false", "its standard error"}}) {
       String said =
-          assertThrows(IllegalStateException.class, () -> TestServer.start(Path.of(row[0]))).getMessage();
+          assertThrows(IllegalStateException.class, () -> TestServer.start(Path.of(row[0])))
+              .getMessage();
       assertTrue(said.contains(row[1]), said);
     }
   }
 
   @Test
   void theExamplesOfTheTestingGuideAreThoseThatTheRunnerExecutes() throws IOException {
-    String executed = squeezed(Files.readString(Path.of("src/test/java/bbq/conformance/Guide.java")));
+    String executed =
+        squeezed(Files.readString(Path.of("src/test/java/bbq/conformance/Guide.java")));
     String guide = Files.readString(Path.of("../../docs/guides/testing.md"));
-    List<String> blocks = Pattern.compile("```java\n(.*?)```", Pattern.DOTALL).matcher(guide).results()
-        .map(block -> block.group(1)).toList();
+    List<String> blocks =
+        Pattern.compile("```java\n(.*?)```", Pattern.DOTALL)
+            .matcher(guide)
+            .results()
+            .map(block -> block.group(1))
+            .toList();
     assertEquals(2, blocks.size());
     // The runner also inspects the server before the last block ends.
-    blocks.forEach(block -> assertTrue(executed.contains(squeezed(block).replaceFirst("}$", "")), block));
+    blocks.forEach(
+        block -> assertTrue(executed.contains(squeezed(block).replaceFirst("}$", "")), block));
   }
 
   private static String squeezed(String code) {
@@ -183,8 +216,10 @@ class EndingsTest {
   }
 
   private static Outcome thrown(Exception failure) {
-    return TestDelivery.of("x").run(job -> {
-      throw failure;
-    });
+    return TestDelivery.of("x")
+        .run(
+            job -> {
+              throw failure;
+            });
   }
 }

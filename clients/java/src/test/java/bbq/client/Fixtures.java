@@ -28,7 +28,10 @@ import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
 
-/** The real server that all tests share, and ways to wait for it. {@code BBQ_BINARY} names its program. */
+/**
+ * The real server that all tests share, and ways to wait for it. {@code BBQ_BINARY} names its
+ * program.
+ */
 final class Fixtures {
   private static final Duration TIMEOUT = Duration.ofSeconds(90);
   private static TestServer server;
@@ -63,15 +66,18 @@ final class Fixtures {
   }
 
   static List<PeekedMessage> peek(String queue) {
-    PeekMessagesRequest request = PeekMessagesRequest.newBuilder().setQueue(queue).setPageSize(1_000).build();
+    PeekMessagesRequest request =
+        PeekMessagesRequest.newBuilder().setQueue(queue).setPageSize(1_000).build();
     return admin().admin(calls -> calls.peekMessages(request)).getMessagesList();
   }
 
   static void untilCounts(String queue, long ready, long leased) {
-    until(ready + " ready and " + leased + " leased", () -> {
-      QueueStats stats = stats(queue);
-      return stats.getReady() == ready && stats.getLeased() == leased;
-    });
+    until(
+        ready + " ready and " + leased + " leased",
+        () -> {
+          QueueStats stats = stats(queue);
+          return stats.getReady() == ready && stats.getLeased() == leased;
+        });
   }
 
   /** Polls until the condition holds. */
@@ -84,7 +90,8 @@ final class Fixtures {
   }
 
   static <T> T next(BlockingQueue<T> queue) throws InterruptedException {
-    return Objects.requireNonNull(queue.poll(TIMEOUT.toSeconds(), TimeUnit.SECONDS), "nothing came");
+    return Objects.requireNonNull(
+        queue.poll(TIMEOUT.toSeconds(), TimeUnit.SECONDS), "nothing came");
   }
 
   static <T> CompletableFuture<T> inBackground(Supplier<T> work) {
@@ -106,8 +113,17 @@ final class Fixtures {
   /** Returns an error like the server's for a call that it has not applied. */
   static StatusRuntimeException rejection(Status.Code code, String reason, Any... moreDetails) {
     ErrorInfo info =
-        ErrorInfo.newBuilder().setReason(reason).setDomain("bbq.v1").putMetadata("applied", "no").build();
-    return StatusProto.toStatusRuntimeException(com.google.rpc.Status.newBuilder().setCode(code.value())
-        .setMessage(reason).addDetails(Any.pack(info)).addAllDetails(List.of(moreDetails)).build());
+        ErrorInfo.newBuilder()
+            .setReason(reason)
+            .setDomain("bbq.v1")
+            .putMetadata("applied", "no")
+            .build();
+    return StatusProto.toStatusRuntimeException(
+        com.google.rpc.Status.newBuilder()
+            .setCode(code.value())
+            .setMessage(reason)
+            .addDetails(Any.pack(info))
+            .addAllDetails(List.of(moreDetails))
+            .build());
   }
 }

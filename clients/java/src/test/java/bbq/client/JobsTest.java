@@ -61,7 +61,8 @@ class JobsTest {
   void connect() throws Exception {
     relay = new Relay();
     client = relay.client();
-    LOGGER.setFilter(record -> !record.getMessage().contains(queue) || !logged.add(record.getMessage()));
+    LOGGER.setFilter(
+        record -> !record.getMessage().contains(queue) || !logged.add(record.getMessage()));
   }
 
   @AfterEach
@@ -106,14 +107,16 @@ class JobsTest {
     Cancellation cancellation = client.cancelMessage(queue, "a");
     assertEquals(Result.CANCELLED, cancellation.result());
     assertTrue(cancellation.status().isFinished());
-    assertEquals(List.of(State.CANCELLED, State.REPLACED),
+    assertEquals(
+        List.of(State.CANCELLED, State.REPLACED),
         client.listOutcomes(queue, 5_000).stream().map(MessageStatus::state).toList());
     assertEquals(1, client.listOutcomes(queue, 1).size());
   }
 
   @Test
   void anUnknownIdHasItsOwnException() {
-    assertEquals(Optional.of("MESSAGE_NOT_FOUND"),
+    assertEquals(
+        Optional.of("MESSAGE_NOT_FOUND"),
         assertThrows(MessageNotFoundException.class, () -> client.getMessage(queue, "a")).reason());
     assertThrows(MessageNotFoundException.class, () -> client.cancelMessage(queue, "a"));
     assertThrows(MessageNotFoundException.class, () -> client.waitForMessage(queue, "a", LONG));
@@ -133,7 +136,8 @@ class JobsTest {
 
   @Test
   void aScheduleWithAnIdDoesNotOverlapItself() {
-    client.createSchedule(queue, ScheduleSpec.of("0 3 * * *", queue).message(job("a")).paused(true));
+    client.createSchedule(
+        queue, ScheduleSpec.of("0 3 * * *", queue).message(job("a")).paused(true));
     Published first = client.runSchedule(queue);
     assertFalse(first.duplicate());
     assertEquals(new Published(first.sequence(), true, Map.of()), client.runSchedule(queue));
@@ -142,16 +146,19 @@ class JobsTest {
   @Test
   void whatAHandlerReturnsOrSetsIsItsResult() throws Exception {
     Export export = new Export("/a.csv", 7);
-    work(job -> switch (job.id()) {
-      case "json" -> completedFuture(Optional.of(export));
-      case "text" -> "done";
-      case "bytes" -> "raw".getBytes(UTF_8);
-      case "futures" -> List.of(completedFuture(1));
-      default -> {
-        job.setResult("set");
-        yield job.id().equals("transaction") ? job.ackAndPublish(newQueue(), "x") : null;
-      }
-    }, new WorkOptions());
+    work(
+        job ->
+            switch (job.id()) {
+              case "json" -> completedFuture(Optional.of(export));
+              case "text" -> "done";
+              case "bytes" -> "raw".getBytes(UTF_8);
+              case "futures" -> List.of(completedFuture(1));
+              default -> {
+                job.setResult("set");
+                yield job.id().equals("transaction") ? job.ackAndPublish(newQueue(), "x") : null;
+              }
+            },
+        new WorkOptions());
     assertEquals(Optional.of(export), run("json").resultJson(Export.class));
     MessageStatus text = run("text");
     assertEquals("done", text.resultText());
@@ -223,7 +230,9 @@ class JobsTest {
       relay.once("Heartbeat", call -> call.fail(Status.UNAVAILABLE.asRuntimeException()));
       job.reportProgress("half");
       assertEquals("half", statuses.next().progressText());
-      assertTrue(heartbeats().stream().anyMatch(beat -> beat.getProgressCount() > 0 && !beat.hasRenewal()));
+      assertTrue(
+          heartbeats().stream()
+              .anyMatch(beat -> beat.getProgressCount() > 0 && !beat.hasRenewal()));
       job.ack();
     }
     assertEquals(State.SUCCEEDED, statuses.next().state());
@@ -248,10 +257,12 @@ class JobsTest {
   void aCancelInterruptsARunningHandlerAndSkipsAWaitingOne() throws Exception {
     BlockingQueue<Delivery> started = new LinkedBlockingQueue<>();
     client.publishAll(queue, List.of(job("running"), job("waiting")));
-    work(job -> {
-      started.add(job);
-      return new CompletableFuture<Void>();
-    }, new WorkOptions().concurrency(1).maxInFlight(2));
+    work(
+        job -> {
+          started.add(job);
+          return new CompletableFuture<Void>();
+        },
+        new WorkOptions().concurrency(1).maxInFlight(2));
     Delivery running = next(started);
     untilCounts(queue, 0, 2);
     for (String id : List.of("waiting", "running")) {
@@ -269,13 +280,15 @@ class JobsTest {
     BlockingQueue<String> events = new LinkedBlockingQueue<>();
     CountDownLatch mayFinish = new CountDownLatch(1);
     client.publish(queue, job("a"));
-    work(job -> {
-      events.add("started");
-      assertThrows(InterruptedException.class, new CountDownLatch(1)::await);
-      events.add("interrupted");
-      mayFinish.await();
-      return "done anyway";
-    }, new WorkOptions());
+    work(
+        job -> {
+          events.add("started");
+          assertThrows(InterruptedException.class, new CountDownLatch(1)::await);
+          events.add("interrupted");
+          mayFinish.await();
+          return "done anyway";
+        },
+        new WorkOptions());
     next(events);
     assertTrue(client.cancelMessage(queue, "a").status().isCancelRequested());
     next(events);
@@ -291,7 +304,8 @@ class JobsTest {
     client.publish(queue, job("a"));
     try (Subscription jobs = client.subscribe(queue)) {
       Delivery job = jobs.next().orElseThrow();
-      relay.once("Heartbeat",
+      relay.once(
+          "Heartbeat",
           call -> call.answer(HeartbeatResponse.newBuilder().addCancelled(job.receipt()).build()));
       job.reportProgress("causes a heartbeat");
       until("the request arrives", job::isCancelRequested);
@@ -301,7 +315,8 @@ class JobsTest {
   @Test
   void aWaitTimesOutOrEndsWithItsClient() throws Exception {
     client.publish(queue, job("a"));
-    assertThrows(TimeoutException.class, () -> client.waitForMessage(queue, "a", Duration.ofMillis(50)));
+    assertThrows(
+        TimeoutException.class, () -> client.waitForMessage(queue, "a", Duration.ofMillis(50)));
     BlockingQueue<Call> held = relay.hold("GetMessage");
     FutureTask<MessageStatus> waiting = startWaiting();
     next(held);
@@ -320,8 +335,11 @@ class JobsTest {
     Call refused = next(held);
     Duration pause = Duration.ofMillis(300);
     long refusedAt = System.nanoTime();
-    refused.answer(GetMessageResponse.newBuilder().setRetryAfter(Times.wire(pause))
-        .setStatus(bbq.v1.MessageStatus.newBuilder().setState(JobState.JOB_STATE_READY)).build());
+    refused.answer(
+        GetMessageResponse.newBuilder()
+            .setRetryAfter(Times.wire(pause))
+            .setStatus(bbq.v1.MessageStatus.newBuilder().setState(JobState.JOB_STATE_READY))
+            .build());
     next(held).forward();
     assertTrue(System.nanoTime() - refusedAt >= pause.toNanos());
     admin().cancelMessage(queue, "a");
@@ -331,10 +349,11 @@ class JobsTest {
   @Test
   void aTestDeliveryShowsTheResultAndTheProgress() {
     TestDelivery test = TestDelivery.of(job("a")).requestCancel();
-    test.run(job -> {
-      job.reportProgress(50);
-      return job.isCancelRequested();
-    });
+    test.run(
+        job -> {
+          job.reportProgress(50);
+          return job.isCancelRequested();
+        });
     assertEquals("true", new String(test.result(), UTF_8));
     assertEquals("50", new String(test.progress(), UTF_8));
   }
@@ -364,7 +383,9 @@ class JobsTest {
   }
 
   private List<HeartbeatRequest> heartbeats() {
-    return relay.calls("Heartbeat").stream().map(call -> call.request(HeartbeatRequest.parser())).toList();
+    return relay.calls("Heartbeat").stream()
+        .map(call -> call.request(HeartbeatRequest.parser()))
+        .toList();
   }
 
   private long renewalsOfALease() {

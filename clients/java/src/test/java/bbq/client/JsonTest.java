@@ -29,8 +29,14 @@ class JsonTest {
   void whatJsonCannotRepresentIsRejected() {
     List<Object> cycle = new ArrayList<>();
     cycle.add(cycle);
-    for (Object value : List.of(Double.NaN, Map.of("a", Float.POSITIVE_INFINITY), new double[] {Double.NaN},
-        new float[] {Float.NaN}, cycle, new Object())) {
+    for (Object value :
+        List.of(
+            Double.NaN,
+            Map.of("a", Float.POSITIVE_INFINITY),
+            new double[] {Double.NaN},
+            new float[] {Float.NaN},
+            cycle,
+            new Object())) {
       assertThrows(IllegalArgumentException.class, () -> Message.ofJson(value));
     }
   }
@@ -52,9 +58,16 @@ class JsonTest {
 
   @Test
   void aScalarOfTheWrongTypeAndAValueThatTheConstructorRejectsArePermanentFailures() {
-    for (String fields : List.of("'sku':'a','qty':'2'", "'sku':5,'qty':2", "'sku':1.5,'qty':2",
-        "'sku':true,'qty':2", "'sku':'a','qty':2,'price':'3'", "'sku':'a','qty':2,'gift':1",
-        "'sku':'a','qty':2,'day':1", "'qty':2")) {
+    for (String fields :
+        List.of(
+            "'sku':'a','qty':'2'",
+            "'sku':5,'qty':2",
+            "'sku':1.5,'qty':2",
+            "'sku':true,'qty':2",
+            "'sku':'a','qty':2,'price':'3'",
+            "'sku':'a','qty':2,'gift':1",
+            "'sku':'a','qty':2,'day':1",
+            "'qty':2")) {
       assertThrows(Permanent.class, () -> line(fields), fields);
     }
     assertEquals(new Line("a", 2, 3.0, null, null), line("'sku':'a','qty':2,'price':3"));

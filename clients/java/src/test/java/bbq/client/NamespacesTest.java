@@ -26,7 +26,8 @@ import org.junit.jupiter.api.Timeout;
 class NamespacesTest {
   @Test
   void unaryCallsAndStreamsOfBothServicesSendTheHeader() throws Exception {
-    try (Relay relay = new Relay(); Client client = relay.client()) {
+    try (Relay relay = new Relay();
+        Client client = relay.client()) {
       client.ensureQueue("a/q");
       client.ensureQueue("b/q");
       client.publish("a/q", "x");
@@ -35,33 +36,54 @@ class NamespacesTest {
       client.subscribe("a/q").next().orElseThrow().ack();
       WatchStatsRequest watch = WatchStatsRequest.newBuilder().setPrefix("a/").build();
       client.admin(calls -> calls.watchStats(watch).next());
-      for (String method : List.of("CreateQueue", "Publish", "Subscribe", "Heartbeat", "WatchStats")) {
+      for (String method :
+          List.of("CreateQueue", "Publish", "Subscribe", "Heartbeat", "WatchStats")) {
         assertEquals("a", relay.calls(method).get(0).header("bbq-namespace"), method);
       }
       List<Call> publishes = relay.calls("Publish");
       assertNull(publishes.get(2).header("bbq-namespace"));
       assertEquals(
-          3, publishes.stream().map(one -> one.request(PublishRequest.parser()).getProducerId())
-              .distinct().count());
+          3,
+          publishes.stream()
+              .map(one -> one.request(PublishRequest.parser()).getProducerId())
+              .distinct()
+              .count());
     }
   }
 
   @Test
   void everyRequestThatNamesAQueueOrTopicHasANamespace() {
-    Set<String> without = Stream
-        .of(QueueServiceGrpc.getServiceDescriptor(), AdminServiceGrpc.getServiceDescriptor())
-        .flatMap(service -> service.getMethods().stream())
-        .map(method -> ((ProtoMethodDescriptorSupplier) method.getSchemaDescriptor()).getMethodDescriptor())
-        .filter(method -> {
-          DynamicMessage.Builder request = DynamicMessage.newBuilder(method.getInputType());
-          method.getInputType().getFields().stream()
-              .filter(field -> field.getType() == FieldDescriptor.Type.STRING && !field.isRepeated())
-              .forEach(field -> request.setField(field, "a/b"));
-          return Namespaces.of(request).isEmpty();
-        })
-        .map(method -> method.getName()).collect(Collectors.toSet());
-    assertEquals(Set.of("Transact", "GetServer", "ListTopics", "CreateToken", "ListTokens", "RotateToken",
-        "RevokeToken", "CreateWebLogin", "Backup"), without);
+    Set<String> without =
+        Stream.of(QueueServiceGrpc.getServiceDescriptor(), AdminServiceGrpc.getServiceDescriptor())
+            .flatMap(service -> service.getMethods().stream())
+            .map(
+                method ->
+                    ((ProtoMethodDescriptorSupplier) method.getSchemaDescriptor())
+                        .getMethodDescriptor())
+            .filter(
+                method -> {
+                  DynamicMessage.Builder request = DynamicMessage.newBuilder(method.getInputType());
+                  method.getInputType().getFields().stream()
+                      .filter(
+                          field ->
+                              field.getType() == FieldDescriptor.Type.STRING && !field.isRepeated())
+                      .forEach(field -> request.setField(field, "a/b"));
+                  return Namespaces.of(request).isEmpty();
+                })
+            .map(method -> method.getName())
+            .collect(Collectors.toSet());
+    assertEquals(
+        Set.of(
+            "Transact",
+            "GetServer",
+            "ListTopics",
+            "CreateToken",
+            "ListTokens",
+            "RotateToken",
+            "RevokeToken",
+            "CreateWebLogin",
+            "Backup"),
+        without);
   }
 
   @Test
@@ -69,7 +91,8 @@ class NamespacesTest {
     TransactRequest.Builder request =
         TransactRequest.newBuilder().addPublishes(PublishRequest.newBuilder().setTopic("b/t"));
     assertEquals("b", Namespaces.of(request.build()));
-    assertEquals("a", Namespaces.of(request.addAcks(AckRequest.newBuilder().setQueue("a/q")).build()));
+    assertEquals(
+        "a", Namespaces.of(request.addAcks(AckRequest.newBuilder().setQueue("a/q")).build()));
   }
 
   @Test

@@ -20,7 +20,11 @@ class ProfileTest {
   @Test
   void pathsAreRelativeToTheProfileAndInlinePemIsKept() throws IOException {
     Profile profile =
-        load("url = \"https://a\"\nca = \"ca.pem\"\nclient_key = \"-----BEGIN X\"\ntoken = \"secret\"\n");
+        load(
+            "url = \"https://a\"\n"
+                + "ca = \"ca.pem\"\n"
+                + "client_key = \"-----BEGIN X\"\n"
+                + "token = \"secret\"\n");
     assertEquals(directory.resolve("ca.pem").toString(), profile.ca());
     assertEquals("-----BEGIN X", profile.clientKey());
     assertFalse(profile.toString().contains("secret"));
@@ -39,17 +43,29 @@ class ProfileTest {
   @Test
   void eachOfSeveralAddressesIsChecked() {
     Client.connectLazily(Profile.of("https://a, https://b:7001", null, null)).close();
-    wrong("the profile for http://example.org: ",
+    wrong(
+        "the profile for http://example.org: ",
         () -> Client.connect(Profile.of("https://a,http://example.org", null, null)));
     wrong("must be https", () -> Client.connect(Profile.of("https://a,", null, null)));
   }
 
   @Test
   void variablesReplaceTheFieldsOfAProfileButNotOfAnExplicitPath() throws IOException {
-    Path path = Files.writeString(directory.resolve("p.toml"), "url = 'https://a'\ntoken_file = 'token'");
+    Path path =
+        Files.writeString(directory.resolve("p.toml"), "url = 'https://a'\ntoken_file = 'token'");
     String ca = Files.writeString(directory.resolve("ca.pem"), Fixtures.pem("ours.pem")).toString();
-    Map<String, String> environment = Map.of("BBQ_PROFILE", path.toString(), "BBQ_URL", " https://[::1]:1\n",
-        "BBQ_TOKEN", "t\n", "BBQ_CA_FILE", ca, "BBQ_TOKEN_FILE", " ");
+    Map<String, String> environment =
+        Map.of(
+            "BBQ_PROFILE",
+            path.toString(),
+            "BBQ_URL",
+            " https://[::1]:1\n",
+            "BBQ_TOKEN",
+            "t\n",
+            "BBQ_CA_FILE",
+            ca,
+            "BBQ_TOKEN_FILE",
+            " ");
     assertEquals(Profile.of("https://[::1]:1", ca, "t"), Profile.find(environment));
     assertEquals(Profile.load(path), Profile.find(path, environment));
     assertEquals(Profile.of("https://b", null, null), Profile.find(Map.of("BBQ_URL", "https://b")));
@@ -59,34 +75,56 @@ class ProfileTest {
   void discoveryIsOptInAndTheVariablesWin() throws IOException {
     assertFalse(load("url = 'https://a'").discovery());
     assertTrue(load("url = 'https://a'\ndiscovery = true").withToken("t").discovery());
-    Profile found = Profile.find(Map.of("BBQ_PROFILE", directory.resolve("client.toml").toString(),
-        "BBQ_DISCOVERY", "false", "BBQ_TRANSPORT", "http2"));
+    Profile found =
+        Profile.find(
+            Map.of(
+                "BBQ_PROFILE",
+                directory.resolve("client.toml").toString(),
+                "BBQ_DISCOVERY",
+                "false",
+                "BBQ_TRANSPORT",
+                "http2"));
     assertEquals(List.of(false, "http2"), List.of(found.discovery(), found.transport()));
-    wrong("BBQ_DISCOVERY: ", () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_DISCOVERY", "yes")));
-    wrong("BBQ_TRANSPORT: ", () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TRANSPORT", "quic")));
+    wrong(
+        "BBQ_DISCOVERY: ",
+        () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_DISCOVERY", "yes")));
+    wrong(
+        "BBQ_TRANSPORT: ",
+        () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TRANSPORT", "quic")));
   }
 
   @Test
   void errorsNameTheVariableAndNeverTheToken() {
     wrong("BBQ_URL: ", () -> Profile.find(Map.of("BBQ_URL", "host:6789")));
     wrong("BBQ_PROFILE: ", () -> Profile.find(Map.of("BBQ_PROFILE", "/no/such/file")));
-    wrong("BBQ_CA_FILE: ", () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_CA_FILE", "pom.xml")));
-    wrong("BBQ_CA_FILE: it must be the path",
+    wrong(
+        "BBQ_CA_FILE: ",
+        () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_CA_FILE", "pom.xml")));
+    wrong(
+        "BBQ_CA_FILE: it must be the path",
         () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_CA_FILE", "-----BEGIN secret")));
-    wrong("BBQ_TOKEN: ", () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TOKEN", "a\nsecret")));
-    wrong("BBQ_TOKEN and BBQ_TOKEN_FILE",
-        () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TOKEN", "secret", "BBQ_TOKEN_FILE", "f")));
+    wrong(
+        "BBQ_TOKEN: ",
+        () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TOKEN", "a\nsecret")));
+    wrong(
+        "BBQ_TOKEN and BBQ_TOKEN_FILE",
+        () ->
+            Profile.find(
+                Map.of("BBQ_URL", "https://a", "BBQ_TOKEN", "secret", "BBQ_TOKEN_FILE", "f")));
   }
 
   @Test
   void aSecretInTheWrongPlaceIsNotQuoted() {
-    for (String token : new String[] {"bbq_0123456789ab_" + "secret".repeat(7), "eyJhbGciOiJ9.secret.x"}) {
+    for (String token :
+        new String[] {"bbq_0123456789ab_" + "secret".repeat(7), "eyJhbGciOiJ9.secret.x"}) {
       Profile profile = Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TOKEN_FILE", token));
       wrong("into BBQ_TOKEN", () -> Client.connect(profile));
     }
     for (String url : new String[] {"https://u:secret@a", "u:secret@a", "https://u:secret,x@a"}) {
       wrong("user:password@", () -> Profile.find(Map.of("BBQ_URL", url)));
-      wrong("user:password@", () -> Client.connect(new Profile(url, null, null, null, null, "http3")));
+      wrong(
+          "user:password@",
+          () -> Client.connect(new Profile(url, null, null, null, null, "http3")));
     }
   }
 

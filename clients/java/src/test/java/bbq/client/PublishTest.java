@@ -27,7 +27,9 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
-/** Tests how single messages share calls, through {@code publish} and through a {@link Publisher}. */
+/**
+ * Tests how single messages share calls, through {@code publish} and through a {@link Publisher}.
+ */
 @Timeout(300)
 class PublishTest {
   private final String queue = newQueue();
@@ -70,7 +72,8 @@ class PublishTest {
     client.publish(ordered, Message.of("b1").orderingKey("b"));
     Message second = Message.of("a2").orderingKey("a");
     Client impatient = client.withDeadline(Duration.ofMillis(200));
-    CallException error = assertThrows(CallException.class, () -> impatient.publish(ordered, second));
+    CallException error =
+        assertThrows(CallException.class, () -> impatient.publish(ordered, second));
     assertTrue(error.isUnprocessed());
     firstCall.forward();
     first.get();
@@ -93,9 +96,13 @@ class PublishTest {
     first.forward();
     publisher.close();
     assertEquals(
-        List.of(List.of("old"), List.of("unrelated"), List.of("newer", "behind", "newest")), sentBodies());
-    assertEquals(List.of("unrelated", "behind", "newest"),
-        Fixtures.peek(ordered).stream().map(one -> one.getMessage().getBody().toStringUtf8()).toList());
+        List.of(List.of("old"), List.of("unrelated"), List.of("newer", "behind", "newest")),
+        sentBodies());
+    assertEquals(
+        List.of("unrelated", "behind", "newest"),
+        Fixtures.peek(ordered).stream()
+            .map(one -> one.getMessage().getBody().toStringUtf8())
+            .toList());
   }
 
   @Test
@@ -141,11 +148,14 @@ class PublishTest {
     }
     Connection connection = new Connection(Profile.of(relay.url(), null, null));
     Batcher.Limits oneCall = new Batcher.Limits(1_000, 256 * 1024, 1);
-    Batcher batcher = new Batcher(connection, new Producers(connection), oneCall, Duration.ofHours(1));
+    Batcher batcher =
+        new Batcher(connection, new Producers(connection), oneCall, Duration.ofHours(1));
     PublishRequest destination = PublishRequest.newBuilder().setTopic(topic).build();
     BlockingQueue<Call> held = relay.hold("Publish");
     var results =
-        IntStream.range(0, 1_000).mapToObj(i -> batcher.submit(destination, Message.of(""))).toList();
+        IntStream.range(0, 1_000)
+            .mapToObj(i -> batcher.submit(destination, Message.of("")))
+            .toList();
     var invalid = batcher.submit(destination, Message.of("").priority(10));
     Call first = next(held);
     relay.pass("Publish");
@@ -164,10 +174,14 @@ class PublishTest {
   void aCallbackMayPublishIntoAFullWindowAndCloseThePublisher() throws Exception {
     BlockingQueue<Call> held = relay.hold("Publish");
     Publisher publisher = client.publisher(queue, new Publisher.Options(10, 1_000, 1, 2));
-    var done = publisher.publish("first").thenRun(() -> {
-      IntStream.range(0, 5).forEach(i -> publisher.publish("more"));
-      publisher.close();
-    });
+    var done =
+        publisher
+            .publish("first")
+            .thenRun(
+                () -> {
+                  IntStream.range(0, 5).forEach(i -> publisher.publish("more"));
+                  publisher.close();
+                });
     Call first = next(held);
     relay.pass("Publish");
     first.forward();
@@ -183,8 +197,12 @@ class PublishTest {
     publisher.publish("x");
     Call call = next(held);
     var closed = CompletableFuture.runAsync(own::close, Threads::run);
-    until("the publisher refuses messages", () -> inBackground(() -> publisher.publish("y"))
-        .handle((accepted, refused) -> refused != null).join());
+    until(
+        "the publisher refuses messages",
+        () ->
+            inBackground(() -> publisher.publish("y"))
+                .handle((accepted, refused) -> refused != null)
+                .join());
     relay.pass("Publish");
     call.forward();
     assertEquals(Optional.of("QUEUE_NOT_FOUND"), failureOf(closed).reason());
@@ -203,8 +221,11 @@ class PublishTest {
 
   private List<List<String>> sentBodies() {
     return relay.calls("Publish").stream()
-        .map(call -> call.request(PublishRequest.parser()).getMessagesList().stream()
-            .map(message -> message.getBody().toStringUtf8()).toList())
+        .map(
+            call ->
+                call.request(PublishRequest.parser()).getMessagesList().stream()
+                    .map(message -> message.getBody().toStringUtf8())
+                    .toList())
         .toList();
   }
 }

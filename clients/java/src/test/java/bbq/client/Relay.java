@@ -34,33 +34,40 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 
-/** A gRPC proxy in front of the real server. It records calls, and lets a test hold or fail them. */
+/**
+ * A gRPC proxy in front of the real server. It records calls, and lets a test hold or fail them.
+ */
 final class Relay extends HandlerRegistry implements AutoCloseable {
-  private static final MethodDescriptor.Marshaller<byte[]> BYTES = new MethodDescriptor.Marshaller<>() {
-    @Override
-    public InputStream stream(byte[] message) {
-      return new ByteArrayInputStream(message);
-    }
+  private static final MethodDescriptor.Marshaller<byte[]> BYTES =
+      new MethodDescriptor.Marshaller<>() {
+        @Override
+        public InputStream stream(byte[] message) {
+          return new ByteArrayInputStream(message);
+        }
 
-    @Override
-    public byte[] parse(InputStream stream) {
-      try {
-        return stream.readAllBytes();
-      } catch (IOException error) {
-        throw new UncheckedIOException(error);
-      }
-    }
-  };
+        @Override
+        public byte[] parse(InputStream stream) {
+          try {
+            return stream.readAllBytes();
+          } catch (IOException error) {
+            throw new UncheckedIOException(error);
+          }
+        }
+      };
 
   final AtomicInteger openConnections = new AtomicInteger();
   private final Queue<Call> calls = new ConcurrentLinkedQueue<>();
+
   /** By method, what to do instead of forwarding a call. */
   private final Map<String, Consumer<Call>> rules = new ConcurrentHashMap<>();
+
   private final List<io.grpc.Server> listeners = new ArrayList<>();
   private final Profile profile = Fixtures.server().profile();
-  private final ManagedChannel upstream = Grpc
-      .newChannelBuilder(Endpoint.parse(profile.url()).authority(), new Certificates(profile).current())
-      .proxyDetector(address -> null).build();
+  private final ManagedChannel upstream =
+      Grpc.newChannelBuilder(
+              Endpoint.parse(profile.url()).authority(), new Certificates(profile).current())
+          .proxyDetector(address -> null)
+          .build();
   private int port;
 
   Relay() throws IOException {
@@ -96,10 +103,12 @@ final class Relay extends HandlerRegistry implements AutoCloseable {
 
   /** Handles the next call of this method, and forwards later ones. */
   void once(String method, Consumer<Call> action) {
-    rules.put(method, call -> {
-      pass(method);
-      action.accept(call);
-    });
+    rules.put(
+        method,
+        call -> {
+          pass(method);
+          action.accept(call);
+        });
   }
 
   void pass(String method) {
@@ -119,32 +128,43 @@ final class Relay extends HandlerRegistry implements AutoCloseable {
   }
 
   private void listen(ServerCredentials credentials) throws IOException {
-    ServerTransportFilter counter = new ServerTransportFilter() {
-      @Override
-      public Attributes transportReady(Attributes attributes) {
-        openConnections.incrementAndGet();
-        return attributes;
-      }
+    ServerTransportFilter counter =
+        new ServerTransportFilter() {
+          @Override
+          public Attributes transportReady(Attributes attributes) {
+            openConnections.incrementAndGet();
+            return attributes;
+          }
 
-      @Override
-      public void transportTerminated(Attributes attributes) {
-        openConnections.decrementAndGet();
-      }
-    };
-    io.grpc.Server listener = Grpc.newServerBuilderForPort(port, credentials).fallbackHandlerRegistry(this)
-        .addTransportFilter(counter).permitKeepAliveTime(1, TimeUnit.SECONDS).build().start();
+          @Override
+          public void transportTerminated(Attributes attributes) {
+            openConnections.decrementAndGet();
+          }
+        };
+    io.grpc.Server listener =
+        Grpc.newServerBuilderForPort(port, credentials)
+            .fallbackHandlerRegistry(this)
+            .addTransportFilter(counter)
+            .permitKeepAliveTime(1, TimeUnit.SECONDS)
+            .build()
+            .start();
     listeners.add(listener);
     port = listener.getPort();
   }
 
   @Override
   public ServerMethodDefinition<?, ?> lookupMethod(String name, String authority) {
-    MethodDescriptor<byte[], byte[]> method = MethodDescriptor.newBuilder(BYTES, BYTES)
-        .setFullMethodName(name).setType(MethodDescriptor.MethodType.SERVER_STREAMING).build();
-    return ServerMethodDefinition.create(method, (downstream, headers) -> {
-      downstream.request(1);
-      return new Call(downstream, headers);
-    });
+    MethodDescriptor<byte[], byte[]> method =
+        MethodDescriptor.newBuilder(BYTES, BYTES)
+            .setFullMethodName(name)
+            .setType(MethodDescriptor.MethodType.SERVER_STREAMING)
+            .build();
+    return ServerMethodDefinition.create(
+        method,
+        (downstream, headers) -> {
+          downstream.request(1);
+          return new Call(downstream, headers);
+        });
   }
 
   /** One call of a client. */
@@ -176,7 +196,8 @@ final class Relay extends HandlerRegistry implements AutoCloseable {
     }
 
     void fail(StatusRuntimeException error) {
-      downstream.close(error.getStatus(), Objects.requireNonNullElseGet(error.getTrailers(), Metadata::new));
+      downstream.close(
+          error.getStatus(), Objects.requireNonNullElseGet(error.getTrailers(), Metadata::new));
     }
 
     /** Answers a unary call in the server's place. */
@@ -187,32 +208,34 @@ final class Relay extends HandlerRegistry implements AutoCloseable {
     }
 
     void forward() {
-      send(new ClientCall.Listener<>() {
-        @Override
-        public void onHeaders(Metadata answer) {
-          downstream.sendHeaders(answer);
-        }
+      send(
+          new ClientCall.Listener<>() {
+            @Override
+            public void onHeaders(Metadata answer) {
+              downstream.sendHeaders(answer);
+            }
 
-        @Override
-        public void onMessage(byte[] response) {
-          downstream.sendMessage(response);
-        }
+            @Override
+            public void onMessage(byte[] response) {
+              downstream.sendMessage(response);
+            }
 
-        @Override
-        public void onClose(Status status, Metadata trailers) {
-          downstream.close(status, trailers);
-        }
-      });
+            @Override
+            public void onClose(Status status, Metadata trailers) {
+              downstream.close(status, trailers);
+            }
+          });
     }
 
     /** Lets the server apply the call, and then answers like a proxy that has lost the server. */
     void loseAnswer() {
-      send(new ClientCall.Listener<>() {
-        @Override
-        public void onClose(Status status, Metadata trailers) {
-          fail(Status.UNAVAILABLE.asRuntimeException());
-        }
-      });
+      send(
+          new ClientCall.Listener<>() {
+            @Override
+            public void onClose(Status status, Metadata trailers) {
+              fail(Status.UNAVAILABLE.asRuntimeException());
+            }
+          });
     }
 
     private void send(ClientCall.Listener<byte[]> listener) {

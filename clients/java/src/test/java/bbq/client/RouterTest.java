@@ -15,9 +15,10 @@ import org.junit.jupiter.api.Test;
 
 /** Tests the choice of a handler by kind. */
 class RouterTest {
-  private final Router router = new Router()
-      .on("greet", job -> CompletableFuture.completedFuture("hello"))
-      .on("refuse", job -> CompletableFuture.failedFuture(new Permanent("no")));
+  private final Router router =
+      new Router()
+          .on("greet", job -> CompletableFuture.completedFuture("hello"))
+          .on("refuse", job -> CompletableFuture.failedFuture(new Permanent("no")));
 
   @Test
   void resultsAndFailuresPassThrough() {
@@ -37,13 +38,17 @@ class RouterTest {
     Message unknown = Message.of("").kind("new");
     assertEquals(Duration.ofMinutes(5), afterMinutes(55, unknown).delay());
     assertEquals(Kind.SNOOZED, afterMinutes(61, unknown.delay(Duration.ofMinutes(30))).kind());
-    assertEquals(Duration.ofSeconds(5), afterMinutes(61, unknown.deliverAt(Instant.now().plusSeconds(3600))).delay());
+    assertEquals(
+        Duration.ofSeconds(5),
+        afterMinutes(61, unknown.deliverAt(Instant.now().plusSeconds(3600))).delay());
     Outcome late = afterMinutes(61, unknown);
     assertEquals(Kind.NACKED, late.kind());
     assertTrue(late.reason().contains("\"new\"; add one with Router.on"), late.reason());
   }
 
   private Outcome afterMinutes(int minutes, Message message) {
-    return TestDelivery.of(message).publishedAt(Instant.now().minus(Duration.ofMinutes(minutes))).run(router);
+    return TestDelivery.of(message)
+        .publishedAt(Instant.now().minus(Duration.ofMinutes(minutes)))
+        .run(router);
   }
 }

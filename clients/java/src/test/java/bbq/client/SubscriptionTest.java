@@ -68,7 +68,8 @@ class SubscriptionTest {
   void ackAndPublishIsAppliedOnceIfItsAnswerIsLost() {
     String results = newQueue();
     relay.once("Transact", Call::loseAnswer);
-    assertEquals(1, client.subscribe(queue).next().orElseThrow().ackAndPublish(results, "x").sequence());
+    assertEquals(
+        1, client.subscribe(queue).next().orElseThrow().ackAndPublish(results, "x").sequence());
     assertEquals(List.of(1, 1), List.of(peek(queue).size(), peek(results).size()));
   }
 
@@ -125,13 +126,19 @@ class SubscriptionTest {
   @Test
   void anExceptionThatLeavesForEachUsesAnAttemptAndClosingUsesNone() {
     try (Subscription jobs = client.subscribe(queue)) {
-      assertThrows(IllegalStateException.class, () -> jobs.forEach(job -> {
-        throw new IllegalStateException("poison");
-      }));
+      assertThrows(
+          IllegalStateException.class,
+          () ->
+              jobs.forEach(
+                  job -> {
+                    throw new IllegalStateException("poison");
+                  }));
     }
     untilCounts(queue, 2, 0);
-    assertEquals(Map.of("a", 2, "b", 1), client.receive(queue, 2, Duration.ZERO).stream()
-        .collect(Collectors.toMap(Delivery::text, Delivery::attempt)));
+    assertEquals(
+        Map.of("a", 2, "b", 1),
+        client.receive(queue, 2, Duration.ZERO).stream()
+            .collect(Collectors.toMap(Delivery::text, Delivery::attempt)));
   }
 
   @Test
@@ -148,7 +155,8 @@ class SubscriptionTest {
   @Test
   void aNackIsCheckedAndClampedBeforeItCanFailAHeartbeat() {
     assertThrows(IllegalArgumentException.class, () -> new Nack(null, true, "", false, true));
-    assertThrows(IllegalArgumentException.class,
+    assertThrows(
+        IllegalArgumentException.class,
         () -> new Nack(Duration.ofSeconds(1), false, "", true, false));
     assertEquals(Duration.ofDays(30), Nack.after(Duration.ofDays(400)).delay());
     assertEquals("x" + "ä".repeat(511), Nack.toDeadLetters("x" + "ä".repeat(600)).reason());

@@ -30,8 +30,7 @@ class TracingTest {
   private static final String REMOTE_PARENT = "00-" + TRACE + "-" + SPAN + "-01";
 
   /** Sets {@code GlobalOpenTelemetry}, and resets it afterwards. */
-  @RegisterExtension
-  static final OpenTelemetryExtension SPANS = OpenTelemetryExtension.create();
+  @RegisterExtension static final OpenTelemetryExtension SPANS = OpenTelemetryExtension.create();
 
   private final String queue = newQueue(new QueueSettings().retryBackoff(Duration.ofMinutes(1)));
   private Relay relay;
@@ -52,7 +51,8 @@ class TracingTest {
   /** Waits for the span with this name to end, and returns it. */
   private static SpanData span(String name) throws InterruptedException {
     while (true) {
-      List<SpanData> found = SPANS.getSpans().stream().filter(span -> span.getName().equals(name)).toList();
+      List<SpanData> found =
+          SPANS.getSpans().stream().filter(span -> span.getName().equals(name)).toList();
       if (!found.isEmpty()) {
         assertEquals(1, found.size(), name);
         return found.get(0);
@@ -63,7 +63,11 @@ class TracingTest {
 
   /** Formats the span as a W3C traceparent. */
   private static String header(SpanData span) {
-    return "00-" + span.getTraceId() + "-" + span.getSpanId() + "-"
+    return "00-"
+        + span.getTraceId()
+        + "-"
+        + span.getSpanId()
+        + "-"
         + span.getSpanContext().getTraceFlags().asHex();
   }
 
@@ -71,7 +75,9 @@ class TracingTest {
   private static Map<String, String> attributesOf(SpanData span) {
     Map<String, String> attributesOf = new TreeMap<>();
     span.getAttributes()
-        .forEach((key, value) -> attributesOf.put(key.getKey().replace("messaging.", ""), value.toString()));
+        .forEach(
+            (key, value) ->
+                attributesOf.put(key.getKey().replace("messaging.", ""), value.toString()));
     assertEquals("bbq", attributesOf.remove("system"));
     return attributesOf;
   }
@@ -84,7 +90,8 @@ class TracingTest {
 
   private static List<String> storedContexts(String queue) {
     return peek(queue).stream()
-        .map(one -> one.getMessage().getAttributesOrDefault("traceparent", "none")).toList();
+        .map(one -> one.getMessage().getAttributesOrDefault("traceparent", "none"))
+        .toList();
   }
 
   @Test
@@ -101,10 +108,12 @@ class TracingTest {
       assertEquals(SpanKind.PRODUCER, send.getKind());
       Map<String, String> attributesOf = attributesOf(send);
       assertFalse(attributesOf.remove("message.id").isEmpty());
-      assertEquals(Map.of("operation.type", "send", "operation.name", "send", "destination.name", name),
+      assertEquals(
+          Map.of("operation.type", "send", "operation.name", "send", "destination.name", name),
           attributesOf);
       assertEquals(List.of(header(send)), storedContexts(name));
-      assertEquals(header(send), relay.calls("Publish").get(queues.indexOf(name)).header("traceparent"));
+      assertEquals(
+          header(send), relay.calls("Publish").get(queues.indexOf(name)).header("traceparent"));
     }
   }
 
@@ -115,10 +124,12 @@ class TracingTest {
       full = full.attribute("key " + i, "");
     }
     client.publishAll(
-        queue, List.of(Message.of("x").attribute("traceparent", REMOTE_PARENT), Message.of("y"), full));
+        queue,
+        List.of(Message.of("x").attribute("traceparent", REMOTE_PARENT), Message.of("y"), full));
     SpanData send = span("send " + queue);
     assertEquals(
-        List.of(SPAN), send.getLinks().stream().map(link -> link.getSpanContext().getSpanId()).toList());
+        List.of(SPAN),
+        send.getLinks().stream().map(link -> link.getSpanContext().getSpanId()).toList());
     assertEquals("3", attributesOf(send).get("batch.message_count"));
     assertEquals(List.of(REMOTE_PARENT, header(send), "none"), storedContexts(queue));
   }
@@ -126,12 +137,18 @@ class TracingTest {
   @Test
   void aHandlerWorksWithinTheTraceOfItsMessage() throws Exception {
     String next = newQueue();
-    Thread working = new Thread(() -> client.work(queue, job -> {
-      if (job.text().equals("bad")) {
-        throw new IllegalStateException("no such picture");
-      }
-      job.ackAndPublish(next, "y");
-    }, new WorkOptions().stopsOnSignals(false)));
+    Thread working =
+        new Thread(
+            () ->
+                client.work(
+                    queue,
+                    job -> {
+                      if (job.text().equals("bad")) {
+                        throw new IllegalStateException("no such picture");
+                      }
+                      job.ackAndPublish(next, "y");
+                    },
+                    new WorkOptions().stopsOnSignals(false)));
     working.start();
     publishTraced(queue, "good");
     SpanData process = span("process " + queue);
@@ -139,9 +156,11 @@ class TracingTest {
     SpanData send = span("send " + next);
     assertEquals(SPAN, process.getParentSpanId());
     assertEquals(SPAN, process.getLinks().get(0).getSpanContext().getSpanId());
-    assertEquals(List.of(SpanKind.CONSUMER, SpanKind.CLIENT, SpanKind.PRODUCER),
+    assertEquals(
+        List.of(SpanKind.CONSUMER, SpanKind.CLIENT, SpanKind.PRODUCER),
         List.of(process.getKind(), ack.getKind(), send.getKind()));
-    assertEquals(List.of(process.getSpanId(), process.getSpanId()),
+    assertEquals(
+        List.of(process.getSpanId(), process.getSpanId()),
         List.of(ack.getParentSpanId(), send.getParentSpanId()));
     assertEquals("settle", attributesOf(ack).get("operation.type"));
     assertEquals(List.of(header(send)), storedContexts(next));
@@ -151,7 +170,8 @@ class TracingTest {
     SpanData nack = span("nack " + queue);
     assertEquals("no such picture", failed.getStatus().getDescription());
     assertEquals(
-        "java.lang.IllegalStateException", failed.getAttributes().get(AttributeKey.stringKey("error.type")));
+        "java.lang.IllegalStateException",
+        failed.getAttributes().get(AttributeKey.stringKey("error.type")));
     assertEquals(failed.getSpanId(), nack.getParentSpanId());
     working.interrupt();
     working.join();

@@ -24,7 +24,10 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
-/** Tests what is particular to Java's worker. The life cycle is tested for all clients in tests/interop. */
+/**
+ * Tests what is particular to Java's worker. The life cycle is tested for all clients in
+ * tests/interop.
+ */
 @Timeout(300)
 class WorkerTest {
   private final String queue = newQueue();
@@ -43,15 +46,31 @@ class WorkerTest {
     CountDownLatch mayFinish = new CountDownLatch(1);
     try (Relay relay = new Relay()) {
       Client own = relay.client();
-      var worked = CompletableFuture.runAsync(() -> own.work(queue, job -> {
-        started.countDown();
-        mayFinish.await();
-        own.publisher(results).publish("done").get();
-      }, new WorkOptions().grace(Duration.ofHours(1))), Threads::run);
+      var worked =
+          CompletableFuture.runAsync(
+              () ->
+                  own.work(
+                      queue,
+                      job -> {
+                        started.countDown();
+                        mayFinish.await();
+                        own.publisher(results).publish("done").get();
+                      },
+                      new WorkOptions().grace(Duration.ofHours(1))),
+              Threads::run);
       started.await();
       var closed = CompletableFuture.runAsync(own::close, Threads::run);
-      until("it drains", () -> relay.calls("Heartbeat").stream().anyMatch(call ->
-          call.request(HeartbeatRequest.parser()).getStatus().getState().name().endsWith("DRAINING")));
+      until(
+          "it drains",
+          () ->
+              relay.calls("Heartbeat").stream()
+                  .anyMatch(
+                      call ->
+                          call.request(HeartbeatRequest.parser())
+                              .getStatus()
+                              .getState()
+                              .name()
+                              .endsWith("DRAINING")));
       mayFinish.countDown();
       CompletableFuture.allOf(worked, closed).get();
     }
@@ -61,10 +80,13 @@ class WorkerTest {
   @Test
   void aHandlerMayCloseTheClient() {
     admin().publish(queue, "x");
-    client.work(queue, job -> {
-      job.ack();
-      client.close();
-    }, new WorkOptions().grace(Duration.ofHours(1)));
+    client.work(
+        queue,
+        job -> {
+          job.ack();
+          client.close();
+        },
+        new WorkOptions().grace(Duration.ofHours(1)));
     assertEquals(List.of(), peek(queue));
   }
 
@@ -73,10 +95,15 @@ class WorkerTest {
     admin().publish(queue, "x");
     Thread working = Thread.currentThread();
     CompletableFuture<Void> endless = new CompletableFuture<>();
-    client.work(new QueueHandlers().on(queue, job -> {
-      working.interrupt();
-      return endless;
-    }), new WorkOptions().grace(Duration.ZERO));
+    client.work(
+        new QueueHandlers()
+            .on(
+                queue,
+                job -> {
+                  working.interrupt();
+                  return endless;
+                }),
+        new WorkOptions().grace(Duration.ZERO));
     assertTrue(Thread.interrupted());
     until("the future is cancelled", endless::isCancelled);
     assertEquals(1, admin().receive(queue, 1, Duration.ofSeconds(60)).get(0).attempt());
@@ -86,9 +113,10 @@ class WorkerTest {
   void eachQueueHasItsOwnHandler() throws Exception {
     String other = newQueue();
     BlockingQueue<String> seen = new LinkedBlockingQueue<>();
-    QueueHandlers handlers = new QueueHandlers()
-        .on(queue, job -> seen.add("first " + job.text()))
-        .on(other, job -> seen.add("second " + job.text()));
+    QueueHandlers handlers =
+        new QueueHandlers()
+            .on(queue, job -> seen.add("first " + job.text()))
+            .on(other, job -> seen.add("second " + job.text()));
     assertThrows(IllegalArgumentException.class, () -> handlers.on(queue, job -> {}));
     Threads.run(() -> client.work(handlers, new WorkOptions().concurrency(1)));
     admin().publish(queue, "a");
@@ -101,18 +129,25 @@ class WorkerTest {
     String other = newQueue();
     List.of(queue, queue, other, other, other).forEach(name -> admin().publish(name, "x"));
     BlockingQueue<String> started = new LinkedBlockingQueue<>();
-    Handler hold = job -> {
-      started.add(job.queue());
-      new CountDownLatch(1).await();
-    };
-    QueueHandlers handlers = new QueueHandlers().on(queue, hold).on(other, hold).concurrency(other, 2);
+    Handler hold =
+        job -> {
+          started.add(job.queue());
+          new CountDownLatch(1).await();
+        };
+    QueueHandlers handlers =
+        new QueueHandlers().on(queue, hold).on(other, hold).concurrency(other, 2);
     assertThrows(IllegalArgumentException.class, () -> handlers.concurrency("typo", 2));
-    try (Relay relay = new Relay(); Client own = relay.client()) {
+    try (Relay relay = new Relay();
+        Client own = relay.client()) {
       Threads.run(() -> own.work(handlers, new WorkOptions().concurrency(1).grace(Duration.ZERO)));
       List<String> queues = List.of(next(started), next(started), next(started));
       assertEquals(2, queues.stream().filter(other::equals).count());
-      assertEquals(1, relay.calls("Heartbeat").stream()
-          .map(call -> call.request(HeartbeatRequest.parser()).getSession()).distinct().count());
+      assertEquals(
+          1,
+          relay.calls("Heartbeat").stream()
+              .map(call -> call.request(HeartbeatRequest.parser()).getSession())
+              .distinct()
+              .count());
     }
   }
 
@@ -120,10 +155,14 @@ class WorkerTest {
   void aRejectedTransactionRetriesTheMessage() throws Exception {
     admin().publish(queue, "x");
     BlockingQueue<Integer> attempts = new LinkedBlockingQueue<>();
-    Threads.run(() -> client.work(queue, job -> {
-      attempts.add(job.attempt());
-      job.ackAndPublish(queue + "-none", "y");
-    }));
+    Threads.run(
+        () ->
+            client.work(
+                queue,
+                job -> {
+                  attempts.add(job.attempt());
+                  job.ackAndPublish(queue + "-none", "y");
+                }));
     assertEquals(List.of(1, 2), List.of(next(attempts), next(attempts)));
   }
 
@@ -131,7 +170,8 @@ class WorkerTest {
   void unusableArgumentsAndAMissingQueueFailTheWorker() {
     assertThrows(NullPointerException.class, () -> client.work(queue, (Handler) null));
     assertThrows(IllegalArgumentException.class, () -> client.work(new QueueHandlers()));
-    assertEquals(Optional.of("QUEUE_NOT_FOUND"),
+    assertEquals(
+        Optional.of("QUEUE_NOT_FOUND"),
         assertThrows(CallException.class, () -> client.work(queue + "-none", job -> {})).reason());
   }
 
@@ -163,9 +203,16 @@ class WorkerTest {
 
   private Process startProgram() throws IOException {
     String java = Path.of(System.getProperty("java.home"), "bin", "java").toString();
-    return new ProcessBuilder(java, "-XX:TieredStopAtLevel=1", "-cp", System.getProperty("java.class.path"),
-        Program.class.getName(), Fixtures.server().profilePath().toString(), queue)
-        .redirectError(ProcessBuilder.Redirect.DISCARD).start();
+    return new ProcessBuilder(
+            java,
+            "-XX:TieredStopAtLevel=1",
+            "-cp",
+            System.getProperty("java.class.path"),
+            Program.class.getName(),
+            Fixtures.server().profilePath().toString(),
+            queue)
+        .redirectError(ProcessBuilder.Redirect.DISCARD)
+        .start();
   }
 
   /** A worker whose handler exits, or ends once the JVM has begun to. */
@@ -173,13 +220,17 @@ class WorkerTest {
     public static void main(String[] args) {
       CountDownLatch exiting = new CountDownLatch(1);
       Runtime.getRuntime().addShutdownHook(new Thread(exiting::countDown));
-      Client.connect(Profile.load(Path.of(args[0]))).work(args[1], job -> {
-        if (job.text().equals("exit")) {
-          System.exit(7);
-        }
-        System.out.println("started");
-        exiting.await();
-      }, new WorkOptions().grace(Duration.ofHours(1)));
+      Client.connect(Profile.load(Path.of(args[0])))
+          .work(
+              args[1],
+              job -> {
+                if (job.text().equals("exit")) {
+                  System.exit(7);
+                }
+                System.out.println("started");
+                exiting.await();
+              },
+              new WorkOptions().grace(Duration.ofHours(1)));
     }
   }
 }

@@ -54,9 +54,18 @@ final class Check {
     List<Delivery> taken = new ArrayList<>();
     while (taken.size() < count) {
       Duration left = Duration.ofNanos(end - System.nanoTime());
-      taken.add(subscription.next(left).orElseThrow(
-          () -> new AssertionError(
-              "only " + taken.size() + " of " + count + " deliveries within " + within)));
+      taken.add(
+          subscription
+              .next(left)
+              .orElseThrow(
+                  () ->
+                      new AssertionError(
+                          "only "
+                              + taken.size()
+                              + " of "
+                              + count
+                              + " deliveries within "
+                              + within)));
     }
     return taken;
   }
@@ -72,18 +81,23 @@ final class Check {
   /** Waits for these counts; -1 means any number of consumers. */
   static void untilCounts(Client client, String queue, long ready, long leased, long consumers) {
     GetQueueRequest request = GetQueueRequest.newBuilder().setName(queue).build();
-    until("ready, leased, consumers of " + queue + " are " + List.of(ready, leased, consumers), () -> {
-      QueueStats stats = client.admin(calls -> calls.getQueue(request)).getQueue().getStats();
-      boolean consuming = consumers < 0 || stats.getConsumers() == consumers;
-      return stats.getReady() == ready && stats.getLeased() == leased && consuming;
-    });
+    until(
+        "ready, leased, consumers of " + queue + " are " + List.of(ready, leased, consumers),
+        () -> {
+          QueueStats stats = client.admin(calls -> calls.getQueue(request)).getQueue().getStats();
+          boolean consuming = consumers < 0 || stats.getConsumers() == consumers;
+          return stats.getReady() == ready && stats.getLeased() == leased && consuming;
+        });
   }
 
   static void untilCounts(Client client, String queue, long ready, long leased) {
     untilCounts(client, queue, ready, leased, -1);
   }
 
-  /** Asserts that a call fails with this code and reason. "any" accepts every reason, and null means none. */
+  /**
+   * Asserts that a call fails with this code and reason. "any" accepts every reason, and null means
+   * none.
+   */
   static CallException fails(String code, String reason, Runnable call) {
     CallException error = failure(CallException.class, code, call);
     same(code, error.code().name(), "the code of: " + error.getMessage());

@@ -20,9 +20,15 @@ final class Child {
   /** Runs {@link #main} in a new JVM, which must succeed, and returns its output. */
   static String run(Map<String, String> environment, String... arguments)
       throws IOException, InterruptedException {
-    List<String> command = new ArrayList<>(List.of(
-        Path.of(System.getProperty("java.home"), "bin", "java").toString(), "-XX:TieredStopAtLevel=1",
-        "-XX:+UseSerialGC", "-cp", System.getProperty("java.class.path"), Child.class.getName()));
+    List<String> command =
+        new ArrayList<>(
+            List.of(
+                Path.of(System.getProperty("java.home"), "bin", "java").toString(),
+                "-XX:TieredStopAtLevel=1",
+                "-XX:+UseSerialGC",
+                "-cp",
+                System.getProperty("java.class.path"),
+                Child.class.getName()));
     command.addAll(List.of(arguments));
     ProcessBuilder builder = new ProcessBuilder(command).redirectErrorStream(true);
     builder.environment().putAll(environment);
@@ -48,12 +54,14 @@ final class Child {
 
   private static void useAServer() {
     List<File> directories = new ArrayList<>();
-    Guide.withAServer(server -> {
-      File directory = server.profilePath().getParent().toFile();
-      directories.add(directory);
-      holds(bytes(directory) < 8_000_000, "the server uses " + bytes(directory) + " bytes");
-      holds(ProcessHandle.current().children().count() == 1, "the server is not a child process");
-    });
+    Guide.withAServer(
+        server -> {
+          File directory = server.profilePath().getParent().toFile();
+          directories.add(directory);
+          holds(bytes(directory) < 8_000_000, "the server uses " + bytes(directory) + " bytes");
+          holds(
+              ProcessHandle.current().children().count() == 1, "the server is not a child process");
+        });
     holds(!directories.get(0).exists(), "the server's directory is left");
     holds(ProcessHandle.current().children().count() == 0, "the server's process is left");
   }

@@ -11,7 +11,10 @@ import bbq.client.testing.TestServer;
 import java.time.Duration;
 import java.util.function.Consumer;
 
-/** The examples of docs/guides/testing.md. The scenario {@code testing} runs them, and a unit test compares them. */
+/**
+ * The examples of docs/guides/testing.md. The scenario {@code testing} runs them, and a unit test
+ * compares them.
+ */
 final class Guide {
   private Guide() {}
 
@@ -26,12 +29,25 @@ final class Guide {
   }
 
   static void withoutAServer() {
-    Outcome outcome = TestDelivery.of(Message.ofJson(new Order(7, 1))).attempt(3).run(job -> { ship(job); });
+    Outcome outcome =
+        TestDelivery.of(Message.ofJson(new Order(7, 1)))
+            .attempt(3)
+            .run(
+                job -> {
+                  ship(job);
+                });
     assertEquals(Outcome.Kind.ACKED, outcome.kind());
     assertEquals("shipped", outcome.published().get(0).queue());
 
     TestDelivery broken = TestDelivery.of("not JSON");
-    assertEquals(Outcome.Kind.DEAD_LETTERED, broken.run(job -> { ship(job); }).kind());
+    assertEquals(
+        Outcome.Kind.DEAD_LETTERED,
+        broken
+            .run(
+                job -> {
+                  ship(job);
+                })
+            .kind());
   }
 
   static void withAServer(Consumer<TestServer> inspect) {

@@ -45,7 +45,10 @@ import java.util.logging.Logger;
 import java.util.logging.SimpleFormatter;
 import java.util.logging.StreamHandler;
 
-/** The scenarios of clients/conformance/scenarios.md about the client inside an application's process. */
+/**
+ * The scenarios of clients/conformance/scenarios.md about the client inside an application's
+ * process.
+ */
 record Handlers(Client client, String queue) {
   private static final WorkOptions ONE = new WorkOptions().concurrency(1);
 
@@ -72,46 +75,69 @@ record Handlers(Client client, String queue) {
     Map<String, Ending> endings = failures();
     endings.put("slow future", new Ending(null, job -> later(work)));
     endings.put("slow nested future", new Ending(null, job -> completedFuture(later(work))));
-    endings.put("slow minimal stage", new Ending(null, job -> later(work).minimalCompletionStage()));
+    endings.put(
+        "slow minimal stage", new Ending(null, job -> later(work).minimalCompletionStage()));
     endings.put("ordinary", new Ending(null, job -> leasedWhileWorking.add(leased())));
     client.ensureQueue(queue, new QueueSettings().maxAttempts(1));
     client.publishAll(queue, endings.keySet().stream().map(Message::of).toList());
     // With one message in flight, an early ack would make the count 0, or let the work overlap.
-    working(job -> endings.get(job.text()).handler().start(job), ONE.maxInFlight(1), () -> {
-      until("the last message is handled", () -> leasedWhileWorking.size() == 4);
-      untilCounts(client, queue, 0, 0);
-    });
+    working(
+        job -> endings.get(job.text()).handler().start(job),
+        ONE.maxInFlight(1),
+        () -> {
+          until("the last message is handled", () -> leasedWhileWorking.size() == 4);
+          untilCounts(client, queue, 0, 0);
+        });
     same(List.of(1L, 1L, 1L, 1L), leasedWhileWorking, "the leases while the work ran");
     endings.values().removeIf(ending -> ending.reason() == null);
     untilCounts(client, queue + ".dead", endings.size(), 0);
     for (PeekedMessage dead : peek(queue + ".dead")) {
       String name = dead.getMessage().getBody().toStringUtf8();
       String reason = dead.getLastFailure().getError();
-      holds(endings.containsKey(name) && reason.contains(endings.get(name).reason()), name + ": " + reason);
+      holds(
+          endings.containsKey(name) && reason.contains(endings.get(name).reason()),
+          name + ": " + reason);
     }
   }
 
   private static Map<String, Ending> failures() {
     Map<String, Ending> all = new LinkedHashMap<>();
-    all.put("error", new Ending("OutOfMemoryError: pretended", throwing(new OutOfMemoryError("pretended"))));
+    all.put(
+        "error",
+        new Ending("OutOfMemoryError: pretended", throwing(new OutOfMemoryError("pretended"))));
     all.put("recursion", new Ending("StackOverflowError", job -> recurse()));
-    all.put("interrupted", new Ending("InterruptedException", throwing(new InterruptedException())));
-    all.put("interrupt flag", new Ending("interrupt flag", job -> {
-      Thread.currentThread().interrupt();
-      return null;
-    }));
+    all.put(
+        "interrupted", new Ending("InterruptedException", throwing(new InterruptedException())));
+    all.put(
+        "interrupt flag",
+        new Ending(
+            "interrupt flag",
+            job -> {
+              Thread.currentThread().interrupt();
+              return null;
+            }));
     all.put("unprintable", new Ending("Unprintable", throwing(new Unprintable())));
     Exception cycle = new Exception("a cycle");
     cycle.initCause(new Exception(cycle));
     all.put("cycle", new Ending("a cycle", throwing(cycle)));
-    all.put("wrapped", new Ending("inside", throwing(new CompletionException(new Permanent("inside")))));
-    all.put("failed future", new Ending("IOException: late", job -> failedFuture(new IOException("late"))));
-    all.put("nested future", new Ending("deep", job -> completedFuture(failedFuture(new Error("deep")))));
-    all.put("cancelled future", new Ending("CancellationException", job -> {
-      FutureTask<Void> task = new FutureTask<>(() -> null);
-      task.cancel(false);
-      return task;
-    }));
+    all.put(
+        "wrapped",
+        new Ending("inside", throwing(new CompletionException(new Permanent("inside")))));
+    all.put(
+        "failed future",
+        new Ending("IOException: late", job -> failedFuture(new IOException("late"))));
+    all.put(
+        "nested future",
+        new Ending("deep", job -> completedFuture(failedFuture(new Error("deep")))));
+    all.put(
+        "cancelled future",
+        new Ending(
+            "CancellationException",
+            job -> {
+              FutureTask<Void> task = new FutureTask<>(() -> null);
+              task.cancel(false);
+              return task;
+            }));
     all.put("returned exception", new Ending("not thrown", job -> new IOException("not thrown")));
     all.put("thread", new Ending("cannot wait", job -> new Thread()));
     all.put("publisher", new Ending("cannot wait", job -> new SubmissionPublisher<>()));
@@ -132,7 +158,8 @@ record Handlers(Client client, String queue) {
   }
 
   private static CompletableFuture<Void> later(Runnable work) {
-    return CompletableFuture.runAsync(work, CompletableFuture.delayedExecutor(100, TimeUnit.MILLISECONDS));
+    return CompletableFuture.runAsync(
+        work, CompletableFuture.delayedExecutor(100, TimeUnit.MILLISECONDS));
   }
 
   void failureReport() throws Exception {
@@ -148,14 +175,20 @@ record Handlers(Client client, String queue) {
     Failure failure = peek(queue + ".dead").get(0).getLastFailure();
     List<String> lines = failure.getError().lines().toList();
     same("java.lang.IllegalStateException: no sku", lines.get(0), "the first line");
-    holds(lines.get(1).contains("lookUpSku(Handlers.java:"), "the innermost frame is " + lines.get(1));
-    holds(lines.contains("Caused by: java.io.IOException: no catalog"), "the cause is missing: " + lines);
+    holds(
+        lines.get(1).contains("lookUpSku(Handlers.java:"),
+        "the innermost frame is " + lines.get(1));
+    holds(
+        lines.contains("Caused by: java.io.IOException: no catalog"),
+        "the cause is missing: " + lines);
     holds(!failure.getError().contains("bbq.client."), "the client's frames are in " + lines);
     for (String part : List.of("no sku", "lookUpSku", "no catalog")) {
       holds(log.toString().contains(part), "the log lacks " + part);
     }
     String name = failure.getConsumerName();
-    holds(name.matches("Runner@[^@:]+:" + ProcessHandle.current().pid()), "the worker's name is " + name);
+    holds(
+        name.matches("Runner@[^@:]+:" + ProcessHandle.current().pid()),
+        "the worker's name is " + name);
   }
 
   private static Object lookUpSku() {
@@ -167,10 +200,21 @@ record Handlers(Client client, String queue) {
     client.publishAll(queue, List.of(Message.ofJson(new Order(7, 2)), Message.of("{not JSON")));
     List<Object> seen = new CopyOnWriteArrayList<>();
     WorkOptions options = ONE.middleware(noting("outer", seen)).middleware(noting("inner", seen));
-    working(job -> seen.add(List.of(job.json(Order.class), job.attributes().get("content-type"))), options,
+    working(
+        job -> seen.add(List.of(job.json(Order.class), job.attributes().get("content-type"))),
+        options,
         this::untilDeadLetter);
-    same(List.of("outer", "inner", List.of(new Order(7, 2), "application/json"),
-        "outer", "inner", "inner failed", "outer failed"), seen, "what ran");
+    same(
+        List.of(
+            "outer",
+            "inner",
+            List.of(new Order(7, 2), "application/json"),
+            "outer",
+            "inner",
+            "inner failed",
+            "outer failed"),
+        seen,
+        "what ran");
     String reason = peek(queue + ".dead").get(0).getLastFailure().getError();
     holds(reason.contains("not JSON for a"), reason);
     topics();
@@ -194,15 +238,27 @@ record Handlers(Client client, String queue) {
     client.createTopic(topic);
     client.createTopic(topic);
     client.createBinding(topic, queue, "eu.*");
-    same(List.of(1), topicsNamed(topic).stream().map(Topic::getBindingsCount).toList(), "the bindings");
-    same(Set.of(queue), client.publishToTopic(topic, "eu.new", message).routed().keySet(), "who got one");
+    same(
+        List.of(1),
+        topicsNamed(topic).stream().map(Topic::getBindingsCount).toList(),
+        "the bindings");
+    same(
+        Set.of(queue),
+        client.publishToTopic(topic, "eu.new", message).routed().keySet(),
+        "who got one");
     List<Published> many = client.publishAllToTopic(topic, "eu.new", List.of(message, message));
     same(List.of(1, 1), many.stream().map(one -> one.routed().size()).toList(), "who got several");
     Delivery job = client.receive(queue, 1, Duration.ofSeconds(30)).get(0);
-    same(Set.of(queue), job.ackAndPublishToTopic(topic, "eu.done", message).routed().keySet(), "who got it");
+    same(
+        Set.of(queue),
+        job.ackAndPublishToTopic(topic, "eu.done", message).routed().keySet(),
+        "who got it");
     untilCounts(client, queue, 3, 0);
     client.deleteBinding(topic, queue, "eu.*");
-    same(Map.of(), client.publishToTopic(topic, "eu.new", message).routed(), "who got it without a binding");
+    same(
+        Map.of(),
+        client.publishToTopic(topic, "eu.new", message).routed(),
+        "who got it without a binding");
     client.deleteTopic(topic);
     same(List.of(), topicsNamed(topic), "the deleted topic");
   }
@@ -215,11 +271,16 @@ record Handlers(Client client, String queue) {
     Guide.withoutAServer();
     Duration delay = Duration.ofMinutes(1);
     TestDelivery built = TestDelivery.of(Message.of("x").attribute("a", "b")).attempt(3);
-    same(List.of(3, Map.of("a", "b"), Kind.UNSETTLED),
-        List.of(built.delivery().attempt(), built.delivery().attributes(), built.outcome().kind()), "it");
+    same(
+        List.of(3, Map.of("a", "b"), Kind.UNSETTLED),
+        List.of(built.delivery().attempt(), built.delivery().attributes(), built.outcome().kind()),
+        "it");
     built.delivery().deadLetter("why");
     built.delivery().ack();
-    same(new Outcome(Kind.DEAD_LETTERED, "why", null, List.of(), null), built.outcome(), "the outcome");
+    same(
+        new Outcome(Kind.DEAD_LETTERED, "why", null, List.of(), null),
+        built.outcome(),
+        "the outcome");
     Outcome snoozed = TestDelivery.of("x").run(throwing(new Snooze(delay)));
     same(List.of(Kind.SNOOZED, delay), List.of(snoozed.kind(), snoozed.delay()), "the snooze");
     Outcome nacked = TestDelivery.of("x").run(job -> failedFuture(new RetryAfter(delay, "busy")));
@@ -231,14 +292,17 @@ record Handlers(Client client, String queue) {
   void exit() throws Exception {
     client.ensureQueue(queue);
     String said = Child.run(Map.of(), "publish", queue, queue + "-none");
-    holds(said.contains("1000 messages for the queue " + queue + "-none "), "the child said: " + said);
+    holds(
+        said.contains("1000 messages for the queue " + queue + "-none "),
+        "the child said: " + said);
     if (!said.contains(" messages for the queue " + queue + " ")) {
       untilCounts(client, queue, 1_000, 0);
     }
   }
 
   /** Runs a worker until {@code meanwhile} has returned. */
-  private void working(Handler.Async handler, WorkOptions options, Runnable meanwhile) throws Exception {
+  private void working(Handler.Async handler, WorkOptions options, Runnable meanwhile)
+      throws Exception {
     FutureTask<Void> worker = new FutureTask<>(() -> client.work(queue, handler, options), null);
     Thread thread = new Thread(worker);
     thread.start();
@@ -253,14 +317,16 @@ record Handlers(Client client, String queue) {
 
   private void untilDeadLetter() {
     untilCounts(client, queue, 0, 0);
-    until("there is a dead letter", () -> {
-      try {
-        return !peek(queue + ".dead").isEmpty();
-      } catch (CallException missing) {
-        same("QUEUE_NOT_FOUND", missing.reason().orElse(null), missing.getMessage());
-        return false;
-      }
-    });
+    until(
+        "there is a dead letter",
+        () -> {
+          try {
+            return !peek(queue + ".dead").isEmpty();
+          } catch (CallException missing) {
+            same("QUEUE_NOT_FOUND", missing.reason().orElse(null), missing.getMessage());
+            return false;
+          }
+        });
   }
 
   private long leased() {
@@ -269,7 +335,8 @@ record Handlers(Client client, String queue) {
   }
 
   private List<PeekedMessage> peek(String name) {
-    PeekMessagesRequest request = PeekMessagesRequest.newBuilder().setQueue(name).setPageSize(100).build();
+    PeekMessagesRequest request =
+        PeekMessagesRequest.newBuilder().setQueue(name).setPageSize(100).build();
     return client.admin(calls -> calls.peekMessages(request)).getMessagesList();
   }
 }

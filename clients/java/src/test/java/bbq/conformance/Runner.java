@@ -27,8 +27,11 @@ final class Runner {
       for (int i = 0; i + 1 < args.length; i += 2) {
         options.put(args[i], args[i + 1]);
       }
-      Check.holds(List.of("h2", "auto").contains(options.get("--transport")), "the transport is not HTTP/2");
-      Profile profile = options.get("--transport").equals("auto") ? Profile.find() : http2(Profile.find());
+      Check.holds(
+          List.of("h2", "auto").contains(options.get("--transport")),
+          "the transport is not HTTP/2");
+      Profile profile =
+          options.get("--transport").equals("auto") ? Profile.find() : http2(Profile.find());
       int subscriptions = Integer.parseInt(options.get("--subscriptions"));
       if (options.get("--scenario").equals("scripted")) {
         new Scripted(host, options.get("--queue")).run(profile, subscriptions);
@@ -47,7 +50,9 @@ final class Runner {
     } catch (Exception | AssertionError failed) {
       failed.printStackTrace();
       if (!isWorker) {
-        host.say(Map.of("result", "failed", "why", String.valueOf(failed).lines().findFirst().orElse("")));
+        host.say(
+            Map.of(
+                "result", "failed", "why", String.valueOf(failed).lines().findFirst().orElse("")));
       }
       Runtime.getRuntime().halt(1);
     }
@@ -61,20 +66,30 @@ final class Runner {
   /** The JVM's own exit code would be 143. */
   private static void exitWithZeroAfterSigterm() {
     Thread main = Thread.currentThread();
-    Runtime.getRuntime().addShutdownHook(new Thread(() -> {
-      try {
-        if (isWorking) {
-          main.join();
-        }
-        Runtime.getRuntime().halt(0);
-      } catch (InterruptedException interrupted) {
-        throw new AssertionError(interrupted);
-      }
-    }));
+    Runtime.getRuntime()
+        .addShutdownHook(
+            new Thread(
+                () -> {
+                  try {
+                    if (isWorking) {
+                      main.join();
+                    }
+                    Runtime.getRuntime().halt(0);
+                  } catch (InterruptedException interrupted) {
+                    throw new AssertionError(interrupted);
+                  }
+                }));
   }
 
   private static Profile http2(Profile found) {
-    return new Profile(found.url(), found.ca(), found.token(), found.clientCertificate(), found.clientKey(),
-        "http2", found.tokenFile(), found.discovery());
+    return new Profile(
+        found.url(),
+        found.ca(),
+        found.token(),
+        found.clientCertificate(),
+        found.clientKey(),
+        "http2",
+        found.tokenFile(),
+        found.discovery());
   }
 }

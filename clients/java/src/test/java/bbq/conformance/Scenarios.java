@@ -60,9 +60,14 @@ import java.util.stream.IntStream;
 
 /** The scenarios of clients/conformance/scenarios.md, in the same order. */
 record Scenarios(Host host, Client client, String queue, int messages, int subscriptions) {
-  private static final SubscribeOptions TEN_MINUTES = new SubscribeOptions().lease(Duration.ofMinutes(10));
+  private static final SubscribeOptions TEN_MINUTES =
+      new SubscribeOptions().lease(Duration.ofMinutes(10));
   private static final Duration LONG = Duration.ofSeconds(30);
-  /** The first call loads Netty and TLS, which takes longer than the default deadline on a busy machine. */
+
+  /**
+   * The first call loads Netty and TLS, which takes longer than the default deadline on a busy
+   * machine.
+   */
   private static final Duration FIRST_CALL = Duration.ofMinutes(10);
 
   void run(String scenario) throws Exception {
@@ -135,7 +140,9 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     first.close();
     try (Client other = Client.connect(Profile.find())) {
       List<Delivery> rest = take(other.subscribe(queue, TEN_MINUTES), 7);
-      same(List.of(4L, 5L, 6L, 7L, 8L, 9L, 10L), rest.stream().map(Delivery::sequence).toList(),
+      same(
+          List.of(4L, 5L, 6L, 7L, 8L, 9L, 10L),
+          rest.stream().map(Delivery::sequence).toList(),
           "what came back");
       rest.forEach(delivery -> same(1, delivery.attempt(), "the attempt"));
       rest.subList(0, 6).forEach(Delivery::ack);
@@ -172,15 +179,17 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       holds(acked.add(delivery.sequence()), delivery.sequence() + " was acked and came again");
       delivery.ack();
     }
-    until("the client publishes again", () -> {
-      try {
-        client.publish(queue, "again");
-        return true;
-      } catch (CallException error) {
-        same(Status.Code.UNAVAILABLE, error.code(), error.getMessage());
-        return false;
-      }
-    });
+    until(
+        "the client publishes again",
+        () -> {
+          try {
+            client.publish(queue, "again");
+            return true;
+          } catch (CallException error) {
+            same(Status.Code.UNAVAILABLE, error.code(), error.getMessage());
+            return false;
+          }
+        });
     Delivery last = take(subscription);
     same("again", last.text(), "the last one");
     last.ack();
@@ -195,19 +204,28 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     Delivery first = receive();
     Delivery second = receive();
     holds(System.nanoTime() - since >= 900_000_000L, "it came back before its lease ended");
-    same(List.of(first.sequence(), 2), List.of(second.sequence(), second.attempt()), "the second delivery");
+    same(
+        List.of(first.sequence(), 2),
+        List.of(second.sequence(), second.attempt()),
+        "the second delivery");
     stale("SUPERSEDED", first::nack);
     stale("SUPERSEDED", () -> first.extend(Duration.ofSeconds(1)));
-    same(List.of("SUPERSEDED"), reasons(client.ack(queue, List.of(first.receipt()))), "the late ack");
+    same(
+        List.of("SUPERSEDED"),
+        reasons(client.ack(queue, List.of(first.receipt()))),
+        "the late ack");
     second.ack();
 
     client.publish(queue, "two");
     Delivery third = receive();
-    client.admin(calls -> calls.updateQueue(UpdateQueueRequest.newBuilder()
-        .setName(queue)
-        .setSettings(QueueSettings.newBuilder().setPaused(true))
-        .setUpdateMask(FieldMask.newBuilder().addPaths("paused"))
-        .build()));
+    client.admin(
+        calls ->
+            calls.updateQueue(
+                UpdateQueueRequest.newBuilder()
+                    .setName(queue)
+                    .setSettings(QueueSettings.newBuilder().setPaused(true))
+                    .setUpdateMask(FieldMask.newBuilder().addPaths("paused"))
+                    .build()));
     untilCounts(client, queue, 1, 0);
     third.extend(Duration.ofMinutes(1));
     untilCounts(client, queue, 0, 1);
@@ -237,17 +255,26 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     both.get(0).ack();
     List<String> settled = List.of(both.get(0).receipt());
     same(List.of(), reasons(client.ack(queue, settled)), "ack again");
-    same(List.of("GONE"), reasons(client.nack(queue, settled, Nack.withBackoff())),
+    same(
+        List.of("GONE"),
+        reasons(client.nack(queue, settled, Nack.withBackoff())),
         "nack of what is settled");
-    same(List.of("GONE"), reasons(client.extend(queue, settled, null)), "extend of what is settled");
-    same(List.of("INVALID"), reasons(client.ack(queue, List.of("not-a-receipt"))), "ack of nothing");
-    same(List.of("INVALID"), reasons(client.ack(other, List.of(second.receipt()))), "ack in another queue");
+    same(
+        List.of("GONE"), reasons(client.extend(queue, settled, null)), "extend of what is settled");
+    same(
+        List.of("INVALID"), reasons(client.ack(queue, List.of("not-a-receipt"))), "ack of nothing");
+    same(
+        List.of("INVALID"),
+        reasons(client.ack(other, List.of(second.receipt()))),
+        "ack in another queue");
     subscription.close();
     Subscription again = client.subscribe(queue, TEN_MINUTES);
     Delivery latest = take(again);
     stale("SUPERSEDED", second::ack);
     AckRequest old = AckRequest.newBuilder().setQueue(queue).addReceipts(second.receipt()).build();
-    fails("ABORTED", "STALE_RECEIPT",
+    fails(
+        "ABORTED",
+        "STALE_RECEIPT",
         () -> client.transact(TransactRequest.newBuilder().addAcks(old).build()));
     latest.ack();
     again.close();
@@ -257,15 +284,18 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     create(queue);
     client.publish(queue, "one");
     List<Long> times = Collections.synchronizedList(new ArrayList<>());
-    Thread worker = new Thread(() -> client.work(
-        queue,
-        job -> {
-          times.add(System.nanoTime());
-          if (job.attempt() == 1) {
-            job.nack(Nack.after(Duration.ofSeconds(1)));
-          }
-        },
-        new WorkOptions().concurrency(1)));
+    Thread worker =
+        new Thread(
+            () ->
+                client.work(
+                    queue,
+                    job -> {
+                      times.add(System.nanoTime());
+                      if (job.attempt() == 1) {
+                        job.nack(Nack.after(Duration.ofSeconds(1)));
+                      }
+                    },
+                    new WorkOptions().concurrency(1)));
     worker.start();
     until("it comes again", () -> times.size() == 2);
     holds(times.get(1) - times.get(0) >= 900_000_000L, "it came back before its delay was over");
@@ -289,7 +319,9 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       pause(1_000);
       client.receive(full, 1, LONG).get(0).ack();
       publishing.join();
-      same(List.of("result"), client.receive(full, 10, Duration.ZERO).stream().map(Delivery::text).toList(),
+      same(
+          List.of("result"),
+          client.receive(full, 10, Duration.ZERO).stream().map(Delivery::text).toList(),
           "what is there");
       untilCounts(client, queue, 0, 0);
     }
@@ -299,23 +331,34 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     create(queue);
     fails("NOT_FOUND", "QUEUE_NOT_FOUND", () -> client.publish(queue + "-none", "x"));
     fails("NOT_FOUND", "QUEUE_NOT_FOUND", () -> client.subscribe(queue + "-none").next());
-    fails("ALREADY_EXISTS", "QUEUE_EXISTS",
+    fails(
+        "ALREADY_EXISTS",
+        "QUEUE_EXISTS",
         () -> create(queue, QueueSettings.newBuilder().setMaxAttempts(7)));
     fails("INVALID_ARGUMENT", "INVALID_FIELD", () -> create("bad name"));
     create(queue + "-fifo", QueueSettings.newBuilder().setOrdering(Ordering.ORDERING_FIFO));
     Message urgent = Message.of("").priority(5);
-    fails("FAILED_PRECONDITION", "PRIORITY_NOT_SUPPORTED", () -> client.publish(queue + "-fifo", urgent));
+    fails(
+        "FAILED_PRECONDITION",
+        "PRIORITY_NOT_SUPPORTED",
+        () -> client.publish(queue + "-fifo", urgent));
     Message once = Message.of("").deduplicationId("x");
     fails("FAILED_PRECONDITION", "DEDUPLICATION_DISABLED", () -> client.publish(queue, once));
     create(queue + "-small", QueueSettings.newBuilder().setMaxMessages(1));
-    fails("RESOURCE_EXHAUSTED", "QUEUE_FULL", () -> client.publishAll(queue + "-small", numbered(2)));
+    fails(
+        "RESOURCE_EXHAUSTED", "QUEUE_FULL", () -> client.publishAll(queue + "-small", numbered(2)));
     refusedWith("wrong", "UNAUTHENTICATED", "BAD_TOKEN");
     refusedWith(null, "UNAUTHENTICATED", "NO_TOKEN");
     Grant grant =
-        Grant.newBuilder().setPermission(Permission.PERMISSION_CONSUME).setQueuePattern(queue).build();
+        Grant.newBuilder()
+            .setPermission(Permission.PERMISSION_CONSUME)
+            .setQueuePattern(queue)
+            .build();
     CreateTokenRequest request =
         CreateTokenRequest.newBuilder().setName(queue + "-token").addGrants(grant).build();
-    refusedWith(client.admin(calls -> calls.createToken(request)).getSecret(), "PERMISSION_DENIED",
+    refusedWith(
+        client.admin(calls -> calls.createToken(request)).getSecret(),
+        "PERMISSION_DENIED",
         "PERMISSION_MISSING");
   }
 
@@ -334,10 +377,15 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       for (JsonNode row : answer.get("cases")) {
         String name = row.get("queue").textValue();
         CallException error =
-            fails(row.get("code").textValue(), row.get("reason").textValue(),
+            fails(
+                row.get("code").textValue(),
+                row.get("reason").textValue(),
                 () -> client.publish(name, "x"));
         Long retry = row.get("retry_ms").isNull() ? null : row.get("retry_ms").longValue();
-        same(retry, error.retryAfter().map(Duration::toMillis).orElse(null), "when to retry " + name);
+        same(
+            retry,
+            error.retryAfter().map(Duration::toMillis).orElse(null),
+            "when to retry " + name);
         codes.add(row.get("code").textValue());
       }
     }
@@ -359,7 +407,10 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     Delivery again = receive();
     holds(Arrays.equals(body, again.body()), "the body has changed");
     again.ack();
-    fails("RESOURCE_EXHAUSTED", "LIMIT_EXCEEDED", () -> client.publish(queue, new byte[body.length + 1]));
+    fails(
+        "RESOURCE_EXHAUSTED",
+        "LIMIT_EXCEEDED",
+        () -> client.publish(queue, new byte[body.length + 1]));
     client.publish(queue, "after");
     Delivery after = receive();
     same("after", after.text(), "what came after");
@@ -372,8 +423,12 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     for (int k = 0; k < all.length; k++) {
       all[k] = (byte) k;
     }
-    List<byte[]> bodies = List.of(
-        new byte[0], all, new byte[1_000], new byte[] {(byte) 0xff, (byte) 0xfe, (byte) 0xc3, 0x28},
+    List<byte[]> bodies =
+        List.of(
+            new byte[0],
+            all,
+            new byte[1_000],
+            new byte[] {(byte) 0xff, (byte) 0xfe, (byte) 0xc3, 0x28},
             new byte[] {13, 10, 13, 10});
     client.publishAll(queue, bodies.stream().map(Message::of).toList());
     Subscription subscription = client.subscribe(queue);
@@ -387,9 +442,22 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
 
   private void unicode() {
     create(queue);
-    Map<String, String> attributes = Map.of(
-        "ключ", "значение", "emoji", "🔥🍖", "combining", "e\u0301", "empty", "", "rtl", "שלום", "nul", "a\0b",
-        "漢字 and spaces", "値\n2");
+    Map<String, String> attributes =
+        Map.of(
+            "ключ",
+            "значение",
+            "emoji",
+            "🔥🍖",
+            "combining",
+            "e\u0301",
+            "empty",
+            "",
+            "rtl",
+            "שלום",
+            "nul",
+            "a\0b",
+            "漢字 and spaces",
+            "値\n2");
     Message message = Message.of("🔥");
     for (Map.Entry<String, String> attribute : attributes.entrySet()) {
       message = message.attribute(attribute.getKey(), attribute.getValue());
@@ -408,7 +476,9 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     client.publish(queue, "well");
     host.ask("pause");
     long since = System.nanoTime();
-    fails("DEADLINE_EXCEEDED", "any",
+    fails(
+        "DEADLINE_EXCEEDED",
+        "any",
         () -> client.withDeadline(Duration.ofSeconds(1)).publish(queue, "late"));
     long took = (System.nanoTime() - since) / 1_000_000;
     holds(took >= 900 && took <= 25_000, "it took " + took + " ms");
@@ -426,15 +496,18 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     for (int i = 0; i <= 20; i++) {
       String body = i < 20 ? String.valueOf(i) : "last";
       Client one = client.withDeadline(Duration.ofSeconds(i < 20 ? 5 : 60));
-      publishing.add(CompletableFuture.runAsync(() -> {
-        long since = System.nanoTime();
-        try {
-          one.publish(queue, body);
-          confirmed.add(body);
-        } catch (CallException error) {
-          failed.add((System.nanoTime() - since) / 1_000_000);
-        }
-      }, threads));
+      publishing.add(
+          CompletableFuture.runAsync(
+              () -> {
+                long since = System.nanoTime();
+                try {
+                  one.publish(queue, body);
+                  confirmed.add(body);
+                } catch (CallException error) {
+                  failed.add((System.nanoTime() - since) / 1_000_000);
+                }
+              },
+              threads));
       pause(100);
     }
     until("5 have failed", () -> failed.size() >= 5);
@@ -443,7 +516,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     threads.shutdown();
     holds(failed.stream().allMatch(took -> took >= 4_500), "one failed too early: " + failed);
     holds(confirmed.contains("last"), "the last one failed");
-    List<String> bodies = client.receive(queue, 100, Duration.ZERO).stream().map(Delivery::text).toList();
+    List<String> bodies =
+        client.receive(queue, 100, Duration.ZERO).stream().map(Delivery::text).toList();
     holds(bodies.containsAll(confirmed), "some of " + confirmed + " are missing: " + bodies);
     same(bodies.size(), Set.copyOf(bodies).size(), "how many messages are there once");
   }
@@ -473,7 +547,9 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     untilCounts(client, queue, 0, 0, subscriptions);
     client.publishAll(queue, numbered(subscriptions));
     List<Delivery> deliveries = all.stream().map(Check::take).toList();
-    same(subscriptions, (int) deliveries.stream().map(Delivery::sequence).distinct().count(),
+    same(
+        subscriptions,
+        (int) deliveries.stream().map(Delivery::sequence).distinct().count(),
         "how many messages came");
     List<CompletableFuture<Void>> settled = deliveries.stream().map(Delivery::ackAsync).toList();
     settled.forEach(CompletableFuture::join);
@@ -483,23 +559,38 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
   }
 
   private void flowControl() {
-    client.ensureQueue(queue, new bbq.client.QueueSettings().maxInFlightPerKey(1)
-        .rateLimit(1000, Duration.ofSeconds(1), 10).circuitBreaker(5));
+    client.ensureQueue(
+        queue,
+        new bbq.client.QueueSettings()
+            .maxInFlightPerKey(1)
+            .rateLimit(1000, Duration.ofSeconds(1), 10)
+            .circuitBreaker(5));
     GetQueueRequest request = GetQueueRequest.newBuilder().setName(queue).build();
     bbq.v1.Queue shown = client.admin(calls -> calls.getQueue(request)).getQueue();
     QueueSettings settings = shown.getSettings();
-    same(List.of(1, 1000, seconds(1), 10, 5), List.of(settings.getMaxInFlightPerKey(),
-        settings.getRateLimit().getMessages(), settings.getRateLimit().getPeriod(),
-        settings.getRateLimit().getBurst(), settings.getCircuitBreaker().getFailures()), "the settings");
+    same(
+        List.of(1, 1000, seconds(1), 10, 5),
+        List.of(
+            settings.getMaxInFlightPerKey(),
+            settings.getRateLimit().getMessages(),
+            settings.getRateLimit().getPeriod(),
+            settings.getRateLimit().getBurst(),
+            settings.getCircuitBreaker().getFailures()),
+        "the settings");
     same(CircuitState.CIRCUIT_STATE_CLOSED, shown.getStats().getCircuitState(), "the circuit");
 
     for (String body : List.of("a0", "a1", "a2", "a3", "a4", "b0")) {
       client.publish(queue, Message.of(body).fairnessKey(body.substring(0, 1)));
     }
-    try (Subscription subscription = client.subscribe(queue, TEN_MINUTES.maxInFlight(10).concurrency(10))) {
+    try (Subscription subscription =
+        client.subscribe(queue, TEN_MINUTES.maxInFlight(10).concurrency(10))) {
       List<Delivery> first = take(subscription, 2);
-      same(List.of("a0 a", "b0 b"),
-          first.stream().map(job -> job.text() + " " + job.message().fairnessKey()).sorted().toList(),
+      same(
+          List.of("a0 a", "b0 b"),
+          first.stream()
+              .map(job -> job.text() + " " + job.message().fairnessKey())
+              .sorted()
+              .toList(),
           "the first deliveries");
       untilCounts(client, queue, 4, 2);
       first.forEach(Delivery::ack);
@@ -510,12 +601,24 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     ScheduleSpec spec = ScheduleSpec.of("* * * * * *", queue).message(Message.of("tick"));
     same(3, client.createSchedule(name, spec).getNextRunsCount(), "the number of next runs");
     Delivery tick = take(client.subscribe(queue));
-    same("tick of " + name, tick.text() + " of " + tick.attributes().get("bbq-schedule"), "the message");
-    same(List.of(name), client.listSchedules(queue).stream().map(Schedule::getName).toList(), "the list");
-    same(0, client.updateSchedule(name, spec.paused(true)).getNextRunsCount(), "the next runs while paused");
+    same(
+        "tick of " + name,
+        tick.text() + " of " + tick.attributes().get("bbq-schedule"),
+        "the message");
+    same(
+        List.of(name),
+        client.listSchedules(queue).stream().map(Schedule::getName).toList(),
+        "the list");
+    same(
+        0,
+        client.updateSchedule(name, spec.paused(true)).getNextRunsCount(),
+        "the next runs while paused");
     client.deleteSchedule(name);
     fails("NOT_FOUND", "SCHEDULE_NOT_FOUND", () -> client.getSchedule(name));
-    fails("INVALID_ARGUMENT", "any", () -> client.createSchedule(name, ScheduleSpec.of("61 * * * *", queue)));
+    fails(
+        "INVALID_ARGUMENT",
+        "any",
+        () -> client.createSchedule(name, ScheduleSpec.of("61 * * * *", queue)));
   }
 
   /** Runs a worker until SIGTERM, and reports no result. */
@@ -536,7 +639,9 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
       }
       case "permanent" -> throw new Permanent("no attempt can succeed");
       case "crash" ->
-          new ProcessBuilder("sh", "-c", "kill -9 " + ProcessHandle.current().pid()).start().waitFor();
+          new ProcessBuilder("sh", "-c", "kill -9 " + ProcessHandle.current().pid())
+              .start()
+              .waitFor();
       case "long" -> Thread.sleep(3_000);
       default -> {
         // The body is only a number.
@@ -550,7 +655,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
   }
 
   private void create(String name, QueueSettings.Builder settings) {
-    CreateQueueRequest request = CreateQueueRequest.newBuilder().setName(name).setSettings(settings).build();
+    CreateQueueRequest request =
+        CreateQueueRequest.newBuilder().setName(name).setSettings(settings).build();
     client.withDeadline(FIRST_CALL).admin(calls -> calls.createQueue(request));
   }
 
@@ -565,7 +671,8 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
   }
 
   private static List<String> reasons(List<ReceiptFailure> failures) {
-    return failures.stream().map(failure -> failure.getReason().name().replace("RECEIPT_FAILURE_REASON_", ""))
+    return failures.stream()
+        .map(failure -> failure.getReason().name().replace("RECEIPT_FAILURE_REASON_", ""))
         .toList();
   }
 

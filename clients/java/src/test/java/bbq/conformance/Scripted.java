@@ -22,10 +22,12 @@ final class Scripted {
   private final Host host;
   private final String queue;
   private final CompletableFuture<Client> connected = new CompletableFuture<>();
+
   /** The handlers that wait for a line, oldest first. */
   private final Queue<Waiting> waiting = new ConcurrentLinkedQueue<>();
 
-  private record Waiting(String sequence, CompletableFuture<String> command, AtomicBoolean isStubborn) {}
+  private record Waiting(
+      String sequence, CompletableFuture<String> command, AtomicBoolean isStubborn) {}
 
   Scripted(Host host, String queue) {
     this.host = host;
@@ -33,10 +35,11 @@ final class Scripted {
   }
 
   void run(Profile profile, int concurrency) throws InterruptedException {
-    inBackground(() -> {
-      host.lines().map(line -> line.split(" ", 2)).forEach(this::dispatch);
-      Runtime.getRuntime().halt(0);
-    });
+    inBackground(
+        () -> {
+          host.lines().map(line -> line.split(" ", 2)).forEach(this::dispatch);
+          Runtime.getRuntime().halt(0);
+        });
     try (Client client = Client.connect(profile, Duration.ofHours(1))) {
       System.err.println("ready");
       connected.complete(client);
@@ -60,15 +63,19 @@ final class Scripted {
       inBackground(() -> publish(arguments[0], Integer.parseInt(arguments[1])));
       return;
     }
-    waiting.stream().filter(job -> job.sequence().equals(words[0])).findFirst().ifPresent(job -> {
-      if (words[1].equals("stubborn")) {
-        job.isStubborn().set(true);
-        host.say("stubborn " + job.sequence());
-      } else {
-        waiting.remove(job);
-        job.command().complete(words[1]);
-      }
-    });
+    waiting.stream()
+        .filter(job -> job.sequence().equals(words[0]))
+        .findFirst()
+        .ifPresent(
+            job -> {
+              if (words[1].equals("stubborn")) {
+                job.isStubborn().set(true);
+                host.say("stubborn " + job.sequence());
+              } else {
+                waiting.remove(job);
+                job.command().complete(words[1]);
+              }
+            });
   }
 
   private void publish(String id, int bytes) {

@@ -23,13 +23,16 @@ final class Speed {
 
   private record Path(String name, int messages, Consumer<Speed> drain) {}
 
-  private static final List<Path> PATHS = List.of(
-      new Path("work", 5_000, speed -> speed.work(job -> {})),
-      new Path("work-ack-and-publish", 5_000,
-          speed -> speed.work(job -> job.ackAndPublish(speed.results, Message.of(job.body())))),
-      new Path("subscribe-ack", 1_000, speed -> speed.subscribe(Delivery::ack)),
-      new Path("subscribe-ack-async", 10_000, speed -> speed.subscribe(Delivery::ackAsync)),
-      new Path("receive-10", 5_000, Speed::receive));
+  private static final List<Path> PATHS =
+      List.of(
+          new Path("work", 5_000, speed -> speed.work(job -> {})),
+          new Path(
+              "work-ack-and-publish",
+              5_000,
+              speed -> speed.work(job -> job.ackAndPublish(speed.results, Message.of(job.body())))),
+          new Path("subscribe-ack", 1_000, speed -> speed.subscribe(Delivery::ack)),
+          new Path("subscribe-ack-async", 10_000, speed -> speed.subscribe(Delivery::ackAsync)),
+          new Path("receive-10", 5_000, Speed::receive));
 
   private final Client client;
   private final Path path;
@@ -61,7 +64,8 @@ final class Speed {
     double rate = path.messages() * 1e9 / (System.nanoTime() - begun);
     double cost = (cpuNanos() - before) / 1e3 / path.messages();
     delete();
-    return String.format(Locale.ROOT, "%-22s %8.0f messages/s %7.1f µs CPU/message", path.name(), rate, cost);
+    return String.format(
+        Locale.ROOT, "%-22s %8.0f messages/s %7.1f µs CPU/message", path.name(), rate, cost);
   }
 
   private void fill() {
@@ -75,25 +79,31 @@ final class Speed {
   }
 
   private void delete() {
-    QueueStats stats = client.admin(
-        calls -> calls.getQueue(GetQueueRequest.newBuilder().setName(queue).build())).getQueue().getStats();
+    QueueStats stats =
+        client
+            .admin(calls -> calls.getQueue(GetQueueRequest.newBuilder().setName(queue).build()))
+            .getQueue()
+            .getStats();
     if (stats.getReady() > 0 || stats.getLeased() > 0) {
       throw new IllegalStateException(queue + " is not empty: " + stats);
     }
     for (String name : List.of(queue, results)) {
-      client.admin(calls -> calls.deleteQueue(DeleteQueueRequest.newBuilder().setName(name).build()));
+      client.admin(
+          calls -> calls.deleteQueue(DeleteQueueRequest.newBuilder().setName(name).build()));
     }
   }
 
   private void work(Handler handler) {
     Thread working = Thread.currentThread();
     AtomicInteger begun = new AtomicInteger();
-    client.work(queue, job -> {
-      if (begun.incrementAndGet() == path.messages()) {
-        working.interrupt();
-      }
-      handler.handle(job);
-    });
+    client.work(
+        queue,
+        job -> {
+          if (begun.incrementAndGet() == path.messages()) {
+            working.interrupt();
+          }
+          handler.handle(job);
+        });
     Thread.interrupted();
   }
 

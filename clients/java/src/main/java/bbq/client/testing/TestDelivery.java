@@ -16,8 +16,8 @@ import java.util.List;
 import java.util.Optional;
 
 /**
- * Builds a real {@link Delivery} that needs no server, and records how it is settled:
- * {@code TestDelivery.of("hello").attempt(3).run(handler)}.
+ * Builds a real {@link Delivery} that needs no server, and records how it is settled: {@code
+ * TestDelivery.of("hello").attempt(3).run(handler)}.
  *
  * <p>The setters throw {@link IllegalStateException} once the delivery has been built.
  */
@@ -73,13 +73,16 @@ public final class TestDelivery {
 
   /** Sets the time of publishing; now by default. */
   public TestDelivery publishedAt(Instant time) {
-    return set(() -> wire.setPublishedAt(
-        Timestamp.newBuilder().setSeconds(time.getEpochSecond()).setNanos(time.getNano())));
+    return set(
+        () ->
+            wire.setPublishedAt(
+                Timestamp.newBuilder().setSeconds(time.getEpochSecond()).setNanos(time.getNano())));
   }
 
   private synchronized TestDelivery set(Runnable change) {
     if (delivery != null) {
-      throw new IllegalStateException("the delivery is already built; set this before delivery() or run(..)");
+      throw new IllegalStateException(
+          "the delivery is already built; set this before delivery() or run(..)");
     }
     change.run();
     return this;
@@ -108,7 +111,10 @@ public final class TestDelivery {
     return Internal.progress(delivery());
   }
 
-  /** Builds the delivery and makes its {@link Delivery#isCancelRequested} true. No thread is interrupted. */
+  /**
+   * Builds the delivery and makes its {@link Delivery#isCancelRequested} true. No thread is
+   * interrupted.
+   */
   public TestDelivery requestCancel() {
     Internal.requestCancel(delivery());
     return this;
@@ -156,7 +162,8 @@ public final class TestDelivery {
 
     @Override
     public synchronized void publish(PublishRequest target, Message message) {
-      published.add(new Publication(target.getQueue(), target.getTopic(), target.getRoutingKey(), message));
+      published.add(
+          new Publication(target.getQueue(), target.getTopic(), target.getRoutingKey(), message));
     }
 
     synchronized Outcome outcome(Throwable failure) {

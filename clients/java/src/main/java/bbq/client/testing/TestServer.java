@@ -15,12 +15,13 @@ import java.util.concurrent.TimeoutException;
 /**
  * A real, throw-away server on a free loopback port: {@code try (var server = TestServer.start())}.
  *
- * <p>It runs {@code bbq serve --ephemeral}, which deletes its data and exits when its standard input ends,
- * and so also when this JVM is killed. {@code BBQ_URL}, the token variables and the like are ignored, so that
- * a test cannot reach another server.
+ * <p>It runs {@code bbq serve --ephemeral}, which deletes its data and exits when its standard
+ * input ends, and so also when this JVM is killed. {@code BBQ_URL}, the token variables and the
+ * like are ignored, so that a test cannot reach another server.
  */
 public final class TestServer implements AutoCloseable {
   private static final String BINARY_VARIABLE = "BBQ_BINARY";
+
   /** How long the server may take to start, and to stop. */
   private static final long TIMEOUT_S = 60;
 
@@ -37,7 +38,8 @@ public final class TestServer implements AutoCloseable {
   }
 
   /**
-   * Starts the program that {@code BBQ_BINARY} names, else {@code bbq} on the {@code PATH}, and connects.
+   * Starts the program that {@code BBQ_BINARY} names, else {@code bbq} on the {@code PATH}, and
+   * connects.
    *
    * @throws IllegalStateException if the program is missing or does not start a server
    */
@@ -50,11 +52,18 @@ public final class TestServer implements AutoCloseable {
   public static TestServer start(Path binary) {
     Process process;
     try {
-      process = new ProcessBuilder(binary.toString(), "serve", "--ephemeral")
-          .redirectError(ProcessBuilder.Redirect.INHERIT).start();
+      process =
+          new ProcessBuilder(binary.toString(), "serve", "--ephemeral")
+              .redirectError(ProcessBuilder.Redirect.INHERIT)
+              .start();
     } catch (IOException missing) {
-      throw new IllegalStateException("cannot run " + binary + "; put the server `bbq` on the PATH, or set "
-          + BINARY_VARIABLE + " to its path", missing);
+      throw new IllegalStateException(
+          "cannot run "
+              + binary
+              + "; put the server `bbq` on the PATH, or set "
+              + BINARY_VARIABLE
+              + " to its path",
+          missing);
     }
     try {
       return new TestServer(process, awaitProfile(process, binary));
@@ -65,20 +74,29 @@ public final class TestServer implements AutoCloseable {
   }
 
   private static Path awaitProfile(Process process, Path binary) {
-    FutureTask<JsonNode> ready = new FutureTask<>(
-        () -> new ObjectMapper().readTree(process.inputReader(StandardCharsets.UTF_8).readLine())
-            .required("profile"));
+    FutureTask<JsonNode> ready =
+        new FutureTask<>(
+            () ->
+                new ObjectMapper()
+                    .readTree(process.inputReader(StandardCharsets.UTF_8).readLine())
+                    .required("profile"));
     Thread reader = new Thread(ready, "bbq-test-server");
     reader.setDaemon(true);
     reader.start();
     try {
       return Path.of(ready.get(TIMEOUT_S, TimeUnit.SECONDS).asText());
     } catch (ExecutionException | TimeoutException failed) {
-      throw new IllegalStateException("`" + binary + " serve --ephemeral` ended, or was not ready within "
-          + TIMEOUT_S + " s; see its standard error, and check its version", failed);
+      throw new IllegalStateException(
+          "`"
+              + binary
+              + " serve --ephemeral` ended, or was not ready within "
+              + TIMEOUT_S
+              + " s; see its standard error, and check its version",
+          failed);
     } catch (InterruptedException interrupted) {
       Thread.currentThread().interrupt();
-      throw new IllegalStateException("interrupted while the test server was starting", interrupted);
+      throw new IllegalStateException(
+          "interrupted while the test server was starting", interrupted);
     }
   }
 
