@@ -78,8 +78,9 @@ type QueueServiceClient interface {
 	// expired still counts, unless the message was leased again or dead-lettered.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
 	// A worker's one call beside its Subscribe stream: it settles messages, renews leases and reports how much
-	// the worker can take. Optional; Ack, Nack and Extend do the same for simple consumers. A session has one
-	// heartbeat in flight, and repeats it until it is answered. It works while the session has no stream.
+	// the worker can take. Optional; Ack, Nack and Extend do the same for simple consumers. A session repeats a
+	// heartbeat until it is answered. Of its heartbeats in flight, only one may have a `renewal` or `progress`. The
+	// call works while the session has no stream.
 	Heartbeat(context.Context, *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error)
 	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
 	// (STALE_RECEIPT) if any receipt is no longer valid. If it has acks and a queue, a quota or the disk is
@@ -297,8 +298,9 @@ type QueueServiceHandler interface {
 	// expired still counts, unless the message was leased again or dead-lettered.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
 	// A worker's one call beside its Subscribe stream: it settles messages, renews leases and reports how much
-	// the worker can take. Optional; Ack, Nack and Extend do the same for simple consumers. A session has one
-	// heartbeat in flight, and repeats it until it is answered. It works while the session has no stream.
+	// the worker can take. Optional; Ack, Nack and Extend do the same for simple consumers. A session repeats a
+	// heartbeat until it is answered. Of its heartbeats in flight, only one may have a `renewal` or `progress`. The
+	// call works while the session has no stream.
 	Heartbeat(context.Context, *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error)
 	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
 	// (STALE_RECEIPT) if any receipt is no longer valid. If it has acks and a queue, a quota or the disk is

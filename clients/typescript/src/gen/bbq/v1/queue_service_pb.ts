@@ -1291,8 +1291,9 @@ export const QueueService: GenService<{
   },
   /**
    * A worker's one call beside its Subscribe stream: it settles messages, renews leases and reports how much
-   * the worker can take. Optional; Ack, Nack and Extend do the same for simple consumers. A session has one
-   * heartbeat in flight, and repeats it until it is answered. It works while the session has no stream.
+   * the worker can take. Optional; Ack, Nack and Extend do the same for simple consumers. A session repeats a
+   * heartbeat until it is answered. Of its heartbeats in flight, only one may have a `renewal` or `progress`. The
+   * call works while the session has no stream.
    *
    * @generated from rpc bbq.v1.QueueService.Heartbeat
    */
