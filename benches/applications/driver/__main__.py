@@ -48,7 +48,7 @@ def parse_flags():
     )
     flag("--seconds", type=float, default=30, help="about how long a run measures (default: %(default)s)")
     flag(
-        "--rounds", type=int, default=1, help="how often the rows are measured in turn (default: %(default)s)"
+        "--rounds", type=int, default=3, help="how often the rows are measured in turn (default: %(default)s)"
     )
     flag(
         "--concurrency",

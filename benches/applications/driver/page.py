@@ -113,8 +113,6 @@ def throughput_section(language, runs, flags):
         if not own:
             return ["failed", "", ""]
         rate = f"**{figure(median(row, case))}**"
-        if flags.rounds > 1:
-            rate += f" ({span([run.rate for run in own], figure)})"
         peers = [median(peer, case) for peer in rows if peer.settings == "tuned" and runs[peer][case]]
         ratio = f"{median(row, case) / max(peers):.2f}" if peers else ""
         jobs = span([run.jobs for run in own], figure)
@@ -135,7 +133,7 @@ def legend(flags):
             "Don't rely on a small difference. `--rounds` repeats the runs."
         )
     else:
-        figures = f"Each figure is the **median** (lowest–highest) of {flags.rounds} alternating runs. Where ranges overlap, call it a tie."
+        figures = f"Each figure is the median of {flags.rounds} alternating runs. Don't rely on a small difference."
     peers = 'A "tuned" peer has its best documented settings at BBQ\'s durability.'
     if flags.peer_defaults:
         peers += ' The rows with "defaults" change nothing in the peer or its server.'

@@ -22,7 +22,7 @@ pub enum Case {
     Awaited,
     /// 1 KiB, one message per publish request, at full load
     Single,
-    /// 1 KiB in batches, at full load, on top of --backlog messages; runs only if --cases names it
+    /// 1 KiB in batches, at full load, on top of --backlog messages
     Backlog,
 }
 
@@ -90,8 +90,7 @@ impl Case {
             Self::Awaited => (1024, None, Publishing::Awaited(settings.calls_in_flight())),
             Self::Single => (1024, None, Publishing::SingleRequests(settings.calls_in_flight())),
         };
-        let seconds = if self == Self::Paced { settings.paced_seconds } else { settings.seconds };
-        let duration = Duration::from_secs_f64(seconds);
+        let duration = Duration::from_secs_f64(settings.seconds);
         let backlog = if self == Self::Backlog { settings.backlog } else { 0 };
         Workload { duration, backlog, rate, size, publishing, producers, consumers, window }
     }

@@ -21,7 +21,6 @@ const LATENCY: (f64, f64) = (640.0, 920.0);
 /// The colour of BBQ in every chart.
 pub const OURS: &str = "#c2410c";
 const THEIRS: &str = "#64748b";
-const UNSAFE: &str = "#cbd5e1";
 
 /// The chart as SVG. It shows the first table of the page.
 pub fn draw(settings: &Settings, outcomes: &[Outcome]) -> String {
@@ -64,10 +63,6 @@ pub fn draw(settings: &Settings, outcomes: &[Outcome]) -> String {
         }
         y += ROW;
     }
-    if outcomes.iter().any(|outcome| outcome.system == System::NatsDefault) {
-        let note = "pale: confirms before it fsyncs; all others fsync first";
-        label(&mut svg, SPEED.0, height - 12.0, "start", "#64748b", note);
-    }
     svg + "</svg>\n"
 }
 
@@ -81,11 +76,7 @@ pub fn begin(title: &str, height: f64) -> String {
 }
 
 fn colour(system: System) -> &'static str {
-    match system {
-        System::BbqHttp3 | System::BbqHttp2 | System::BbqPlain => OURS,
-        System::NatsDefault => UNSAFE,
-        System::Redis | System::RedisTls | System::Rabbitmq | System::Postgres | System::NatsAlways => THEIRS,
-    }
+    if system.is_bbq() { OURS } else { THEIRS }
 }
 
 /// The median p50 and p99, if the system kept up.

@@ -58,7 +58,9 @@ pub async fn round(settings: &Settings, round: u32, outcomes: &mut [Outcome]) {
                 if let Err(error) = turn(settings, &mut rows).await {
                     let error = format!("{error:#}").replace(['\n', '|'], " ");
                     eprintln!("{}: {error}", system.name());
-                    rows.iter_mut().for_each(|row| row.errors.push(error.clone()));
+                    for row in rows {
+                        row.errors.push(error.clone());
+                    }
                 }
             }
         }
@@ -103,7 +105,7 @@ mod tests {
     #[test]
     fn all_adds_the_other_cases() {
         let rows = |flags: &str| plan(&Settings::parse_from(flags.split(' '))).len();
-        assert_eq!(rows("peers --only postgres"), 2);
-        assert_eq!(rows("peers --only postgres --all"), 6);
+        assert_eq!(rows("peers --servers . --only postgres"), 2);
+        assert_eq!(rows("peers --servers . --only postgres --all"), 4);
     }
 }

@@ -3,7 +3,6 @@
 //! The row lock of an open transaction is the lease, and its commit is the ack, which is fsynced
 //! (`synchronous_commit`). A consumer that finds no rows polls again after two milliseconds.
 
-use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,35 +50,21 @@ pub struct Consumer {
 }
 
 impl Postgres {
-    /// Initializes a database cluster in `directory` and starts `program`; as user `postgres` if run by root.
+    /// Initializes a database cluster in `directory` and starts `program`.
     pub async fn start(program: &Path, directory: &Path) -> Result<Self> {
         let data = directory.join("data");
-        std::fs::create_dir(&data)?;
-        std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o755))?;
-        let user = if rustix::process::geteuid().is_root() { Some(user("postgres")?) } else { None };
-        if let Some((uid, gid)) = user {
-            chown(&data, Some(uid), Some(gid)).context("the data directory can't be given to postgres")?;
-        }
-        let as_user = |command: &mut Command| {
-            if let Some((uid, gid)) = user {
-                command.uid(uid).gid(gid);
-            }
-            command.current_dir(&data);
-        };
-        let mut command = Command::new(program.with_file_name("initdb"));
+        let mut command = unprivileged(&program.with_file_name("initdb"));
         command.args(["--auth=trust", "--username=bench", "--encoding=UTF8", "--locale=C", "-D"]).arg(&data);
-        as_user(&mut command);
         let made = command.output().await.context("initdb can't be run")?;
         if !made.status.success() {
             bail!("initdb failed: {}", String::from_utf8_lossy(&made.stderr).trim());
         }
         let port = free_port()?;
-        let mut command = Command::new(program);
+        let mut command = unprivileged(program);
         command.arg("-D").arg(&data).args(["-p", &port.to_string()]);
         for setting in SETTINGS {
             command.args(["-c", setting]);
         }
-        as_user(&mut command);
         let process = Process::start("postgres", command, directory, port).await?;
         let postgres = Self { process, port };
         let made = "CREATE TABLE queue (id bigserial PRIMARY KEY, body bytea NOT NULL)";
@@ -105,14 +90,14 @@ impl Postgres {
     }
 }
 
-/// The ids of a user and its group.
-fn user(name: &str) -> Result<(u32, u32)> {
-    let users = std::fs::read_to_string("/etc/passwd").context("/etc/passwd can't be read")?;
-    let fields = users.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    let mut fields = fields.with_context(|| format!("there is no user {name}"))?.split(':').skip(1);
-    let uid = fields.next().unwrap_or_default();
-    let gid = fields.next().unwrap_or_default();
-    Ok((uid.parse()?, gid.parse()?))
+/// PostgreSQL refuses to run as root. In a user namespace it has another id, and can still read root's files.
+fn unprivileged(program: &Path) -> Command {
+    if !rustix::process::geteuid().is_root() {
+        return Command::new(program);
+    }
+    let mut command = Command::new("unshare");
+    command.arg("--map-user=nobody").arg(program);
+    command
 }
 
 impl Peer for Postgres {

@@ -50,10 +50,11 @@ pub struct Consumer {
 }
 
 impl RabbitMq {
-    /// Starts `epmd` and the nodes, with their data in `directory`.
-    pub async fn start(program: &Path, epmd: &Path, directory: &Path, nodes: Nodes) -> Result<Self> {
+    /// Starts `epmd` and the nodes, with their data in `directory`. Erlang is installed in `prefix`.
+    pub async fn start(program: &Path, prefix: &Path, directory: &Path, nodes: Nodes) -> Result<Self> {
+        let programs = std::path::absolute(prefix.join("bin"))?;
         let names_port = free_port()?;
-        let mut command = Command::new(epmd);
+        let mut command = Command::new(programs.join("epmd"));
         command.args(["-port", &names_port.to_string(), "-address", "127.0.0.1"]);
         let names = Process::start("epmd", command, directory, names_port).await?;
         let mut rabbit = Self { nodes: Vec::new(), names, uris: Vec::new() };
@@ -62,6 +63,7 @@ impl RabbitMq {
             let nodes_port = free_port()?;
             let own = directory.join(number.to_string());
             let mut command = node(program, directory, &own, number)?;
+            command.env("PATH", format!("{}:/usr/bin:/bin", programs.display()));
             command.env("ERL_EPMD_PORT", names_port.to_string());
             command.env("RABBITMQ_NODE_PORT", port.to_string());
             command.env("RABBITMQ_DIST_PORT", nodes_port.to_string());

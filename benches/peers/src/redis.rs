@@ -1,4 +1,4 @@
-//! Redis Streams: XADD, XREADGROUP, XACK with XDEL, each in pipelines.
+//! Redis Streams: XADD in pipelines, XREADGROUP and XACKDEL.
 //!
 //! A confirmed message is fsynced to the append-only file (`appendfsync always`), and an acked one is
 //! deleted, as in a queue.
@@ -177,10 +177,9 @@ impl Consumer {
         if ids.is_empty() {
             return Ok(());
         }
-        let mut pipeline = redis::Pipeline::with_capacity(2);
-        pipeline.cmd("XACK").arg(STREAM).arg(GROUP).arg(&ids).ignore();
-        pipeline.cmd("XDEL").arg(STREAM).arg(&ids).ignore();
-        Ok(pipeline.query_async(&mut self.connection.clone()).await?)
+        let mut ack = redis::cmd("XACKDEL");
+        ack.arg(STREAM).arg(GROUP).arg("IDS").arg(ids.len()).arg(&ids);
+        Ok(ack.exec_async(&mut self.connection.clone()).await?)
     }
 
     /// The ids and bodies of the messages that are available within a second.

@@ -37,7 +37,7 @@ pub fn write(
     let chart_name = chart_path.file_name().context("--out names no file")?.display();
     let page = [
         format!("# {heading}, for {} s\n\n", settings.seconds),
-        head(machine, build, rounds),
+        head(machine, build, rounds, outcomes),
         simulated(settings),
         disturbed(outcomes),
         format!("![{description}]({chart_name})\n\n"),
@@ -54,22 +54,25 @@ pub fn write(
     Ok(())
 }
 
-fn head(machine: &Machine, build: Option<&Build>, rounds: u32) -> String {
+fn head(machine: &Machine, build: Option<&Build>, rounds: u32, outcomes: &[Outcome]) -> String {
     let built = build.map_or_else(String::new, |Build { commit, command }| {
         format!(" BBQ was built with `{command}` from commit `{commit:.12}`.")
     });
     let figures = match rounds {
         1 => "Each figure is from one run, so small differences mean nothing.".to_owned(),
-        _ => format!(
-            "Each figure is the **median** (lowest–highest) of {rounds} alternating runs. \
-             Where ranges overlap, call it a tie."
-        ),
+        _ => {
+            let ranges = outcomes.iter().filter_map(Outcome::speed).map(|speed| speed.high / speed.low - 1.0);
+            format!(
+                "Each figure is the median of {rounds} alternating runs. The rates of one row differed by up to {:.0} %.",
+                ranges.fold(0.0, f64::max) * 100.0
+            )
+        }
     };
     format!(
         "`{}` wrote this page on {}.{built} Run it to get the figures for your machine.\n\n\
          {figures}\n\
          Connections are plaintext unless the name says TLS. \
-         Servers fsync before they confirm, unless the name says \"no fsync\". \
+         Servers fsync before they confirm. \
          Servers and clients share {} cores.\n\n",
         command(std::env::args().skip(1)),
         machine.date,
@@ -102,7 +105,7 @@ fn disturbed(outcomes: &[Outcome]) -> String {
     }
     format!(
         "**The machine was not quiet**: in {disturbed} of {} runs, other programs and kernel threads used over {:.0} % \
-         of it. Those runs are included, so check the ranges before you trust a ratio.\n\n",
+         of it. Those runs are included.\n\n",
         runs().count(),
         OTHERS_MAX * 100.0
     )
@@ -123,7 +126,7 @@ fn failures(settings: &Settings, outcomes: &[Outcome]) -> String {
 }
 
 fn method(settings: &Settings, outcomes: &[Outcome]) -> String {
-    let Settings { producers, consumers, window, seconds, paced_seconds, .. } = settings;
+    let Settings { producers, consumers, window, seconds, .. } = settings;
     let calls = settings.calls_in_flight();
     #[expect(clippy::cast_precision_loss, reason = "figures for people")]
     let lead = grouped(LEAD_MAX as f64);
@@ -133,7 +136,7 @@ fn method(settings: &Settings, outcomes: &[Outcome]) -> String {
          - **Load.** {producers} producers and {consumers} consumers use one queue, each over its own loopback connection. \
          Each holds up to {window} unconfirmed or unacked messages. Every publish is confirmed and every message acked. \
          Producers wait when they are {lead} messages ahead, so a figure is a rate that both sides keep up.\n\
-         - **Runs** take {seconds} s at full load, after a warm-up. Systems take turns, on new data directories in each \
+         - **Runs** take {seconds} s, after a warm-up. Systems take turns, on new data directories in each \
          round. Afterwards, the queue must hold exactly the messages that were not received.\n\
          - **Messages a second** count from the first publish to the last ack that the server confirms.\n\
          - **Bodies** are an 8-byte time stamp, then random bytes cut from a pool of 4 MiB at varying offsets. \
@@ -160,11 +163,8 @@ fn method(settings: &Settings, outcomes: &[Outcome]) -> String {
             Consumers still read and ack in batches.\n";
     }
     if has(Case::Paced) {
-        _ = writeln!(
-            text,
-            "- **At a fixed rate** a run takes {paced_seconds} s, and the producers take turns, so messages come evenly. \
-             **p50 and p99** are the time from sending a message to its arrival at a consumer."
-        );
+        text += "- **At a fixed rate** the producers take turns, so messages come evenly. \
+            **p50 and p99** are the time from sending a message to its arrival at a consumer.\n";
     }
     if has(Case::Paced) || has(Case::Awaited) || has(Case::Single) {
         text += "- **Confirm** is the time from the start of a publish to its confirmation.\n";
@@ -196,8 +196,8 @@ fn how(system: System) -> &'static str {
         System::BbqHttp2 => "defaults; TLS 1.3 over TCP",
         System::BbqHttp3 => "defaults; TLS 1.3 in QUIC",
         System::Redis => {
-            "`appendonly yes`, `appendfsync always`, `save \"\"`; XADD in pipelines of up to 64; XREADGROUP, XACK and \
-             XDEL pipelined; `TCP_NODELAY`"
+            "`appendonly yes`, `appendfsync always`, `save \"\"`; XADD in pipelines of up to 64; XREADGROUP and \
+             XACKDEL pipelined; `TCP_NODELAY`"
         }
         System::RedisTls => "as plaintext Redis, with `tls-port`; TLS 1.3, no client certificates",
         System::Rabbitmq => {
@@ -206,13 +206,6 @@ fn how(system: System) -> &'static str {
         System::Postgres => {
             "`synchronous_commit on`, `shared_buffers 512MB`, `max_wal_size 4GB`; up to 256 rows a statement, \
              leased by DELETE ... FOR UPDATE SKIP LOCKED in a transaction, acked by its commit; polled every 2 ms"
-        }
-        System::NatsAlways => {
-            "work-queue stream on disk, `sync_interval: always`; asynchronous acked publishes (not its batch API), \
-             pull consumer, explicit acks"
-        }
-        System::NatsDefault => {
-            "the default of NATS, an fsync every two minutes: a power cut can lose confirmed messages"
         }
     }
 }

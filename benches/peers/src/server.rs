@@ -10,14 +10,12 @@ use crate::bbq::{Bbq, Transport};
 use crate::case::Workload;
 use crate::drive::drive;
 use crate::figures::Figures;
-use crate::nats::{Nats, Sync};
 use crate::peer::Peer as _;
 use crate::postgres::Postgres;
-use crate::program;
 use crate::rabbitmq::RabbitMq;
 use crate::redis::{Encryption, Redis};
 use crate::settings::{Nodes, Settings};
-use crate::system::{System, program_home};
+use crate::system::System;
 
 /// Time for the server to notice that the last run's consumers are gone.
 const PAUSE: Duration = Duration::from_millis(30);
@@ -32,17 +30,14 @@ pub enum Server {
     Redis(Box<Redis>),
     RabbitMq(RabbitMq),
     Postgres(Postgres),
-    Nats(Nats),
 }
 
 impl Server {
     /// Starts `system` in the empty directory `path`.
     pub async fn start(system: System, nodes: Nodes, settings: &Settings, path: &Path) -> Result<Self> {
         let program = &system.program(settings)?;
-        let unacked_max = i64::from(settings.consumers) * i64::from(settings.window);
         let bbq = |transport| Bbq::start(program, path, transport, nodes, settings.node_round_trip);
         let redis = |encryption| Redis::start(program, path, encryption);
-        let nats = |sync| Nats::start(program, path, sync, nodes, unacked_max);
         Ok(match system {
             System::BbqPlain => Self::Bbq(Box::new(bbq(Transport::Plaintext).await?)),
             System::BbqHttp2 => Self::Bbq(Box::new(bbq(Transport::Http2).await?)),
@@ -50,12 +45,9 @@ impl Server {
             System::Redis => Self::Redis(Box::new(redis(Encryption::Plaintext).await?)),
             System::RedisTls => Self::Redis(Box::new(redis(Encryption::Tls).await?)),
             System::Rabbitmq => {
-                let epmd = program::find("epmd", "/usr/lib/erlang/erts-*/bin", "erlang-base")?;
-                Self::RabbitMq(RabbitMq::start(&program_home(program)?, &epmd, path, nodes).await?)
+                Self::RabbitMq(RabbitMq::start(program, &settings.servers, path, nodes).await?)
             }
             System::Postgres => Self::Postgres(Postgres::start(program, path).await?),
-            System::NatsAlways => Self::Nats(nats(Sync::Always).await?),
-            System::NatsDefault => Self::Nats(nats(Sync::Default).await?),
         })
     }
 
@@ -74,7 +66,6 @@ impl Server {
             Self::Redis(peer) => drive(peer.as_ref(), workload).await,
             Self::RabbitMq(peer) => drive(peer, workload).await,
             Self::Postgres(peer) => drive(peer, workload).await,
-            Self::Nats(peer) => drive(peer, workload).await,
         }
     }
 
@@ -85,7 +76,6 @@ impl Server {
             Self::Redis(peer) => peer.end().await,
             Self::RabbitMq(peer) => peer.end().await,
             Self::Postgres(peer) => peer.end().await,
-            Self::Nats(peer) => peer.end().await,
         }
     }
 }

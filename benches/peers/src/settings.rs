@@ -16,12 +16,9 @@ pub const PUBLISHED_DIRECTORY: &str = "docs";
 #[derive(Clone, Debug, Parser)]
 #[command(about = "BBQ and other queues under the same workload, side by side", version)]
 pub struct Settings {
-    /// How long the producers publish in a run at full load
-    #[arg(long, default_value_t = 3.0, value_parser = seconds)]
+    /// How long the producers publish in a run
+    #[arg(long, default_value_t = 30.0, value_parser = seconds)]
     pub seconds: f64,
-    /// How long a paced run takes
-    #[arg(long, default_value_t = 3.0, value_parser = seconds)]
-    pub paced_seconds: f64,
     /// Messages a second in all, in paced runs
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub rate: u32,
@@ -41,13 +38,13 @@ pub struct Settings {
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     pub window: u16,
     /// How often all systems are measured in turn
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=20))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=20))]
     pub rounds: u32,
-    /// Only these systems
-    #[arg(long, value_enum, value_delimiter = ',')]
+    /// The systems to measure
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "redis,bbq-http3,rabbitmq,postgres")]
     pub only: Vec<System>,
-    /// Only these cases
-    #[arg(long, value_enum, value_delimiter = ',')]
+    /// The cases to measure
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "batches,paced,awaited,single")]
     pub cases: Vec<Case>,
     /// Run every system in every case; otherwise all but batches and paced are for BBQ and Redis on one node
     #[arg(long)]
@@ -65,11 +62,11 @@ pub struct Settings {
     /// The program of BBQ
     #[arg(long, default_value = "target/release/bbq")]
     pub bbq: PathBuf,
-    /// The program of NATS [default: the one on the PATH]
+    /// The directory in which the packages of benches/servers.txt are installed
     #[arg(long)]
-    pub nats_server: Option<PathBuf>,
+    pub servers: PathBuf,
     /// The page to write, with its chart beside it; a page in docs/ needs a binary whose commit is known
-    #[arg(long, default_value = "docs/reference/benchmarks-short.md")]
+    #[arg(long, default_value = "docs/reference/benchmarks.md")]
     pub out: PathBuf,
 }
 
@@ -106,8 +103,8 @@ impl Settings {
             && (nodes == Nodes::One || system.is_bbq() || self.node_round_trip.is_none())
             && self.nodes.contains(&nodes)
             && (self.all || case.includes(system, nodes))
-            && (self.only.is_empty() || self.only.contains(&system))
-            && (self.cases.contains(&case) || (self.cases.is_empty() && case != Case::Backlog))
+            && self.only.contains(&system)
+            && self.cases.contains(&case)
     }
 
     /// Single calls in flight for each producer.
@@ -118,7 +115,7 @@ impl Settings {
 
 /// The command that repeats a run with `arguments`. It leaves out the paths that differ between machines.
 pub fn command(mut arguments: impl Iterator<Item = String>) -> String {
-    const PATHS: [&str; 3] = ["--dir", "--bbq", "--nats-server"];
+    const PATHS: [&str; 3] = ["--dir", "--bbq", "--servers"];
     let mut flags = Vec::new();
     while let Some(argument) = arguments.next() {
         if PATHS.contains(&argument.as_str()) {

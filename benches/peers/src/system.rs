@@ -1,12 +1,15 @@
 //! The systems under test: their names, executables and versions.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::process::Command;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
 
-use crate::program;
 use crate::settings::{Nodes, Settings};
+
+/// The packages in [`Settings::servers`], as lines of `name=version`.
+const PACKAGES: &str = include_str!("../../servers.txt");
 
 /// A system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -18,8 +21,6 @@ pub enum System {
     RedisTls,
     Rabbitmq,
     Postgres,
-    NatsAlways,
-    NatsDefault,
 }
 
 impl System {
@@ -33,69 +34,45 @@ impl System {
             Self::Redis => "Redis Streams",
             Self::Rabbitmq => "RabbitMQ quorum queue",
             Self::Postgres => "PostgreSQL SKIP LOCKED",
-            Self::NatsAlways => "NATS JetStream, sync always",
-            Self::NatsDefault => "NATS JetStream, no fsync",
         }
     }
 
-    /// Whether this is the baseline for the ratios.
+    /// Whether this is BBQ, on any transport.
     pub fn is_bbq(self) -> bool {
         matches!(self, Self::BbqHttp3 | Self::BbqHttp2 | Self::BbqPlain)
     }
 
     /// Whether it is measured with this many nodes. A cluster must fsync on a majority before it confirms.
     pub fn runs_with(self, nodes: Nodes) -> bool {
-        nodes == Nodes::One || self.is_bbq() || matches!(self, Self::Rabbitmq | Self::NatsAlways)
+        nodes == Nodes::One || self.is_bbq() || self == Self::Rabbitmq
     }
 
     /// Its server program.
     pub fn program(self, settings: &Settings) -> Result<PathBuf> {
-        match self {
-            Self::BbqHttp3 | Self::BbqHttp2 | Self::BbqPlain => {
-                let program = std::path::absolute(&settings.bbq)?;
-                let built = program.is_file().then_some(program);
-                built.with_context(|| format!("{} is not there; `make release`", settings.bbq.display()))
-            }
-            Self::Redis | Self::RedisTls => program::find("redis-server", "", "redis-server"),
-            Self::Rabbitmq => program::find(
-                "rabbitmq-server",
-                "/usr/lib/rabbitmq/lib/rabbitmq_server-*/sbin",
-                "rabbitmq-server",
-            ),
-            Self::Postgres => program::find("postgres", "/usr/lib/postgresql/*/bin", "postgresql"),
-            Self::NatsAlways | Self::NatsDefault => match &settings.nats_server {
-                Some(program) if program.is_file() => Ok(program.clone()),
-                Some(program) => bail!("{} is not there; it is built with Go 1.26", program.display()),
-                None => program::find("nats-server", "", "nats-server"),
-            },
-        }
+        let program = match self {
+            Self::BbqHttp3 | Self::BbqHttp2 | Self::BbqPlain => settings.bbq.clone(),
+            Self::Redis | Self::RedisTls => settings.servers.join("bin/redis-server"),
+            // The script in `bin` changes the working directory first.
+            Self::Rabbitmq => settings.servers.join("lib/rabbitmq/sbin/rabbitmq-server"),
+            Self::Postgres => settings.servers.join("bin/postgres"),
+        };
+        ensure!(program.is_file(), "{} is missing; `make bench-peers` provides it", program.display());
+        Ok(std::path::absolute(program)?)
     }
 
-    /// The version of its executable, if that is installed.
+    /// The version of its server program.
     pub fn version(self, settings: &Settings) -> Result<String> {
-        let program = self.program(settings)?;
-        match self {
-            // Asking RabbitMQ would start a second Erlang node, but its directory name contains the version.
-            Self::Rabbitmq => {
-                let real = program_home(&program)?.to_string_lossy().into_owned();
-                program::number(&real).context("the directory of rabbitmq-server names no version")
+        let package = match self {
+            Self::Redis | Self::RedisTls => "redis-server=",
+            Self::Rabbitmq => "rabbitmq-server=",
+            Self::Postgres => "postgresql=",
+            Self::BbqHttp3 | Self::BbqHttp2 | Self::BbqPlain => {
+                let output = Command::new(self.program(settings)?).arg("--version").output()?;
+                let line = String::from_utf8(output.stdout)?;
+                return Ok(line.split_whitespace().nth(1).context("bbq prints no version")?.to_owned());
             }
-            Self::BbqHttp3
-            | Self::BbqHttp2
-            | Self::BbqPlain
-            | Self::Redis
-            | Self::RedisTls
-            | Self::Postgres
-            | Self::NatsAlways
-            | Self::NatsDefault => program::version(&program, "--version"),
-        }
+        };
+        let version = PACKAGES.lines().find_map(|line| line.strip_prefix(package));
+        Ok(version.context("servers.txt does not list the package")?.to_owned())
     }
-}
-
-/// RabbitMQ's own script. The one that Debian puts on the PATH changes the user and the directory first.
-pub fn program_home(program: &Path) -> Result<PathBuf> {
-    if !program.starts_with("/usr/sbin") {
-        return Ok(program.canonicalize()?);
-    }
-    Ok(Path::new("/usr/lib/rabbitmq/bin/rabbitmq-server").canonicalize()?)
 }

@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 
 use crate::case::Case;
-use crate::figures::{Figures, Spread};
+use crate::figures::Figures;
 use crate::outcome::{Outcome, find};
 use crate::report::{grouped, ms, rounded};
 use crate::settings::{Nodes, Settings};
@@ -116,13 +116,12 @@ pub fn title(settings: &Settings, row: &Outcome) -> String {
 }
 
 impl Column {
-    /// The median, with its range if there are several runs.
+    /// The median of the runs.
     fn cell(&self, row: &Outcome) -> String {
-        let Some(Spread { median, low, high }) = row.spread(self.figure) else {
-            return "not measured".to_owned();
-        };
-        let [median, low, high] = [median, low, high].map(self.shown);
-        if row.runs.len() == 1 { median } else { format!("**{median}** ({low}–{high})") }
+        match row.spread(self.figure) {
+            Some(spread) => (self.shown)(spread.median),
+            None => "not measured".to_owned(),
+        }
     }
 
     /// The figure, and its ratio to that of Redis.
@@ -150,14 +149,14 @@ mod tests {
             runs: speeds.iter().map(run).collect(),
             errors: vec![],
         });
-        all(&Settings::parse_from(["peers"]), &rows.collect::<Vec<_>>())
+        all(&Settings::parse_from(["peers", "--servers", "."]), &rows.collect::<Vec<_>>())
     }
 
     #[test]
-    fn a_slower_row_shows_its_median_range_and_ratio() {
+    fn a_slower_row_shows_its_median_and_ratio() {
         let text =
             tables(Case::Small, &[(System::BbqPlain, &[900.0, 400.0, 500.0]), (System::Redis, &[1000.0])]);
-        assert!(text.contains("| BBQ, HTTP/2 | **500** (400–900) | 0.50 |"), "{text}");
+        assert!(text.contains("| BBQ, HTTP/2 | 500 | 0.50 |"), "{text}");
     }
 
     #[test]
