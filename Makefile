@@ -67,7 +67,7 @@ portable = $(or $(if $(filter $(1),$(shell uname -m)),$(BINARY)),$(TARGET)/porta
 PORTABLE_BINARIES := $(foreach architecture,$(ARCHITECTURES),$(call portable,$(architecture)))
 PREPARE := env BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients
 SCENARIOS_BINARY := $(abspath $(TARGET)/debug/bbq-scenarios)
-# The selected packages decide the features of the dependencies. These give those of `cargo test`, whose build is reused.
+# The selected packages decide the features of the dependencies. These are close to those of `cargo test`, so most of its build is reused.
 PACKAGES := --locked --workspace --exclude bbq-benches
 TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) cargo test
 # The long runs optimise the harness too, or it would take the CPU from the server. It does not link the server.

@@ -44,7 +44,7 @@ mod job;
 mod json;
 mod message;
 mod namespace;
-#[cfg(not(any(feature = "opentelemetry", all(feature = "__opentelemetry-in-debug", debug_assertions))))]
+#[cfg(not(feature = "opentelemetry"))]
 mod no_spans;
 mod pacing;
 mod panic;
@@ -62,12 +62,9 @@ mod rpc;
 mod schedule;
 mod session;
 mod settlement;
-#[cfg(any(feature = "opentelemetry", all(feature = "__opentelemetry-in-debug", debug_assertions)))]
+#[cfg(feature = "opentelemetry")]
 mod spans;
-#[cfg(not(any(
-    feature = "opentelemetry",
-    all(feature = "__opentelemetry-in-debug", debug_assertions)
-)))]
+#[cfg(not(feature = "opentelemetry"))]
 use no_spans as spans;
 mod subscription;
 pub mod testing;

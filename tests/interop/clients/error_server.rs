@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bbq::service::stubs::queue_service_server::{QueueService, QueueServiceServer};
 use bbq_api::proto::publish_request::Target;
 use bbq_api::proto::{
     AckRequest, AckResponse, ExtendRequest, ExtendResponse, HeartbeatRequest, HeartbeatResponse, NackRequest,
@@ -28,6 +27,14 @@ use tokio::task::JoinSet;
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
+
+use stubs::queue_service_server::{QueueService, QueueServiceServer};
+
+mod stubs {
+    #![allow(clippy::all, clippy::pedantic, reason = "generated code")]
+
+    tonic::include_proto!("bbq.v1");
+}
 
 /// A delay in `RetryInfo` that exceeds the calls' deadline, so that no client repeats the call.
 const LONG_WAIT: Duration = Duration::from_secs(30);

@@ -18,7 +18,7 @@ mod records;
 mod renewing;
 mod routing;
 mod sessions;
-#[cfg(any(feature = "opentelemetry", all(feature = "__opentelemetry-in-debug", debug_assertions)))]
+#[cfg(feature = "opentelemetry")]
 mod tracing;
 mod transports;
 
