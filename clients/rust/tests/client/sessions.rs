@@ -33,7 +33,7 @@ async fn an_ack_outlasts_failed_heartbeats_and_is_listed_by_the_next_stream() {
 async fn an_ack_does_not_wait_for_the_heartbeat_in_flight() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;
-    let mut subscription = within(client.subscribe("q").start()).await.unwrap();
+    let mut subscription = within(client.subscribe("q").concurrency(3).start()).await.unwrap();
     let stream = fake.stream().await;
     stream.deliver([1, 2, 3]).await;
     let mut next = async || within(subscription.next()).await.unwrap().unwrap();
