@@ -5,7 +5,6 @@ use bbq_harness::cluster::Cluster;
 use bbq_harness::ports::non_ephemeral_address;
 use bbq_harness::{Server, Setup, eventually};
 use tempfile::TempDir;
-use tokio::time::Instant;
 
 use crate::powerloss::disk::Disk;
 use crate::powerloss::mount::Mounted;
@@ -76,12 +75,14 @@ async fn a_leader_whose_disk_hangs_hands_over_says_why_and_forwards_calls() {
     client.create_queue("jobs", QueueSettings::default()).await.unwrap();
 
     let frozen = volume.freeze();
-    let frozen_at = Instant::now();
-    for _ in 0..10 {
+    // Until the handover, the followers' disks commit these.
+    let mut published = 0;
+    eventually("another node leads", async || {
         client.publish("jobs", "a").await.unwrap();
-    }
-    eprintln!("publishing went on {:?} after the disk froze", frozen_at.elapsed());
-    assert_ne!(cluster.leader().await, 0);
+        published += 1;
+        (cluster.leader().await != 0).then_some(())
+    })
+    .await;
     assert_reports_a_stall(cluster.node(0)).await;
     cluster
         .until_status("the leader knows", |status| cluster.find(status, 0)?.disk_stalled.then_some(()))
@@ -98,7 +99,7 @@ async fn a_leader_whose_disk_hangs_hands_over_says_why_and_forwards_calls() {
     assert_recovers(cluster.node(0)).await;
     cluster.run(&["cluster", "status", "--wait"]).await.ok();
     cluster.make_leader(0).await;
-    assert_eq!(client.get_queue("jobs").await.unwrap().stats.unwrap().ready, 11);
+    assert_eq!(client.get_queue("jobs").await.unwrap().stats.unwrap().ready, published + 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
