@@ -133,7 +133,9 @@ def legend(flags):
             "Don't rely on a small difference. `--rounds` repeats the runs."
         )
     else:
-        figures = f"Each figure is the median of {flags.rounds} alternating runs. Don't rely on a small difference."
+        figures = (
+            f"Each figure is the median of {flags.rounds} alternating runs. Don't rely on a small difference."
+        )
     peers = 'A "tuned" peer has its best documented settings at BBQ\'s durability.'
     if flags.peer_defaults:
         peers += ' The rows with "defaults" change nothing in the peer or its server.'
