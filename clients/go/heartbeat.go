@@ -32,8 +32,9 @@ const (
 const (
 	// extraInterval is the least time from any heartbeat to an extra one.
 	extraInterval = 2 * time.Millisecond
-	// extrasMax is how many extra heartbeats may be in flight.
-	extrasMax = 16
+	// extraPendingMax limits extra heartbeats. A consumer with more pending settlements is busy, and saves CPU
+	// time with full heartbeats.
+	extraPendingMax = 32
 )
 
 // progressDelay is how long a progress waits for later ones.
@@ -181,7 +182,7 @@ func (s *session) runHeartbeats() {
 // server's next fsync. A consumer with waiting messages is not held up by that.
 func (s *session) wantsExtra() bool {
 	isUseful := s.isHeartbeatDue && len(s.waiting) == 0
-	return isUseful && s.allowsExtras && s.extrasInFlight < extrasMax && s.state != leaving
+	return isUseful && s.allowsExtras && len(s.pending) <= extraPendingMax && s.state != leaving
 }
 
 func (s *session) scheduleExtra() {
@@ -200,7 +201,6 @@ func (s *session) sendExtra() {
 		return
 	}
 	beat := s.nextHeartbeat()
-	s.extrasInFlight++
 	s.extrasEnded.Add(1)
 	s.owner.Unlock()
 	defer s.extrasEnded.Done()
@@ -210,9 +210,6 @@ func (s *session) sendExtra() {
 	} else {
 		s.prepareRepeat(beat, failure)
 	}
-	s.owner.Lock()
-	s.extrasInFlight--
-	s.owner.Unlock()
 }
 
 // nextRegularHeartbeat returns nil if none is due.

@@ -95,9 +95,8 @@ type session struct {
 	// allowsExtras is set while a regular heartbeat is on its first attempt, until an extra one fails.
 	allowsExtras bool
 	// extraTimer is nil unless an extra heartbeat is scheduled.
-	extraTimer     *time.Timer
-	extrasInFlight int
-	extrasEnded    sync.WaitGroup
+	extraTimer  *time.Timer
+	extrasEnded sync.WaitGroup
 }
 
 // newSession opens the stream in the background. The caller holds the owner's lock, and must call leave.

@@ -38,9 +38,10 @@ const NACK_GROUPS_MAX = 250;
 /** A heartbeat takes no further result, or progress, once it has this many bytes of them. */
 const RESULTS_BYTES_MAX = 128 * 1024;
 const PROGRESS_BYTES_MAX = 64 * 1024;
-/** The least time from any heartbeat to an extra one, and how many of those may be in flight. */
+/** The least time from any heartbeat to an extra one. */
 const EXTRA_INTERVAL_MS = 2;
-const EXTRAS_MAX = 16;
+/** A consumer with more pending settlements is busy, and saves CPU time with full heartbeats. It sends no extra one. */
+const EXTRA_PENDING_MAX = 32;
 /** How long a progress waits for later ones. */
 const PROGRESS_DELAY_MS = 100;
 /** A stream that has lasted this long resets the backoff. */
@@ -140,7 +141,6 @@ export class Session implements Settler {
   /** Whether a regular heartbeat is on its first attempt, and no extra one has failed since it began. */
   #allowsExtras = false;
   #isExtraScheduled = false;
-  #extrasInFlight = 0;
   #reportedBusySlots = 0;
   #stopRenewalTimer = () => {};
   #stopProgressTimer: (() => void) | undefined;
@@ -428,7 +428,7 @@ export class Session implements Settler {
    */
   get #wantsExtra(): boolean {
     const isUseful = this.#isHeartbeatDue && this.#waiting.length === 0 && this.options.concurrency !== 0;
-    return isUseful && this.#allowsExtras && this.#extrasInFlight < EXTRAS_MAX && !this.#isLeaving;
+    return isUseful && this.#allowsExtras && this.#pending.size <= EXTRA_PENDING_MAX && !this.#isLeaving;
   }
 
   #scheduleExtra(): void {
@@ -448,9 +448,7 @@ export class Session implements Settler {
 
   /** Makes one attempt. If it fails, the regular heartbeats take over its settlements. */
   async #sendExtra(): Promise<void> {
-    this.#extrasInFlight += 1;
     const error = await this.#beat("extra");
-    this.#extrasInFlight -= 1;
     if (error !== undefined) {
       this.#allowsExtras = false;
       this.#requestHeartbeat();

@@ -38,8 +38,10 @@ ANSWER_TIMEOUT = 10.0
 # The contents of one heartbeat. They keep it below 1 MiB, which is nginx's default limit.
 SETTLEMENTS_MAX, NACK_GROUPS_MAX = 5_000, 250
 RESULTS_BYTES_MAX, PROGRESS_REPORTS_MAX = 128 * 1024, 64
-# The least number of seconds from any heartbeat to an extra one, and how many of those may be in flight.
-EXTRA_INTERVAL, EXTRAS_MAX = 0.002, 16
+# The least number of seconds from any heartbeat to an extra one.
+EXTRA_INTERVAL = 0.002
+# A consumer with more pending settlements is busy, and saves CPU time with full heartbeats. It sends no extra one.
+EXTRA_PENDING_MAX = 32
 # A stream that has lasted this many seconds resets the backoff.
 STABLE_STREAM = 1.0
 # An outage is logged once it has lasted this many seconds.
@@ -395,11 +397,12 @@ class Session(Settler):
         in order.
         """
         is_useful = bool(self._unsent) and not self._waiting and self._request.concurrency > 0
-        return is_useful and self._allows_extras and self._state != LEAVING
+        is_busy = len(self._pending) > EXTRA_PENDING_MAX
+        return is_useful and not is_busy and self._allows_extras and self._state != LEAVING
 
     def _start_extra(self) -> None:
         self._extra_timer = None
-        if self._wants_extra() and len(self._extras) < EXTRAS_MAX:
+        if self._wants_extra():
             extra = Background(self._send_extra, self._fail)
             self._extras.add(extra)
             extra.ended.add_done_callback(lambda _: self._extras.remove(extra))

@@ -26,9 +26,10 @@ const HEARTBEAT_RESULT_BYTES: usize = 128 << 10;
 const HEARTBEAT_PROGRESS_BYTES: usize = 64 << 10;
 /// How long a progress waits for a heartbeat that is sent anyway. This bounds the calls of a talkative handler.
 const PROGRESS_DELAY: Duration = Duration::from_millis(100);
-/// The least time from any heartbeat to an extra one, and how many of those may be in flight.
+/// The least time from any heartbeat to an extra one.
 const EXTRA_INTERVAL: Duration = Duration::from_millis(2);
-const EXTRAS_MAX: usize = 16;
+/// A consumer with more pending settlements is busy, and saves CPU time with full heartbeats. It sends no extra one.
+const EXTRA_PENDING_MAX: usize = 32;
 /// Guards against a busy loop if an answer has no `renew_after`.
 const RENEW_AFTER_MIN: Duration = Duration::from_millis(100);
 
@@ -353,7 +354,11 @@ impl State {
     pub(crate) fn extra_due_at(&self) -> Option<Instant> {
         let is_useful =
             !self.unsent.is_empty() && self.waiting.is_empty() && self.options.request.concurrency > 0;
-        if is_useful && self.sent.len() <= EXTRAS_MAX && !self.is_leaving() { self.extra_at } else { None }
+        if !is_useful || self.is_leaving() {
+            return None;
+        }
+        let pending = self.unsent.len() + self.sent.values().map(Vec::len).sum::<usize>();
+        if pending <= EXTRA_PENDING_MAX { self.extra_at } else { None }
     }
 
     /// An extra heartbeat, if one is due. It has no renewal and no progress, whose order matters.
@@ -736,6 +741,20 @@ mod tests {
         assert_eq!(exchange(&mut state, later, Vec::new()).status.unwrap().state(), WorkerState::Draining);
         state.complete_heartbeat(&extra, later, proto::HeartbeatResponse::default());
         assert_eq!(exchange(&mut state, later, Vec::new()).status.unwrap().state(), WorkerState::Leaving);
+    }
+
+    #[test]
+    fn a_busy_consumer_sends_no_extra_heartbeat() {
+        let now = Instant::now();
+        for count in [EXTRA_PENDING_MAX, EXTRA_PENDING_MAX + 1] {
+            let receipts: Vec<_> = (0..count).map(|number| number.to_string()).collect();
+            let mut state = holding(&receipts.iter().map(String::as_str).collect::<Vec<_>>(), now);
+            state.options.request.concurrency = 1;
+            state.cancel(&receipts[..1]);
+            state.begin_heartbeat(now).unwrap();
+            state.return_waiting();
+            assert_eq!(state.extra_due_at().is_some(), count == EXTRA_PENDING_MAX);
+        }
     }
 
     #[test]

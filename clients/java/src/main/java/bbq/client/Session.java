@@ -68,10 +68,14 @@ final class Session implements Origin {
   private static final int RESULTS_BYTES_MAX = 128 * 1024;
   private static final int PROGRESS_REPORTS_MAX = 64;
 
-  /** The least time from any heartbeat to an extra one, and how many of those may be in flight. */
+  /** The least time from any heartbeat to an extra one. */
   private static final Duration EXTRA_INTERVAL = Duration.ofMillis(2);
 
-  private static final int EXTRAS_MAX = 16;
+  /**
+   * A consumer with more pending settlements is busy, and saves CPU time with full heartbeats. It
+   * sends no extra one.
+   */
+  private static final int EXTRA_PENDING_MAX = 32;
 
   /**
    * How long progress waits for a heartbeat that is sent anyway. It bounds the rate of the others.
@@ -173,7 +177,6 @@ final class Session implements Origin {
   private boolean allowsExtras;
 
   private boolean isExtraScheduled;
-  private int extrasInFlight;
   private int reportedBusySlots;
   private Future<?> renewalTimer = CompletableFuture.completedFuture(null);
 
@@ -644,7 +647,10 @@ final class Session implements Origin {
    */
   private boolean wantsExtra() {
     boolean isUseful = !unsent.isEmpty() && waiting.isEmpty() && subscription.getConcurrency() > 0;
-    return isUseful && allowsExtras && extrasInFlight < EXTRAS_MAX && state != WORKER_STATE_LEAVING;
+    return isUseful
+        && allowsExtras
+        && pending.size() <= EXTRA_PENDING_MAX
+        && state != WORKER_STATE_LEAVING;
   }
 
   private void scheduleExtra() {
@@ -665,7 +671,6 @@ final class Session implements Origin {
         // Another heartbeat has begun meanwhile, so the interval starts again.
         scheduleExtra();
       } else if (wantsExtra()) {
-        extrasInFlight++;
         Beat beat = nextBeat(HeartbeatRequest.newBuilder());
         Threads.run(calls.wrap(() -> sendExtra(beat)));
       }
@@ -680,7 +685,6 @@ final class Session implements Origin {
       onFailure(beat, error);
     }
     synchronized (lock) {
-      extrasInFlight--;
       if (!unsent.isEmpty()) {
         requestHeartbeat();
       }
