@@ -75,6 +75,24 @@ fn streams(count: usize) -> impl Iterator<Item = u32> {
     (1..).step_by(2).take(count)
 }
 
+/// The frames of `count` Subscribe calls to the queue `large`. Each has a session of its own whose name begins
+/// with `session_prefix`, or none.
+fn subscriptions(server: &Server, count: usize, session_prefix: Option<&str>) -> Vec<u8> {
+    let block = call(server, "/bbq.v1.QueueService/Subscribe");
+    let mut bytes = Vec::new();
+    for stream in streams(count) {
+        let request = proto::SubscribeRequest {
+            queue: "large".to_owned(),
+            max_in_flight: 100,
+            session: session_prefix.map(|prefix| format!("{prefix}-{stream}")).unwrap_or_default(),
+            ..Default::default()
+        };
+        bytes.extend(frame(HEADERS, END_HEADERS, stream, &block));
+        bytes.extend(frame(DATA, END_STREAM, stream, &wire_h3::message(&request)));
+    }
+    bytes
+}
+
 mod slow {
     use super::*;
 
@@ -90,28 +108,15 @@ mod slow {
             };
             // So few fit into memory, and no call is reset.
             publish(3).await;
-            let request = proto::SubscribeRequest {
-                queue: "large".to_owned(),
-                max_in_flight: 100,
-                ..Default::default()
-            };
-            let block = call(server, "/bbq.v1.QueueService/Subscribe");
-            let body = wire_h3::message(&request);
             let each = 16 * scale();
-            let subscribe: Vec<u8> = streams(each)
-                .flat_map(|stream| {
-                    [frame(HEADERS, END_HEADERS, stream, &block), frame(DATA, END_STREAM, stream, &body)]
-                        .concat()
-                })
-                .collect();
-            let mut responsive = Vec::new();
+            let responsive = PingResponder::connect(server).await;
+            responsive.send(&subscriptions(server, each, Some("responsive"))).await;
+            let mut busy = connect(server).await;
+            busy.write_all(&subscriptions(server, each, None)).await.unwrap();
             let mut silent = Vec::new();
-            for _ in 0..2 {
-                let peer = PingResponder::connect(server).await;
-                peer.send(&subscribe).await;
-                responsive.push(peer);
+            for name in ["first", "second"] {
                 let mut peer = connect(server).await;
-                peer.write_all(&subscribe).await.unwrap();
+                peer.write_all(&subscriptions(server, each, Some(name))).await.unwrap();
                 silent.push(peer);
             }
             let consumers = async |expected: usize| {
@@ -121,7 +126,8 @@ mod slow {
                 })
                 .await;
             };
-            // The peers that don't ack PINGs are disconnected, and their messages go to the others.
+            // Peers with sessions that don't ack PINGs are disconnected, and their messages go to the others.
+            // The peer with plain streams may be busy with a job, so it stays.
             consumers(2 * each).await;
             server.until_counts("large", 0, 3).await;
             publish(29).await;
@@ -129,7 +135,7 @@ mod slow {
                 server.metric(STALLED_CALLS).await.filter(|calls| *calls > 0.0)
             })
             .await;
-            drop(responsive);
+            drop((responsive, busy));
             consumers(0).await;
             server.until_counts("large", 32, 0).await;
             drop(silent);
