@@ -1,8 +1,8 @@
 """BBQ beside the job queues of Node.js, Python and Go, as applications use them.
 
 `make bench-applications` builds the programs and runs this. Without flags it measures the rows and columns of the
-README's table once, in about 13 minutes. It exits with 1 if a run failed or a mix missed its goal; the page is written
-anyway, and says so.
+README's table three times, in about 40 minutes. It exits with 1 if a run failed or a mix missed its goal; the page is
+written anyway, and says so.
 """
 
 import argparse

@@ -97,11 +97,6 @@ def table(header, lines, figures=True):
     return "\n".join("| " + " | ".join(cells) + " |" for cells in [header, rule, *lines])
 
 
-def span(values, text):
-    """The lowest and the highest value, or one if they read the same."""
-    return "–".join(dict.fromkeys([text(min(values)), text(max(values))]))
-
-
 def throughput_section(language, runs, flags):
     rows = [row for row in runs if row.language == language]
 
@@ -115,13 +110,12 @@ def throughput_section(language, runs, flags):
         rate = f"**{figure(median(row, case))}**"
         peers = [median(peer, case) for peer in rows if peer.settings == "tuned" and runs[peer][case]]
         ratio = f"{median(row, case) / max(peers):.2f}" if peers else ""
-        jobs = span([run.jobs for run in own], figure)
-        seconds = span([run.seconds for run in own], "{:.1f}".format)
-        return [rate, ratio, f"{jobs} jobs in {seconds} s"]
+        seconds = statistics.median(run.seconds for run in own)
+        return [rate, ratio, f"{seconds:.0f}"]
 
     titles = {"publish": f"publish from {throughput.TASKS} tasks"}
     titles |= {concurrency: f"worker with {concurrency} slots" for concurrency in flags.concurrency}
-    header = ["jobs a second", *(cell for title in titles.values() for cell in (title, "×", "measured"))]
+    header = ["jobs a second", *(cell for title in titles.values() for cell in (title, "×", "run, s"))]
     lines = [[row.label, *(cell for case in titles for cell in cells(row, case))] for row in rows]
     return f"## {LANGUAGES[language]}\n\n{table(header, lines)}"
 
@@ -172,7 +166,7 @@ The figure counts the confirmations in {flags.seconds:g} s, after a warm-up of {
 The clock starts with the first handler. It stops when every job has been handled and the server answers that it holds no job, whether waiting or without an ack. \
 So a job counts only once the server has its ack, also in a system that sends acks late or in batches.
 - **Asking the server** takes some of its time, so we ask every {throughput.POLL_MAX_S:g} s during a run, and more often towards its end, down to every {1000 * throughput.POLL_MIN_S:g} ms. The wait for the last answer is part of the measured time.
-- **The backlog** is sized to last a little over {flags.seconds:g} s, by the speed of another worker process in a short warm-up run. That is an estimate, so the tables say how long each run took. \
+- **The backlog** is sized to last a little over {flags.seconds:g} s, by the speed of another worker process in a short warm-up run. That is an estimate, so the tables say how long a run took. \
 The backlog consists of the jobs of the publishing run, and more that are added in bulk. If the publishing run left too many, they stay in the server, and the worker gets a queue of its own. \
 The worker starts as soon as the backlog is complete.
 - **Rows** take turns, each with a restarted, empty server. A run can miss work that a server does less often than every {flags.seconds:g} s, such as PostgreSQL's checkpoints and vacuum.
