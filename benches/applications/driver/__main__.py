@@ -40,6 +40,7 @@ def parse_flags():
         default=ROOT / "target/packages/bbq",
         help="the server (default: that of `make release`)",
     )
+    flag("--servers", type=path, required=True, help="where benches/servers.txt is installed")
     flag(
         "--programs",
         type=path,
@@ -135,7 +136,7 @@ def main():
 
     with tempfile.TemporaryDirectory(prefix="bbq-applications-", dir=flags.dir) as scratch:
         machine = page.describe_machine(scratch)
-        servers = Servers(flags.bbq, rows, Path(scratch))
+        servers = Servers(flags.bbq, flags.servers, rows, Path(scratch))
 
         @contextlib.contextmanager
         def run(row, title):

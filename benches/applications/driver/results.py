@@ -48,6 +48,7 @@ def main():
 
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--bbq", type=path, required=True, help="the server")
+    parser.add_argument("--servers", type=path, required=True, help="where benches/servers.txt is installed")
     parser.add_argument(
         "--programs", type=path, required=True, help="where benches/applications/install built"
     )
@@ -62,7 +63,7 @@ def main():
     adopt_orphans()
     runs = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="bbq-results-") as scratch:
-        servers = Servers(flags.bbq, rows, Path(scratch))
+        servers = Servers(flags.bbq, flags.servers, rows, Path(scratch))
         for row in rows * flags.rounds:
             for callers, *figures in measure(row, servers, flags, scratch):
                 runs[row, callers].append(figures)

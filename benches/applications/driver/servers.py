@@ -19,15 +19,12 @@ TUNED_POSTGRES = {"shared_buffers": "512MB", "max_wal_size": "4GB"}
 UNPRIVILEGED = ["unshare", "--map-user=nobody"] if os.geteuid() == 0 else []
 
 
-def find(server):
-    """The program of "redis" or "postgres", from the packages that `benches/run` has installed."""
-    name = {"redis": "redis-server", "postgres": "postgres"}[server]
-    return Path(os.environ["BBQ_BENCH_SERVERS"], "bin", name)
-
-
 class Servers:
-    def __init__(self, bbq, rows, directory):
-        self.programs = {row.server: bbq if row.is_bbq else find(row.server) for row in rows}
+    """The servers of `rows`. `bbq` is BBQ's binary, and `prefix` has the packages of benches/servers.txt."""
+
+    def __init__(self, bbq, prefix, rows, directory):
+        programs = {"bbq": bbq, "redis": prefix / "bin/redis-server", "postgres": prefix / "bin/postgres"}
+        self.programs = {row.server: programs[row.server] for row in rows}
         self.database = directory / "postgres"
         if "postgres" in self.programs:
             self.create_database()
