@@ -137,18 +137,28 @@ def legend(flags):
 
 
 def mixed_section(waits):
-    def cell(result):
+    def slot_free(result):
         verdict = ", over the goal" if result.slot_free_ms > mixed.GOAL_MS else ""
-        return f"**{result.slot_free_ms:,.0f}**{verdict} ({result.worker_not_full_ms:,.0f})"
+        return f"{result.slot_free_ms:,.0f}{verdict}"
 
-    header = ["ms", *(LANGUAGES[row.language] + row.label.removeprefix("BBQ") for row in waits)]
-    lines = [[name, *(cell(results[name]) for results in waits.values())] for name in mixed.MIXES]
-    return f"""{mixed.WORKERS} BBQ worker processes with default settings ({mixed.SLOTS} slots each) share a queue. The **first figure** is the longest time for which \
+    def worker_not_full(result):
+        return f"{result.worker_not_full_ms:,.0f}"
+
+    def table_of(cell):
+        header = ["ms", *(LANGUAGES[row.language] + row.label.removeprefix("BBQ") for row in waits)]
+        lines = [[name, *(cell(results[name]) for results in waits.values())] for name in mixed.MIXES]
+        return table(header, lines)
+
+    return f"""{mixed.WORKERS} BBQ worker processes with default settings ({mixed.SLOTS} slots each) share a queue. The first table has the longest time for which \
 a published job had not started while a slot stayed free, in one run after a warm-up. The goal is {mixed.GOAL_MS} ms at most.
-A handler counts as taking the slot of its worker that has been free longest. The figure in parentheses is stricter: the longest time for which a job \
-waited while one worker never had all slots taken at once. It also grows when a worker keeps starting 1 ms jobs but lacks CPU time.
+A handler counts as taking the slot of its worker that has been free longest.
 
-{table(header, lines)}"""
+{table_of(slot_free)}
+
+The second table is stricter. It has the longest time for which a job waited while one worker never had all slots taken at once. \
+That time also grows when a worker keeps starting 1 ms jobs but lacks CPU time.
+
+{table_of(worker_not_full)}"""
 
 
 def method_section(flags):
