@@ -73,6 +73,11 @@ impl Drop for DataDirectory {
     }
 }
 
+/// The wall time in microseconds on a paused clock that began at `started`.
+fn paused_wall_us(started: tokio::time::Instant) -> u64 {
+    1_780_000_000_000_000 + u64::try_from(started.elapsed().as_micros()).unwrap()
+}
+
 /// A running broker.
 struct Rig {
     handle: Handle,
@@ -99,7 +104,7 @@ impl Rig {
         settings: &BrokerSettings,
         started: tokio::time::Instant,
     ) -> Self {
-        let wall = move || 1_780_000_000_000_000 + u64::try_from(started.elapsed().as_micros()).unwrap();
+        let wall = move || paused_wall_us(started);
         let opened = Self::store_on(
             disk,
             path,

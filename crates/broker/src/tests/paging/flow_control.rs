@@ -381,11 +381,27 @@ async fn put_version(test: &Paging, queue: &QueueName, id: &str, version: u8) {
     test.rig.handle.put_schedule(name, spec, String::new(), old, RunMode::Real).await.unwrap();
 }
 
+/// Waits until the schedule "tick" has handled its due time and any outdated run. The clock does not move.
+///
+/// A schedule first looks up its id, and other calls overtake it if that needs a read from disk.
+async fn wait_for_schedule(test: &Paging) {
+    loop {
+        let schedule = test.rig.handle.schedule("tick".parse().unwrap()).await.unwrap();
+        let now = paused_wall_us(test.started) / 1000;
+        let is_due = schedule.next_run.is_some_and(|at| at.0 <= now);
+        if !is_due && schedule.outdated_before.is_none() {
+            return;
+        }
+        assert!(!test.clock_holder.1.is_finished(), "the schedule was not visited");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_changed_message_replaces_a_failing_run_but_does_not_repeat_one_that_succeeds() {
     let mut test = Paging::new(THRESHOLD);
     let queue = test.rig.create(QueueSettings::default()).await;
     let next_run = async |test: &Paging, version: &str| {
+        wait_for_schedule(test).await;
         let run = test.rig.receive(&queue, 1).await;
         let message = run[0].message.content.message();
         assert_eq!(attribute(&message, "version").as_deref(), Some(version));
@@ -413,6 +429,7 @@ async fn a_changed_message_replaces_a_failing_run_but_does_not_repeat_one_that_s
     advance(1000).await;
     test.rig.settle(&queue, run[0].receipt, Settlement::Ack).await;
     advance(1000).await;
+    wait_for_schedule(&test).await;
     assert_eq!(test.rig.depth(&queue).await.messages(), 0);
 }
 
@@ -423,10 +440,12 @@ async fn a_schedule_that_is_created_again_replaces_only_a_run_that_is_named_afte
         let queue = test.rig.create(QueueSettings::default()).await;
         put_version(&test, &queue, id, 1).await;
         advance(21_000).await;
+        wait_for_schedule(&test).await;
         assert_eq!(test.rig.depth(&queue).await.messages(), 1);
         test.rig.handle.delete_schedule("tick".parse().unwrap(), queue.clone()).await.unwrap();
         put_version(&test, &queue, id, 2).await;
         advance(1000).await;
+        wait_for_schedule(&test).await;
         let run = test.rig.receive(&queue, 1).await;
         assert_eq!(attribute(&run[0].message.content.message(), "version").as_deref(), Some(version));
     }
