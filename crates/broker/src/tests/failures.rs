@@ -60,7 +60,7 @@ impl Farm {
             ..StoreOptions::default()
         };
         let started = Instant::now();
-        let wall = move || 1_780_000_000_000_000 + u64::try_from(started.elapsed().as_micros()).unwrap();
+        let wall = move || paused_wall_us(started);
         let opened = Rig::store(dir.path(), &options);
         let (handle, broker) = start_with_clock(Box::new(wall), opened, BrokerSettings::default()).unwrap();
         let rig = Rig { handle, task: tokio::spawn(broker.run()) };
