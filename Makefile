@@ -160,6 +160,8 @@ test-network: $(DEBUG_BINARY) ## Every client on a bad network, with the time go
 
 test-deploy: $(RELEASE_BINARY) $(ENVOY) $(HELM) $(VALIDATE) $(PROMTOOL) ## Run deploy/ on real Kubernetes, Consul, Envoy, Docker and systemd; ONLY=kubernetes for some; needs root, cgroup v1, micromamba and BBQ_PREVIOUS_BINARY
 	$(STEP) 'Python client' $(PREPARE) clients/python/conformance/prepare
+	@# The systemd check builds the packages without a network, and they hold the crates' licences.
+	$(STEP) 'crates' cargo fetch --locked
 	@PATH="$(CURDIR)/target/clients/python/venv/bin:$(dir $(ENVOY)):$(dir $(HELM)):$(dir $(VALIDATE)):$(dir $(PROMTOOL)):$$PATH" \
 		PYTHONPATH=$(dir $(VALIDATE)).. deploy/check $(RELEASE_BINARY) $(ONLY)
 

@@ -30,6 +30,17 @@ def test_a_package_installs_and_serves(shell, packages, kind):
     )
 
 
+@pytest.mark.parametrize("kind", INSTALL)
+def test_a_package_has_the_notices_of_third_party_code(shell, packages, kind):
+    shell.run(f"packages={packages}\n{INSTALL[kind]}")
+    [path] = shell.directory.rglob("copyright" if kind == "debian" else "LICENSE-THIRD-PARTY")
+    notices = path.read_text()
+    # A crate, the C code that a crate bundles, and the web page's library.
+    for holder in ("Tokio Contributors", "Jason Evans", "Google LLC"):
+        assert holder in notices
+    assert "\nlit-html " in notices
+
+
 def test_the_debian_package_keeps_its_settings_private_and_a_purge_disables_the_unit(shell, packages):
     shell.run(f"packages={packages}\n{INSTALL['debian']}")
     assert (shell.directory / "root/etc/default/bbq").stat().st_mode & 0o077 == 0
