@@ -16,9 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use bbq_transport::nodes::{
-    self, Admission, Dialer, FramedConnection, NodeHandler, NodeKey, RemoteNode, Resolver,
-};
+use bbq_transport::nodes::{self, Admission, Dialer, Link, NodeHandler, NodeKey, RemoteNode, Resolver};
 use bbq_types::{ClusterVersion, UnsupportedVersion};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
@@ -291,7 +289,7 @@ impl NodeHandler for Candidate {
         Box::pin(async { None })
     }
 
-    fn serve_frames(&self, _: u64, _: RemoteNode, _: FramedConnection) -> BoxFuture<'_, ()> {
+    fn serve_link(&self, _: u64, _: RemoteNode, _: Link) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 

@@ -8,17 +8,17 @@ use anyhow::Context as _;
 use bbq_broker::wall_clock;
 use bbq_raft::{ConfChange, NodeCommand};
 use bbq_store::BackupRequest;
-use bbq_transport::nodes::{Admission, FramedConnection, NodeHandler, NodeKey, RemoteNode, set_patience};
+use bbq_transport::nodes::{Admission, Link, NodeHandler, NodeKey, RemoteNode};
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
-use futures_util::{SinkExt as _, StreamExt as _};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
 use super::handle::Cluster;
 use super::peers::Purpose;
 use super::query::Query;
-use super::snapshot::{FRAME_TIMEOUT, SnapshotReply, SnapshotRequest, next_frame};
+use super::snapshot::{SILENCE_TIMEOUT, SnapshotReply, SnapshotRequest, next_frame, send_frame};
 use super::{admission, values};
 use crate::service;
 
@@ -51,18 +51,18 @@ impl NodeHandler for InboundNodes {
         Box::pin(self.0.peers.members.admit(remote))
     }
 
-    fn serve_frames(&self, node: u64, remote: RemoteNode, connection: FramedConnection) -> BoxFuture<'_, ()> {
+    fn serve_link(&self, node: u64, remote: RemoteNode, link: Link) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            match self.0.peers.serve_inbound(node, &remote, connection).await {
-                Some((Purpose::Snapshot, connection)) => {
-                    if let Err(error) = send_snapshot(&self.0, node, &remote, connection).await {
+            match self.0.peers.serve_inbound(node, &remote, link).await {
+                Some((Purpose::Snapshot, link)) => {
+                    if let Err(error) = send_snapshot(&self.0, node, &remote, link).await {
                         tracing::info!(node, "cannot send a snapshot to another node: {error:#}");
                     }
                 }
-                Some((Purpose::Values, connection)) => {
+                Some((Purpose::Values, link)) => {
                     let repair = self.0.lock_node().as_ref().map(|node| node.value_repair.clone());
                     if let Some(repair) = repair
-                        && let Err(error) = values::serve(repair, connection).await
+                        && let Err(error) = values::serve(repair, link).await
                     {
                         tracing::debug!(node, "cannot send a copy of a value to another node: {error:#}");
                     }
@@ -93,15 +93,15 @@ impl NodeHandler for InboundNodes {
 }
 
 /// Sends a snapshot to node `to` if this node is the leader. Then retains the journal until the follower
-/// closes the connection.
+/// closes the link or falls silent.
 async fn send_snapshot(
     cluster: &Cluster,
     to: u64,
     remote: &RemoteNode,
-    mut connection: FramedConnection,
+    mut link: Link,
 ) -> anyhow::Result<()> {
-    let request = SnapshotRequest::decode(next_frame(&mut connection).await.context("no request came")?)?;
-    set_patience(&connection, FRAME_TIMEOUT)?;
+    let request = SnapshotRequest::decode(next_frame(&mut link).await.context("no request came")?)?;
+    link.reader.set_silence_timeout(SILENCE_TIMEOUT);
     cluster.repair_requests.record(to, request);
     // The node is new or damaged, so what it has acknowledged must stop counting first.
     if request.has_no_data {
@@ -132,12 +132,12 @@ async fn send_snapshot(
         cluster_version: status.upgrade.version.0,
     };
     cluster.peers.members.log.sending_snapshot(to, remote);
-    connection.send(Bytes::from(reply.encode_to_vec())).await?;
+    send_frame(&mut link, Bytes::from(reply.encode_to_vec())).await?;
     while let Some(chunk) = chunks.next().await {
-        connection.send(chunk?).await?;
+        send_frame(&mut link, chunk?).await?;
     }
-    connection.send(Bytes::new()).await?;
-    connection.next().await;
+    send_frame(&mut link, Bytes::new()).await?;
+    link.reader.until_lost().await;
     drop(journal_pin);
     Ok(())
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bbq_raft::{ClusterConfig, Node};
-use bbq_transport::nodes::{Admission, Dialer, FramedConnection, RemoteNode, Resolver, Target};
+use bbq_transport::nodes::{Admission, Dialer, Link, RemoteNode, Resolver, Target};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::client::conn::http2::SendRequest;
@@ -260,10 +260,10 @@ impl Members {
         Some(Admission { node, revoked: Box::pin(async move { this.until_distrusted(&member).await }) })
     }
 
-    /// Opens a framed connection to the member `node`.
-    pub(super) async fn connect_framed(&self, node: &Node) -> io::Result<FramedConnection> {
+    /// Opens a link to the member `node`.
+    pub(super) async fn connect_link(&self, node: &Node) -> io::Result<Link> {
         let node = &self.with_current_address(node);
-        let connected = self.dialer_for(node).await?.connect_framed(target(node)).await;
+        let connected = self.dialer_for(node).await?.connect_link(target(node)).await;
         self.record(node, connected)
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A node opens two connections to each peer, one for appends and one for the other messages, so that a
 //! large append cannot delay a heartbeat. Each connection starts with a [`Hello`] frame. Messages are dropped
-//! when a queue is full or a connection breaks; Raft retransmits them.
+//! when a queue is full or a connection breaks; Raft retransmits them. A connection whose peer is silent is closed, and
+//! the next message dials a new one.
 //!
 //! Invariant: a message reaches Raft only if its sender is the member whose key opened the connection.
 
@@ -14,9 +15,8 @@ use std::time::Duration;
 
 use bbq_raft::{INFLIGHT_APPENDS_MAX, Node, RaftMessage, ReplicationLimits, Transport};
 use bbq_telemetry::audit::AuditLog;
-use bbq_transport::nodes::{FramedConnection, RemoteNode, feed_frame, receive_frame};
+use bbq_transport::nodes::{Link, LinkWriter, RemoteNode};
 use bytes::Bytes;
-use futures_util::{SinkExt, StreamExt as _};
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -132,16 +132,20 @@ impl PeerConnections {
         &self,
         from: u64,
         remote: &RemoteNode,
-        mut connection: FramedConnection,
-    ) -> Option<(Purpose, FramedConnection)> {
-        let Ok(Some(Ok(hello))) = timeout(HANDSHAKE_TIMEOUT, connection.next()).await else { return None };
+        mut link: Link,
+    ) -> Option<(Purpose, Link)> {
+        let hello = timeout(HANDSHAKE_TIMEOUT, link.reader.receive()).await.ok()?.ok()?;
         let purpose = Purpose::try_from(Hello::decode(hello).ok()?.purpose).ok()?;
         if purpose != Purpose::Raft {
-            return Some((purpose, connection));
+            return Some((purpose, link));
         }
         let own_id = self.members.membership()?.node;
         let mut inbox_bytes = 0;
-        while let Some(frame) = receive_frame(&mut connection).await {
+        let error = loop {
+            let frame = match link.reader.receive().await {
+                Ok(frame) => frame,
+                Err(error) => break error,
+            };
             inbox_bytes += frame.len();
             lock(&self.last_contact).insert(from, Instant::now());
             let problem = match RaftMessage::decode(frame) {
@@ -158,10 +162,12 @@ impl PeerConnections {
             };
             self.members.log.refused(remote, &problem);
             return None;
+        };
+        // A network failure rarely closes the connection, so the peer has most likely stopped, or has removed this
+        // node. Silence proves less: the peer may be sending on a newer connection, and Raft has its own timeouts.
+        if error.kind() != io::ErrorKind::TimedOut {
+            self.deliver_to_inbox(RaftMessage::disconnected(from)).await;
         }
-        // A network failure rarely closes the connection, so the peer has most likely stopped, or has removed
-        // this node.
-        self.deliver_to_inbox(RaftMessage::disconnected(from)).await;
         self.members.ask_soon();
         None
     }
@@ -209,43 +215,53 @@ impl PeerConnections {
     }
 
     /// Connects to a peer and sends the [`Hello`].
-    pub(super) async fn connect(&self, peer: &Node, purpose: Purpose) -> io::Result<FramedConnection> {
-        let mut connection = self.members.connect_framed(peer).await?;
-        connection.send(Bytes::from(Hello { purpose: purpose.into() }.encode_to_vec())).await?;
-        Ok(connection)
+    pub(super) async fn connect(&self, peer: &Node, purpose: Purpose) -> io::Result<Link> {
+        let mut link = self.members.connect_link(peer).await?;
+        link.writer.send(Bytes::from(Hello { purpose: purpose.into() }.encode_to_vec())).await?;
+        Ok(link)
     }
 
-    /// Opens one connection, and sends `first` and all following messages until the connection fails.
+    /// Opens one connection, and sends `first` and all following messages until the connection fails or the peer
+    /// falls silent.
     async fn connect_and_send(
         &self,
         peer: &Node,
         first: QueuedMessage,
         messages: &mut mpsc::Receiver<QueuedMessage>,
     ) -> io::Result<()> {
-        let mut connection = self.connect(peer, Purpose::Raft).await?;
-        // Connecting to a node that is starting can take seconds. The commit index in a heartbeat from that time
-        // could make the node believe that it has caught up. The next heartbeat follows within a tick.
-        let mut backlog = 1 + messages.len();
-        let mut next = Some(first);
-        while let Some(queued) = next {
-            if backlog == 0 || !queued.message.is_heartbeat() {
-                feed_frame(&mut connection, queued.message.encode_in_parts()).await?;
-            }
-            backlog = backlog.saturating_sub(1);
-            drop(queued);
-            next = match messages.try_recv() {
-                Ok(message) => Some(message),
-                Err(_) => {
-                    SinkExt::<Bytes>::flush(&mut connection).await?;
-                    tokio::select! {
-                        message = messages.recv() => message,
-                        _ = connection.next() => return Err(io::ErrorKind::ConnectionReset.into()),
-                    }
-                }
-            };
+        let Link { mut reader, writer } = self.connect(peer, Purpose::Raft).await?;
+        tokio::select! {
+            biased;
+            result = send_messages(writer, first, messages) => result,
+            error = reader.until_lost() => Err(error),
         }
-        Ok(())
     }
+}
+
+async fn send_messages(
+    mut writer: LinkWriter,
+    first: QueuedMessage,
+    messages: &mut mpsc::Receiver<QueuedMessage>,
+) -> io::Result<()> {
+    // Connecting to a node that is starting can take seconds. The commit index in a heartbeat from that time
+    // could make the node believe that it has caught up. The next heartbeat follows within a tick.
+    let mut backlog = 1 + messages.len();
+    let mut next = Some(first);
+    while let Some(queued) = next {
+        if backlog == 0 || !queued.message.is_heartbeat() {
+            writer.feed(queued.message.encode_in_parts()).await?;
+        }
+        backlog = backlog.saturating_sub(1);
+        drop(queued);
+        next = match messages.try_recv() {
+            Ok(message) => Some(message),
+            Err(_) => {
+                writer.flush().await?;
+                messages.recv().await
+            }
+        };
+    }
+    Ok(())
 }
 
 /// The Raft driver's sending side of [`PeerConnections`].

@@ -17,10 +17,9 @@ use anyhow::{Context as _, anyhow};
 use bbq_broker::Leadership;
 use bbq_raft::SyncState;
 use bbq_store::RestoreError;
-use bbq_transport::nodes::{FramedConnection, set_patience};
+use bbq_transport::nodes::Link;
 use bbq_types::{ClusterVersion, UnsupportedVersion};
 use bytes::{Buf as _, Bytes};
-use futures_util::{SinkExt as _, StreamExt as _};
 use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -33,9 +32,12 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The delay after a local failure, typically a full disk. It is longer than [`RETRY_DELAY`], because each
 /// attempt downloads the whole snapshot again.
 const LOCAL_ERROR_RETRY_DELAY: Duration = Duration::from_secs(15);
-/// How long a receiver waits for the next frame. A peer whose disk hangs keeps the connection open. A
-/// download also outlasts a break of the network of this length.
-pub(super) const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the other node may be silent. A download outlasts a break of the network of this length, because it
+/// cannot be resumed.
+pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a node that is not silent may take to produce or accept one frame. A slow disk needs less. A disk that
+/// hangs must neither block the follower's repair, nor keep the leader from freeing disk space.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How many frames may wait to be unpacked.
 const QUEUED_FRAMES_MAX: usize = 2;
 /// How often a long download logs its progress.
@@ -68,11 +70,11 @@ pub(super) struct Offer {
     leader: bbq_raft::Node,
     /// The encoded [`ClusterConfig`](bbq_raft::ClusterConfig).
     cluster_config: Bytes,
-    leader_connection: FramedConnection,
+    leader_connection: Link,
 }
 
 /// An installed snapshot, with the connection that keeps the leader from purging its journal.
-pub(super) struct Installed(FramedConnection);
+pub(super) struct Installed(Link);
 
 /// A downloaded snapshot, staged next to the node's current state.
 pub(super) struct Snapshot {
@@ -82,7 +84,7 @@ pub(super) struct Snapshot {
     applied_index: u64,
     version: ClusterVersion,
     /// The connection to the leader, which retains its journal while this is open.
-    leader_connection: FramedConnection,
+    leader_connection: Link,
 }
 
 pub(super) enum FetchError {
@@ -129,9 +131,26 @@ impl FetchError {
     }
 }
 
-/// The next frame; `None` if the connection ends or stalls.
-pub(super) async fn next_frame(connection: &mut FramedConnection) -> Option<Bytes> {
-    Some(timeout(FRAME_TIMEOUT, connection.next()).await.ok()??.ok()?.freeze())
+/// Returns the next frame, or fails if the link ends or stalls.
+pub(super) async fn next_frame(link: &mut Link) -> io::Result<Bytes> {
+    timeout(STALL_TIMEOUT, link.reader.receive()).await.map_err(|_| stalled())?
+}
+
+/// Sends one frame, or fails if the link ends or stalls.
+pub(super) async fn send_frame(link: &mut Link, frame: Bytes) -> io::Result<()> {
+    tokio::select! {
+        biased;
+        sent = timeout(STALL_TIMEOUT, link.writer.send(frame)) => sent.map_err(|_| stalled())?,
+        error = link.reader.until_lost() => Err(error),
+    }
+}
+
+fn stalled() -> io::Error {
+    let seconds = STALL_TIMEOUT.as_secs();
+    io::Error::new(
+        io::ErrorKind::TimedOut,
+        format!("no progress for {seconds} s; check the other node's disk"),
+    )
 }
 
 /// Asks `peer` for a snapshot.
@@ -142,10 +161,13 @@ pub(super) async fn request(
 ) -> Result<Offer, FetchError> {
     let remote_error = |error: std::io::Error| FetchError::Remote(error.into());
     let mut leader_connection = peers.connect(peer, Purpose::Snapshot).await.map_err(remote_error)?;
-    set_patience(&leader_connection, FRAME_TIMEOUT).map_err(remote_error)?;
-    leader_connection.send(Bytes::from(request.encode_to_vec())).await.map_err(remote_error)?;
-    let reply = next_frame(&mut leader_connection).await;
-    let reply = reply.ok_or_else(|| FetchError::Remote(anyhow!("it is not the leader")))?;
+    leader_connection.reader.set_silence_timeout(SILENCE_TIMEOUT);
+    leader_connection.writer.send(Bytes::from(request.encode_to_vec())).await.map_err(remote_error)?;
+    let reply = match next_frame(&mut leader_connection).await {
+        Ok(reply) => reply,
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(remote_error(error)),
+        Err(_) => return Err(FetchError::Remote(anyhow!("it is not the leader"))),
+    };
     let reply = SnapshotReply::decode(reply).map_err(|error| FetchError::Remote(error.into()))?;
     let version = ClusterVersion(reply.cluster_version);
     if version > ClusterVersion::NEWEST {
@@ -195,8 +217,8 @@ impl Offer {
         loop {
             let frame =
                 peers.members.while_trusted(&self.leader, next_frame(&mut self.leader_connection)).await;
-            let frame =
-                frame.flatten().ok_or_else(|| FetchError::Remote(anyhow!("the download was interrupted")))?;
+            let frame = frame.unwrap_or_else(|| Err(io::Error::other("it is no longer a member")));
+            let frame = frame.context("the download was interrupted").map_err(FetchError::Remote)?;
             bytes += frame.len();
             // The caller learns of a failed unpacking from that task.
             if frame.is_empty() || unpacking.send(frame).await.is_err() {

@@ -9,13 +9,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use bbq_raft::{ClusterConfig, Node};
 use bbq_store::{IfMissing, Replaced, ValueCopy, ValueRepair, ValueRequest};
-use bbq_transport::nodes::FramedConnection;
+use bbq_transport::nodes::Link;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use futures_util::{SinkExt as _, StreamExt as _};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -155,7 +153,7 @@ fn report(request: &ValueRequest, Replaced { lost }: Replaced, source: &str) {
 /// A peer that is asked for copies. After a failure it is not asked again in this round.
 struct Source {
     id: u64,
-    connection: Option<FramedConnection>,
+    connection: Option<Link>,
 }
 
 impl Source {
@@ -167,8 +165,8 @@ impl Source {
     async fn ask(&mut self, request: &ValueRequest) -> Option<ValueCopy> {
         let mut connection = self.connection.take()?;
         let exchange = async {
-            connection.send(Bytes::from(request.encode())).await?;
-            anyhow::Ok(connection.next().await.context("it closed the connection")??)
+            connection.writer.send(Bytes::from(request.encode())).await?;
+            anyhow::Ok(connection.reader.receive().await?)
         };
         let answer = timeout(PEER_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let answer =
@@ -178,12 +176,13 @@ impl Source {
     }
 }
 
-/// Answers a member's requests until it closes the connection.
-pub(super) async fn serve(repair: ValueRepair, mut connection: FramedConnection) -> anyhow::Result<()> {
-    while let Some(request) = connection.next().await.transpose()? {
+/// Answers a member's requests until the member closes the link or falls silent.
+pub(super) async fn serve(repair: ValueRepair, mut link: Link) -> anyhow::Result<()> {
+    while let Ok(request) = link.reader.receive().await {
         let store = repair.clone();
         let answer = spawn_blocking(move || store.answer(&request)).await?;
-        connection.send(Bytes::from(answer)).await?;
+        // The member stops waiting after this time.
+        timeout(PEER_TIMEOUT, link.writer.send(Bytes::from(answer))).await??;
     }
     Ok(())
 }

@@ -10,5 +10,6 @@ mod membership;
 mod quotas;
 mod readiness;
 mod scrub;
+mod silence;
 mod tokens;
 mod trust;

@@ -12,9 +12,8 @@ use bbq_harness::ports::non_ephemeral_address;
 use bbq_harness::{Cli, Setup, eventually, within};
 use bbq_raft::Node;
 use bbq_store::MirroredFile;
-use bbq_transport::nodes::{Dialer, FramedConnection, NodeKey, QUERY_BYTES_MAX, Resolver, Target};
+use bbq_transport::nodes::{Dialer, Link, NodeKey, QUERY_BYTES_MAX, Resolver, Target};
 use bytes::Bytes;
-use futures_util::{SinkExt as _, StreamExt as _};
 
 /// The first frame of a connection for Raft messages.
 const RAFT_HELLO: &[u8] = &[];
@@ -35,16 +34,18 @@ fn target(node: &Node) -> Target<'_> {
     Target { address: &node.address, public_key: &node.public_key }
 }
 
-async fn send(dialer: &Dialer, to: &Node, frames: &[&[u8]]) -> FramedConnection {
-    let mut connection = eventually("a link", async || dialer.connect_framed(target(to)).await.ok()).await;
+async fn send(dialer: &Dialer, to: &Node, frames: &[&[u8]]) -> Link {
+    let mut connection = eventually("a link", async || dialer.connect_link(target(to)).await.ok()).await;
+    // Only the other end's close may end the link, even on a stalled machine.
+    connection.reader.set_silence_timeout(Duration::from_secs(3600));
     for frame in frames {
-        connection.send(Bytes::copy_from_slice(frame)).await.unwrap();
+        connection.writer.send(Bytes::copy_from_slice(frame)).await.unwrap();
     }
     connection
 }
 
-async fn until_closed(mut connection: FramedConnection) {
-    within("the connection is closed", async { while let Some(Ok(_)) = connection.next().await {} }).await;
+async fn until_closed(mut connection: Link) {
+    within("the connection is closed", connection.reader.until_lost()).await;
 }
 
 /// The `call` and `object` of each line in an audit log.
@@ -74,7 +75,7 @@ async fn a_removed_node_loses_its_links_at_once_and_can_do_nothing_with_its_old_
     let link = send(&attacker, &follower, &[RAFT_HELLO]).await;
     let calls = attacker.connect_grpc(target(&leader), 1 << 20).await.unwrap();
     let mut download = send(&attacker, &leader, &SNAPSHOT_REQUEST).await;
-    within("a member gets a snapshot", download.next()).await.unwrap().unwrap();
+    within("a member gets a snapshot", download.reader.receive()).await.unwrap();
     cluster.remove(2).await;
     until_closed(link).await;
     until_closed(download).await;
@@ -82,7 +83,7 @@ async fn a_removed_node_loses_its_links_at_once_and_can_do_nothing_with_its_old_
 
     // Without a connection, it can neither forge a heartbeat, get a snapshot, nor forward a call.
     for member in [&leader, &follower] {
-        let refusal = attacker.connect_framed(target(member)).await.map(drop).unwrap_err();
+        let refusal = attacker.connect_link(target(member)).await.map(drop).unwrap_err();
         assert_eq!(refusal.kind(), ErrorKind::PermissionDenied, "{refusal}");
         let refusal = attacker.connect_grpc(target(member), 1 << 20).await.map(drop).unwrap_err();
         assert_eq!(refusal.kind(), ErrorKind::PermissionDenied, "{refusal}");
@@ -136,7 +137,7 @@ async fn a_non_member_can_send_only_a_small_query_and_cannot_pose_as_a_member() 
     query(QUERY_BYTES_MAX).await.unwrap_err();
 
     let expected = Node { public_key: NodeKey::generate().public_key(), ..member.clone() };
-    let error = non_member.connect_framed(target(&expected)).await.map(drop).unwrap_err();
+    let error = non_member.connect_link(target(&expected)).await.map(drop).unwrap_err();
     assert!(error.to_string().contains("has another key"), "{error}");
 }
 

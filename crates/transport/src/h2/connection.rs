@@ -40,7 +40,7 @@ use crate::peer::{PeerInfo, Transport};
 use crate::slots::ConnectionSlot;
 use crate::tcp_liveness::{PeerHost, SocketProgress, WatchedSocket};
 use crate::unauthenticated::{ReadGate, UnauthenticatedSocket};
-use crate::{BoxError, ListenerEnv};
+use crate::{BoxError, ListenerEnv, nodes};
 
 /// `SETTINGS_MAX_HEADER_LIST_SIZE` (RFC 9113 §6.5.2); the same limit as for HTTP/3.
 const HEADER_LIST_MAX: u32 = 16 * 1024;
@@ -80,10 +80,13 @@ impl<S> ListenerContext<S> {
         Duration::from_millis(self.settings.handshake_timeout_ms)
     }
 
-    /// Raises the limits for a connection from another node, which forwards the calls of many clients.
+    /// The limits for a connection from another node, which forwards the calls of many clients. A node is never too
+    /// busy to answer a ping, so its loss is detected sooner than that of a client.
     pub(super) fn with_node_limits(self) -> Self {
         let settings = H2Settings {
             streams_max: NODE_STREAMS_MAX,
+            keep_alive_ms: 1000 * nodes::PING_INTERVAL.as_secs(),
+            keep_alive_timeout_ms: 1000 * nodes::PEER_TIMEOUT.as_secs(),
             early_cancels_burst: u32::MAX,
             early_cancels_per_second: u32::MAX,
             ..(*self.settings).clone()

@@ -1,4 +1,4 @@
-//! The HTTP/2 listeners (RFC 9113): TCP with TLS, or plaintext on loopback and Unix sockets.
+//! The HTTP/2 listeners (RFC 9113): TCP with TLS, or plaintext on TCP and Unix sockets.
 //!
 //! A client that speaks HTTP/1.1 passes the same handshake and holds the same slots. [`gateway`] then serves it.
 //!
@@ -39,6 +39,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::StartHandshake;
 use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
@@ -136,12 +137,12 @@ async fn serve_tls_connection<S>(
                 Box::pin(context.with_node_limits().run(tls, peer, host, slot)).await;
             }
         }
-        Ok(Ok(Negotiated::NodeFrames(serve_frames))) => {
+        Ok(Ok(Negotiated::NodeLink(serve_link))) => {
             if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
                 // Spawn this task outside the drain, so that it keeps running during shutdown:
                 // the calls that are draining need Raft traffic in order to finish.
                 tokio::spawn(async move {
-                    serve_frames.await;
+                    serve_link.await;
                     drop(slot);
                 });
             }
@@ -171,6 +172,12 @@ where
 {
     let context = ListenerContext { service, settings: Arc::new(settings), alt_svc: None, env };
     accept_connections(listener, context, |context, stream, newcomer| async move {
+        let host = match &stream {
+            Either::Left(tcp) => PeerHost::watch(tcp, Duration::from_millis(context.settings.keep_alive_ms)),
+            Either::Right(_unix) => Ok(PeerHost::Local),
+        };
+        // This fails only if the peer has already disconnected.
+        let Ok(host) = host else { return };
         let expires_at = context.env.drain.connection_expiry();
         let peer = PeerInfo { expires_at, ..PeerInfo::new(newcomer.address, Transport::H2c) };
         let preface_result = tokio::select! {
@@ -178,9 +185,14 @@ where
             () = newcomer.slot.evicted() => return,
             () = context.env.drain.handshakes_overdue() => return,
         };
-        if let Ok(Ok(stream)) = preface_result {
-            serve_client(context, stream, peer, PeerHost::Local, newcomer.slot).await;
+        let Ok(Ok(mut stream)) = preface_result else { return };
+        if stream.is_http1()
+            && let Either::Left(tcp) = stream.get_mut()
+        {
+            // This fails only if the peer has already disconnected.
+            _ = gateway::set_keepalive(tcp, &context.settings);
         }
+        serve_client(context, stream, peer, host, newcomer.slot).await;
     })
 }
 
@@ -239,8 +251,8 @@ enum Negotiated {
     Tls(WithPreface<TlsStream<TcpStream>>, Vec<CertificateDer<'static>>),
     /// A member of the cluster, with gRPC calls.
     NodeGrpc(WithPreface<tokio_rustls::TlsStream<TcpStream>>, Admission),
-    /// A member of the cluster, with length-delimited frames. The future serves them.
-    NodeFrames(BoxFuture<'static, ()>),
+    /// A member of the cluster, with a link. The future serves the link.
+    NodeLink(BoxFuture<'static, ()>),
     /// A node that was refused, or whose query was answered.
     Finished,
     /// A client that speaks HTTP without TLS.
@@ -265,7 +277,7 @@ async fn negotiate(acceptor: Acceptor, tcp: TcpStream, newcomer: &Newcomer) -> i
     if let Some((handler, protocol)) = acceptor.nodes.zip(nodes::offered_protocol(&hello)) {
         return Ok(match nodes::accept(handler, hello, protocol).await? {
             Inbound::Calls(tls, admission) => Negotiated::NodeGrpc(read_preface(*tls).await?, admission),
-            Inbound::Frames(serve_frames) => Negotiated::NodeFrames(serve_frames),
+            Inbound::Link(serve_link) => Negotiated::NodeLink(serve_link),
             Inbound::Finished => Negotiated::Finished,
         });
     }

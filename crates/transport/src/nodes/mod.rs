@@ -3,20 +3,22 @@
 //!
 //! | ALPN | open to | carries |
 //! |---|---|---|
-//! | `bbq-peer/14` | members | frames: Raft messages or a snapshot |
+//! | `bbq-peer/15` | members | a [`Link`]: Raft messages or a snapshot |
+//! | `bbq-peer/14` | members | the same without keepalives, for an older node |
 //! | `bbq-call/14` | members | HTTP/2: forwarded calls |
 //! | `bbq-query/14` | any key | one small frame and its reply: a join, a survey of the peers, or a request for the member list |
 //!
-//! A frame is a big-endian `u32` length and that many bytes. On the first two protocols, the accepting node
+//! A frame is a big-endian `u32` length and that many bytes. On the members' protocols, the accepting node
 //! first sends one byte: 1 if the peer's key belongs to a member, and 0 before it closes the connection.
 //!
 //! Invariants:
 //! - Nothing is sent to a node before it has proved its key, and the caller has had the chance to compare that.
 //! - Of a peer that is not a member, at most [`QUERY_BYTES_MAX`] are read.
-//! - If a peer disappears without closing its connection, the connection fails within a few seconds, unless
-//!   [`set_patience`] has allowed more.
+//! - A lost peer is detected by its own silence, never by TCP: a [`Link`] has keepalives, HTTP/2 has pings, and a
+//!   query has a timeout.
 
 mod key;
+mod link;
 mod resolver;
 
 use std::io;
@@ -24,13 +26,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbq_os::platform;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{SinkExt, StreamExt as _};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 pub use key::NodeKey;
+pub(crate) use link::PEER_TIMEOUT;
+use link::timed_out;
+pub use link::{Link, LinkReader, LinkWriter};
 pub use resolver::{ResolvedNames, Resolver};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -41,26 +45,17 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsConnector, TlsStream};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 use tonic::body::Body;
 
-/// Appends the version of the protocol between nodes. Nodes without a common one refuse to connect, so it does not
-/// follow the cluster version. A release that needs another must also speak this one, or no rolling upgrade works.
-macro_rules! alpn {
-    ($name:literal) => {
-        concat!($name, "/14").as_bytes()
-    };
-}
-
-const ALPN_FRAMES: &[u8] = alpn!("bbq-peer");
-const ALPN_GRPC: &[u8] = alpn!("bbq-call");
-const ALPN_QUERY: &[u8] = alpn!("bbq-query");
+// Nodes without a common protocol refuse to connect, so these numbers do not follow the cluster version. A release that
+// needs a new protocol must also speak that of the previous release, or no rolling upgrade works.
+const ALPN_LINK: &[u8] = b"bbq-peer/15";
+const ALPN_LINK_WITHOUT_KEEPALIVES: &[u8] = b"bbq-peer/14";
+const ALPN_GRPC: &[u8] = b"bbq-call/14";
+const ALPN_QUERY: &[u8] = b"bbq-query/14";
 
 /// The TLS server name. Only the key identifies a node.
 const SERVER_NAME: &str = "localhost";
-/// The timeout for connecting, which starts after the name look-up. It is also how long sent data or a ping
-/// may stay unacknowledged.
-const PEER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum size of a member's frame. It must be large enough for a log entry that holds the largest
-/// request.
-const FRAME_BYTES_MAX: usize = 1 << 30;
+/// How long a connection for forwarded calls may be idle before either end pings it.
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum size of a query, which anybody can send.
 pub const QUERY_BYTES_MAX: usize = 1 << 10;
 /// The maximum size of the reply to a query.
@@ -69,11 +64,9 @@ const REPLY_BYTES_MAX: usize = 64 << 10;
 const QUERIES_MAX: usize = 256;
 /// How many stalled streams fill the receive window of an HTTP/2 connection.
 const STREAMS_PER_WINDOW: u32 = 64;
-/// A frame above this size is sent without a copy, and its buffer is not kept after it was received.
-const LARGE_FRAME_BYTES: usize = 512 << 10;
 
-/// A connection that carries length-delimited frames.
-pub type FramedConnection = Framed<TlsStream<TcpStream>, LengthDelimitedCodec>;
+/// A connection that carries a query and its reply.
+type QueryFrames = Framed<TlsStream<TcpStream>, LengthDelimitedCodec>;
 
 /// The other end of an inbound connection.
 #[derive(Clone, Debug)]
@@ -99,8 +92,8 @@ pub trait NodeHandler: Send + Sync {
     /// Admits `remote` if its key belongs to a member.
     fn admit<'a>(&'a self, remote: &'a RemoteNode) -> BoxFuture<'a, Option<Admission>>;
 
-    /// Serves a framed connection of the member `node` until it ends.
-    fn serve_frames(&self, node: u64, remote: RemoteNode, connection: FramedConnection) -> BoxFuture<'_, ()>;
+    /// Serves a link of the member `node` until it ends.
+    fn serve_link(&self, node: u64, remote: RemoteNode, link: Link) -> BoxFuture<'_, ()>;
 
     /// The reply to a query from `remote`, which may be anybody. `None` closes the connection.
     fn answer(&self, remote: RemoteNode, query: Bytes) -> BoxFuture<'_, Option<Bytes>>;
@@ -108,8 +101,8 @@ pub trait NodeHandler: Send + Sync {
 
 /// A node's connection after the handshake.
 pub(super) enum Inbound {
-    /// A member, with frames. The future serves them until the connection ends or the member is removed.
-    Frames(BoxFuture<'static, ()>),
+    /// A member, with a [`Link`]. The future serves the link until it ends or the member is removed.
+    Link(BoxFuture<'static, ()>),
     /// A member, with gRPC calls.
     Calls(Box<TlsStream<TcpStream>>, Admission),
     /// A peer that was refused, or whose query was answered.
@@ -133,7 +126,7 @@ pub(super) fn offered_protocol(hello: &StartHandshake<TcpStream>) -> Option<&'st
     let is_offered = |protocol: &&[u8]| {
         hello.client_hello().alpn().is_some_and(|mut offered| offered.any(|offered| offered == *protocol))
     };
-    [ALPN_FRAMES, ALPN_GRPC, ALPN_QUERY].into_iter().find(is_offered)
+    [ALPN_LINK, ALPN_LINK_WITHOUT_KEEPALIVES, ALPN_GRPC, ALPN_QUERY].into_iter().find(is_offered)
 }
 
 /// Completes the handshake of a node. A query is answered here, so that a peer which is not a member never
@@ -147,7 +140,7 @@ pub(super) async fn accept(
     let config = key.server_config(protocol).map_err(io::Error::other)?;
     let mut stream = TlsStream::Server(hello.into_stream(Arc::new(config)).await?);
     let (tcp, session) = stream.get_ref();
-    set_keepalive(tcp)?;
+    tcp.set_nodelay(true)?;
     let remote = RemoteNode { public_key: key::peer_key(session)?, address: tcp.peer_addr()? };
     if protocol == ALPN_QUERY {
         let mut connection = into_framed(stream, QUERY_BYTES_MAX);
@@ -164,11 +157,11 @@ pub(super) async fn accept(
     Ok(match admission {
         None => Inbound::Finished,
         Some(admission) if protocol == ALPN_GRPC => Inbound::Calls(Box::new(stream), admission),
-        Some(Admission { node, revoked }) => Inbound::Frames(Box::pin(async move {
+        Some(Admission { node, revoked }) => Inbound::Link(Box::pin(async move {
             tokio::select! {
                 biased;
                 () = revoked => {}
-                () = handler.serve_frames(node, remote, into_framed(stream, FRAME_BYTES_MAX)) => {}
+                () = handler.serve_link(node, remote, into_link(stream)) => {}
             }
         })),
     })
@@ -205,43 +198,19 @@ pub async fn serve_queries(listener: &std::net::TcpListener, handler: Arc<dyn No
     }
 }
 
-fn into_framed(stream: TlsStream<TcpStream>, frame_bytes_max: usize) -> FramedConnection {
+fn into_framed(stream: TlsStream<TcpStream>, frame_bytes_max: usize) -> QueryFrames {
     LengthDelimitedCodec::builder().max_frame_length(frame_bytes_max).new_framed(stream)
 }
 
-/// Like `connection.feed`, for a frame that consists of `parts`. The write buffer stays small.
-///
-/// # Errors
-/// If the connection fails.
-pub async fn feed_frame(connection: &mut FramedConnection, parts: [Bytes; 2]) -> io::Result<()> {
-    let length: usize = parts.iter().map(Bytes::len).sum();
-    let prefix = u32::try_from(length).map_err(io::Error::other)?.to_be_bytes();
-    if length + connection.write_buffer().len() > LARGE_FRAME_BYTES {
-        SinkExt::<Bytes>::flush(connection).await?;
-    }
-    let [head, tail] = parts;
-    connection.write_buffer_mut().extend_from_slice(&prefix);
-    connection.write_buffer_mut().extend_from_slice(&head);
-    if length <= LARGE_FRAME_BYTES {
-        connection.write_buffer_mut().extend_from_slice(&tail);
-        return Ok(());
-    }
-    SinkExt::<Bytes>::flush(connection).await?;
-    connection.get_mut().write_all(&tail).await
+fn into_link(stream: TlsStream<TcpStream>) -> Link {
+    let version = match stream.get_ref().1.alpn_protocol() {
+        Some(ALPN_LINK) => link::Version::Current,
+        _ => link::Version::WithoutKeepalives,
+    };
+    Link::new(stream, version)
 }
 
-/// Like `connection.next`, but a large frame takes its buffer with it. Otherwise the connection would keep
-/// that buffer, and small frames would be cut from it. `None` if the connection has ended or failed.
-pub async fn receive_frame(connection: &mut FramedConnection) -> Option<Bytes> {
-    let frame = connection.next().await?.ok()?;
-    if frame.len() > LARGE_FRAME_BYTES {
-        let unread = BytesMut::from(&connection.read_buffer()[..]);
-        *connection.read_buffer_mut() = unread;
-    }
-    Some(frame.freeze())
-}
-
-async fn next_frame(connection: &mut FramedConnection) -> io::Result<Bytes> {
+async fn next_frame(connection: &mut QueryFrames) -> io::Result<Bytes> {
     let closed = || io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the connection");
     Ok(connection.next().await.ok_or_else(closed)??.freeze())
 }
@@ -259,7 +228,7 @@ pub struct Target<'a> {
 pub struct QueryConnection {
     /// The key that the other end has proved.
     pub public_key: Vec<u8>,
-    frames: FramedConnection,
+    frames: QueryFrames,
 }
 
 impl QueryConnection {
@@ -297,9 +266,9 @@ impl Dialer {
         Self { key, resolver }
     }
 
-    /// Opens a framed connection.
-    pub async fn connect_framed(&self, target: Target<'_>) -> io::Result<FramedConnection> {
-        Ok(into_framed(self.connect(target, ALPN_FRAMES).await?, FRAME_BYTES_MAX))
+    /// Opens a link.
+    pub async fn connect_link(&self, target: Target<'_>) -> io::Result<Link> {
+        Ok(into_link(self.connect(target, ALPN_LINK).await?))
     }
 
     /// Opens an HTTP/2 connection whose streams each buffer up to `stream_window` bytes. It closes when its
@@ -312,7 +281,7 @@ impl Dialer {
         let stream = self.connect(target, ALPN_GRPC).await?;
         let handshake = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
-            .keep_alive_interval(PEER_TIMEOUT / 2)
+            .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PEER_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(stream_window)
@@ -367,9 +336,12 @@ impl Dialer {
         protocol: &[u8],
     ) -> io::Result<TlsStream<TcpStream>> {
         let tcp = TcpStream::connect(address).await?;
-        set_keepalive(&tcp)?;
-        let connector =
-            TlsConnector::from(Arc::new(self.key.client_config(protocol).map_err(io::Error::other)?));
+        tcp.set_nodelay(true)?;
+        let mut config = self.key.client_config(protocol).map_err(io::Error::other)?;
+        if protocol == ALPN_LINK {
+            config.alpn_protocols.push(ALPN_LINK_WITHOUT_KEEPALIVES.to_vec());
+        }
+        let connector = TlsConnector::from(Arc::new(config));
         let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         let connected = connector.connect(name, tcp).await;
         let mut stream =
@@ -388,27 +360,6 @@ impl Dialer {
     }
 }
 
-fn timed_out(limit: Duration) -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", limit.as_secs()))
-}
-
-/// Lets `connection` outlast a break of the network for `patience`, where starting over would cost more than waiting.
-///
-/// # Errors
-/// If the socket is closed.
-pub fn set_patience(connection: &FramedConnection, patience: Duration) -> io::Result<()> {
-    platform::set_tcp_user_timeout(connection.get_ref().get_ref().0, patience)
-}
-
-/// Enables TCP keepalive and `TCP_USER_TIMEOUT` to detect a vanished peer, and disables Nagle's algorithm.
-fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    platform::set_tcp_user_timeout(stream, PEER_TIMEOUT)?;
-    let socket = socket2::SockRef::from(stream);
-    let keepalive = socket2::TcpKeepalive::new().with_time(PEER_TIMEOUT).with_interval(PEER_TIMEOUT / 2);
-    socket.set_tcp_keepalive(&keepalive)
-}
-
 #[cfg(test)]
 mod tests {
     use tokio_rustls::TlsAcceptor;
@@ -425,8 +376,27 @@ mod tests {
         let dialer = Dialer::new(NodeKey::generate(), Resolver::default());
         let public_key = key.public_key();
 
-        let (_, dialed) = tokio::join!(accept, dialer.handshake(address, Some(&public_key), ALPN_FRAMES));
+        let (_, dialed) = tokio::join!(accept, dialer.handshake(address, Some(&public_key), ALPN_LINK));
         let error = dialed.unwrap_err().to_string();
         assert!(error.contains("run the same version of bbq on every node"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_node_without_keepalives_can_still_be_dialed() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let key = NodeKey::generate();
+        let acceptor = TlsAcceptor::from(Arc::new(key.server_config(b"bbq-peer/14").unwrap()));
+        let admit_and_send = async {
+            let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
+            stream.write_all(b"\x01\0\0\0\x02hi").await.unwrap();
+            stream.flush().await.unwrap();
+            stream
+        };
+        let dialer = Dialer::new(NodeKey::generate(), Resolver::default());
+        let target = Target { address: &address, public_key: &key.public_key() };
+
+        let (_stream, link) = tokio::join!(admit_and_send, dialer.connect_link(target));
+        assert_eq!(link.unwrap().reader.receive().await.unwrap(), "hi");
     }
 }
