@@ -112,6 +112,7 @@ impl Config {
         }
         self.cluster.check()?;
         self.tls.check()?;
+        self.check_plaintext()?;
         self.quotas.check()?;
         self.jwt.check().map_err(|(key, reason)| InvalidSetting { key, reason: reason.to_owned() })?;
         self.tracing.check().map_err(|reason| InvalidSetting { key: "tracing.otlp_endpoint", reason })?;

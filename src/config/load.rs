@@ -210,7 +210,8 @@ fn describe_error(source: &ConfigSource, error: &figment::Error) -> ConfigError 
 
 const PREFIX: &str = "BBQ_";
 /// Variables that are not settings: they stand for CLI flags, or configure clients and their test helpers.
-const OTHER_VARIABLES: [&str; 7] = ["config", "profile", "url", "ca_file", "token", "token_file", "binary"];
+const OTHER_VARIABLES: [&str; 8] =
+    ["config", "profile", "url", "ca_file", "token", "token_file", "allow_plaintext", "binary"];
 /// A variable name that is a prefix of a key is reported as a misspelling if it has at least this length.
 const TRUNCATED_LEN_MIN: usize = 3;
 

@@ -29,7 +29,8 @@ pub struct Config {
     /// `listen`.
     pub advertise: String,
     /// Whether clients reach the server through a service mesh. It then serves no HTTP/3, which sidecars don't
-    /// intercept, and doesn't tell clients the addresses of the nodes. Default: false.
+    /// intercept, and doesn't tell clients the addresses of the nodes. `plaintext.listen` may then be any address.
+    /// Default: false.
     pub mesh: bool,
     /// The plain HTTP address for health and metrics. Default: `127.0.0.1:6790`. Empty or `off` disables it.
     pub operations_listen: Listen<SocketAddr>,
@@ -153,7 +154,8 @@ pub struct AuthSettings {
     /// A file like `admin_token_file`, for a first token named `app`, which has `manage` on every queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app_token_file: Option<PathBuf>,
-    /// Proxies whose `x-forwarded-client-cert` is trusted. Each can impersonate any certificate identity.
+    /// Proxies whose `x-forwarded-client-cert` is trusted. Each can impersonate any certificate identity. A name from
+    /// the proxy's certificate applies to `listen`. An IP address, a network or `unix` applies only to `plaintext.listen`.
     pub proxies: Vec<Proxy>,
 }
 
@@ -190,7 +192,8 @@ impl LiveQuotas {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Plaintext {
-    /// A loopback address or `unix:/path`. Traffic is not encrypted. Empty, the default, disables it.
+    /// A loopback address or `unix:/path`. With `mesh`, any address. BBQ does not encrypt this listener's traffic.
+    /// Empty, the default, disables it.
     pub listen: Listen<PlaintextAddress>,
 }
 
@@ -232,23 +235,17 @@ pub struct SqsSection {
 )]
 pub struct Listen<A>(pub Option<A>);
 
-/// An address whose traffic stays on this machine.
+/// The address of the plaintext listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlaintextAddress {
-    Loopback(SocketAddr),
+    Tcp(SocketAddr),
     Unix(PathBuf),
 }
 
-/// The reason a string is not a valid [`PlaintextAddress`].
+/// A string that is not a valid [`PlaintextAddress`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PlaintextAddressError {
-    #[error("{0:?} is neither an address such as 127.0.0.1:6788 nor unix:/path")]
-    Malformed(String),
-    #[error(
-        "{0} is not a loopback address, so tokens would cross the network unencrypted; use `listen` instead"
-    )]
-    NotLoopback(SocketAddr),
-}
+#[error("{0:?} is neither an address such as 127.0.0.1:6788 nor unix:/path")]
+pub struct PlaintextAddressError(String);
 
 impl Default for Config {
     fn default() -> Self {
@@ -322,6 +319,38 @@ impl Config {
         self.operations.connection_timeout_ms = timeout_ms.saturating_mul(6);
         self.http3.drain_ms = self.drain_timeout_ms;
         self.http2.drain_ms = self.drain_timeout_ms;
+    }
+
+    /// Checks that the plaintext listener is safe, and that it exists for each proxy that is trusted by its address.
+    pub(super) fn check_plaintext(&self) -> Result<(), InvalidSetting> {
+        let listen = &self.plaintext.listen.0;
+        if let Some(PlaintextAddress::Tcp(address)) = listen
+            && !address.ip().is_loopback()
+            && !self.mesh
+        {
+            let reason = format!(
+                "is {address}, which is not a loopback address, so tokens would cross the network unencrypted; \
+                 use `listen` instead, or set mesh = true if a service mesh encrypts the traffic"
+            );
+            return Err(InvalidSetting { key: "plaintext.listen", reason });
+        }
+        for proxy in &self.auth.proxies {
+            let needed = match (proxy, listen) {
+                (Proxy::Certificate(_), _)
+                | (Proxy::Network(_), Some(PlaintextAddress::Tcp(_)))
+                | (Proxy::UnixSocket, Some(PlaintextAddress::Unix(_))) => continue,
+                (Proxy::Network(_), _) => "a TCP address",
+                (Proxy::UnixSocket, _) => "unix:/path",
+            };
+            let reason = format!(
+                "has {}, but a proxy is trusted by its address only on the plaintext listener; set \
+                 plaintext.listen to {needed} and send the proxy's calls there, or list a name from the proxy's \
+                 client certificate",
+                String::from(proxy.clone())
+            );
+            return Err(InvalidSetting { key: "auth.proxies", reason });
+        }
+        Ok(())
     }
 
     /// Serializes the configuration as a `bbq.toml`.
@@ -442,20 +471,14 @@ impl FromStr for PlaintextAddress {
         if let Some(path) = text.strip_prefix("unix:").filter(|path| !path.is_empty()) {
             return Ok(Self::Unix(path.into()));
         }
-        let address: SocketAddr =
-            text.parse().map_err(|_| PlaintextAddressError::Malformed(text.to_owned()))?;
-        if address.ip().is_loopback() {
-            Ok(Self::Loopback(address))
-        } else {
-            Err(PlaintextAddressError::NotLoopback(address))
-        }
+        text.parse().map(Self::Tcp).map_err(|_| PlaintextAddressError(text.to_owned()))
     }
 }
 
 impl std::fmt::Display for PlaintextAddress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Loopback(address) => address.fmt(f),
+            Self::Tcp(address) => address.fmt(f),
             Self::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }

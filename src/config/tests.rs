@@ -58,6 +58,7 @@ fn every_kind_of_value_comes_from_the_environment() {
             ("BBQ_PROFILE", "client.toml"),
             ("BBQ_URL", "https://example.com"),
             ("BBQ_CA_FILE", "ca.pem"),
+            ("BBQ_ALLOW_PLAINTEXT", "true"),
             ("BBQ_TOKEN", "secret"),
             ("BBQ_BINARY", "bbq"),
             ("BBQ_CONFIG", "other.toml"),
@@ -135,7 +136,7 @@ fn an_invalid_value_is_reported_with_its_source() {
         (rejected("listen = \"here\"", &[], &[]), vec!["bbq.toml: listen is \"here\": "]),
         (
             rejected("plaintext.listen = \"0.0.0.0:1\"", &[], &[]),
-            vec!["bbq.toml: plaintext.listen", "0.0.0.0:1 is not a loopback"],
+            vec!["bbq.toml: plaintext.listen", "0.0.0.0:1, which is not a loopback", "mesh = true"],
         ),
         (rejected("tls.key = \"k.pem\"", &[], &[]), vec!["tls.certificate is missing"]),
         (
@@ -176,12 +177,36 @@ fn the_printed_configuration_round_trips() {
 }
 
 #[test]
-fn plaintext_stays_on_this_machine() {
-    for good in ["127.0.0.1:1", "[::1]:1", "127.9.9.9:1", "unix:/a"] {
-        assert_eq!(good.parse::<PlaintextAddress>().expect(good).to_string(), good);
+fn plaintext_stays_on_this_machine_unless_a_mesh_encrypts_it() {
+    let is_accepted = |address: &str, mesh: &str| {
+        loaded(&format!("mesh = {mesh}\nplaintext.listen = {address:?}"), &[], &[]).is_ok()
+    };
+    for local in ["127.0.0.1:1", "[::1]:1", "127.9.9.9:1", "unix:/a"] {
+        assert_eq!(local.parse::<PlaintextAddress>().expect(local).to_string(), local);
+        assert!(is_accepted(local, "false"), "{local}");
     }
-    for bad in ["0.0.0.0:1", "[::]:1", "192.0.2.1:1", "localhost:1", "unix:", "127.0.0.1"] {
-        assert!(bad.parse::<PlaintextAddress>().is_err(), "{bad} was accepted");
+    for remote in ["0.0.0.0:1", "[::]:1", "192.0.2.1:1"] {
+        assert!(!is_accepted(remote, "false") && is_accepted(remote, "true"), "{remote}");
+    }
+    for malformed in ["localhost:1", "unix:", "127.0.0.1"] {
+        assert!(!is_accepted(malformed, "true"), "{malformed} was accepted");
+    }
+}
+
+#[test]
+fn a_proxy_that_is_trusted_by_its_address_needs_the_plaintext_listener() {
+    let file =
+        |proxy: &str, listen: &str| format!("auth.proxies = [{proxy:?}]\nplaintext.listen = {listen:?}");
+    for (proxy, listen) in [("127.0.0.6", "127.0.0.1:1"), ("unix", "unix:/a"), ("spiffe://a/envoy", "")] {
+        assert!(loaded(&file(proxy, listen), &[], &[]).is_ok(), "{proxy}");
+    }
+    for (proxy, listen) in
+        [("127.0.0.6", ""), ("10.0.0.0/8", "unix:/a"), ("unix", ""), ("unix", "127.0.0.1:1")]
+    {
+        let error = rejected(&file(proxy, listen), &[], &[]);
+        for part in ["auth.proxies", proxy, "plaintext.listen", "certificate"] {
+            assert!(error.contains(part), "{error}");
+        }
     }
 }
 

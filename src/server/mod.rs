@@ -490,7 +490,7 @@ async fn start_operations_listener(
 
 fn bind_plaintext(config: &Config) -> anyhow::Result<Option<PlainListener>> {
     Ok(match &config.plaintext.listen.0 {
-        Some(PlaintextAddress::Loopback(address)) => Some(PlainListener::tcp(*address)?),
+        Some(PlaintextAddress::Tcp(address)) => Some(PlainListener::tcp(*address)?),
         Some(PlaintextAddress::Unix(path)) => Some(PlainListener::unix(path)?),
         None => None,
     })

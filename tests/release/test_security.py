@@ -129,23 +129,22 @@ def test_listeners_without_tls_accept_tokens_when_client_certificates_are_requir
 def test_the_revocation_list_does_not_apply_to_a_name_that_a_proxy_forwards(shell):
     create_client_ca(shell)
     shell.serve(
-        "bbq serve --set tls.client_ca=ca.pem --set tls.client_crl=crl.pem --set 'auth.proxies=[127.0.0.1]'"
+        "bbq serve --set tls.client_ca=ca.pem --set tls.client_crl=crl.pem --set 'auth.proxies=[127.0.0.1]'",
+        ["plaintext.listen"],
     )
     shell.run("bbq token create mail --for mail.example.com --grant publish")
     ca, key, certificate = (
         (shell.directory / file).read_bytes() for file in ("bbq-data/ca.pem", "revoked.key", "revoked.pem")
     )
 
-    def get_server(credentials, headers=()):
-        channel = shell.enter_context(
-            grpc.secure_channel(shell.address, credentials, [("grpc.enable_http_proxy", 0)])
-        )
-        return channel.unary_unary("/bbq.v1.AdminService/GetServer").future(b"", TIMEOUT, headers)
+    options = [("grpc.enable_http_proxy", 0)]
 
-    assert (
-        get_server(grpc.ssl_channel_credentials(ca, key, certificate)).code() is grpc.StatusCode.UNAVAILABLE
-    )
-    forwarded = get_server(
-        grpc.ssl_channel_credentials(ca), [("x-forwarded-client-cert", "DNS=mail.example.com")]
-    )
+    def get_server(channel, headers=()):
+        call = shell.enter_context(channel).unary_unary("/bbq.v1.AdminService/GetServer")
+        return call.future(b"", TIMEOUT, headers)
+
+    revoked = grpc.secure_channel(shell.address, grpc.ssl_channel_credentials(ca, key, certificate), options)
+    assert get_server(revoked).code() is grpc.StatusCode.UNAVAILABLE
+    proxy = grpc.insecure_channel(shell.addresses["plaintext.listen"], options)
+    forwarded = get_server(proxy, [("x-forwarded-client-cert", "DNS=mail.example.com")])
     assert proto.GetServerResponse.FromString(forwarded.result()).token_name == "mail"

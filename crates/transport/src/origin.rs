@@ -4,6 +4,9 @@
 //! format) is trusted only from configured proxies, and `bbq-origin` and `bbq-signed-by` only from
 //! other nodes. The latter has the ID of the token whose signature that node has verified.
 //!
+//! An address identifies a proxy only on the plaintext listener. A proxy that passes TLS through, as a sidecar does,
+//! lends its address to the client, and can neither see nor remove the client's headers.
+//!
 //! `bbq-origin` is `<address>;<ms until the connection expires>;<space-separated certificate names>`.
 //! The first two fields may be empty. The third is omitted if the caller has no certificate.
 
@@ -26,7 +29,7 @@ const SIGNED_BY_HEADER: HeaderName = HeaderName::from_static("bbq-signed-by");
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Proxy {
-    /// A proxy whose address is in this network.
+    /// A proxy on the plaintext listener whose address is in this network.
     Network(IpNet),
     /// A proxy whose client certificate matches this pattern.
     Certificate(CertificatePattern),
@@ -38,14 +41,15 @@ impl Proxy {
     fn matches(&self, peer: &PeerInfo) -> bool {
         match self {
             Self::Network(network) => {
-                peer.address.is_some_and(|address| network.contains(&address.ip().to_canonical()))
+                peer.transport == Transport::H2c
+                    && peer.address.is_some_and(|address| network.contains(&address.ip().to_canonical()))
             }
             Self::Certificate(pattern) => peer
                 .certificate
                 .iter()
                 .flat_map(CertificateNames::patterns)
                 .any(|presented| presented == *pattern),
-            Self::UnixSocket => peer.address.is_none(),
+            Self::UnixSocket => peer.transport == Transport::H2c && peer.address.is_none(),
         }
     }
 }
@@ -220,11 +224,14 @@ mod tests {
     fn only_a_configured_proxy_is_trusted() {
         let header = (&FORWARDED_CERT_HEADER, "By=spiffe://a/bbq;Hash=ab;URI=spiffe://a/mail;DNS=mail.a");
         for (proxy, address, transport, is_trusted) in [
-            ("10.0.0.1", "10.0.0.1:5", Transport::H2, true),
-            ("10.0.0.0/8", "[::ffff:10.1.2.3]:5", Transport::H3, true),
+            ("10.0.0.1", "10.0.0.1:5", Transport::H2c, true),
+            ("10.0.0.0/8", "[::ffff:10.1.2.3]:5", Transport::H2c, true),
+            ("10.0.0.1", "10.0.0.1:5", Transport::H2, false),
+            ("10.0.0.1", "10.0.0.1:5", Transport::H3, false),
+            ("unix", "", Transport::H2, false),
             ("spiffe://a/*", "10.0.0.2:5", Transport::H2, true),
             ("unix", "", Transport::H2c, true),
-            ("10.0.0.1", "10.0.0.2:5", Transport::H2, false),
+            ("10.0.0.1", "10.0.0.2:5", Transport::H2c, false),
             ("spiffe://a/other", "10.0.0.1:5", Transport::H2, false),
             ("unix", "10.0.0.1:5", Transport::H2c, false),
             ("10.0.0.1", "10.0.0.1:5", Transport::Web, false),

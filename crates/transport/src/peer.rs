@@ -17,7 +17,7 @@ pub enum Transport {
     H3,
     /// HTTP/2 over TCP and TLS.
     H2,
-    /// HTTP/2 without TLS, on loopback or a unix socket.
+    /// HTTP/2 without TLS, on the plaintext listener.
     H2c,
     /// HTTP/1.1 to a listener that also serves HTTP/2.
     H1,

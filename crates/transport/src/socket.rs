@@ -35,9 +35,6 @@ pub enum BindError {
         "no port on {address} was free for both UDP and TCP in {PORT_ATTEMPTS_MAX} tries; specify a port"
     )]
     NoFreePort { address: SocketAddr },
-    /// HTTP/2 without TLS was requested on an address that other hosts can reach.
-    #[error("{address} is not a loopback address: HTTP/2 without TLS requires loopback or a Unix socket")]
-    NotLoopback { address: SocketAddr },
     #[error("unix socket {path} cannot be bound: {source}")]
     Unix { path: std::path::PathBuf, source: io::Error },
     #[error("QUIC cannot use this TLS configuration: {0}")]

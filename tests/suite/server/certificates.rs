@@ -5,9 +5,11 @@ use std::time::Duration;
 use bbq_client::proto::admin_service_client::AdminServiceClient;
 use bbq_client::{Client, Error, Pem, Profile, Transport, proto};
 use bbq_harness::authority::{CertificateAuthority, HOUR};
+use bbq_harness::ports::non_ephemeral_address;
 use bbq_harness::raw::{channel, expect_status};
 use bbq_harness::{Cli, Server, Setup, eventually, within};
 use tokio_util::sync::CancellationToken;
+use tonic::transport::{Channel, Endpoint};
 
 const TRANSPORTS: [Transport; 2] = [Transport::Http3, Transport::Http2];
 const SENDER: &str = "spiffe://prod/ns/mail/sa/sender";
@@ -205,20 +207,27 @@ async fn a_cluster_uses_custom_certificates_and_authenticates_clients_on_every_n
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_cannot_forge_a_certificate_with_a_header() {
-    let leader = Setup::new().args(&["--set=auth.proxies=[127.0.0.1]"]).admitting().start().await;
+    let [leader_plaintext, follower_plaintext] = [(); 2].map(|()| non_ephemeral_address());
+    let listening = |address| Setup::new().args(&[&format!("--set=plaintext.listen={address}")]);
+    let leader =
+        listening(leader_plaintext).args(&["--set=auth.proxies=[127.0.0.1]"]).admitting().start().await;
     allow_mail(&leader).await;
     // The follower trusts no proxy, but calls the leader from a trusted proxy's address.
-    let follower = Setup::new().joining(&leader).start().await;
-    let call = async |server, header, value: &str| {
+    let follower = listening(follower_plaintext).joining(&leader).start().await;
+    follower.until_following().await;
+    let plaintext = |address| Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
+    let call = async |channel: &Channel, header, value: &str| {
         let mut request = tonic::Request::new(proto::GetServerRequest {});
         request.metadata_mut().insert(header, format!("{value}{SENDER}").parse().unwrap());
-        AdminServiceClient::new(channel(server).await).get_server(request).await
+        AdminServiceClient::new(channel.clone()).get_server(request).await
     };
-    follower.until_following().await;
-    assert_eq!(call(&leader, "x-forwarded-client-cert", "URI=").await.unwrap().get_ref().token_name, "mail");
-    assert_eq!(expect_status(call(&follower, "x-forwarded-client-cert", "URI=").await).1, "NO_TOKEN");
-    for server in [&leader, &follower] {
-        assert_eq!(expect_status(call(server, "bbq-origin", ";;").await).1, "NO_TOKEN");
+    let trusted = plaintext(leader_plaintext);
+    assert_eq!(call(&trusted, "x-forwarded-client-cert", "URI=").await.unwrap().get_ref().token_name, "mail");
+    assert_eq!(expect_status(call(&trusted, "bbq-origin", ";;").await).1, "NO_TOKEN");
+    // A sidecar that passes TLS through gives the client the trusted address.
+    for untrusted in [channel(&leader).await, channel(&follower).await, plaintext(follower_plaintext)] {
+        assert_eq!(expect_status(call(&untrusted, "x-forwarded-client-cert", "URI=").await).1, "NO_TOKEN");
+        assert_eq!(expect_status(call(&untrusted, "bbq-origin", ";;").await).1, "NO_TOKEN");
     }
 }
 

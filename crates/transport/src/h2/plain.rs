@@ -1,5 +1,4 @@
-//! Listeners without TLS. They are limited to loopback TCP and Unix sockets, where no other host can
-//! eavesdrop.
+//! Listeners without TLS, on TCP or a Unix socket. The server's configuration decides which addresses are safe.
 //!
 //! A Unix socket has mode 0600 and is removed when its listener is dropped.
 
@@ -27,14 +26,11 @@ enum SocketKind {
 }
 
 impl PlainListener {
-    /// Listens on a loopback address. Must be called within a tokio runtime.
+    /// Listens on a TCP address. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// When the address is not a loopback address, or cannot be bound.
+    /// When the address cannot be bound.
     pub fn tcp(address: SocketAddr) -> Result<Self, BindError> {
-        if !address.ip().is_loopback() {
-            return Err(BindError::NotLoopback { address });
-        }
         let listener = TcpListener::from_std(bind_tcp(address)?)
             .map_err(|source| BindError::new("TCP", address, source))?;
         Ok(Self(SocketKind::Tcp(listener)))

@@ -3,12 +3,11 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bbq_transport::h2::{self, H2Settings, PlainListener};
-use bbq_transport::{BindError, Drain, ListenerEnv};
+use bbq_transport::{Drain, ListenerEnv};
 use bbq_types::Disconnect;
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
@@ -384,13 +383,6 @@ async fn loopback_serves_without_tls_and_announces_nothing() {
     server.drain.begin();
     within("the end", server.served).await.unwrap();
     assert_eq!(server.counts.open_connections(), 0);
-}
-
-#[tokio::test]
-async fn plaintext_is_refused_beyond_loopback() {
-    let refused = PlainListener::tcp(SocketAddr::from(([0, 0, 0, 0], 0))).unwrap_err();
-    assert!(matches!(refused, BindError::NotLoopback { .. }));
-    assert!(refused.to_string().starts_with("0.0.0.0:0 is not a loopback address"));
 }
 
 async fn unix_channel(path: PathBuf) -> Channel {
