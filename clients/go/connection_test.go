@@ -17,9 +17,41 @@ import (
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
-func TestPlaintextIsAllowedOnlyOnLoopback(t *testing.T) {
-	says(t, errorOf((&Profile{URL: "http://example.com"}).Connect(t.Context())), "in the clear")
+func TestByDefaultPlaintextIsAllowedOnlyOnLoopback(t *testing.T) {
+	says(t, errorOf((&Profile{URL: "http://example.com"}).Connect(t.Context())),
+		"unencrypted", "`allow_plaintext`", "BBQ_ALLOW_PLAINTEXT=true")
 	says(t, errorOf((&Profile{URL: nowhere, Transport: "http3"}).Connect(t.Context())), "needs https")
+}
+
+func TestAllowPlaintextReachesAnyHostByItsNameWithoutCredentials(t *testing.T) {
+	proxy := newProxy(t)
+	proxy.on("Publish", func(c call) {
+		c.request = c.request.Clone(c.request.Context())
+		c.request.Header.Set("Authorization", "Bearer "+serverProfile.Token)
+		c.forward()
+	})
+	// 0.0.0.0 does not count as loopback, but the kernel connects it to 127.0.0.1.
+	url := strings.Replace(proxy.url, "127.0.0.1", "0.0.0.0", 1)
+	client := connected(t, &Profile{URL: url, CA: "missing.pem", AllowPlaintext: true})
+	must(client.Publish(t.Context(), newQueue(t, connected(t, &serverProfile)), Message{}))
+	request := proxy.seen("Publish")[0].request
+	is(t, "the origin", "http://"+request.Host, url)
+	is(t, "authorization headers", len(request.Header.Values("Authorization")), 0)
+}
+
+func TestAllowPlaintextNeverAppliesToHTTPSOrDiscoveredNodes(t *testing.T) {
+	for urls, expected := range map[string][]string{
+		"http://a:1,http://[2001:db8::1]:1": {"http://a:1", "http://[2001:db8::1]:1"},
+		"https://a:1":                       {"https://a:1", "https://b:2"},
+	} {
+		connection := must(newConnection(&Profile{URL: urls, Discovery: true, AllowPlaintext: true}))
+		connection.discover(http.Header{nodesHeader: {"b:2"}})
+		var nodes []string
+		for _, node := range connection.nodes {
+			nodes = append(nodes, node.String())
+		}
+		same(t, "the nodes", nodes, expected)
+	}
 }
 
 func TestConnectWaitsForAServerAndThenNamesTheCause(t *testing.T) {

@@ -132,6 +132,7 @@ func TestTheEnvironmentReplacesFieldsButNeverRedirectsTheDefaultToken(t *testing
 	check(os.Mkdir("bbq-data", 0o700))
 	writeFile("bbq-data", "client.toml", "url = 'https://default'\ntoken = 'admin'")
 	writeFile(".", "named.toml", "url = 'https://named'\ntoken = 'own'")
+	writeFile(".", "mesh.toml", "url = 'http://mesh'\nallow_plaintext = true")
 	writeFile(".", "broken.toml", "token = secret")
 	for settings, expected := range map[string]string{
 		"BBQ_URL= ":                                "https://default admin",
@@ -146,9 +147,15 @@ func TestTheEnvironmentReplacesFieldsButNeverRedirectsTheDefaultToken(t *testing
 		"BBQ_CA_FILE=-----BEGIN secret":            "BBQ_CA_FILE: it must be the path",
 		"BBQ_TOKEN=secret two":                     "BBQ_TOKEN: ",
 		"BBQ_TOKEN=secret;BBQ_TOKEN_FILE=f":        "both BBQ_TOKEN and BBQ_TOKEN_FILE",
+
+		"BBQ_ALLOW_PLAINTEXT=yes":                   "BBQ_ALLOW_PLAINTEXT: ",
+		"BBQ_URL=http://a":                          "BBQ_URL: http://a would send",
+		"BBQ_URL=http://a;BBQ_ALLOW_PLAINTEXT=true": "http://a ",
+		"BBQ_PROFILE=mesh.toml;BBQ_URL=http://a":    "http://a ",
+		"BBQ_PROFILE=mesh.toml;BBQ_CA_FILE=missing": "http://mesh ",
 	} {
 		for _, name := range []string{profileVariable, urlVariable, caVariable, tokenVariable,
-			tokenFileVariable, transportVariable, discoveryVariable} {
+			tokenFileVariable, transportVariable, discoveryVariable, plaintextVariable} {
 			t.Setenv(name, "")
 		}
 		for setting := range strings.SplitSeq(settings, ";") {

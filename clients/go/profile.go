@@ -19,7 +19,8 @@ import (
 // which `bbq serve` writes.
 type Profile struct {
 	// URL is https://host:port, or http://127.0.0.1:port for plaintext HTTP/2 on loopback. The default port
-	// is 6789. For a cluster, list its nodes separated by commas.
+	// is 6789. For a cluster, list its nodes separated by commas. http:// with any other host requires
+	// AllowPlaintext.
 	URL string `toml:"url"`
 	// CA is the authority that signed the server's certificate, as a path or PEM text. Empty means the
 	// system's roots.
@@ -38,6 +39,10 @@ type Profile struct {
 	// Discovery lets the client also connect to the other nodes that a cluster names. By default it dials
 	// only the addresses in URL.
 	Discovery bool `toml:"discovery"`
+	// AllowPlaintext lets URL be http:// with a host other than loopback. The token and the messages then
+	// leave the process unencrypted, so set it only if a sidecar of a service mesh encrypts the traffic.
+	// https:// URLs and discovered nodes always use TLS.
+	AllowPlaintext bool `toml:"allow_plaintext"`
 }
 
 const (
@@ -49,6 +54,7 @@ const (
 	tokenFileVariable = "BBQ_TOKEN_FILE"
 	transportVariable = "BBQ_TRANSPORT"
 	discoveryVariable = "BBQ_DISCOVERY"
+	plaintextVariable = "BBQ_ALLOW_PLAINTEXT"
 	defaultPort       = "6789"
 )
 
@@ -95,8 +101,9 @@ func LoadProfile(path string) (*Profile, error) {
 
 // FindProfile returns the profile of the environment. It starts from the file that BBQ_PROFILE names, else
 // from nothing if BBQ_URL is set, else from ./bbq-data/client.toml; so that file's token never goes to
-// another server. Then BBQ_URL, BBQ_CA_FILE, BBQ_TRANSPORT, BBQ_DISCOVERY (true or false), and BBQ_TOKEN or
-// BBQ_TOKEN_FILE replace their fields. Values are trimmed, and an empty one counts as unset.
+// another server. Then BBQ_URL, BBQ_CA_FILE, BBQ_TRANSPORT, BBQ_DISCOVERY and BBQ_ALLOW_PLAINTEXT (both true
+// or false), and BBQ_TOKEN or BBQ_TOKEN_FILE replace their fields. Values are trimmed, and an empty one
+// counts as unset. BBQ_CA_FILE is ignored unless a URL is https://.
 func FindProfile() (*Profile, error) {
 	profile, err := baseProfile()
 	if err != nil {
@@ -109,7 +116,9 @@ func FindProfile() (*Profile, error) {
 		name  string
 		apply func(value string) error
 	}{
-		{transportVariable, profile.setTransport}, {discoveryVariable, profile.setDiscovery},
+		{transportVariable, profile.setTransport}, {discoveryVariable, flagSetter(&profile.Discovery)},
+		// The check of the URL depends on AllowPlaintext, and the check of the CA depends on the URL.
+		{plaintextVariable, flagSetter(&profile.AllowPlaintext)},
 		{urlVariable, profile.setURL}, {caVariable, profile.setCAFile},
 		{tokenVariable, profile.setToken}, {tokenFileVariable, profile.setTokenFile},
 	} {
@@ -162,15 +171,20 @@ func (p *Profile) checkTransport() error {
 	}
 }
 
-func (p *Profile) setDiscovery(value string) error {
-	if value != "true" && value != "false" {
-		return fmt.Errorf("it is %q; it may be true or false", value)
+func flagSetter(field *bool) func(value string) error {
+	return func(value string) error {
+		if value != "true" && value != "false" {
+			return fmt.Errorf("it is %q; it may be true or false", value)
+		}
+		*field = value == "true"
+		return nil
 	}
-	p.Discovery = value == "true"
-	return nil
 }
 
 func (p *Profile) setCAFile(path string) (err error) {
+	if !p.usesTLS() {
+		return nil
+	}
 	if inline(path) {
 		return errors.New("it must be the path of a file, not PEM text; write the text to a file")
 	}
@@ -223,8 +237,10 @@ func (p *Profile) address(one string) (*url.URL, error) {
 	if err != nil || parsed.Hostname() == "" || (parsed.Scheme != "https" && parsed.Scheme != "http") {
 		return nil, fmt.Errorf("url is %q; this client needs https://host:port or http://127.0.0.1:port", one)
 	}
-	if parsed.Scheme == "http" && !isLoopback(parsed.Hostname()) {
-		return nil, fmt.Errorf("%s would send everything in the clear: use https, http is for loopback", one)
+	if parsed.Scheme == "http" && !p.AllowPlaintext && !isLoopback(parsed.Hostname()) {
+		return nil, fmt.Errorf("%s would send the token and messages unencrypted; use https, or, if a "+
+			"sidecar of a service mesh encrypts the traffic, set `allow_plaintext` in the profile or %s=true",
+			one, plaintextVariable)
 	}
 	if parsed.Scheme == "http" && p.Transport == transportHTTP3 {
 		return nil, fmt.Errorf("%s cannot speak HTTP/3, which needs https", one)
@@ -243,6 +259,9 @@ func isLoopback(host string) bool {
 	return host == "localhost" || net.ParseIP(host).IsLoopback()
 }
 
+// usesTLS reports whether any URL is https://. Otherwise the certificates are not read.
+func (p *Profile) usesTLS() bool { return strings.Contains(strings.ToLower(p.URL), "https://") }
+
 // roots returns nil for the system's roots.
 func (p *Profile) roots() (*x509.CertPool, error) {
 	if p.CA == "" {
@@ -260,14 +279,17 @@ func (p *Profile) roots() (*x509.CertPool, error) {
 }
 
 func (p *Profile) tls() (*tls.Config, error) {
+	if (p.ClientCertificate == "") != (p.ClientKey == "") {
+		return nil, fmt.Errorf("`client_certificate` and `client_key` must be set together")
+	}
+	if !p.usesTLS() {
+		return new(tls.Config), nil
+	}
 	roots, err := p.roots()
 	if err != nil {
 		return nil, err
 	}
 	config := &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: roots}
-	if (p.ClientCertificate == "") != (p.ClientKey == "") {
-		return nil, fmt.Errorf("`client_certificate` and `client_key` must be set together")
-	}
 	if p.ClientCertificate != "" {
 		certificate, err := p.pem("client_certificate", p.ClientCertificate)
 		if err != nil {

@@ -73,6 +73,16 @@ class Calls(ServerTest):
         await client.publish(self.queue, "x")
         self.assertEqual((len(first.calls), len(second.calls)), (1, 1))
 
+    async def test_allow_plaintext_reaches_any_host_by_its_name_without_credentials(self) -> None:
+        proxy = await self.start_proxy()
+        # 0.0.0.0 does not count as loopback, but the kernel connects it to 127.0.0.1.
+        authority = f"0.0.0.0:{proxy.profile.port}"
+        client = await self.connect(Profile(f"http://{authority}", ca="missing.pem", allow_plaintext=True))
+        await client.publish(self.queue, "x")
+        headers, _ = proxy.calls[0]
+        self.assertEqual((headers[":scheme"], headers[":authority"]), ("http", authority))
+        self.assertNotIn("authorization", headers)
+
     async def test_a_timeout_after_no_leader_is_reported_as_no_leader(self) -> None:
         errors = [Unavailable("no leader", reason="NO_LEADER", retry_after=0, unprocessed=True)]
         timed_out = asyncio.Event()

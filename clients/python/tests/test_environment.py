@@ -83,6 +83,20 @@ def test_the_byte_order_mark_of_a_token_file_is_ignored() -> None:
     assert Credentials(find(BBQ_TOKEN_FILE="token")).headers() == (("authorization", "Bearer secret"),)
 
 
+def test_the_variable_or_else_the_profile_allows_plaintext() -> None:
+    url = "http://bbq:6788,http://[2001:db8::1]:6788"
+    Path("refusing.toml").write_text(f'url = "{url}"')
+    Path("allowing.toml").write_text(f'url = "{url}"\nallow_plaintext = true')
+    allowed = Profile(url, allow_plaintext=True)
+    assert find(BBQ_URL=url, BBQ_ALLOW_PLAINTEXT="true", BBQ_CA_FILE="missing.pem") == allowed
+    assert find(BBQ_PROFILE="refusing.toml", BBQ_ALLOW_PLAINTEXT="true") == allowed
+    assert find(BBQ_PROFILE="allowing.toml", BBQ_URL=url) == allowed
+    assert find(BBQ_PROFILE="refusing.toml", BBQ_URL="https://a") == Profile("https://a")
+    for variables in ({"BBQ_URL": url}, {"BBQ_PROFILE": "allowing.toml", "BBQ_ALLOW_PLAINTEXT": "false"}):
+        with pytest.raises(ProfileError, match=r"unencrypted.*`allow_plaintext`.*BBQ_ALLOW_PLAINTEXT=true"):
+            find(**variables)
+
+
 def test_variables_choose_the_transport_and_discovery() -> None:
     Path("h3.toml").write_text('url = "https://a"\ntransport = "http3"\ndiscovery = true')
     assert find(BBQ_PROFILE="h3.toml", BBQ_TRANSPORT="http2") == Profile(
@@ -94,6 +108,7 @@ def test_variables_choose_the_transport_and_discovery() -> None:
         ("BBQ_TRANSPORT", "http3", "no HTTP/3.*auto or http2"),
         ("BBQ_TRANSPORT", "udp", "BBQ_TRANSPORT.*udp"),
         ("BBQ_DISCOVERY", "yes", "BBQ_DISCOVERY.*true or false"),
+        ("BBQ_ALLOW_PLAINTEXT", "yes", "BBQ_ALLOW_PLAINTEXT.*true or false"),
     ):
         with pytest.raises(ProfileError, match=error):
             find(**{variable: value})

@@ -22,6 +22,7 @@ const TOKEN: &str = "BBQ_TOKEN";
 const TOKEN_FILE: &str = "BBQ_TOKEN_FILE";
 const TRANSPORT: &str = "BBQ_TRANSPORT";
 const DISCOVERY: &str = "BBQ_DISCOVERY";
+const ALLOW_PLAINTEXT: &str = "BBQ_ALLOW_PLAINTEXT";
 
 /// The base profile of [`Profile::find`], before variables replace single fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,11 +64,12 @@ impl Profile {
     /// | variable | field | also if `path` is given |
     /// |---|---|---|
     /// | `BBQ_URL` | `url`; for a cluster, several URLs with commas | no |
-    /// | `BBQ_CA_FILE` | `ca` | no |
+    /// | `BBQ_CA_FILE` | `ca`; ignored unless a URL is `https://` | no |
     /// | `BBQ_TOKEN` | `token` | no |
     /// | `BBQ_TOKEN_FILE` | `token_file` | yes |
     /// | `BBQ_TRANSPORT` | `transport`: `auto`, `http2` or `http3` | no |
     /// | `BBQ_DISCOVERY` | `discovery`: `true` or `false` | no |
+    /// | `BBQ_ALLOW_PLAINTEXT` | `allow_plaintext`: `true` or `false` | no |
     ///
     /// Values are trimmed, and an empty one counts as unset. [`Profile::load`] ignores all variables.
     ///
@@ -95,6 +97,12 @@ impl Environment<'_> {
 
     fn text(&self, name: &str) -> Option<String> {
         self.get(name).map(|value| value.to_string_lossy().into_owned())
+    }
+
+    fn flag(&self, name: &str) -> Result<Option<bool>, Error> {
+        let Some(value) = self.text(name) else { return Ok(None) };
+        let invalid = |_| Error::Profile(format!("{name} is {value:?}; it must be true or false"));
+        value.parse::<bool>().map(Some).map_err(invalid)
     }
 
     fn source(&self, path: Option<&Path>) -> ProfileSource {
@@ -138,10 +146,13 @@ impl Environment<'_> {
 
     /// Checks each value now, because a later error could not name the variable.
     fn replace_fields(&self, profile: &mut Profile) -> Result<(), Error> {
+        let allow_plaintext = self.flag(ALLOW_PLAINTEXT)?.unwrap_or(profile.allow_plaintext);
+        profile.allow_plaintext = allow_plaintext;
         let check = |url: &str, ca: &Option<Pem>| {
-            Target::all(&Profile { ca: ca.clone(), ..Profile::new(url) }).map(drop)
+            Target::all(&Profile { ca: ca.clone(), allow_plaintext, ..Profile::new(url) }).map(drop)
         };
-        if let Some(file) = self.get(CA_FILE) {
+        let uses_tls = self.text(URL).as_ref().unwrap_or(&profile.url).contains("https://");
+        if uses_tls && let Some(file) = self.get(CA_FILE) {
             if file.to_string_lossy().contains("-----BEGIN") {
                 return Err(Error::Profile(format!(
                     "{CA_FILE} holds PEM text; set it to the path of a file"
@@ -173,10 +184,7 @@ impl Environment<'_> {
                 )));
             }
         };
-        if let Some(value) = self.text(DISCOVERY) {
-            let invalid = |_| Error::Profile(format!("{DISCOVERY} is {value:?}; it must be true or false"));
-            profile.discovery = value.parse().map_err(invalid)?;
-        }
+        profile.discovery = self.flag(DISCOVERY)?.unwrap_or(profile.discovery);
         Ok(())
     }
 }
@@ -226,17 +234,40 @@ mod tests {
     }
 
     #[test]
+    fn the_variable_or_else_the_profile_allows_plaintext() {
+        let url = (URL, "http://bbq:6788");
+        let allowed = Profile { allow_plaintext: true, ..Profile::new(url.1) };
+        assert_eq!(find(None, &[url, (ALLOW_PLAINTEXT, "true")]).unwrap(), allowed);
+
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("client.toml");
+        allowed.save(&path).unwrap();
+        let profile = (PROFILE_VARIABLE, path.to_str().unwrap());
+        assert_eq!(find(None, &[profile, url]).unwrap(), allowed);
+        let error = find(None, &[profile, url, (ALLOW_PLAINTEXT, "false")]).unwrap_err().to_string();
+        assert!(error.contains("unencrypted"), "{error}");
+    }
+
+    #[test]
+    fn the_ca_file_is_read_only_for_https() {
+        let missing = (CA_FILE, "/no/such/ca.pem");
+        assert_eq!(find(None, &[missing, (URL, "http://127.0.0.1:1")]).unwrap().ca, None);
+        let error = find(None, &[missing, (URL, "http://127.0.0.1:1,https://a")]).unwrap_err().to_string();
+        assert!(error.contains(CA_FILE), "{error}");
+    }
+
+    #[test]
     fn an_error_names_its_variable_and_no_token() {
         let url = (URL, "http://127.0.0.1:1");
         for (name, value) in [
             (URL, "localhost:6789"),
             (URL, "http://127.0.0.1:1,http://example.com"),
-            (CA_FILE, "/no/such/ca.pem"),
             (PROFILE_VARIABLE, "/no/such/client.toml"),
             (TOKEN, "hush\nhush"),
             (TOKEN_FILE, "token"),
             (TRANSPORT, "h2"),
             (DISCOVERY, "yes"),
+            (ALLOW_PLAINTEXT, "yes"),
         ] {
             let error = find(None, &[(name, value), url, (TOKEN, "hush")]).unwrap_err().to_string();
             assert!(error.contains(name) && !error.contains("hush"), "{error}");

@@ -17,7 +17,7 @@ use crate::Error;
 pub struct Profile {
     /// `https://host:port` for TLS, `http://127.0.0.1:port` for plaintext HTTP/2 on loopback, or `unix:/path`
     /// for HTTP/2 on a Unix socket. The default port is 6789. For a cluster, separate the nodes' URLs with
-    /// commas.
+    /// commas. `http://` with any other host requires [`allow_plaintext`](Self::allow_plaintext).
     pub url: String,
     /// The CA certificate that signed the server's certificate. Without it, the system's root
     /// certificates apply.
@@ -42,6 +42,11 @@ pub struct Profile {
     /// default. Leave it off behind a proxy, which those addresses would bypass.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub discovery: bool,
+    /// Whether `url` may be `http://` with a host other than loopback; false by default. The token and the
+    /// messages then leave the process unencrypted, so set it only if a sidecar of a service mesh encrypts
+    /// the traffic. `https://` URLs and discovered nodes always use TLS.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_plaintext: bool,
 }
 
 /// The HTTP version to use.
@@ -81,6 +86,7 @@ impl Profile {
             client_key: None,
             transport: Transport::default(),
             discovery: false,
+            allow_plaintext: false,
         }
     }
 
@@ -207,6 +213,7 @@ impl fmt::Debug for Profile {
             .field("client_key", &self.client_key.as_ref().map(|_| "..."))
             .field("transport", &self.transport)
             .field("discovery", &self.discovery)
+            .field("allow_plaintext", &self.allow_plaintext)
             .finish()
     }
 }
@@ -287,6 +294,32 @@ mod tests {
     }
 
     #[test]
+    fn allow_plaintext_is_saved_only_if_it_is_true() {
+        let (_directory, path) = write_profile("");
+        for allow_plaintext in [false, true] {
+            let profile = Profile { allow_plaintext, ..Profile::new("http://bbq:6788") };
+            profile.save(&path).unwrap();
+            assert_eq!(Profile::load(&path).unwrap(), profile);
+            assert_eq!(fs::read_to_string(&path).unwrap().contains("allow_plaintext"), allow_plaintext);
+        }
+    }
+
+    #[test]
+    fn allow_plaintext_admits_any_host_over_http2_and_keeps_tls_for_https() {
+        use crate::connection::target::{Address, Target};
+
+        for url in ["http://bbq:6788", "http://192.0.2.1:80", "http://[2001:db8::1]:6788"] {
+            let target = Target::new(&Profile { allow_plaintext: true, ..Profile::new(url) }).unwrap();
+            assert_eq!(target.address.origin(), url);
+            assert_eq!(target.transport, Transport::Http2);
+        }
+        let self_signed = rcgen::generate_simple_self_signed(["bbq".to_owned()]).unwrap();
+        let ca = Some(Pem::Inline(self_signed.cert.pem()));
+        let secure = Profile { ca, allow_plaintext: true, ..Profile::new("https://bbq") };
+        assert!(matches!(Target::new(&secure).unwrap().address, Address::Tls { .. }));
+    }
+
+    #[test]
     fn secrets_are_not_shown() {
         let profile = Profile {
             token: Some("hush".into()),
@@ -302,7 +335,10 @@ mod tests {
             |profile: Profile| crate::connection::target::Target::new(&profile).err().unwrap().to_string();
         assert!(error_for(Profile::new("127.0.0.1:6789")).contains("must be https://"));
         assert!(error_for(Profile::new("ftp://h")).contains("must be https://"));
-        assert!(error_for(Profile::new("http://example.com")).contains("in the clear"));
+        let plaintext = error_for(Profile::new("http://example.com"));
+        for part in ["unencrypted", "`allow_plaintext`", "BBQ_ALLOW_PLAINTEXT=true"] {
+            assert!(plaintext.contains(part), "{plaintext}");
+        }
         let http3 = Profile { transport: Transport::Http3, ..Profile::new("http://127.0.0.1:1") };
         assert!(error_for(http3).contains("does not support HTTP/3"));
         let empty = Profile { ca: Some(Pem::Inline("-----BEGIN".into())), ..Profile::new("https://h") };

@@ -1,10 +1,11 @@
 // The addresses of servers, parsed from their URLs.
 //
-// Invariant: an address without TLS is on this machine.
+// Invariant: an address without TLS is on this machine, unless the profile allows plaintext.
 
 import { BbqError } from "./error.js";
 
 const DEFAULT_PORT = "6789";
+const LOOPBACK_HOST = /^(localhost|127\.\d+\.\d+\.\d+|::1)$/;
 
 /** One validated URL of a profile, or of a cluster's node. */
 export interface Address {
@@ -17,12 +18,21 @@ export interface Address {
   socket: { host: string; port: number } | { path: string };
 }
 
-/** Parses comma-separated URLs. Throws PROFILE if one is unusable. */
-export function parseAddresses(urls: string): [Address, ...Address[]] {
-  const [first = "", ...others] = urls.split(",").map((url) => url.trim());
+/** Parses a profile's comma-separated URLs. Throws PROFILE if one is unusable. */
+export function parseAddresses(profile: { url: string; allowPlaintext?: boolean }): Address[] {
+  const urls = profile.url.split(",").map((url) => url.trim());
   // First, because a password may contain a comma.
-  for (const url of others) refuseCredentials(url);
-  return [parseAddress(first), ...others.map(parseAddress)];
+  for (const url of urls) refuseCredentials(url);
+  const addresses = urls.map(parseAddress);
+  if (profile.allowPlaintext !== true) {
+    for (const address of addresses) refuseRemotePlaintext(address);
+  }
+  return addresses;
+}
+
+/** Whether any of the comma-separated URLs is `https://`. Otherwise the certificates are not read. */
+export function usesTls(urls: string): boolean {
+  return /https:/i.test(urls);
 }
 
 /** Parses one URL. Throws PROFILE if it is unusable. */
@@ -37,12 +47,19 @@ export function parseAddress(url: string): Address {
   if (parsed === undefined || !["https:", "http:"].includes(parsed.protocol))
     throw invalid("`url` must be https://host:port, http://127.0.0.1:port or unix:/path");
   const isSecure = parsed.protocol === "https:";
-  if (!isSecure && !/^(localhost|127\.\d+\.\d+\.\d+|\[::1\])$/.test(parsed.hostname))
-    throw invalid("http would send everything in the clear; it is for loopback only");
   // `URL` drops an explicit 80 or 443, which must not turn into the default.
   const port = parsed.port || (/:(80|443)\/?$/.exec(url)?.[1] ?? DEFAULT_PORT);
   const socket = { host: parsed.hostname.replace(/^\[|\]$/g, ""), port: Number(port) };
   return { url, authority: `${parsed.hostname}:${port}`, isSecure, socket };
+}
+
+function refuseRemotePlaintext({ url, isSecure, socket }: Address): void {
+  if (isSecure || "path" in socket || LOOPBACK_HOST.test(socket.host)) return;
+  throw new BbqError(
+    "PROFILE",
+    `${url} would send the token and messages unencrypted; use https, or, if a sidecar of a service mesh ` +
+      "encrypts the traffic, set `allow_plaintext` in the profile or BBQ_ALLOW_PLAINTEXT=true",
+  );
 }
 
 /** The error does not quote the URL, because it may hold a secret. */

@@ -67,7 +67,7 @@ export class Channels {
     profile: Profile,
     private readonly credentials: Credentials,
   ) {
-    this.#addresses = this.#configured = parseAddresses(profile.url);
+    this.#addresses = this.#configured = parseAddresses(profile);
     // Without TLS, nothing would authenticate the other nodes.
     this.#discovers = profile.discovery === true && this.#configured[0]!.isSecure;
   }

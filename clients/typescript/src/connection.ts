@@ -85,7 +85,7 @@ export class Connection {
   /** Throws PROFILE if the profile is unusable. */
   constructor(profile: Profile) {
     // First, because other errors quote the URL, and this one refuses a URL with a password.
-    parseAddresses(profile.url);
+    parseAddresses(profile);
     checkProfile(profile);
     this.url = profile.url;
     this.#credentials = new Credentials({ ...profile });

@@ -9,6 +9,7 @@ import { createPrivateKey, X509Certificate } from "node:crypto";
 import { existsSync, readFileSync } from "node:fs";
 import { createSecureContext, type SecureContext } from "node:tls";
 
+import { usesTls } from "./address.js";
 import { BbqError, CLIENT_CERTIFICATE_REFUSED, rootMessage } from "./error.js";
 import { now } from "./time.js";
 
@@ -41,7 +42,7 @@ export class Credentials {
   /** Throws PROFILE if a file is unusable. */
   constructor(sources: Sources & { url: string }) {
     const { token, tokenFile, clientCertificate } = sources;
-    const readSecure = () => (/https:/i.test(sources.url) ? readCertificates(sources) : undefined);
+    const readSecure = () => (usesTls(sources.url) ? readCertificates(sources) : undefined);
     this.#token = new Cached(() => (tokenFile === undefined ? token : readToken(tokenFile)));
     this.#certificates = new Cached(readSecure);
     this.#tokenFile = tokenFile;

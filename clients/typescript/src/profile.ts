@@ -8,7 +8,7 @@ import { existsSync, readFileSync } from "node:fs";
 import { dirname, resolve } from "node:path";
 import { parse } from "smol-toml";
 
-import { parseAddresses } from "./address.js";
+import { parseAddresses, usesTls } from "./address.js";
 import { checkToken, isPem, readCertificates, readToken } from "./credentials.js";
 import { BbqError, rootMessage } from "./error.js";
 
@@ -25,7 +25,8 @@ const TWO_TOKENS = "the profile has both `token` and `token_file`; remove one";
 export interface Profile {
   /**
    * `https://host:port` for TLS, or without TLS `http://127.0.0.1:port` or `unix:/path`. The port defaults
-   * to 6789. For a cluster, separate the nodes' URLs with commas.
+   * to 6789. For a cluster, separate the nodes' URLs with commas. `http://` with any other host requires
+   * `allowPlaintext`.
    */
   url: string;
   /** The CA that signed the server's certificate. Default: the CAs built into Node.js. */
@@ -42,6 +43,12 @@ export interface Profile {
   transport?: "auto" | "http2" | "http3";
   /** Whether to dial the other nodes that a cluster names too. Default: false, so only `url` is dialled. */
   discovery?: boolean;
+  /**
+   * Whether `url` may be `http://` with a host other than loopback. Default: false. The token and the
+   * messages then leave the process unencrypted, so set it only if a sidecar of a service mesh encrypts the
+   * traffic. `https://` URLs and discovered nodes always use TLS.
+   */
+  allowPlaintext?: boolean;
 }
 
 const KEYS: Record<string, keyof Profile> = {
@@ -53,7 +60,9 @@ const KEYS: Record<string, keyof Profile> = {
   client_key: "clientKey",
   transport: "transport",
   discovery: "discovery",
+  allow_plaintext: "allowPlaintext",
 };
+const BOOLEAN_KEYS: (keyof Profile)[] = ["discovery", "allowPlaintext"];
 const FILE_KEYS: (keyof Profile)[] = ["ca", "tokenFile", "clientCertificate", "clientKey"];
 
 /** Reads a profile from a TOML file. Paths in it are relative to the file. Throws PROFILE if invalid. */
@@ -71,7 +80,7 @@ export function loadProfile(path: string): Profile {
   for (const [key, value] of Object.entries(table)) {
     const name = KEYS[key];
     if (name === undefined) throw invalid(`unknown key \`${key}\``);
-    const type = name === "discovery" ? "boolean" : "string";
+    const type = BOOLEAN_KEYS.includes(name) ? "boolean" : "string";
     if (typeof value !== type) throw invalid(`\`${key}\` must be a ${type}`);
     const isFile = typeof value === "string" && FILE_KEYS.includes(name) && !isPem(value);
     profile[name] = isFile ? resolve(dirname(path), value) : value;
@@ -85,9 +94,10 @@ export function loadProfile(path: string): Profile {
  * Finds the profile of this program. Throws PROFILE if there is none, or if it or a variable is invalid.
  *
  * The base is the file at `path`, else the one in `BBQ_PROFILE`, else nothing if `BBQ_URL` is set, else
- * `./bbq-data/client.toml`. `BBQ_URL`, `BBQ_CA_FILE`, `BBQ_TRANSPORT`, `BBQ_DISCOVERY`, and `BBQ_TOKEN` or
- * `BBQ_TOKEN_FILE` then replace those fields. With a `path`, only `BBQ_TOKEN_FILE` does. An empty variable
- * counts as unset.
+ * `./bbq-data/client.toml`. `BBQ_URL`, `BBQ_CA_FILE`, `BBQ_TRANSPORT`, `BBQ_DISCOVERY`,
+ * `BBQ_ALLOW_PLAINTEXT`, and `BBQ_TOKEN` or `BBQ_TOKEN_FILE` then replace those fields. With a `path`, only
+ * `BBQ_TOKEN_FILE` does. An empty variable counts as unset. `BBQ_CA_FILE` is ignored unless a URL is
+ * `https://`.
  */
 export function findProfile(path?: string): Profile {
   const override = (name: string) => (path === undefined ? variable(name) : undefined);
@@ -96,11 +106,13 @@ export function findProfile(path?: string): Profile {
   if (token !== undefined && tokenFile !== undefined)
     throw new BbqError("PROFILE", "both BBQ_TOKEN and BBQ_TOKEN_FILE are set; unset one");
   const profile = baseProfile(path, url);
+  const allowPlaintext = override("BBQ_ALLOW_PLAINTEXT");
+  if (allowPlaintext !== undefined) profile.allowPlaintext = parseFlag("BBQ_ALLOW_PLAINTEXT", allowPlaintext);
   if (url !== undefined) {
-    naming("BBQ_URL", () => parseAddresses(url));
     profile.url = url;
+    naming("BBQ_URL", () => parseAddresses(profile));
   }
-  if (ca !== undefined) {
+  if (ca !== undefined && usesTls(profile.url)) {
     if (isPem(ca))
       throw new BbqError("PROFILE", "BBQ_CA_FILE: expected a path, got PEM text; write it to a file");
     profile.ca = resolve(ca);
@@ -119,8 +131,7 @@ export function findProfile(path?: string): Profile {
   const transport = override("BBQ_TRANSPORT");
   if (transport !== undefined) profile.transport = oneOf("BBQ_TRANSPORT", transport, TRANSPORTS);
   const discovery = override("BBQ_DISCOVERY");
-  if (discovery !== undefined)
-    profile.discovery = oneOf("BBQ_DISCOVERY", discovery, ["true", "false"]) === "true";
+  if (discovery !== undefined) profile.discovery = parseFlag("BBQ_DISCOVERY", discovery);
   return profile;
 }
 
@@ -147,6 +158,10 @@ function variable(name: string): string | undefined {
 function oneOf<T extends string>(name: string, value: string, choices: readonly T[]): T {
   if (choices.includes(value as T)) return value as T;
   throw new BbqError("PROFILE", `${name} is \`${value}\`; it must be one of ${choices.join(", ")}`);
+}
+
+function parseFlag(name: string, value: string): boolean {
+  return oneOf(name, value, ["true", "false"]) === "true";
 }
 
 /** Adds the name of a variable or key to the error of `use`. */

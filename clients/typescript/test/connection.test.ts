@@ -59,6 +59,19 @@ test("a transport failure moves the client to the next address", TIMEOUT, async 
   assert.deepEqual([first.calls.length, second.calls.length], [1, 1]);
 });
 
+test("allowPlaintext reaches any host by its name, without credentials", TIMEOUT, async (context) => {
+  const proxy = await Proxy.start(context);
+  proxy.onCall = page(502);
+  // 0.0.0.0 does not count as loopback, but the kernel connects it to 127.0.0.1.
+  const url = proxy.url.replace("127.0.0.1", "0.0.0.0");
+  const client = Client.connectLazily({ url, ca: "/nowhere/ca.pem", allowPlaintext: true });
+  await assert.rejects(client.receive("q"), { code: "UNAVAILABLE" });
+  await client.close();
+  const { headers } = proxy.calls[0]!;
+  assert.equal(`${headers[":scheme"]}://${headers[":authority"]}`, url);
+  assert.equal(headers.authorization, undefined);
+});
+
 test("the nodes that a cluster names are dialled only with discovery", TIMEOUT, async (context) => {
   const [first, second] = [await Proxy.start(context, FIRST), await Proxy.start(context, FIRST)];
   first.responseHeaders = { "bbq-nodes": [first, second].map(({ url }) => new URL(url).host).join() };

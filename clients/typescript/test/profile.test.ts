@@ -32,7 +32,7 @@ test("errors name the problem", () => {
   assert.throws(() => loadProfile(writeProfile('url = "https://a"\nport = "1"\n')), /unknown key `port`/);
   assert.throws(() => loadProfile(writeProfile('token = "t"\n')), /`url` is missing/);
   assert.throws(() => loadProfile("/nowhere/client.toml"), /bbq serve/);
-  assert.throws(() => Client.connectLazily("http://example.org:6789"), /in the clear/);
+  assert.throws(() => Client.connectLazily("http://example.org:6789"), /unencrypted/);
   assert.throws(() => Client.connectLazily({ url: "https://a", transport: "http3" }), /no HTTP\/3/);
   assert.throws(() => Client.connectLazily("ftp://a"), /must be https/);
 });
@@ -41,7 +41,7 @@ test("each of several addresses is checked", () => {
   assert.equal(Client.connectLazily("https://a, https://b:7001").url, "https://a, https://b:7001");
   assert.throws(
     () => Client.connectLazily("https://a,http://example.org"),
-    /the profile for http:\/\/example.org: .*in the clear/,
+    /http:\/\/example.org would send .*unencrypted.*`allow_plaintext`.*BBQ_ALLOW_PLAINTEXT=true/,
   );
   assert.throws(() => Client.connectLazily("https://a,"), /must be https/);
 });
@@ -68,6 +68,21 @@ test("the transport and discovery come from the profile or from variables", (con
   assert.deepEqual(findProfile(), { url: "https://a", transport: "http2", discovery: false });
   process.env = { BBQ_PROFILE, BBQ_TRANSPORT: "quic" };
   assert.throws(() => findProfile(), /BBQ_TRANSPORT is `quic`/);
+});
+
+test("the variable or else the profile allows plaintext", (context) => {
+  const environment = process.env;
+  context.after(() => void (process.env = environment));
+  const BBQ_URL = "http://bbq:6788,http://[2001:db8::1]:6788";
+  const BBQ_PROFILE = writeProfile('url = "https://a"\nallow_plaintext = true\n');
+  process.env = { BBQ_URL, BBQ_ALLOW_PLAINTEXT: "true", BBQ_CA_FILE: "/nowhere/ca.pem" };
+  assert.deepEqual(findProfile(), { url: BBQ_URL, allowPlaintext: true });
+  process.env = { BBQ_URL, BBQ_PROFILE };
+  assert.deepEqual(findProfile(), { url: BBQ_URL, allowPlaintext: true });
+  process.env = { BBQ_URL, BBQ_PROFILE, BBQ_ALLOW_PLAINTEXT: "false" };
+  assert.throws(() => findProfile(), /BBQ_URL: .*unencrypted/);
+  process.env = { BBQ_URL, BBQ_ALLOW_PLAINTEXT: "yes" };
+  assert.throws(() => findProfile(), /BBQ_ALLOW_PLAINTEXT is `yes`/);
 });
 
 test("a secret in the wrong place is not echoed", () => {

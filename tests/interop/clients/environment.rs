@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 
 use bbq_client::{Pem, Profile};
+use bbq_harness::ports::non_ephemeral_address;
 use bbq_harness::{Cli, Process, Server, Setup, bbq};
 use futures_util::future::join_all;
 use tempfile::TempDir;
@@ -30,6 +31,8 @@ enum Expected {
 struct Servers {
     local: Server,
     remote: Server,
+    /// The port of `remote`'s plaintext listener.
+    plaintext_port: u16,
     directory: TempDir,
 }
 
@@ -49,8 +52,10 @@ impl Servers {
     async fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let local = Setup::at(&directory.path().join("bbq-data")).start();
-        let (local, remote) = tokio::join!(local, Server::start());
-        Self { local, remote, directory }
+        let plaintext = non_ephemeral_address();
+        let remote = Setup::new().args(&["--set", &format!("plaintext.listen={plaintext}")]);
+        let (local, remote) = tokio::join!(local, remote.start());
+        Self { local, remote, plaintext_port: plaintext.port(), directory }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -90,6 +95,17 @@ impl Servers {
         let local_url = ("BBQ_URL", url(local));
         let invalid_url = ("BBQ_URL", "ftp://127.0.0.1:1".to_owned());
         let missing_ca = ("BBQ_CA_FILE", "/no/such/ca.pem".to_owned());
+        // Clients don't count 0.0.0.0 as loopback, but the kernel connects it to 127.0.0.1.
+        let http_url = format!("http://0.0.0.0:{}", self.plaintext_port);
+        // On a dual-stack socket, Java would connect 0.0.0.0 to ::1.
+        let ipv4 = ("JAVA_TOOL_OPTIONS", "-Djava.net.preferIPv4Stack=true".to_owned());
+        let http = [("BBQ_URL", http_url.clone()), remote_token.clone(), ipv4.clone()];
+        let http_profile = Profile { url: http_url, ..remote.profile() };
+        let refusing = ("BBQ_PROFILE", self.profile("refusing.toml", &http_profile));
+        let allowing = Profile { allow_plaintext: true, ..http_profile };
+        let allowing = ("BBQ_PROFILE", self.profile("allowing.toml", &allowing));
+        let allow = |value: &str| ("BBQ_ALLOW_PLAINTEXT", value.to_owned());
+        let refused = Failure("BBQ_ALLOW_PLAINTEXT=true");
         vec![
             ("empty-is-unset", PROFILE_VARIABLES.map(|name| (name, String::new())).into(), Local),
             ("trimmed", padded.into(), Remote),
@@ -101,6 +117,13 @@ impl Servers {
             ("no-default-secret", vec![local_url.clone(), ("BBQ_CA_FILE", ca(local))], Failure("token")),
             ("system-roots", vec![local_url, ("BBQ_TOKEN", token(local))], Failure("certificate")),
             ("two-secrets", [&all[..], &[token_file]].concat(), Failure("BBQ_TOKEN_FILE")),
+            ("plaintext-refused", http.to_vec(), refused),
+            ("plaintext-allowed", [&http[..], &[allow("true")]].concat(), Remote),
+            ("plaintext-needs-no-ca", [&http[..], &[allow("true"), missing_ca.clone()]].concat(), Remote),
+            ("plaintext-by-profile", vec![allowing.clone(), ipv4.clone()], Remote),
+            ("plaintext-variable-allows", vec![refusing, allow("true"), ipv4], Remote),
+            ("plaintext-variable-refuses", vec![allowing, allow("false")], refused),
+            ("invalid-allow-plaintext", vec![allow("yes")], Failure("BBQ_ALLOW_PLAINTEXT")),
             ("missing-ca", vec![remote_url, missing_ca, remote_token.clone()], Failure("BBQ_CA_FILE")),
             ("invalid-url", vec![invalid_url, remote_ca, remote_token], Failure("BBQ_URL")),
             ("invalid-transport", vec![("BBQ_TRANSPORT", "smoke".into())], Failure("BBQ_TRANSPORT")),

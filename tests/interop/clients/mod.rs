@@ -36,7 +36,7 @@ use tokio::sync::OnceCell;
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The variables that lead a client to its server.
-const PROFILE_VARIABLES: [&str; 7] = [
+const PROFILE_VARIABLES: [&str; 8] = [
     "BBQ_PROFILE",
     "BBQ_URL",
     "BBQ_CA_FILE",
@@ -44,6 +44,7 @@ const PROFILE_VARIABLES: [&str; 7] = [
     "BBQ_TOKEN_FILE",
     "BBQ_TRANSPORT",
     "BBQ_DISCOVERY",
+    "BBQ_ALLOW_PLAINTEXT",
 ];
 
 /// A client, or another worker that has a runner.

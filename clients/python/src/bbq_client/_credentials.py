@@ -68,8 +68,11 @@ class Credentials:
         self._profile = profile
         self._token = profile.token if profile.token_file is None else _read_token(profile.token_file)
         self._read_at = monotonic()
-        self._pems = self._read_pems()
-        self._tls = _tls_context(profile, *self._pems)
+        self._pems: tuple[bytes | None, ...] = ()
+        self._tls: ssl.SSLContext | None = None
+        if profile._uses_tls:
+            self._pems = self._read_pems()
+            self._tls = _tls_context(profile, *self._pems)
         # Whether the server has ever accepted this client.
         self.were_accepted = False
 
@@ -101,7 +104,8 @@ class Credentials:
         return (("authorization", f"Bearer {self._token}"),) if self._token else ()
 
     def tls(self) -> ssl.SSLContext:
-        """The settings for a new connection, from the current content of the files."""
+        """The settings for a new connection to an https URL, from the current content of the files."""
+        assert self._tls is not None
         with suppress(ProfileError):
             if (pems := self._read_pems()) != self._pems:
                 self._tls, self._pems = _tls_context(self._profile, *pems), pems

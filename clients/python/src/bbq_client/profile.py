@@ -35,6 +35,9 @@ class Profile:
     certificates are trusted.
     `transport` is auto or http2, which mean the same in this client.
     With `discovery`, the client also dials the nodes that the cluster names. Otherwise only those in `url`.
+    With `allow_plaintext`, `url` may be http:// with any host. The token and the messages then leave the
+    process unencrypted, so set it only if a sidecar of a service mesh encrypts the traffic. https:// URLs and
+    discovered nodes always use TLS.
     `token_file` is the path of a file with the token, as an alternative to `token`.
     All files may be replaced while a client runs. An invalid profile raises ProfileError.
     """
@@ -47,6 +50,7 @@ class Profile:
     transport: str = "auto"
     token_file: str | None = None
     discovery: bool = False
+    allow_plaintext: bool = False
 
     def __post_init__(self) -> None:
         if self.transport == "http3":
@@ -71,12 +75,21 @@ class Profile:
             raise ProfileError(
                 f"url is {url!r}; this client needs https://host:port or http://127.0.0.1:port"
             )
-        if parts.scheme == "http" and not _is_loopback(parts.hostname):
-            raise ProfileError(f"{url} would send everything in the clear: use https, http is for loopback")
+        if parts.scheme == "http" and not self.allow_plaintext and not _is_loopback(parts.hostname):
+            raise ProfileError(
+                f"{url} would send the token and messages unencrypted; use https, or, if a sidecar of a "
+                "service mesh encrypts the traffic, set `allow_plaintext` in the profile or "
+                "BBQ_ALLOW_PLAINTEXT=true"
+            )
 
     @property
     def _urls(self) -> list[str]:
         return [url.strip() for url in self.url.split(",")]
+
+    @property
+    def _uses_tls(self) -> bool:
+        """Whether any URL is https://. Otherwise the certificates are not read."""
+        return any(node.secure for node in self.nodes)
 
     @property
     def nodes(self) -> list[Profile]:
@@ -129,7 +142,7 @@ class Profile:
             ) from error
         except ValueError as error:
             raise ProfileError(f"{path}: {error}") from error
-        kinds = {field.name: bool if field.name == "discovery" else str for field in fields(cls)}
+        kinds = {field.name: bool if isinstance(field.default, bool) else str for field in fields(cls)}
         if wrong := [key for key, value in values.items() if type(value) is not kinds.get(key)]:
             raise ProfileError(f"{path}: {', '.join(wrong)}: unknown key, or a value of the wrong type")
         if "url" not in values:
@@ -145,8 +158,9 @@ class Profile:
 
         It starts from the file at `explicit`, else from the one that BBQ_PROFILE names, else from nothing if
         BBQ_URL is set, else from ./bbq-data/client.toml. Then BBQ_URL, BBQ_CA_FILE, BBQ_TRANSPORT,
-        BBQ_DISCOVERY, and BBQ_TOKEN or BBQ_TOKEN_FILE replace those fields; with `explicit`, only
-        BBQ_TOKEN_FILE does. Values are trimmed, and an empty one counts as unset.
+        BBQ_DISCOVERY, BBQ_ALLOW_PLAINTEXT, and BBQ_TOKEN or BBQ_TOKEN_FILE replace those fields; with
+        `explicit`, only BBQ_TOKEN_FILE does. Values are trimmed, and an empty one counts as unset.
+        BBQ_CA_FILE is ignored unless a URL is https://.
         """
         token_file = _variable("BBQ_TOKEN_FILE")
         if token_file and _variable("BBQ_TOKEN"):
@@ -160,11 +174,18 @@ class Profile:
         path, url = _variable("BBQ_PROFILE"), _variable("BBQ_URL")
         # The variable also replaces a file's transport that this client would refuse.
         transport = _variable("BBQ_TRANSPORT")
-        replaced = {"transport": "auto"} if transport else {}
+        replaced: dict[str, Any] = {"transport": "auto"} if transport else {}
+        if (allow_plaintext := _flag("BBQ_ALLOW_PLAINTEXT")) is not None:
+            replaced["allow_plaintext"] = allow_plaintext
+        if url:
+            # A placeholder until BBQ_URL is checked, so that a file's unused URL cannot be refused.
+            replaced["url"] = "https://localhost"
         if path:
             with _blaming("BBQ_PROFILE"):
                 profile = cls(**cls._read(Path(path)) | replaced)
-        elif not url:
+        elif url:
+            profile = cls(**replaced)
+        else:
             if not PROFILE_PATH.exists():
                 raise ProfileError(
                     f"there is no profile at ./{PROFILE_PATH}; start a server here with `bbq serve`, "
@@ -173,8 +194,8 @@ class Profile:
             profile = cls(**cls._read(PROFILE_PATH) | replaced)
         if url:
             with _blaming("BBQ_URL"):
-                profile = replace(profile, url=url) if path else cls(url)
-        if ca := _variable("BBQ_CA_FILE"):
+                profile = replace(profile, url=url)
+        if profile._uses_tls and (ca := _variable("BBQ_CA_FILE")):
             profile = replace(profile, ca=os.path.abspath(ca))
             with _blaming("BBQ_CA_FILE"):
                 if "-----BEGIN" in ca:
@@ -188,15 +209,23 @@ class Profile:
         if transport:
             with _blaming("BBQ_TRANSPORT"):
                 profile = replace(profile, transport=transport)
-        if discovery := _variable("BBQ_DISCOVERY"):
-            if discovery not in ("true", "false"):
-                raise ProfileError(f"BBQ_DISCOVERY is {discovery!r}; it must be true or false")
-            profile = replace(profile, discovery=discovery == "true")
+        if (discovery := _flag("BBQ_DISCOVERY")) is not None:
+            profile = replace(profile, discovery=discovery)
         return profile
 
 
 def _variable(name: str) -> str:
     return os.environ.get(name, "").strip()
+
+
+def _flag(name: str) -> bool | None:
+    """None if the variable is unset."""
+    value = _variable(name)
+    if not value:
+        return None
+    if value not in ("true", "false"):
+        raise ProfileError(f"{name} is {value!r}; it must be true or false")
+    return value == "true"
 
 
 @contextmanager

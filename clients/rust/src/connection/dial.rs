@@ -141,7 +141,7 @@ async fn connect_http3(
 }
 
 async fn resolve(target: &Target) -> Result<Vec<SocketAddr>, Error> {
-    let (Address::Tls { host, port, .. } | Address::Loopback { host, port }) = &target.address else {
+    let (Address::Tls { host, port, .. } | Address::Plaintext { host, port }) = &target.address else {
         return Ok(Vec::new());
     };
     let cause = match timeout(CONNECT_TIMEOUT, tokio::net::lookup_host((host.as_str(), *port))).await {

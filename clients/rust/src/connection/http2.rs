@@ -64,7 +64,7 @@ impl Connection {
                 handshake(url, certificates.current().http2.connect(name, tcp).await.map_err(io_error)?)
                     .await?
             }
-            Address::Loopback { .. } => handshake(url, connect_tcp(url, &origin, peers).await?).await?,
+            Address::Plaintext { .. } => handshake(url, connect_tcp(url, &origin, peers).await?).await?,
             #[cfg(unix)]
             Address::Unix { path } => {
                 handshake(url, tokio::net::UnixStream::connect(path).await.map_err(io_error)?).await?

@@ -101,5 +101,10 @@ mod tests {
         let mut nodes = nodes("http://127.0.0.1:1");
         nodes.learn(&HeaderValue::from_static("c:1"));
         assert_eq!(urls(&nodes), ["http://127.0.0.1:1"]);
+
+        let profile = Profile { allow_plaintext: true, ..Profile::new("http://bbq:6788") };
+        let mut nodes = Nodes::new(Target::all(&profile).unwrap());
+        nodes.learn(&HeaderValue::from_static("c:1"));
+        assert_eq!(urls(&nodes), ["http://bbq:6788"]);
     }
 }

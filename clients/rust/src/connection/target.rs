@@ -1,6 +1,7 @@
 //! [`Target`]: one server URL from the client's [`Profile`], parsed and validated, with its TLS settings.
 //!
-//! Plaintext is allowed only on loopback and Unix sockets, because every call carries the bearer token.
+//! Plaintext is allowed only on loopback and Unix sockets, because every call carries the bearer token. The
+//! profile's `allow_plaintext` lifts that limit for the profile's own URLs, but never for discovered nodes.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -35,8 +36,8 @@ pub(crate) enum Address {
         /// The TLS certificates from the profile. Targets for discovered nodes share them.
         certificates: Arc<Certificates>,
     },
-    /// HTTP/2 without TLS, over loopback TCP.
-    Loopback { host: String, port: u16 },
+    /// HTTP/2 without TLS, over TCP.
+    Plaintext { host: String, port: u16 },
     /// HTTP/2 without TLS, over a Unix socket.
     Unix { path: PathBuf },
 }
@@ -46,7 +47,7 @@ impl Address {
     pub(crate) fn origin(&self) -> String {
         match self {
             Self::Tls { host, port, .. } => format!("https://{}:{port}", bracketed(host)),
-            Self::Loopback { host, port } => format!("http://{}:{port}", bracketed(host)),
+            Self::Plaintext { host, port } => format!("http://{}:{port}", bracketed(host)),
             Self::Unix { .. } => "http://localhost".to_owned(),
         }
     }
@@ -97,7 +98,7 @@ impl Target {
             (Address::Tls { host, port, .. }, Address::Tls { host: other_host, port: other_port, .. }) => {
                 (host, port) == (other_host, other_port)
             }
-            (Address::Tls { .. } | Address::Loopback { .. } | Address::Unix { .. }, _) => false,
+            (Address::Tls { .. } | Address::Plaintext { .. } | Address::Unix { .. }, _) => false,
         }
     }
 }
@@ -125,9 +126,12 @@ fn parse_network_url(profile: &Profile) -> Result<Address, Error> {
     let port = authority.port_u16().unwrap_or(DEFAULT_PORT);
     match scheme {
         "https" => Ok(Address::Tls { host, port, certificates: Arc::new(Certificates::new(profile)?) }),
-        "http" if is_loopback(&host) => check_plaintext_transport(profile, Address::Loopback { host, port }),
+        "http" if profile.allow_plaintext || is_loopback(&host) => {
+            check_plaintext_transport(profile, Address::Plaintext { host, port })
+        }
         "http" => Err(Error::Profile(format!(
-            "{url} would send everything in the clear; use https, because http is allowed only on loopback"
+            "{url} would send the token and messages unencrypted; use https, or, if a sidecar of a service \
+             mesh encrypts the traffic, set `allow_plaintext` in the profile or BBQ_ALLOW_PLAINTEXT=true"
         ))),
         _ => Err(invalid_url()),
     }

@@ -68,7 +68,7 @@ final class Connection {
   /** Throws {@link ProfileException} if the profile is unusable. */
   Connection(Profile profile) {
     url = profile.url();
-    List<Endpoint> endpoints = Endpoint.parseAll(url);
+    List<Endpoint> endpoints = Endpoint.parseAll(profile);
     if (profile.transport() != null
         && Profile.checkedTransport(profile.transport()).equals("http3")) {
       throw Endpoint.invalid(

@@ -23,15 +23,25 @@ record Endpoint(Scheme scheme, String host, int port) {
 
   private static final int PORT = 6789;
 
-  /** Parses comma-separated URLs. Throws {@link ProfileException} if one is invalid. */
-  static List<Endpoint> parseAll(String urls) {
-    List<String> each = Arrays.stream(urls.split(",", -1)).map(String::strip).toList();
+  /** Parses a profile's URLs. Throws {@link ProfileException} if one is invalid. */
+  static List<Endpoint> parseAll(Profile profile) {
+    List<String> each = Arrays.stream(profile.url().split(",", -1)).map(String::strip).toList();
     // This comes first, because other errors quote the URL, and a password may contain a comma.
     if (each.stream().anyMatch(url -> url.contains("@") && !url.startsWith("unix:"))) {
       throw new ProfileException(
           "the URL must not contain `user:password@`; put the token into BBQ_TOKEN or `token`");
     }
-    return each.stream().map(Endpoint::parse).toList();
+    List<Endpoint> endpoints = each.stream().map(Endpoint::parse).toList();
+    for (Endpoint endpoint : endpoints) {
+      if (endpoint.isRemotePlaintext() && !profile.allowPlaintext()) {
+        throw new ProfileException(
+            endpoint.url()
+                + " would send the token and messages unencrypted; use https, or, if a sidecar of a"
+                + " service mesh encrypts the traffic, set `allow_plaintext` in the profile or"
+                + " BBQ_ALLOW_PLAINTEXT=true");
+      }
+    }
+    return endpoints;
   }
 
   static Endpoint parse(String url) {
@@ -45,9 +55,6 @@ record Endpoint(Scheme scheme, String host, int port) {
     int port = uri.getPort() == -1 ? PORT : uri.getPort();
     if (uri.getScheme().equals("https")) {
       return new Endpoint(Scheme.HTTPS, uri.getHost(), port);
-    }
-    if (!uri.getHost().matches("localhost|127\\.\\d+\\.\\d+\\.\\d+|\\[::1]")) {
-      throw invalid(url, "http would send everything in the clear; it is for loopback only");
     }
     return new Endpoint(Scheme.HTTP, uri.getHost(), port);
   }
@@ -76,6 +83,10 @@ record Endpoint(Scheme scheme, String host, int port) {
 
   boolean isSecure() {
     return scheme == Scheme.HTTPS;
+  }
+
+  private boolean isRemotePlaintext() {
+    return scheme == Scheme.HTTP && !host.matches("localhost|127\\.\\d+\\.\\d+\\.\\d+|\\[::1]");
   }
 
   String url() {

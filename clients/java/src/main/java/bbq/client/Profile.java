@@ -17,7 +17,7 @@ import java.util.function.Function;
  *
  * @param url {@code https://host:port} for TLS, {@code http://127.0.0.1:port} for plaintext on
  *     loopback, or {@code unix:/path}. The default port is 6789. For a cluster, list its nodes
- *     separated by commas
+ *     separated by commas. {@code http://} with any other host requires {@code allowPlaintext}
  * @param ca the CA that signed the server's certificate; null means Java's trust store
  * @param token sent with each call as {@code authorization: Bearer}
  * @param clientCertificate the client's certificate chain, for mutual TLS
@@ -25,6 +25,10 @@ import java.util.function.Function;
  * @param transport {@code auto} or {@code http2}; this client rejects {@code http3}
  * @param tokenFile the path of a file that contains the token, instead of {@code token}
  * @param discovery whether the other nodes that a cluster names are dialled too; false by default
+ * @param allowPlaintext whether {@code url} may be {@code http://} with a host other than loopback;
+ *     false by default. The token and the messages then leave the process unencrypted, so set it
+ *     only if a sidecar of a service mesh encrypts the traffic. {@code https://} URLs and
+ *     discovered nodes always use TLS
  */
 public record Profile(
     String url,
@@ -34,7 +38,8 @@ public record Profile(
     String clientKey,
     String transport,
     String tokenFile,
-    boolean discovery) {
+    boolean discovery,
+    boolean allowPlaintext) {
   /** The default path for {@link #find}, where {@code bbq serve} writes its profile. */
   public static final String PATH = "bbq-data/client.toml";
 
@@ -47,9 +52,11 @@ public record Profile(
   private static final String TOKEN_FILE_VARIABLE = "BBQ_TOKEN_FILE";
   private static final String TRANSPORT_VARIABLE = "BBQ_TRANSPORT";
   private static final String DISCOVERY_VARIABLE = "BBQ_DISCOVERY";
+  private static final String ALLOW_PLAINTEXT_VARIABLE = "BBQ_ALLOW_PLAINTEXT";
   private static final Set<String> PATH_KEYS =
       Set.of("ca", "client_certificate", "client_key", "token_file");
   private static final Set<String> TEXT_KEYS = Set.of("url", "token", "transport");
+  private static final Set<String> BOOLEAN_KEYS = Set.of("discovery", "allow_plaintext");
 
   /** Throws {@link ProfileException} if both a token and a token file are given. */
   public Profile {
@@ -58,7 +65,7 @@ public record Profile(
     }
   }
 
-  /** Creates a profile without discovery. */
+  /** Creates a profile without discovery, which allows plaintext only on loopback. */
   public Profile(
       String url,
       String ca,
@@ -67,7 +74,7 @@ public record Profile(
       String clientKey,
       String transport,
       String tokenFile) {
-    this(url, ca, token, clientCertificate, clientKey, transport, tokenFile, false);
+    this(url, ca, token, clientCertificate, clientKey, transport, tokenFile, false, false);
   }
 
   /** Creates a profile without a token file and without discovery. */
@@ -88,12 +95,14 @@ public record Profile(
 
   /** Returns a copy with this token, or with none if null. */
   public Profile withToken(String other) {
-    return new Profile(url, ca, other, clientCertificate, clientKey, transport, null, discovery);
+    return new Profile(
+        url, ca, other, clientCertificate, clientKey, transport, null, discovery, allowPlaintext);
   }
 
   /** Returns a copy that reads its token from this file. */
   public Profile withTokenFile(String file) {
-    return new Profile(url, ca, null, clientCertificate, clientKey, transport, file, discovery);
+    return new Profile(
+        url, ca, null, clientCertificate, clientKey, transport, file, discovery, allowPlaintext);
   }
 
   /**
@@ -101,12 +110,34 @@ public record Profile(
    */
   public Profile withDiscovery(boolean discovers) {
     return new Profile(
-        url, ca, token, clientCertificate, clientKey, transport, tokenFile, discovers);
+        url,
+        ca,
+        token,
+        clientCertificate,
+        clientKey,
+        transport,
+        tokenFile,
+        discovers,
+        allowPlaintext);
+  }
+
+  /** Returns a copy that allows {@code http://} with any host, or only with loopback. */
+  public Profile withAllowPlaintext(boolean allows) {
+    return new Profile(
+        url, ca, token, clientCertificate, clientKey, transport, tokenFile, discovery, allows);
   }
 
   Profile withUrl(String other) {
     return new Profile(
-        other, ca, token, clientCertificate, clientKey, transport, tokenFile, discovery);
+        other,
+        ca,
+        token,
+        clientCertificate,
+        clientKey,
+        transport,
+        tokenFile,
+        discovery,
+        allowPlaintext);
   }
 
   /**
@@ -130,9 +161,10 @@ public record Profile(
     }
     for (Map.Entry<String, JsonNode> entry : table.properties()) {
       String key = entry.getKey();
-      if (key.equals("discovery")) {
+      if (BOOLEAN_KEYS.contains(key)) {
         if (!entry.getValue().isBoolean()) {
-          throw new ProfileException(path + ": `discovery` must be true or false, without quotes");
+          throw new ProfileException(
+              path + ": `" + key + "` must be true or false, without quotes");
         }
         continue;
       }
@@ -155,15 +187,17 @@ public record Profile(
         file(table, "client_key", base),
         text(table, "transport", "auto"),
         file(table, "token_file", base),
-        table.path("discovery").booleanValue());
+        table.path("discovery").booleanValue(),
+        table.path("allow_plaintext").booleanValue());
   }
 
   /**
    * Finds the profile from the environment. It starts with the file that {@code BBQ_PROFILE} names,
    * else with nothing if {@code BBQ_URL} is set, else with {@code ./bbq-data/client.toml}. Then
-   * {@code BBQ_URL}, {@code BBQ_CA_FILE}, {@code BBQ_TRANSPORT}, {@code BBQ_DISCOVERY}, and {@code
-   * BBQ_TOKEN} or {@code BBQ_TOKEN_FILE} replace those fields. Values are trimmed, and an empty one
-   * counts as unset.
+   * {@code BBQ_URL}, {@code BBQ_CA_FILE}, {@code BBQ_TRANSPORT}, {@code BBQ_DISCOVERY}, {@code
+   * BBQ_ALLOW_PLAINTEXT}, and {@code BBQ_TOKEN} or {@code BBQ_TOKEN_FILE} replace those fields.
+   * Values are trimmed, and an empty one counts as unset. {@code BBQ_CA_FILE} is ignored unless a
+   * URL is {@code https://}.
    *
    * @throws ProfileException if there is no profile, a variable is invalid, or both token variables
    *     are set
@@ -187,34 +221,36 @@ public record Profile(
 
   static Profile find(Map<String, String> environment) {
     Optional<String> tokenFile = tokenFile(environment);
-    Optional<String> url =
-        variable(
-            environment,
-            URL_VARIABLE,
-            value -> {
-              Endpoint.parseAll(value);
-              return value;
-            });
     // The default file has an administrator's token, which must not go to another server.
     Profile base =
         variable(environment, VARIABLE, path -> load(Path.of(path)))
-            .or(() -> url.map(value -> of(value, null, null)))
+            .or(() -> variable(environment, URL_VARIABLE, value -> of(value, null, null)))
             .orElseGet(Profile::loadDefault);
-    String ca = variable(environment, CA_VARIABLE, Profile::checkedCaFile).orElse(base.ca);
+    boolean allowPlaintext =
+        variable(environment, ALLOW_PLAINTEXT_VARIABLE, Profile::parseFlag)
+            .orElse(base.allowPlaintext);
+    String url =
+        variable(environment, URL_VARIABLE, base.withAllowPlaintext(allowPlaintext)::checkedUrl)
+            .orElse(base.url);
+    String ca = base.ca;
+    if (url.contains("https://")) {
+      ca = variable(environment, CA_VARIABLE, Profile::checkedCaFile).orElse(ca);
+    }
     String transport =
         variable(environment, TRANSPORT_VARIABLE, Profile::checkedTransport).orElse(base.transport);
     boolean discovery =
         variable(environment, DISCOVERY_VARIABLE, Profile::parseFlag).orElse(base.discovery);
     Profile profile =
         new Profile(
-            url.orElse(base.url),
+            url,
             ca,
             base.token,
             base.clientCertificate,
             base.clientKey,
             transport,
             base.tokenFile,
-            discovery);
+            discovery,
+            allowPlaintext);
     return variable(environment, TOKEN_VARIABLE, Profile::checkedToken)
         .map(profile::withToken)
         .or(() -> tokenFile.map(profile::withTokenFile))
@@ -255,6 +291,11 @@ public record Profile(
               + URL_VARIABLE);
     }
     return load(Path.of(PATH));
+  }
+
+  private String checkedUrl(String other) {
+    Endpoint.parseAll(withUrl(other));
+    return other;
   }
 
   private static String checkedCaFile(String path) {

@@ -9,6 +9,7 @@ import static bbq.client.Fixtures.until;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertNotEquals;
+import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -48,6 +49,21 @@ class ConnectionTest {
       assertTrue(
           error.isUnprocessed() && error.getMessage().endsWith("nothing was stored"),
           error.toString());
+    }
+  }
+
+  @Test
+  void allowPlaintextReachesAnyHostByItsNameWithoutCredentials() throws IOException {
+    try (Relay relay = new Relay()) {
+      // 0.0.0.0 does not count as loopback, but the kernel connects it to this machine.
+      String authority = "0.0.0.0:" + relay.port();
+      Profile profile = Profile.of("http://" + authority, "missing.pem", null);
+      try (Client client = Client.connect(profile.withAllowPlaintext(true))) {
+        client.publish(newQueue(), "x");
+      }
+      Call call = relay.calls("Publish").get(0);
+      assertEquals(authority, call.authority());
+      assertNull(call.header("authorization"));
     }
   }
 

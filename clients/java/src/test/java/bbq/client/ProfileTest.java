@@ -35,7 +35,7 @@ class ProfileTest {
     wrong("unknown key `port`", () -> load("url = \"https://a\"\nport = \"1\"\n"));
     wrong("`url` is missing", () -> load("token = \"t\"\n"));
     wrong("bbq serve", () -> Profile.load(directory.resolve("nowhere.toml")));
-    wrong("in the clear", () -> Client.connect(Profile.of("http://example.org:6789", null, null)));
+    wrong("unencrypted", () -> Client.connect(Profile.of("http://example.org:6789", null, null)));
     wrong("must be https", () -> Client.connect(Profile.of("ftp://a", null, null)));
     wrong("no HTTP/3", () -> Client.connect(load("url = \"https://a\"\ntransport = \"http3\"\n")));
   }
@@ -44,7 +44,7 @@ class ProfileTest {
   void eachOfSeveralAddressesIsChecked() {
     Client.connectLazily(Profile.of("https://a, https://b:7001", null, null)).close();
     wrong(
-        "the profile for http://example.org: ",
+        "http://example.org:6789 would send",
         () -> Client.connect(Profile.of("https://a,http://example.org", null, null)));
     wrong("must be https", () -> Client.connect(Profile.of("https://a,", null, null)));
   }
@@ -91,6 +91,26 @@ class ProfileTest {
     wrong(
         "BBQ_TRANSPORT: ",
         () -> Profile.find(Map.of("BBQ_URL", "https://a", "BBQ_TRANSPORT", "quic")));
+  }
+
+  @Test
+  void theVariableOrElseTheProfileAllowsPlaintext() throws IOException {
+    String url = "http://bbq:6788,http://[2001:db8::1]:6788";
+    Profile allowed = Profile.of(url, null, null).withAllowPlaintext(true);
+    assertEquals(
+        allowed,
+        Profile.find(Map.of("BBQ_URL", url, "BBQ_ALLOW_PLAINTEXT", "true", "BBQ_CA_FILE", "none")));
+    assertTrue(load("url = 'https://a'\nallow_plaintext = true").withToken("t").allowPlaintext());
+    String path = directory.resolve("client.toml").toString();
+    assertEquals(allowed, Profile.find(Map.of("BBQ_PROFILE", path, "BBQ_URL", url)));
+    Map<String, String> refusing =
+        Map.of("BBQ_PROFILE", path, "BBQ_URL", url, "BBQ_ALLOW_PLAINTEXT", "false");
+    wrong(
+        "`allow_plaintext` in the profile or BBQ_ALLOW_PLAINTEXT=true",
+        () -> Profile.find(refusing));
+    wrong(
+        "BBQ_ALLOW_PLAINTEXT: ",
+        () -> Profile.find(Map.of("BBQ_URL", url, "BBQ_ALLOW_PLAINTEXT", "yes")));
   }
 
   @Test

@@ -183,6 +183,10 @@ final class Relay extends HandlerRegistry implements AutoCloseable {
       return downstream.getMethodDescriptor().getBareMethodName();
     }
 
+    String authority() {
+      return downstream.getAuthority();
+    }
+
     String header(String name) {
       return headers.get(Metadata.Key.of(name, Metadata.ASCII_STRING_MARSHALLER));
     }

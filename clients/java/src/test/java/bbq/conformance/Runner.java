@@ -90,6 +90,7 @@ final class Runner {
         found.clientKey(),
         "http2",
         found.tokenFile(),
-        found.discovery());
+        found.discovery(),
+        found.allowPlaintext());
   }
 }
