@@ -28,6 +28,7 @@ class Worker
   CHANNEL_ARGS = {
     "grpc.keepalive_time_ms" => 5000,
     "grpc.keepalive_timeout_ms" => 5000,
+    "grpc.http2.ping_timeout_ms" => 5000,
     "grpc.http2.max_pings_without_data" => 0,
     # A session waits only 3 s for its worker to reconnect.
     "grpc.initial_reconnect_backoff_ms" => 100,
