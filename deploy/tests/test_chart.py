@@ -2,26 +2,14 @@
 
 import re
 import subprocess
-from pathlib import Path
 
 import pytest
 import yaml
+from chart import CHART, DEPLOY, helm_template, render
+from pages import blocks
 
-DEPLOY = Path(__file__).parent.parent
-CHART = DEPLOY / "helm/bbq"
 EVERY_OPTION = ["--values", DEPLOY / "helm/every-option.yaml"]
-
-
-def helm_template(*options, chart=CHART):
-    command = ["helm", "template", "bbq", chart, "--kube-version", "1.34.0", *options]
-    return subprocess.run(command, capture_output=True, text=True)
-
-
-def render(*options, chart=CHART):
-    """Returns the first object of each kind."""
-    result = helm_template(*options, chart=chart)
-    assert result.returncode == 0, result.stderr
-    return {found["kind"]: found for found in reversed(list(yaml.safe_load_all(result.stdout))) if found}
+PLAINTEXT = ["--set", "mesh=true,plaintext=true"]
 
 
 def test_a_change_of_quotas_restarts_no_pod():
@@ -65,16 +53,46 @@ def test_only_a_single_node_creates_its_data_without_peers():
 
 
 def test_the_service_and_the_network_policy_have_the_ports_that_are_on():
-    for options, expected in [
-        ([], {"TCP 6789", "UDP 6789"}),
-        (EVERY_OPTION, {"TCP 6789", "TCP 9324", "TCP 6791"}),
+    def names(ports):
+        return {f"{port['protocol']} {port['port']}" for port in ports}
+
+    tunnels = {"TCP 4143", "TCP 15008"}
+    for options, expected, of_the_mesh in [
+        ([], {"TCP 6789", "UDP 6789"}, set()),
+        (EVERY_OPTION, {"TCP 6789", "TCP 9324", "TCP 6791"}, tunnels),
+        (PLAINTEXT, {"TCP 6789", "TCP 6788"}, tunnels),
     ]:
         objects = render(*options)
-        for ports in [
-            objects["Service"]["spec"]["ports"],
-            objects["NetworkPolicy"]["spec"]["ingress"][0]["ports"],
-        ]:
-            assert {f"{port['protocol']} {port['port']}" for port in ports} == expected
+        assert names(objects["Service"]["spec"]["ports"]) == expected
+        assert names(objects["NetworkPolicy"]["spec"]["ingress"][0]["ports"]) == expected | of_the_mesh
+
+
+def test_in_a_mesh_the_metrics_bypass_the_sidecar_beside_the_ports_of_the_user():
+    def annotations(*options):
+        return render(*options)["StatefulSet"]["spec"]["template"]["metadata"]["annotations"]
+
+    istio, linkerd = "traffic.sidecar.istio.io/excludeInboundPorts", "config.linkerd.io/skip-inbound-ports"
+    assert annotations().keys() == {"checksum/config"}
+    meshed = annotations("--set", "mesh=true", "--set-json", f'podAnnotations={{"{istio}": "9000"}}')
+    assert (meshed[istio], meshed[linkerd]) == ("9000,6790", "6790")
+
+
+def test_the_objects_of_istio_come_with_plaintext_unless_the_mesh_is_another():
+    kinds = {"VirtualService", "DestinationRule", "EnvoyFilter"}
+    assert not kinds & render("--set", "mesh=true").keys()
+    assert not kinds & render(*PLAINTEXT, "--set", "istio.enabled=false").keys()
+    objects = render(*PLAINTEXT, "--namespace", "shop")
+    assert objects["DestinationRule"]["spec"]["host"] == "bbq.shop.svc.cluster.local"
+    # Releases of the same name in other namespaces put their filters into the same namespace.
+    metadata = objects["EnvoyFilter"]["metadata"]
+    assert (metadata["namespace"], metadata["name"]) == ("istio-system", "bbq.shop")
+
+
+def test_the_values_in_the_guide_for_meshes_render():
+    commands = "".join(blocks("docs/operations/mesh.md", language="sh"))
+    tls, plaintext, identity = re.findall(r"--set (?!image)(\S+)", commands)
+    assert "VirtualService" not in render("--set", tls)
+    assert "VirtualService" in render("--set", plaintext, "--set", identity)
 
 
 def test_it_is_a_subchart_with_an_alias_and_a_condition(tmp_path):
@@ -99,6 +117,10 @@ def test_it_is_a_subchart_with_an_alias_and_a_condition(tmp_path):
         ("config=[sqs]", "sqs.enabled=true"),
         ("serviceMonitor.enabled=true", "networkPolicy.metrics"),
         ("replicas=3", "replicas"),
+        ("plaintext=true", "mesh=true"),
+        ("mesh=true,plaintext=true,service.type=LoadBalancer", "ClusterIP"),
+        ("mesh=true,istio.identity=true", "needs plaintext=true"),
+        ("mesh=true,plaintext=true,istio.enabled=false,istio.identity=true", "istio.enabled=true"),
     ],
 )
 def test_values_that_would_not_work_are_refused(value, remedy):

@@ -33,6 +33,20 @@ tls:
 # For a service mesh: no UDP and no discovery of nodes, so that all calls pass through the sidecars.
 mesh: false
 
+# With `mesh`, lets the mesh see calls: the Service also has gRPC without TLS, on port 6788. Only the sidecars encrypt
+# that traffic, so the mesh must require mutual TLS. If false, BBQ's TLS passes through the sidecars.
+plaintext: false
+
+# These values apply only with `plaintext`.
+istio:
+  # Installs a VirtualService, a DestinationRule and an EnvoyFilter. Without them, Istio's retries store some publishes
+  # twice, and calls hang on a lost machine. Set it to false in another mesh.
+  enabled: true
+  # The EnvoyFilter applies to the callers in this namespace, or to all callers if it is Istio's root namespace.
+  filterNamespace: istio-system
+  # Takes the caller's identity from the sidecar, so that a workload needs no token's secret. Not for ambient mode.
+  identity: false
+
 # The endpoint for clients of Amazon SQS, on port 9324 of the Service. It uses TLS unless `plaintext` is true.
 sqs:
   enabled: false

@@ -69,6 +69,14 @@ https://{{ .Values.tls.host | default (printf "%s.%s.svc" (include "bbq.name" .)
 {{- if not .Values.mesh -}}
 {{- $ports = append $ports (dict "name" "http3" "protocol" "UDP" "port" 6789) -}}
 {{- end -}}
+{{- if .Values.plaintext -}}
+{{- if not .Values.mesh -}}
+{{- fail "plaintext needs mesh=true; without sidecars, tokens and messages would cross the network unencrypted" -}}
+{{- else if ne .Values.service.type "ClusterIP" -}}
+{{- fail "plaintext needs service.type=ClusterIP; any other type would offer the port without TLS outside the mesh" -}}
+{{- end -}}
+{{- $ports = append $ports (dict "name" "grpc" "protocol" "TCP" "port" 6788 "appProtocol" "grpc") -}}
+{{- end -}}
 {{- if .Values.sqs.enabled -}}
 {{- $ports = append $ports (dict "name" "sqs" "protocol" "TCP" "port" 9324 "appProtocol" (ternary "http" "tls" .Values.sqs.plaintext)) -}}
 {{- else if or (regexMatch `(?m)^\s*(\[sqs\]|sqs\s*[.=])` .Values.config) (contains "BBQ_SQS__LISTEN" (toJson .Values.extraEnv)) -}}
@@ -78,6 +86,19 @@ https://{{ .Values.tls.host | default (printf "%s.%s.svc" (include "bbq.name" .)
 {{- $ports = append $ports (dict "name" "web" "protocol" "TCP" "port" 6791 "appProtocol" "tls") -}}
 {{- end -}}
 {{ toJson $ports }}
+{{- end }}
+
+{{/* The pods' annotations, as a YAML map. In a mesh, port 6790 bypasses the sidecar, which would refuse Prometheus. */}}
+{{- define "bbq.podAnnotations" -}}
+{{- $annotations := deepCopy (.Values.podAnnotations | default dict) -}}
+{{- /* Without the quotas, which the server reloads. */ -}}
+{{- $_ := set $annotations "checksum/config" (sha256sum .Values.config) -}}
+{{- if .Values.mesh -}}
+{{- range list "traffic.sidecar.istio.io/excludeInboundPorts" "config.linkerd.io/skip-inbound-ports" -}}
+{{- $_ := set $annotations . (list (get $annotations .) "6790" | compact | join ",") -}}
+{{- end -}}
+{{- end -}}
+{{ toYaml $annotations }}
 {{- end }}
 
 {{/* The container's variables, as a YAML map. Kubernetes substitutes the pod's name for $(NODE). */}}
@@ -92,6 +113,16 @@ BBQ_OPERATIONS_LISTEN: 0.0.0.0:6790
 BBQ_WEB__LISTEN: {{ ternary "0.0.0.0" "127.0.0.1" .Values.web.expose }}:6791
 BBQ_ADVERTISE: $(NODE).{{ $domain }}:6789
 BBQ_MESH: "{{ .Values.mesh }}"
+{{- if .Values.plaintext }}
+BBQ_PLAINTEXT__LISTEN: 0.0.0.0:6788
+{{- end }}
+{{- if (.Values.istio).identity }}
+{{- if not (and .Values.plaintext .Values.istio.enabled) }}
+{{- fail "istio.identity needs plaintext=true and istio.enabled=true; only Istio's sidecar on that port names the caller" }}
+{{- end }}
+# Istio's sidecar connects from these addresses.
+BBQ_AUTH__PROXIES: '["127.0.0.6", "::6"]'
+{{- end }}
 BBQ_TLS__NAMES: {{ concat $names (compact (list .Values.tls.host)) .Values.tls.names | toJson | quote }}
 BBQ_TLS__CA_FILE: /etc/bbq/secret/ca-with-key.pem
 BBQ_AUTH__ADMIN_TOKEN_FILE: /etc/bbq/secret/admin.token

@@ -15,6 +15,11 @@ spec:
         {{- range include "bbq.ports" . | fromJsonArray }}
         - {{ pick . "protocol" "port" | toJson }}
         {{- end }}
+        {{- if .Values.mesh }}
+        # Traffic for the ports above arrives on 4143 in Linkerd, and on 15008 in Istio's ambient mode.
+        - { protocol: TCP, port: 4143 }
+        - { protocol: TCP, port: 15008 }
+        {{- end }}
       {{- with .Values.networkPolicy.clients }}
       from:
         # The other nodes.
@@ -27,7 +32,22 @@ spec:
     - ports:
         - protocol: TCP
           port: 6790
+        {{- if $.Values.mesh }}
+        # The sidecar's own metrics: 4191 in Linkerd, and 15020 and 15090 in Istio.
+        - { protocol: TCP, port: 4191 }
+        - { protocol: TCP, port: 15020 }
+        - { protocol: TCP, port: 15090 }
+        {{- end }}
       from:
         {{- toYaml . | nindent 8 }}
+    {{- end }}
+    {{- if .Values.mesh }}
+    # In Istio's ambient mode, the kubelet's probes come from these link-local addresses.
+    - ports:
+        - protocol: TCP
+          port: 6790
+      from:
+        - ipBlock: { cidr: 169.254.7.127/32 }
+        - ipBlock: { cidr: "fd16:9254:7127:1337:ffff:ffff:ffff:ffff/128" }
     {{- end }}
 {{- end }}

@@ -19,11 +19,7 @@ spec:
       labels:
         {{- merge (dict) $selector .Values.podLabels .Values.commonLabels | toYaml | nindent 8 }}
       annotations:
-        # Without the quotas, which the server reloads.
-        checksum/config: {{ sha256sum .Values.config | quote }}
-        {{- with .Values.podAnnotations }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        {{- include "bbq.podAnnotations" . | nindent 8 }}
     spec:
       serviceAccountName: {{ .Values.serviceAccount.name | default (ternary $name "default" .Values.serviceAccount.create) }}
       automountServiceAccountToken: {{ .Values.serviceAccount.automount }}
