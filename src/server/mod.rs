@@ -311,7 +311,9 @@ pub async fn run(
         env.clone(),
     )?);
     if let Some(listener) = bind_plaintext(&config)? {
-        tasks.spawn(h2::serve_plain(listener, service.clone(), http2, env));
+        // A sidecar puts all callers on the same connections.
+        let settings = if config.mesh { http2.for_shared_connections() } else { http2 };
+        tasks.spawn(h2::serve_plain(listener, service.clone(), settings, env));
     }
     let mut gateways =
         Gateways { config: &config, identity: &identity, drain: &drain, observer, tasks: &mut tasks };

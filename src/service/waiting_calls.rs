@@ -7,7 +7,8 @@ use bbq_types::FairShare;
 
 use super::caller::Caller;
 
-/// A connection carries 1,024 calls.
+/// The limit of one token name on one connection, which carries 1,024 calls. A proxy puts many tokens on a connection,
+/// and one token must not use up the waits of the others.
 const WAITING_PER_CONNECTION_MAX: u64 = 500;
 
 /// The `GetMessage` calls that are waiting.
@@ -34,10 +35,10 @@ impl WaitingCalls {
     }
 
     pub(super) fn admit(&self, caller: &Caller) -> Option<[Permit<Arc<str>>; 2]> {
+        let token_on_connection = format!("{} {}", caller.peer.address_text(), caller.identity.name);
         Some([
             self.by_token.try_acquire(&caller.identity.name.as_str().into(), 1).ok()?,
-            self.by_connection
-                .try_acquire_capped(&caller.peer.address_text().into(), WAITING_PER_CONNECTION_MAX)?,
+            self.by_connection.try_acquire_capped(&token_on_connection.into(), WAITING_PER_CONNECTION_MAX)?,
         ])
     }
 }

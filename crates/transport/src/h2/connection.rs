@@ -87,9 +87,7 @@ impl<S> ListenerContext<S> {
             streams_max: NODE_STREAMS_MAX,
             keep_alive_ms: 1000 * nodes::PING_INTERVAL.as_secs(),
             keep_alive_timeout_ms: 1000 * nodes::PEER_TIMEOUT.as_secs(),
-            early_cancels_burst: u32::MAX,
-            early_cancels_per_second: u32::MAX,
-            ..(*self.settings).clone()
+            ..(*self.settings).clone().for_shared_connections()
         };
         Self { settings: Arc::new(settings), alt_svc: None, ..self }
     }

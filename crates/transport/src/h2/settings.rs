@@ -90,6 +90,13 @@ impl H2Settings {
         cap(&mut self.send_buffer_bytes, WindowPool::stream_window(budget));
     }
 
+    /// The settings for connections that carry the calls of many clients. Closing such a connection because of one
+    /// client's cancels would fail the calls of all others.
+    #[must_use]
+    pub fn for_shared_connections(self) -> Self {
+        Self { early_cancels_burst: u32::MAX, early_cancels_per_second: u32::MAX, ..self }
+    }
+
     /// How many connections may be in the first stage of their handshake. They must not crowd out the others.
     pub(crate) fn first_stage_max(&self) -> usize {
         self.handshakes_max.min(self.connections_max.div_ceil(2))
