@@ -98,6 +98,18 @@ def call(method, *forged):
         _say(response.code().name, response.details())
 
 
+def cancel_long_polls(queue):
+    """Cancels 3,000 calls just after their start, which is beyond the limit of a direct connection."""
+    call = _channel().unary_unary("/bbq.v1.QueueService/Receive", proto.ReceiveRequest.SerializeToString)
+    request = proto.ReceiveRequest(queue=queue, wait={"seconds": 20})
+    for _ in range(30):
+        polls = [call.future(request, metadata=_token()) for _ in range(100)]
+        # The answer to a later call shows that the earlier ones have reached the server.
+        call(proto.ReceiveRequest(queue=queue), metadata=_token())
+        for poll in polls:
+            poll.cancel()
+
+
 def subscribers(queue, count):
     """Opens `count` streams, prints the errors of those that were refused, and keeps them open."""
     call = _channel().unary_stream("/bbq.v1.QueueService/Subscribe", proto.SubscribeRequest.SerializeToString)

@@ -86,6 +86,7 @@ def configuration(objects, authority, identity, endpoints_directory, is_strict):
             for each in (cluster, local):
                 each["typed_extension_protocol_options"] = _http2_options()
             _apply_destination_rule(local, objects.get("DestinationRule"))
+            _apply_envoy_filter(local, objects.get("EnvoyFilter"), number)
             clusters.append(local)
             inbound.append(({"destination_port": number}, [_inbound_http(local["name"], policy)]))
             proxy = _http_proxy(name, {"retry_policy": _retry_policy(objects.get("VirtualService"), number)})
@@ -217,9 +218,9 @@ def _apply_destination_rule(cluster, rule):
 
 def _apply_envoy_filter(cluster, envoy_filter, port):
     for patch in envoy_filter["spec"]["configPatches"] if envoy_filter else []:
-        kind = (patch["applyTo"], patch["match"]["context"], patch["patch"]["operation"])
-        assert kind == ("CLUSTER", "SIDECAR_OUTBOUND", "MERGE")
-        if patch["match"]["cluster"]["portNumber"] == port:
+        assert (patch["applyTo"], patch["patch"]["operation"]) == ("CLUSTER", "MERGE")
+        # Without a context, the patch applies to the callers' sidecars and to the node's.
+        if _only(patch["match"], "cluster")["cluster"]["portNumber"] == port:
             # A merge replaces the entries of a map.
             cluster |= _only(patch["patch"]["value"], "typed_extension_protocol_options")
 

@@ -88,6 +88,11 @@ def test_the_objects_of_istio_come_with_plaintext_unless_the_mesh_is_another():
     assert (metadata["namespace"], metadata["name"]) == ("istio-system", "bbq.shop")
 
 
+def test_the_plaintext_port_stays_declared_as_grpc_when_it_is_turned_off():
+    _, nodes = yaml.safe_load_all(helm_template("-s", "templates/services.yaml").stdout)
+    assert {"name": "grpc", "protocol": "TCP", "port": 6788, "appProtocol": "grpc"} in nodes["spec"]["ports"]
+
+
 def test_the_values_in_the_guide_for_meshes_render():
     commands = "".join(blocks("docs/operations/mesh.md", language="sh"))
     tls, plaintext, identity = re.findall(r"--set (?!image)(\S+)", commands)

@@ -240,6 +240,31 @@ def test_rolling_restarts_fail_no_publish_and_kills_double_none(mode, tmp_path, 
     assert application.lines("client", "failed") == []
 
 
+def test_the_callers_leave_a_frozen_node_whose_sidecar_still_answers(tmp_path, cleanup):
+    site = Site(tmp_path, cleanup, MODES["plaintext"])
+    application = Application(site, "plaintext")
+    leader = site.leader()
+    leader.process.send_signal(signal.SIGSTOP)
+    # The readiness probe fails.
+    site.set_endpoints(site.others(leader))
+    application.wait_for_jobs(site.leader(site.others(leader)))
+    leader.process.send_signal(signal.SIGCONT)
+    site.wait_until_whole()
+    application.check_messages()
+
+
+def test_a_workload_that_cancels_its_calls_does_not_disturb_the_others(tmp_path, cleanup):
+    site = Site(tmp_path, cleanup, MODES["plaintext"])
+    application = Application(site, "plaintext")
+    site.nodes[0].bbq("queue", "create", "empty")
+    site.set_endpoints([site.leader()])
+    variables = plaintext_variables() | {"BBQ_TOKEN": site.app_token}
+    cancelled = site.add_pod("other").run([*CALLERS, "cancel_long_polls", "empty"], variables)
+    application.check_messages()
+    assert application.lines("generated", "failed") == []
+    assert cancelled.returncode == 0, cancelled.stderr
+
+
 def call(pod, variables, method, *forged):
     result = pod.run([*CALLERS, "call", method, *forged], variables)
     assert result.returncode == 0, result.stderr

@@ -42,7 +42,7 @@ istio:
   # Installs a VirtualService, a DestinationRule and an EnvoyFilter. Without them, Istio's retries store some publishes
   # twice, and calls hang on a lost machine. Set it to false in another mesh.
   enabled: true
-  # The EnvoyFilter applies to the callers in this namespace, or to all callers if it is Istio's root namespace.
+  # The EnvoyFilter applies to the pods in this namespace, or to all pods if it is Istio's root namespace.
   filterNamespace: istio-system
   # Takes the caller's identity from the sidecar, so that a workload needs no token's secret. Not for ambient mode.
   identity: false

@@ -32,8 +32,8 @@ spec:
       interval: 1s
       baseEjectionTime: 5s
 ---
-# A caller's pings end at its own sidecar, so that sidecar must ping the nodes. Otherwise calls wait for 15 minutes on
-# a lost machine. TCP keepalive would not do: it pauses while sent data is unacknowledged.
+# A ping ends at the next sidecar, so the caller's sidecar must ping the node's, and that one the server. Otherwise calls
+# wait for 15 minutes on a lost machine. TCP keepalive would not do: it pauses while sent data is unacknowledged.
 {{- $filter := include "bbq.metadata" (dict "root" . "suffix" (printf ".%s" .Release.Namespace)) | fromYaml }}
 {{- $_ := set $filter.metadata "namespace" .Values.istio.filterNamespace }}
 apiVersion: networking.istio.io/v1alpha3
@@ -43,7 +43,6 @@ spec:
   configPatches:
     - applyTo: CLUSTER
       match:
-        context: SIDECAR_OUTBOUND
         cluster: { service: {{ $host }}, portNumber: 6788 }
       patch:
         operation: MERGE

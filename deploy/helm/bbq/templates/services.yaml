@@ -37,6 +37,12 @@ spec:
       protocol: TCP
       port: 6789
       appProtocol: tls
+    # Also without `plaintext`. If no Service names this port, Istio passes it through as TCP, with the caller's own
+    # x-forwarded-client-cert. Pods that still trust that header must stay safe while the other Service changes.
+    - name: grpc
+      protocol: TCP
+      port: 6788
+      appProtocol: grpc
     - name: operations
       protocol: TCP
       port: 6790
