@@ -74,7 +74,11 @@ pub(super) fn of_publisher(name: &str) -> PublisherId {
 /// stored result fits the request that it answers.
 pub(super) fn checksum_of_publish(request: &PublishRequest, part: &Part) -> u64 {
     let mut xxh3 = Xxh3::new();
-    xxh3.value(if request.independent { b"independent" } else { b"atomic" });
+    xxh3.value(match (request.independent, request.stop_at_refusal) {
+        (false, _) => b"atomic",
+        (true, false) => b"independent",
+        (true, true) => b"stop at refusal",
+    });
     xxh3.part(part);
     xxh3.digest()
 }

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bbq_broker::{
-    BrokerError, Delivery, MessageMove, MessageState, NamedBinding, PageRequest, Part, PartResult, Patch,
-    PeekedMessage, Settlement, Submission, Subscription, Target,
+    AfterRefusal, BrokerError, Delivery, MessageMove, MessageState, NamedBinding, PageRequest, Part,
+    PartResult, Patch, PeekedMessage, Settlement, Submission, Subscription, Target,
 };
 use bbq_client::{Message, proto};
 use bbq_harness::workload::link::{CallResult, Failure, LeaseInfo, Link, Received, Settle};
@@ -72,7 +72,14 @@ impl Client {
     /// Retries like [`Self::submit`]. A refusal is certain even after a retry, because it is retained.
     async fn publish_independently(&self, id: Option<ProducerRequest>, part: Part) -> Vec<CallResult<u64>> {
         let count = part.messages.len();
-        let attempt = || self.call(self.handle.publish_independently(id.clone(), part.clone(), Vec::new()));
+        let attempt = || {
+            self.call(self.handle.publish_independently(
+                id.clone(),
+                part.clone(),
+                Vec::new(),
+                AfterRefusal::Continue,
+            ))
+        };
         let mut done = attempt().await;
         while done.is_err() && id.is_some() {
             self.sleep_up_to(8).await;

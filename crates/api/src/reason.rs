@@ -201,7 +201,7 @@ reasons! {
         "`request_sequence` is below the producer's `first_unconfirmed_sequence`."
             => "Use a new sequence number.";
     EarlierMessageRefused = "EARLIER_MESSAGE_REFUSED", FailedPrecondition, No, None, [],
-        "An earlier message of an `independent` publish has the same ordering key, and is invalid."
+        "An earlier message of an `independent` publish was refused: it is invalid and has the same ordering key, or the request has `stop_at_refusal`."
             => "Fix or drop that message, and publish this one again.";
     QueueNotEmpty = "QUEUE_NOT_EMPTY", FailedPrecondition, No, None, ["queue", "field"],
         "The setting can change only while the queue is empty." => "Drain or purge the queue first.";

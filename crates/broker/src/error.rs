@@ -293,8 +293,8 @@ pub enum BrokerError {
     InvalidMessage(InvalidField),
     /// The value is the index of the earlier message.
     #[error(
-        "an earlier message with the same ordering_key was refused (messages[{0}]), and this one must not \
-         overtake it; fix or drop that message, and publish this one again"
+        "an earlier message was refused (messages[{0}]), and this one must not overtake it; \
+         fix or drop that message, and publish this one again"
     )]
     EarlierMessageRefused(u32),
     #[error(

@@ -120,7 +120,7 @@ impl Listener {
         // An independent batch may hold invalid messages, which the service has marked for refusal.
         let invalid = match &atomicity {
             Atomicity::Atomic => &[][..],
-            Atomicity::Independent { invalid } => &invalid[..],
+            Atomicity::Independent { invalid, .. } => &invalid[..],
         };
         for (index, content) in (0..).zip(messages.iter()) {
             if invalid.binary_search_by_key(&index, |(index, _)| *index).is_err() {

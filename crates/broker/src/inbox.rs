@@ -42,10 +42,10 @@ use super::jobs::{Cancellation, JobRef};
 use super::stats::history::StatsHistory;
 use super::stats::snapshots::{QueueMetrics, Watch};
 use super::types::{
-    Atomicity, ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState, MoveResult,
-    NamedBinding, NewQueue, Page, PageRequest, Part, PartResult, Patch, PeekedMessage, Precondition,
-    PublishCall, QueueView, Refusal, Reply, RunMode, SelectedMessage, Settlement, Submission, Submitted,
-    Target, TargetRange, TopicView, UpdatedQueue, Waiting,
+    AfterRefusal, Atomicity, ConsumerOptions, FailedReceipt, LeaseView, MessageMove, MessageState,
+    MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part, PartResult, Patch, PeekedMessage,
+    Precondition, PublishCall, QueueView, Refusal, Reply, RunMode, SelectedMessage, Settlement, Submission,
+    Submitted, Target, TargetRange, TopicView, UpdatedQueue, Waiting,
 };
 use crate::limits::{CallerName, Closed, Coalescer, FairSemaphore, Permit};
 
@@ -378,10 +378,11 @@ impl Handle {
         id: Option<ProducerRequest>,
         part: Part,
         invalid: Vec<Refusal>,
+        after_refusal: AfterRefusal,
     ) -> Result<(PartResult, Vec<Refusal>), BrokerError> {
         let submission = Submission { id, parts: [part].into(), ..Submission::default() };
         let Submitted { mut parts, refused } =
-            self.submit_as(submission, Atomicity::Independent { invalid }).await?;
+            self.submit_as(submission, Atomicity::Independent { invalid, after_refusal }).await?;
         Ok((parts.pop().expect("each part has a result"), refused))
     }
 

@@ -85,11 +85,11 @@ pub use stats::removals::{Dropped, RemovalReason};
 pub use stats::snapshots::{QueueMetrics, Stats, StatsRow, Watch};
 pub use task::{Broker, refresh_oldest_message_times, start, start_with_clock};
 pub use types::{
-    CircuitView, ConsumerOptions, Disconnect, FailedReceipt, IfMissing, IfReplaced, LeaseView, MessageMove,
-    MessageState, MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part, PartResult, Patch,
-    PeekedMessage, Precondition, QueueView, Receipts, Refusal, Results, Routed, RunMode, SelectedMessage,
-    Settlement, Submission, Target, TargetFull, TopicResult, TopicView, UpdatedQueue, Waiting, WorkerState,
-    WorkerStatus,
+    AfterRefusal, CircuitView, ConsumerOptions, Disconnect, FailedReceipt, IfMissing, IfReplaced, LeaseView,
+    MessageMove, MessageState, MoveResult, NamedBinding, NewQueue, Page, PageRequest, Part, PartResult,
+    Patch, PeekedMessage, Precondition, QueueView, Receipts, Refusal, Results, Routed, RunMode,
+    SelectedMessage, Settlement, Submission, Target, TargetFull, TopicResult, TopicView, UpdatedQueue,
+    Waiting, WorkerState, WorkerStatus,
 };
 
 #[cfg(test)]

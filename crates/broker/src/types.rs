@@ -413,6 +413,15 @@ pub struct Routed {
 /// The index of a message in an independent publish, and why it was not stored.
 pub type Refusal = (u32, BrokerError);
 
+/// What happens to the messages of an independent publish that follow a refused message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AfterRefusal {
+    /// They are stored, unless they would overtake the refused message in its order.
+    Continue,
+    /// They are all refused.
+    Stop,
+}
+
 /// Whether one message can fail a [`PublishCall`].
 pub(crate) enum Atomicity {
     Atomic,
@@ -420,6 +429,7 @@ pub(crate) enum Atomicity {
     /// index.
     Independent {
         invalid: Vec<Refusal>,
+        after_refusal: AfterRefusal,
     },
 }
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use bbq_broker::{BrokerError, Part, PartResult, Refusal, Submission, Target, TopicResult};
+use bbq_broker::{AfterRefusal, BrokerError, Part, PartResult, Refusal, Submission, Target, TopicResult};
 use bbq_types::{ProducerName, ProducerRequest, UNCONFIRMED_REQUESTS_MAX};
 use tonic::Status;
 
@@ -40,6 +40,7 @@ impl Services {
         };
         let ((part, invalid), id) = self.parse_unless_repeated(parse).await?;
         let is_independent = request.independent;
+        let after_refusal = if request.stop_at_refusal { AfterRefusal::Stop } else { AfterRefusal::Continue };
         // The messages were copied. Free the request's buffer before the wait for the broker.
         drop(request);
         let count = part.messages.len();
@@ -49,7 +50,7 @@ impl Services {
             return Ok(result.map(|result| publish_response(caller, result, count)).unwrap_or_default());
         }
         let (result, refused) =
-            self.broker.publish_independently(id, part, invalid).await.map_err(to_status)?;
+            self.broker.publish_independently(id, part, invalid, after_refusal).await.map_err(to_status)?;
         let accepted = publish_response(caller, result, count.saturating_sub(refused.len()));
         Ok(with_refusals(accepted, refused, to_status))
     }
@@ -114,6 +115,10 @@ pub(super) fn parse_messages(
     limits: &RequestLimits,
     publisher: Publisher<'_>,
 ) -> Result<(Part, Vec<Refusal>), InvalidField> {
+    if request.stop_at_refusal && !request.independent {
+        let problem = "requires `independent`; leave it unset to store all messages or none";
+        return Err(InvalidField::new("stop_at_refusal", problem));
+    }
     let validate::EachMessage { contents, attributes, invalid } = if request.independent {
         validate::each_message(&request.messages, limits, publisher)?
     } else {
@@ -296,6 +301,7 @@ mod tests {
             request(message(&Message { priority: 1, ..plain.clone() }, 0..20)),
             request(message(&plain, 0..19)),
             PublishRequest { independent: true, ..original() },
+            PublishRequest { independent: true, stop_at_refusal: true, ..original() },
             PublishRequest { target: Some(WireTarget::Topic("q".to_owned())), ..original() },
             PublishRequest { target: Some(WireTarget::Queue("p".to_owned())), ..original() },
             PublishRequest { messages: vec![message(&plain, 0..20).into(); 2], ..original() },

@@ -24,7 +24,7 @@ use crate::accounts::Demand;
 use crate::error::BrokerError;
 use crate::jobs;
 use crate::state::State;
-use crate::types::{Atomicity, PublishCall, Refusal, Target, TargetRange};
+use crate::types::{AfterRefusal, Atomicity, PublishCall, Refusal, Target, TargetRange};
 
 /// The queues that a message goes to, or why it goes to none.
 type Route<'a> = Result<SmallList<&'a Queue>, BrokerError>;
@@ -35,6 +35,7 @@ pub(super) fn prepare(
     state: &State,
     call: &mut PublishCall,
     invalid: Vec<Refusal>,
+    after_refusal: AfterRefusal,
 ) -> Result<(Publication, Vec<Refusal>), BrokerError> {
     if invalid.is_empty()
         && let Ok(publication) = checks::prepare(state, call)
@@ -49,7 +50,18 @@ pub(super) fn prepare(
             Ok(()) => {}
             // This passes by itself, so the client should repeat the whole call.
             Err(BrokerError::StoreBehind) => return Err(BrokerError::StoreBehind),
-            Err(error) => refused.push((index, error)),
+            Err(error) if after_refusal == AfterRefusal::Continue => refused.push((index, error)),
+            Err(error) => {
+                let later_error = match error {
+                    // The client sends all of these messages again.
+                    BrokerError::BatchFull => BrokerError::BatchFull,
+                    _ => BrokerError::EarlierMessageRefused(index),
+                };
+                refused.push((index, error));
+                let later_indexes = (index + 1..).take(call.messages.len() - index as usize - 1);
+                refused.extend(later_indexes.map(|later| (later, later_error.clone())));
+                break;
+            }
         }
     }
     leave_out(call, &refused);
@@ -60,7 +72,7 @@ pub(super) fn prepare(
 /// The fan-outs of all messages that `call` may store, even if it cannot be stored as a whole.
 pub(super) fn route_what_fits(state: &State, call: &PublishCall) -> SmallList<Fanout> {
     checks::route(state, call).unwrap_or_else(|_| {
-        let Atomicity::Independent { invalid } = &call.atomicity else { return SmallList::new() };
+        let Atomicity::Independent { invalid, .. } = &call.atomicity else { return SmallList::new() };
         let routes = (0..).zip(route_each(state, call, invalid.clone()).unwrap_or_default());
         let copies =
             routes.flat_map(|(from, route)| route.unwrap_or_default().into_iter().map(move |it| (from, it)));

@@ -273,9 +273,10 @@ struct Applied {
 fn publish(state: &mut State, batch: &mut Batch, call: &mut PublishCall) -> Result<Applied, BrokerError> {
     let (mut publication, refused) = match &mut call.atomicity {
         Atomicity::Atomic => (prepare(state, call)?, Vec::new()),
-        Atomicity::Independent { invalid } => {
+        Atomicity::Independent { invalid, after_refusal } => {
             let invalid = std::mem::take(invalid);
-            independent::prepare(state, call, invalid)?
+            let after_refusal = *after_refusal;
+            independent::prepare(state, call, invalid, after_refusal)?
         }
     };
     let fanouts = publication.fanouts.clone();

@@ -3,6 +3,7 @@
 use bbq_types::{Attributes, PackedAttributes, Published, RoutingKey, SmallList, SubQueue, TopicName};
 
 use super::*;
+use crate::AfterRefusal;
 
 const RESERVE: u64 = 64 << 20;
 
@@ -71,7 +72,8 @@ async fn below_the_reserve_only_calls_that_free_space_succeed() {
     let parts = [one(Target::Topic(topic, key))].into();
     assert!(is_low(rig.handle.submit(Submission { parts, ..Submission::default() }).await));
     let part = one(Target::Queue(queue.clone()));
-    let (_, refused) = rig.handle.publish_independently(None, part, Vec::new()).await.unwrap();
+    let (_, refused) =
+        rig.handle.publish_independently(None, part, Vec::new(), AfterRefusal::Continue).await.unwrap();
     assert!(matches!(refused[..], [(0, BrokerError::DiskLow { .. })]), "{refused:?}");
     let held = rig.receive(&queue, 5).await;
     let [first, second, third, fourth, fifth] = &held[..] else { panic!("{held:?}") };

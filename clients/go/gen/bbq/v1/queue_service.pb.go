@@ -231,7 +231,11 @@ type PublishRequest struct {
 	// fails only for a reason that applies to every message. A retry with the same `request_sequence` returns
 	// the same refusals. If a topic's messages would make too many copies for one call, the last ones get
 	// BATCH_FULL; send them again in a new request. Not allowed in a transaction.
-	Independent   bool `protobuf:"varint,8,opt,name=independent,proto3" json:"independent,omitempty"`
+	Independent bool `protobuf:"varint,8,opt,name=independent,proto3" json:"independent,omitempty"`
+	// If true, the first refused message also refuses all later ones, with EARLIER_MESSAGE_REFUSED or, after
+	// BATCH_FULL, with BATCH_FULL. The stored messages are then a prefix of the request, so an ordered queue gets
+	// no gap. Requires `independent`.
+	StopAtRefusal bool `protobuf:"varint,9,opt,name=stop_at_refusal,json=stopAtRefusal,proto3" json:"stop_at_refusal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -329,6 +333,13 @@ func (x *PublishRequest) GetFirstUnconfirmedSequence() uint64 {
 func (x *PublishRequest) GetIndependent() bool {
 	if x != nil {
 		return x.Independent
+	}
+	return false
+}
+
+func (x *PublishRequest) GetStopAtRefusal() bool {
+	if x != nil {
+		return x.StopAtRefusal
 	}
 	return false
 }
@@ -2079,7 +2090,7 @@ var File_bbq_v1_queue_service_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1abbq/v1/queue_service.proto\x12\x06bbq.v1\x1a\x14bbq/v1/message.proto\x1a\x1egoogle/protobuf/duration.proto\"\xc4\x02\n" +
+	"\x1abbq/v1/queue_service.proto\x12\x06bbq.v1\x1a\x14bbq/v1/message.proto\x1a\x1egoogle/protobuf/duration.proto\"\xec\x02\n" +
 	"\x0ePublishRequest\x12\x16\n" +
 	"\x05queue\x18\x01 \x01(\tH\x00R\x05queue\x12\x16\n" +
 	"\x05topic\x18\x02 \x01(\tH\x00R\x05topic\x12\x1f\n" +
@@ -2090,7 +2101,8 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"producerId\x12)\n" +
 	"\x10request_sequence\x18\x06 \x01(\x04R\x0frequestSequence\x12<\n" +
 	"\x1afirst_unconfirmed_sequence\x18\a \x01(\x04R\x18firstUnconfirmedSequence\x12 \n" +
-	"\vindependent\x18\b \x01(\bR\vindependentB\b\n" +
+	"\vindependent\x18\b \x01(\bR\vindependent\x12&\n" +
+	"\x0fstop_at_refusal\x18\t \x01(\bR\rstopAtRefusalB\b\n" +
 	"\x06target\"B\n" +
 	"\x0fPublishResponse\x12/\n" +
 	"\aresults\x18\x01 \x03(\v2\x15.bbq.v1.PublishResultR\aresults\"\xa4\x01\n" +

@@ -44,7 +44,7 @@ CANCEL_RESULT_REQUESTED: CancelResult
 CANCEL_RESULT_TOO_LATE: CancelResult
 
 class PublishRequest(_message.Message):
-    __slots__ = ("queue", "topic", "routing_key", "messages", "producer_id", "request_sequence", "first_unconfirmed_sequence", "independent")
+    __slots__ = ("queue", "topic", "routing_key", "messages", "producer_id", "request_sequence", "first_unconfirmed_sequence", "independent", "stop_at_refusal")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     ROUTING_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -53,6 +53,7 @@ class PublishRequest(_message.Message):
     REQUEST_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     FIRST_UNCONFIRMED_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     INDEPENDENT_FIELD_NUMBER: _ClassVar[int]
+    STOP_AT_REFUSAL_FIELD_NUMBER: _ClassVar[int]
     queue: str
     topic: str
     routing_key: str
@@ -61,7 +62,8 @@ class PublishRequest(_message.Message):
     request_sequence: int
     first_unconfirmed_sequence: int
     independent: bool
-    def __init__(self, queue: _Optional[str] = ..., topic: _Optional[str] = ..., routing_key: _Optional[str] = ..., messages: _Optional[_Iterable[_Union[_message_pb2.Message, _Mapping]]] = ..., producer_id: _Optional[str] = ..., request_sequence: _Optional[int] = ..., first_unconfirmed_sequence: _Optional[int] = ..., independent: bool = ...) -> None: ...
+    stop_at_refusal: bool
+    def __init__(self, queue: _Optional[str] = ..., topic: _Optional[str] = ..., routing_key: _Optional[str] = ..., messages: _Optional[_Iterable[_Union[_message_pb2.Message, _Mapping]]] = ..., producer_id: _Optional[str] = ..., request_sequence: _Optional[int] = ..., first_unconfirmed_sequence: _Optional[int] = ..., independent: bool = ..., stop_at_refusal: bool = ...) -> None: ...
 
 class PublishResponse(_message.Message):
     __slots__ = ("results",)

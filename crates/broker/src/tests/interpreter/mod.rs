@@ -14,6 +14,7 @@
 //! publish q MESSAGES                   see `syntax::parse_message`               full, c=b (a duplicate)
 //! send t a.b [+k=v] MESSAGES           publish to a topic                        a.q b.q, none
 //! each publish|send ...                an independent publish                    a.q b:QUEUE_FULL
+//! prefix publish|send ...              the same, and it stops at a refusal
 //! transact ack a#1 publish q c ...     a transaction                             c.q, stale a#1 gone
 //! request [owner/]p 5 3 ANY OF THOSE   request 5 of producer p, which has        repeat a b, reused,
 //!                                      confirmed all requests before 3           too-old
@@ -78,7 +79,7 @@ use self::publish::producer_request;
 use self::script::{Outcome, Reply, Script};
 use self::server::Storage;
 use self::syntax::{error_name, number, parse_duration, split_words};
-use crate::{Disconnect, Settlement};
+use crate::{AfterRefusal, Disconnect, Settlement};
 
 /// A call that takes this long on the paused clock will never return.
 const LINE_TIMEOUT: Millis = Millis::seconds(1_000_000);
@@ -162,11 +163,13 @@ async fn run_line(script: &mut Script, words: &[&str]) -> Outcome {
             let id = Some(producer_request(producer, sequence, unconfirmed, rest));
             match rest {
                 ["publish", ..] => script.publish(id, rest).await,
-                ["each", part @ ..] => script.publish_each(id, part).await,
+                ["each", part @ ..] => script.publish_each(id, part, AfterRefusal::Continue).await,
+                ["prefix", part @ ..] => script.publish_each(id, part, AfterRefusal::Stop).await,
                 ["transact", parts @ ..] | parts => script.transact(id, parts).await,
             }
         }
-        ["each", part @ ..] => script.publish_each(None, part).await,
+        ["each", part @ ..] => script.publish_each(None, part, AfterRefusal::Continue).await,
+        ["prefix", part @ ..] => script.publish_each(None, part, AfterRefusal::Stop).await,
         ["transact", parts @ ..] => script.transact(None, parts).await,
 
         ["join", queue, name, credit @ ..] => script.join(queue, name, credit).await,

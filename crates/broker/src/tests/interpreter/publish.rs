@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 use super::names::Place;
 use super::script::{Outcome, Reply, Script};
 use super::syntax::{NewMessage, attributes, failure_name, list, number, parse_message};
-use crate::{BrokerError, Part, PartResult, Submission, Target};
+use crate::{AfterRefusal, BrokerError, Part, PartResult, Submission, Target};
 
 /// The broker's answer for one message and one queue.
 struct Stored {
@@ -105,11 +105,17 @@ impl Script {
     }
 
     /// Publishes independently. The result lists the copies as for a transaction, and then the refusals.
-    pub(super) async fn publish_each(&mut self, id: Option<ProducerRequest>, words: &[&str]) -> Outcome {
+    pub(super) async fn publish_each(
+        &mut self,
+        id: Option<ProducerRequest>,
+        words: &[&str],
+        after_refusal: AfterRefusal,
+    ) -> Outcome {
         let attempt = self.attempt(id.as_ref()).await?;
         let (part, mut labels) = parse_part(words);
         let target = part.target.clone();
-        let (result, refused) = self.handle().publish_independently(id, part, Vec::new()).await?;
+        let (result, refused) =
+            self.handle().publish_independently(id, part, Vec::new(), after_refusal).await?;
         let mut refusals = Vec::new();
         for (index, error) in refused.into_iter().rev() {
             let reason = ApiError::from(error).reason().spec().name;

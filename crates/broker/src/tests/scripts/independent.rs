@@ -45,6 +45,18 @@ fn a_refused_message_refuses_the_later_ones_of_its_key() {
 }
 
 #[test]
+fn a_publish_that_stops_at_a_refusal_stores_a_prefix() {
+    check(
+        "queue line fifo
+         queue any bytes:100
+         prefix publish line a b!3 c d~5s    -> a.line b:PRIORITY_NOT_SUPPORTED c:EARLIER_MESSAGE_REFUSED d:EARLIER_MESSAGE_REFUSED
+         prefix publish any e:50 f:60 g:10   -> e.any f:QUEUE_FULL g:EARLIER_MESSAGE_REFUSED
+         prefix publish any h:10 i:10        -> h.any i.any
+         ready line                          -> a.line",
+    );
+}
+
+#[test]
 fn a_duplicate_needs_no_room_and_a_refused_message_has_no_duplicates() {
     check(
         "queue q fifo max:2 dedup:10s
