@@ -2,6 +2,7 @@
 //!
 //! While the node runs, the route, the trusted members, the certificate and the token table follow its state.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,18 @@ const BAD_ENTRY_DELAY: Duration = Duration::from_secs(2);
 
 /// How often the leader compares the addresses with the configuration.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a node may know no leader before that is a warning. A handover or a restart takes less.
+const LEADERLESS_WARNING_DELAY: Duration = Duration::from_secs(5);
+
+async fn warn_without_leader() -> Infallible {
+    tokio::time::sleep(LEADERLESS_WARNING_DELAY).await;
+    let seconds = LEADERLESS_WARNING_DELAY.as_secs();
+    tracing::warn!(
+        "the cluster has had no leader for {seconds} s; `bbq cluster status` shows the missing nodes"
+    );
+    std::future::pending().await
+}
 
 impl Cluster {
     /// Runs the node until [`Cluster::stop`]. Restarts it from a snapshot whenever it is too far behind, or
@@ -184,11 +197,12 @@ impl Cluster {
             let current = leadership.borrow_and_update().clone();
             if self.config().cluster_id != 0 {
                 match &current {
-                    Leadership::Unknown => tracing::warn!("no leader is known"),
+                    Leadership::Unknown => tracing::info!("no leader is known"),
                     Leadership::Remote(leader) => tracing::info!(node = leader, "following the leader"),
                     Leadership::Local(_) => tracing::info!("this node is the leader"),
                 }
             }
+            let is_leaderless = matches!(current, Leadership::Unknown) && self.config().cluster_id != 0;
             let route = match current {
                 // This node led until now.
                 Leadership::Unknown if matches!(&*self.route.borrow(), Route::Local(_)) => Route::Deposed,
@@ -214,6 +228,7 @@ impl Cluster {
             let changed = tokio::select! {
                 changed = leadership.changed() => changed,
                 formed = until_formed, if is_forming => formed,
+                never = warn_without_leader(), if is_leaderless => match never {},
             };
             // The node has stopped.
             if changed.is_err() {

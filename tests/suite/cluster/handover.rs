@@ -286,3 +286,18 @@ async fn a_job_that_outlasts_its_grace_is_logged() {
     cluster.restart(0).await;
     cluster.until_logged(0, "raise broker.session_grace_ms").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_lasting_lack_of_a_leader_is_a_warning() {
+    let mut cluster = start(3).await;
+    for index in [1, 2] {
+        cluster.make_leader(index).await;
+    }
+    let log = cluster.until_logged(1, "no leader is known").await;
+    let is_warning = |line: &&str| line.contains("no leader is known") && line.contains("WARN");
+    assert_eq!(log.lines().find(is_warning), None);
+    for index in [1, 2] {
+        cluster.kill(index).await;
+    }
+    cluster.until_logged(0, "the cluster has had no leader for 5 s").await;
+}
