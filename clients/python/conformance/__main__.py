@@ -8,12 +8,15 @@ import json
 from dataclasses import replace
 
 import applications
+import publishers
 import scenarios
 from bbq_client import AsyncClient, Profile
 from harness import Harness
 from scripted import scripted
 
-SCENARIOS = {each.__name__.replace("_", "-"): each for each in [*scenarios.ALL, *applications.ALL]}
+SCENARIOS = {
+    each.__name__.replace("_", "-"): each for each in [*scenarios.ALL, *publishers.ALL, *applications.ALL]
+}
 
 
 def parse_arguments() -> argparse.Namespace:

@@ -346,7 +346,7 @@ async def run_program(harness: Harness, name: str) -> str:
 
 async def exit(harness: Harness) -> None:
     errors, name = await run_program(harness, "exits"), harness.queue
-    expect_in("standard error", f"{name}-missing: 3 published messages were not confirmed", errors)
+    expect_in("standard error", f"{name}-missing: 1 published messages were not confirmed", errors)
     for kind in ("blocking", "returned", "exited", "stopped", "fork", "thread"):
         harness.queue = f"{name}-{kind}"
         if f"{harness.queue}: " not in errors:

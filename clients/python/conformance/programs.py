@@ -100,7 +100,7 @@ def exits(profile: Profile, name: str) -> None:
         client.publish_all(new_queue(client, f"{name}-{kind}"), ["x"] * 10)
     asyncio.run(ack(f"{name}-async-acks"))
     jobs, blocking = client.receive(f"{name}-acks", max_messages=10, lease=LONG_LEASE), publisher("blocking")
-    hand_over(client.publisher(f"{name}-missing"), 3)
+    hand_over(client.publisher(f"{name}-missing"), 1)
     hand_over(blocking)
     for job in jobs:
         job.ack_later()

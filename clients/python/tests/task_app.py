@@ -10,6 +10,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -61,6 +62,16 @@ async def scale(point: Point, *, by: int) -> Point:
 @tasks.task
 def pid() -> int:
     return os.getpid()
+
+
+tenant = ContextVar("tenant", default="nobody")
+
+
+@tasks.task
+def swap_tenant(name: str) -> str:
+    previous = tenant.get()
+    tenant.set(name)
+    return previous
 
 
 @tasks.task

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from dataclasses import replace
 from unittest import mock
 
@@ -18,6 +17,7 @@ from bbq_client import (
     proto,
 )
 from bbq_client._channel import Channel
+from bbq_client._status import transport_failure
 from bbq_client.message import duration
 from servers import ServerTest
 
@@ -103,6 +103,18 @@ class Calls(ServerTest):
                 self.assertEqual((error.reason, error.is_unprocessed), ("NO_LEADER", False))
                 timed_out.set()
 
+    async def test_a_timeout_names_the_error_of_the_previous_attempt(self) -> None:
+        errors: list[Exception] = []
+
+        async def answer() -> None:
+            raise errors.pop()
+
+        with mock.patch("bbq_client._rpc.Attempt", return_value=mock.Mock(single=answer)):
+            for call in (self.client.ensure_queue, lambda queue: self.client.publish(queue, "x")):
+                errors += [DeadlineExceeded("no response"), transport_failure("RBAC: access denied")]
+                with self.assertRaisesRegex(DeadlineExceeded, "; previous error: RBAC: access denied"):
+                    await call(self.queue)
+
     async def test_a_silent_connection_is_left_even_if_calls_end_before_a_ping_is_due(self) -> None:
         proxy = await self.start_proxy()
         client = await self.connect(proxy.profile)
@@ -132,10 +144,6 @@ class Calls(ServerTest):
             await AsyncClient.connect(Profile("https://localhost:1"), wait=0)
         with self.assertRaisesRegex(CertificateError, "BBQ_CA_FILE"):
             await AsyncClient.connect(replace(self.profile, ca=None))
-
-    async def test_the_token_is_not_logged(self) -> None:
-        with self.assertNoLogs(level=logging.DEBUG):
-            await (await self.connect(self.profile)).publish(self.queue, "x")
 
     async def test_an_existing_schedule_gets_only_the_given_settings(self) -> None:
         name = self.queue

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from bbq_client import Closed, DeadlineExceeded, FailedPrecondition, Message, NotFound, Published
+from bbq_client import Client, Closed, DeadlineExceeded, FailedPrecondition, Message, NotFound, Published
 from servers import ServerTest
 
 
@@ -114,6 +114,54 @@ class Publishing(ServerTest):
         with self.assertRaises(NotFound):
             await publisher.flush()
         await publisher.flush()
+
+    async def test_a_publisher_stores_nothing_after_a_failure_until_it_has_raised_the_error(self) -> None:
+        queue = await self.new_queue(ordering="fifo")
+        publisher = self.client.publisher(queue, call_messages_max=3)
+        messages = [Message("a"), Message("b", priority=5), Message("same call"), Message("next call")]
+        with self.assertLogs("bbq_client") as logs:
+            confirmations = [await publisher.publish(message) for message in messages]
+            outcomes = await asyncio.gather(*confirmations, return_exceptions=True)
+        self.assertEqual(len(logs.records), 1)
+        for outcome in outcomes[2:]:
+            assert isinstance(outcome, FailedPrecondition)
+            self.assertEqual((outcome.reason, outcome.is_unprocessed), ("EARLIER_MESSAGE_REFUSED", True))
+        with self.assertRaises(FailedPrecondition) as raised:
+            await publisher.publish("raises")
+        error = raised.exception
+        self.assertEqual((error.reason, error.is_unprocessed), ("PRIORITY_NOT_SUPPORTED", False))
+        self.assertRegex(
+            str(error), "stopped: 1 stored, 4 not stored, 0 unknown; resume after the stored messages$"
+        )
+        self.assertNotIn("nothing was stored", str(error))
+        await publisher.publish("last")
+        await publisher.close()
+        self.assertEqual([each.message.body for each in await self.stored(queue)], [b"a", b"last"])
+
+    async def test_a_blocking_publisher_resumes_without_a_gap(self) -> None:
+        queue = await self.new_queue(ordering="fifo")
+
+        def publish_all_but_the_refused() -> None:
+            messages = [Message(str(number), priority=5 if number % 10 == 9 else 0) for number in range(50)]
+            with Client(self.profile) as client, client.publisher(queue, unconfirmed_max=4) as publisher:
+                while messages:
+                    with self.assertRaises(FailedPrecondition) as raised:
+                        for message in messages:
+                            publisher.publish(message)
+                        publisher.flush()
+                    self.assertEqual((raised.exception.stored, raised.exception.unknown), (9, 0))
+                    del messages[:10]
+
+        await asyncio.to_thread(publish_all_but_the_refused)
+        stored = [int(each.message.body) for each in await self.stored(queue)]
+        self.assertEqual(stored, [number for number in range(50) if number % 10 != 9])
+
+    async def test_closing_a_client_raises_the_error_of_a_stopped_publisher(self) -> None:
+        client = await self.connect(self.profile)
+        await asyncio.wait([await client.publisher("missing").publish("x")])
+        with self.assertRaisesRegex(NotFound, "0 stored, 1 not stored") as raised:
+            await client.close()
+        self.assertTrue(raised.exception.is_unprocessed)
 
     async def test_closing_waits_for_pending_messages_and_refuses_later_ones(self) -> None:
         client = await self.connect(self.profile)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypedDict
 
 import pytest
 from bbq_client import Client, InvalidArgument, Message, Tasks
+from bbq_client._log import Log
 from bbq_client.tasks._runner import ThreadRunner
 from bbq_client.testing import RecordingDelivery, run_handler
 from pydantic import BaseModel, Field, create_model
@@ -29,7 +30,7 @@ def deliver(
     values = []
     tasks = Tasks(middleware=[lambda job, run: values.append(run())])
     tasks.task(name="task", attempts=1)(receiver)
-    with closing(ThreadRunner(tasks._definitions, queue_delay)) as runner:
+    with closing(ThreadRunner(tasks._definitions, queue_delay, Log(None), print)) as runner:
         outcome = run_handler(runner.handle, delivery)
     return values[0] if values else outcome.kind
 
@@ -180,7 +181,7 @@ def test_workers_ensure_their_schedules_and_delete_others_only_on_request(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     client, queue = server().client, f"q{secrets.token_hex(4)}"
-    monkeypatch.setattr(Client, "work", lambda *arguments, **options: None)
+    monkeypatch.setattr(Client, "_work", lambda *arguments, **options: None)
 
     def start(crons: dict[str, str], **options: Any) -> dict[str, str]:
         tasks = Tasks(queue)
@@ -213,7 +214,7 @@ def test_waiting_jobs_are_logged_once_a_minute_for_each_kind(
     clock = SimpleNamespace(time=time.time, sleep=time.sleep, monotonic=lambda: now)
     monkeypatch.setattr("bbq_client.tasks._runner.time", clock)
     logged = []
-    with closing(ThreadRunner({})) as runner:
+    with closing(ThreadRunner({}, 0, Log(None), print)) as runner:
         for now, kind in [(59, "a"), (61, "a"), (61, "b"), (118, "a"), (119, "a")]:
             caplog.clear()
             delivery = RecordingDelivery(Message(b"", kind=kind))

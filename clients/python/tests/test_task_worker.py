@@ -145,6 +145,11 @@ def test_arguments_and_results_keep_their_types(running: Worker) -> None:
     assert running.events(job) == ["attempt 1", "in the task"]
 
 
+def test_a_job_does_not_see_the_context_variables_of_the_previous_job(running: Worker) -> None:
+    for name in ("first", "second"):
+        assert running.enqueue(app.swap_tenant, name).result(TIMEOUT) == "nobody"
+
+
 def test_a_result_that_is_not_json_does_not_fail_its_job(running: Worker) -> None:
     with pytest.raises(ResultLost, match="has succeeded"):
         running.enqueue(app.not_json).result(TIMEOUT)
@@ -271,6 +276,109 @@ def test_a_worker_that_starts_before_its_server_waits_for_it(
         until(lambda: "waiting for the server" in worker.log.read_text())
         port.open()
         assert worker.pid_of_next_job() == worker.process.pid
+        assert worker.log.read_text().count("WARNING bbq_client: the server is back") == 1
+
+
+def wait_for_touch(file: Path) -> None:
+    until(file.exists)
+    os.utime(file, (0, 0))
+    until(lambda: file.stat().st_mtime)
+
+
+FAST_TOUCHES = "import bbq_client._liveness; bbq_client._liveness.TOUCH_INTERVAL = 0.01\n"
+
+
+def test_the_liveness_file_is_touched_before_the_first_connection_and_while_draining(
+    server: EphemeralServer, worker: Worker, tmp_path: Path
+) -> None:
+    with LatePort(server) as port:
+        (tmp_path / "early.py").write_text(f"{FAST_TOUCHES}import os; os.environ['BBQ_URL'] = {port.url!r}")
+        worker.start("early", "--liveness-file", "alive", "--grace", str(app.FOREVER))
+        wait_for_touch(tmp_path / "alive")
+        port.open()
+        worker.start_waiting_job()
+        worker.process.terminate()
+        for _ in range(3):
+            wait_for_touch(tmp_path / "alive")
+        worker.process.kill()
+
+
+def test_a_task_that_holds_the_gil_stops_the_liveness_file(worker: Worker, tmp_path: Path) -> None:
+    # The task holds the GIL until the test closes the pipe `release`.
+    (tmp_path / "frozen.py").write_text(
+        f"{FAST_TOUCHES}import ctypes, os, application\n"
+        "os.environ['BBQ_LIVENESS_FILE'] = 'alive'\n"
+        "def freeze():\n"
+        "    ctypes.PyDLL(None).system(b'touch frozen; exec cat release')\n"
+        "application.tasks.task(freeze)\n"
+    )
+    os.mkfifo(tmp_path / "release")
+    worker.start("frozen", lease_duration=1)
+    wait_for_touch(tmp_path / "alive")
+    job = worker.publish("freeze", "")
+    until((tmp_path / "frozen").exists)
+    with open(tmp_path / "release", "w"):
+        # The first wait covers a touch that was under way. A lease lasts as long as 100 touches.
+        until(lambda: job.status().state != "running")
+        touched_at = (tmp_path / "alive").stat().st_mtime
+        assert worker.client.receive(worker.queue, wait=TIMEOUT / 2, lease=1)
+        until(lambda: job.status().state != "running")
+        assert (tmp_path / "alive").stat().st_mtime == touched_at
+    wait_for_touch(tmp_path / "alive")
+
+
+def test_a_liveness_file_that_cannot_be_created_ends_the_worker(worker: Worker) -> None:
+    worker.start("--liveness-file", "missing/alive")
+    assert worker.process.wait(TIMEOUT) == 1
+    assert re.search("missing/alive.*BBQ_LIVENESS_FILE", worker.log.read_text())
+
+
+@in_both_modes
+def test_a_line_of_a_logger_with_its_own_handler_appears_once(
+    worker: Worker, tmp_path: Path, mode: str
+) -> None:
+    (tmp_path / "named.py").write_text(
+        "import logging, application\n"
+        "logging.getLogger('shop').addHandler(logging.StreamHandler())\n"
+        "@application.tasks.task\n"
+        "def logs():\n"
+        "    logging.getLogger('shop.orders').info('with a handler')\n"
+        "    logging.getLogger('other').info('without a handler')\n"
+    )
+    worker.start("named", mode, "1")
+    assert worker.outcomes(worker.publish("logs", "")) == ["INFO succeeded"]
+    assert re.findall(r"(\w+) a handler", worker.log.read_text()) == ["with", "without"]
+
+
+@in_both_modes
+def test_a_failure_has_one_traceback_and_its_own_error_type(
+    worker: Worker, tmp_path: Path, mode: str
+) -> None:
+    (tmp_path / "traced.py").write_text(
+        "import sys, application, bbq_client\n"
+        "from opentelemetry.sdk.trace import TracerProvider, export\n"
+        "provider = TracerProvider()\n"
+        "provider.add_span_processor(export.SimpleSpanProcessor(export.ConsoleSpanExporter(out=sys.stderr)))\n"
+        "application.tasks.client = bbq_client.Client(tracer_provider=provider)\n"
+    )
+    worker.start("traced", mode, "1")
+    worker.outcomes(worker.enqueue(app.raises, "key"))
+    until(lambda: '"error.type"' in worker.log.read_text())
+    log = worker.log.read_text()
+    assert re.findall(r'"error.type": "(\w+)"', log) == ["KeyError"]
+    assert log.count("Traceback (most recent call last)") == 1 and ", in raises" in log
+
+
+def test_a_dead_watchdog_ends_the_worker(worker: Worker, tmp_path: Path) -> None:
+    (tmp_path / "broken.py").write_text(
+        "from bbq_client.tasks._definition import Definition\n"
+        "def time_out(*arguments): raise MemoryError\n"
+        "Definition.time_out = time_out\n"
+    )
+    worker.start("broken", "--grace", "0")
+    worker.enqueue(app.hangs)
+    assert worker.process.wait(TIMEOUT) == 1
+    assert "has failed: MemoryError" in worker.log.read_text()
 
 
 def test_the_retry_of_a_hanging_job_takes_no_thread_and_no_attempt(

@@ -31,6 +31,7 @@ from bbq_client import (
     Tasks,
     current_job,
 )
+from bbq_client._log import Log
 from bbq_client.tasks._runner import Runner, ThreadRunner
 from bbq_client.testing import RecordingDelivery, record_jobs, run_handler, run_inline
 from servers import TIMEOUT, server
@@ -164,12 +165,12 @@ def test_an_unknown_kind_is_snoozed_for_an_hour(tasks: Tasks, age: int, snooze: 
     (delivery,) = tasks.client.receive(queue, wait=10)
     delivery._wire.published_at.FromSeconds(int(time.time()) - age)
     with pytest.raises(Snooze if snooze else LookupError) as raised:
-        Runner({}, queue_delay=0).handle(delivery)
+        Runner({}, queue_delay=0, log=Log(None)).handle(delivery)
     assert getattr(raised.value, "delay", None) == pytest.approx(snooze, abs=2)
     # A delay does not count as waiting.
     delivery._wire.message.delay.FromSeconds(age)
     with pytest.raises(Snooze, match="^5"):
-        Runner({}, queue_delay=0).handle(delivery)
+        Runner({}, queue_delay=0, log=Log(None)).handle(delivery)
 
 
 def test_recorded_jobs_are_not_published_and_run_on_request(tasks: Tasks) -> None:
@@ -244,7 +245,7 @@ def test_a_hanging_hook_does_not_prevent_the_dead_letter(
     monkeypatch.setattr("bbq_client.tasks._runner.HOOK_TIMEOUT", 0.01)
     released = threading.Event()
     task = tasks.task(name="fails", attempts=1, on_failure=lambda job, error: released.wait())(lambda: 1 / 0)
-    with closing(ThreadRunner(tasks._definitions)) as runner:
+    with closing(ThreadRunner(tasks._definitions, 0, Log(None), print)) as runner:
         assert run_handler(runner.handle, RecordingDelivery(task.message())).kind == "dead_lettered"
     released.set()
 

@@ -7,6 +7,7 @@ HTTP/2. `Tasks` turns functions into jobs. All durations are in seconds.
 from . import proto
 from ._failures import RetryAfter, Snooze
 from ._handling import Handler, Middleware
+from ._telemetry import TelemetryOptions
 from .blocking import Client, Publisher, Subscription
 from .client import DEADLINE, AsyncClient
 from .delivery import AsyncDelivery, Delivery
@@ -55,6 +56,7 @@ __all__ = [
     "TaskCrashed",
     "TaskTimeout",
     "Tasks",
+    "TelemetryOptions",
     "current_job",
     "proto",
     *_errors,

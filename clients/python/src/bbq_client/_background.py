@@ -9,8 +9,8 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any
 
-from . import _log
-from .errors import BbqError, Internal
+from ._log import Log
+from .errors import BbqError, fatal_error
 
 # An event loop holds only weak references to its tasks.
 _running: set[asyncio.Task[None]] = set()
@@ -34,9 +34,10 @@ class Background:
     def __init__(
         self,
         function: Callable[[], Coroutine[Any, Any, None]],
+        log: Log,
         on_error: Callable[[BbqError], None] | None = None,
     ) -> None:
-        self._function, self._on_error = function, on_error
+        self._function, self._log, self._on_error = function, log, on_error
         self._loop = asyncio.get_running_loop()
         self._is_cancelled = False
         self.ended: asyncio.Future[None] = self._loop.create_future()
@@ -57,10 +58,10 @@ class Background:
         if task.cancelled() and not self._is_cancelled:
             return self._start()
         self.ended.set_result(None)
-        if not task.cancelled() and isinstance(error := task.exception(), Exception):
-            _log.warning("a background task has failed", error=error)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._log.warning("a background task has failed", error=error)
             if self._on_error is not None:
-                self._on_error(Internal(f"a background task of the client has failed: {error!r}"))
+                self._on_error(fatal_error("a background task of the client", error))
 
 
 def has_foreign_tasks(loop: asyncio.AbstractEventLoop) -> bool:

@@ -23,7 +23,7 @@ from ._background import Background
 from ._rpc import Call
 from ._status import refusal_error
 from ._stub import Producer, QueueStub, results_of
-from .errors import BbqError, DeadlineExceeded
+from .errors import BbqError, DeadlineExceeded, FailedPrecondition, fatal_error
 
 # While calls are in flight, messages collect until one is answered, or for this many seconds after the last
 # flush. A message after a pause is thus sent at once, and does not miss the server's next fsync.
@@ -65,11 +65,22 @@ def _keys_of(messages: Sequence[proto.Message]) -> set[str]:
     return {key for message in messages for key in (message.ordering_key, message.id) if key}
 
 
+def _earlier_message_failed() -> BbqError:
+    problem = "an earlier message of this publisher has failed, so this message was not sent"
+    return FailedPrecondition(problem, reason="EARLIER_MESSAGE_REFUSED")
+
+
 class Batcher:
     """The pending messages for one target. `on_idle` is called whenever there are none left."""
 
     def __init__(
-        self, stub: QueueStub, target: Target, limits: Limits, on_idle: Callable[[], object] = lambda: None
+        self,
+        stub: QueueStub,
+        target: Target,
+        limits: Limits,
+        on_idle: Callable[[], object] = lambda: None,
+        *,
+        stop_at_refusal: bool = False,
     ) -> None:
         self._stub, self._limits, self._on_idle = stub, limits, on_idle
         queue, topic, routing_key = target
@@ -78,6 +89,9 @@ class Batcher:
             self._template = proto.PublishRequest(topic=topic, routing_key=routing_key, independent=True)
         else:
             self._template = proto.PublishRequest(queue=queue, independent=True)
+        self._template.stop_at_refusal = stop_at_refusal
+        # While this is set, waiting messages fail instead of being sent.
+        self.is_stopped = False
         self._loop = stub.rpc.loop
         self._waiting: deque[_Entry] = deque()
         # The deadline and the messages of each call in flight.
@@ -111,6 +125,8 @@ class Batcher:
         """Sends the waiting messages, as far as the limits, their ordering keys and their ids allow."""
         self._flush_handle = None
         self._flushed_at = self._loop.time()
+        while self.is_stopped and self._waiting:
+            self._waiting.popleft().caller.set_exception(_earlier_message_failed())
         while len(self._calls) < self._limits.calls_in_flight and (batch := self._next_batch()):
             self._start(batch)
         if not self._calls and not self._is_idle:
@@ -154,16 +170,19 @@ class Batcher:
         self._keys_in_flight |= keys
         call = Call(self._stub.rpc, request, deadline)
         self._calls[call] = deadline, batch
-        Background(partial(self._send, call, request, self._stub.number(request), keys))
+        Background(
+            partial(self._send, call, request, self._stub.number(request), keys), self._stub.telemetry.log
+        )
 
     async def _send(
         self, call: Call, request: proto.PublishRequest, producer: Producer, keys: set[str]
     ) -> None:
         _, batch = self._calls[call]
         try:
-            with _tracing.use_context(_tracing.context_of(batch[0].message)):
+            with _tracing.use_context(self._stub.telemetry.tracing.context_of(batch[0].message)):
                 self._resolve(batch, results_of(request, await call.run()))
-        except BbqError as error:
+        except Exception as raised:
+            error = raised if isinstance(raised, BbqError) else fatal_error("a publish", raised)
             for entry in batch:
                 if not entry.caller.done():
                     entry.caller.set_exception(error.copy())
@@ -201,9 +220,12 @@ class Batcher:
     def _expire(self) -> None:
         self._expiry, now = None, self._loop.time()
         outage = next((call.outage for call in self._calls if call.outage), None)
-        timeout = DeadlineExceeded("earlier publishes were not confirmed before the deadline")
+        previous = next((call.previous for call in self._calls if call.previous), None)
+        timeout = DeadlineExceeded("earlier publishes were not confirmed before the deadline")._after(
+            previous
+        )
         unsent = (self._stub.rpc.channel.failure or outage or timeout).copy()
-        unanswered = (outage or DeadlineExceeded("no response before the deadline")).copy()
+        unanswered = (outage or DeadlineExceeded("no response before the deadline")._after(previous)).copy()
         # A call goes on for its other messages, and may still store those that expire.
         unsent.is_unprocessed, unanswered.is_unprocessed = True, False
         sent = (

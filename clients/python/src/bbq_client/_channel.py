@@ -18,6 +18,7 @@ from dataclasses import replace
 from ._background import Background
 from ._credentials import Credentials
 from ._http2 import HANDSHAKE_TIMEOUT, Connection
+from ._log import Log
 from .errors import BbqError, CertificateError, Closed, ConnectFailed, DeadlineExceeded, ProfileError
 from .profile import Profile
 
@@ -32,8 +33,8 @@ _CLIENT_CERTIFICATE_ALERT = re.compile("ALERT_.*(CERTIFICATE|UNKNOWN_CA|ACCESS_D
 class Channel:
     """Connects on demand."""
 
-    def __init__(self, profile: Profile, credentials: Credentials) -> None:
-        self._profile, self._credentials = profile, credentials
+    def __init__(self, profile: Profile, credentials: Credentials, log: Log) -> None:
+        self._profile, self._credentials, self._log = profile, credentials, log
         self._loop = asyncio.get_running_loop()
         # The profile's nodes, followed by the discovered ones.
         self._nodes = profile.nodes
@@ -63,7 +64,7 @@ class Channel:
                     self.failure or DeadlineExceeded("no connection before the deadline", unprocessed=True)
                 ).copy()
             if self._connecting is None or self._connecting.ended.done():
-                self._connecting = Background(self._try_nodes)
+                self._connecting = Background(self._try_nodes, self._log, self._fail)
             await asyncio.wait(
                 [self._connecting.ended], timeout=None if deadline == math.inf else deadline - now
             )
@@ -117,6 +118,9 @@ class Channel:
             ending.append(self._connecting.ended)
         if ending:
             await asyncio.wait(ending)
+
+    def _fail(self, error: BbqError) -> None:
+        self.failure, self._failed_at = error, self._loop.time()
 
     async def _try_nodes(self) -> None:
         """Tries each address once, until one connects."""

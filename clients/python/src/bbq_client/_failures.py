@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from itertools import groupby, islice
 from typing import NamedTuple
 
-from .errors import Permanent
+from .errors import BbqError, Permanent
 from .message import REASON_BYTES_MAX, Nack, Seconds, seconds
 
 # The limit on an exception's message if a stack trace follows, in bytes.
@@ -55,6 +55,22 @@ class Snooze(Exception):
     def __init__(self, delay: Seconds) -> None:
         self.delay = seconds(delay)
         super().__init__(self.delay)
+
+
+class ChildError(Exception):
+    """Stands for an exception in the worker's log, if the task has raised it in a child process."""
+
+    # The `error_type` of the task's exception.
+    _error_type = ""
+
+
+def error_type(error: BaseException) -> str:
+    """The attribute `error.type` of a span."""
+    if isinstance(error, ChildError):
+        return error._error_type
+    if isinstance(error, BbqError) and error.reason:
+        return error.reason
+    return type(error).__qualname__
 
 
 def nack_for(error: BaseException, prefix: str = "") -> Nack:

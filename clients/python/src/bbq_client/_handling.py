@@ -96,7 +96,7 @@ class Handling:
         It needs a task of its own, because a handler may cancel its task or change its context.
         """
         _current.set(self)
-        with _tracing.process(self.delivery) as span:
+        with self.delivery._telemetry.tracing.process(self.delivery) as span:
             error = await self._capture(self._run_steps())
             self._record(error, span)
             self.settle()
@@ -109,7 +109,7 @@ class Handling:
     def run_in_thread(self) -> None:
         """Runs steps that all block. The event loop is involved only if they return work."""
         _current.set(self)
-        with _tracing.process(self.delivery) as span:
+        with self.delivery._telemetry.tracing.process(self.delivery) as span:
             error = None
             try:
                 result = self._call_here(0)

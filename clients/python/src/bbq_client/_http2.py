@@ -12,7 +12,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 import ssl
 from collections import deque
@@ -26,6 +25,7 @@ from h2.connection import ConnectionInputs, H2Connection, H2ConnectionStateMachi
 from h2.errors import ErrorCodes
 from h2.exceptions import ProtocolError, TooManyStreamsError
 from h2.settings import SettingCodes
+from hpack.hpack import Encoder, encode_integer
 
 from . import _native, _process
 from ._grpc import Code, Headers, Response, Status, frame
@@ -46,9 +46,21 @@ UNSENT_MAX = 32 * 1024
 # A connection is retired well before its stream ids run out at 2^31.
 STREAM_ID_MAX = 2**30
 
-# At the level DEBUG, h2's header encoder logs each header, including the token.
-if logging.getLogger("hpack").level == logging.NOTSET:
-    logging.getLogger("hpack").setLevel(logging.INFO)
+# Starts a never-indexed `authorization` header: entry 23 of the static table (RFC 7541, section 6.2.3).
+_AUTHORIZATION_PREFIX = b"\x1f\x08"
+
+
+class _TokenHidingEncoder(Encoder):
+    """Encodes the token itself, because hpack logs each header that it encodes, at the level DEBUG."""
+
+    def encode(self, headers: Any, huffman: bool = True) -> bytes:
+        others, token = [], b""
+        for name, value in headers:
+            if name == b"authorization":
+                token = _AUTHORIZATION_PREFIX + encode_integer(len(value), 7) + value
+            else:
+                others.append((name, value))
+        return super().encode(others, huffman) + token
 
 
 class _GracefulStateMachine(H2ConnectionStateMachine):
@@ -82,6 +94,7 @@ class Connection(asyncio.Protocol):
             )
         )
         self._h2.state_machine = _GracefulStateMachine()
+        self._h2.encoder = _TokenHidingEncoder()
         self._transport: asyncio.Transport | None = None
         # Its result is None after the handshake, or the reason why that failed.
         self._handshake: asyncio.Future[Exception | None] = self._loop.create_future()

@@ -18,13 +18,14 @@ from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
-from . import _grpc, _log, _tracing, proto
+from . import _grpc, proto
 from ._channel import Channel
 from ._credentials import Credentials
 from ._grpc import Code, Status
 from ._http2 import Connection
 from ._namespaces import NAMESPACE_HEADER, namespace_of
 from ._status import status_error
+from ._telemetry import Telemetry
 from .errors import (
     AlreadyExists,
     BbqError,
@@ -97,25 +98,32 @@ class Backoff:
 class Rpc:
     """A client's calls on one event loop. Deadlines are times by the loop's clock."""
 
-    def __init__(self, profile: Profile, credentials: Credentials, declared_queues: set[str]) -> None:
+    def __init__(
+        self, profile: Profile, credentials: Credentials, declared_queues: set[str], telemetry: Telemetry
+    ) -> None:
+        self.telemetry = telemetry
         self.declared_queues = declared_queues
-        self.channel, self.credentials = Channel(profile, credentials), credentials
+        self.channel, self.credentials = Channel(profile, credentials, telemetry.log), credentials
         self.loop = asyncio.get_running_loop()
         self._warn_at = -math.inf
 
     async def wait_until_connected(self, wait: float) -> None:
         """Connects, with retries for up to `wait` seconds, because the server may still be starting."""
         deadline, backoff = self.loop.time() + wait, Backoff()
+        has_waited = False
         while True:
             try:
                 # The last attempt runs to its end, so that its error is known.
                 await self.channel.connect(math.inf)
+                if has_waited:
+                    self.telemetry.log.warning("the server is back")
                 return
             except BbqError as error:
                 left = deadline - self.loop.time()
                 if left <= 0 or not self.should_repeat(error):
                     raise
                 self.warn("%s; retrying for up to %.0f s", error, wait)
+                has_waited = True
                 await self.channel.sleep(min(backoff.next(error), left))
 
     async def probe(self, request: Message, deadline: float) -> Any:
@@ -137,7 +145,7 @@ class Rpc:
         """Logs a warning, unless this client has logged one recently."""
         if (now := self.loop.time()) >= self._warn_at:
             self._warn_at = now + WARN_EVERY
-            _log.warning(text, *arguments)
+            self.telemetry.log.warning(text, *arguments)
 
 
 class Attempt:
@@ -150,7 +158,7 @@ class Attempt:
         self._method, node = METHODS[type(request)], connection.node
         timeout = deadline - rpc.loop.time()
         headers = _grpc.request_headers(node.scheme, node.authority, self._method.path, timeout)
-        metadata = [*rpc.credentials.headers(), *_tracing.headers()]
+        metadata = [*rpc.credentials.headers(), *rpc.telemetry.tracing.headers()]
         if namespace := namespace_of(request):
             metadata.append((NAMESPACE_HEADER, namespace))
         if numbering:
@@ -228,6 +236,8 @@ class Call:
         self._uncertain_since = math.inf
         # The latest NO_LEADER or DRAINING. At the deadline it says more than a timeout.
         self.outage: BbqError | None = None
+        # The error of the latest attempt that was repeated.
+        self.previous: BbqError | None = None
 
     @property
     def is_uncertain(self) -> bool:
@@ -261,10 +271,13 @@ class Call:
                     self.outage = error.copy()
                 elif isinstance(error, DeadlineExceeded) and self.outage is not None:
                     raise self._with_outcome(self.outage) from None
+                elif isinstance(error, DeadlineExceeded):
+                    error._after(self.previous)
                 retry_after = error.retry_after or 0
                 left = self._last_moment() - rpc.loop.time() - ATTEMPT_TIME_MIN
                 if left <= retry_after or not self._should_repeat(error):
                     raise self._with_outcome(error) from None
+                self.previous = error
                 # Shortened near the deadline, so that there is time for another attempt.
                 pause = min(backoff.next(error), (left + retry_after) / 2)
             await rpc.channel.sleep(pause)

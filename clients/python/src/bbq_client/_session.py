@@ -22,7 +22,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Protocol, TypedDict
 
-from . import _log, _process, _tracing, proto
+from . import _process, _tracing, proto
 from ._background import Background, Condition
 from ._rpc import Attempt, Backoff
 from ._status import transport_failure
@@ -121,6 +121,7 @@ class Session(Settler):
     def __init__(self, stub: QueueStub, queue: str, options: SubscribeOptions, owner: Owner) -> None:
         super().__init__(stub)
         self.queue, self._owner, self._rpc = queue, owner, stub.rpc
+        self._log = stub.telemetry.log
         self._auto_extend, self._lease = options.get("auto_extend", True), duration(options.get("lease"))
         self._request = proto.SubscribeRequest(
             queue=queue,
@@ -137,6 +138,8 @@ class Session(Settler):
         self._state = WORKING
         self._stream: _Stream | None = None
         self._has_opened = False
+        # When the current outage is to be logged. Infinite once it has been.
+        self._log_outage_at = monotonic() + OUTAGE_LOGGED_AFTER
 
         # The messages that have not started.
         self._waiting: deque[AsyncDelivery] = deque()
@@ -160,8 +163,8 @@ class Session(Settler):
         self._allows_extras = False
         self._extra_timer: asyncio.TimerHandle | None = None
         self._extras: set[Background] = set()
-        self._reader = Background(self._read_streams, self._fail)
-        self._beater = Background(self._send_heartbeats, self._fail)
+        self._reader = Background(self._read_streams, self._log, self._fail)
+        self._beater = Background(self._send_heartbeats, self._log, self._fail)
 
     @property
     def startable(self) -> int:
@@ -255,14 +258,14 @@ class Session(Settler):
 
     def _report_losses(self) -> None:
         if lost := self.pending_results:
-            _log.warning("%s: %d results are lost, so their messages may run again", self.queue, lost)
+            self._log.warning("%s: %d results are lost, so their messages may run again", self.queue, lost)
         for delivery in self._pending.values():
             delivery._resolve(Closed("the session ended before the server confirmed the settlement"))
         self._pending.clear()
 
     async def _read_streams(self) -> None:
         """Opens the stream again and again, until the session leaves or the error is final."""
-        backoff, log_at = Backoff(), monotonic() + OUTAGE_LOGGED_AFTER
+        backoff = Backoff()
         while self._state != LEAVING:
             try:
                 await self._read_stream()
@@ -278,10 +281,10 @@ class Session(Settler):
                 return self._fail(error)
             self._owner.on_change()
             if stream is not None and monotonic() - stream.opened_at >= STABLE_STREAM:
-                backoff, log_at = Backoff(), monotonic() + OUTAGE_LOGGED_AFTER
-            if monotonic() >= log_at and self._state != LEAVING:
-                log_at = math.inf
-                _log.warning("%s: waiting for the server: %s", self.queue, error)
+                backoff, self._log_outage_at = Backoff(), monotonic() + OUTAGE_LOGGED_AFTER
+            if monotonic() >= self._log_outage_at and self._state != LEAVING:
+                self._log_outage_at = math.inf
+                self._log.warning("%s: waiting for the server: %s", self.queue, error)
             await self._rpc.channel.sleep(backoff.next(error))
 
     async def _read_stream(self) -> None:
@@ -300,6 +303,9 @@ class Session(Settler):
                 if self._stream is None:
                     timer.cancel()
                     self._stream, self._has_opened = _Stream(attempt), True
+                    if self._log_outage_at == math.inf:
+                        self._log_outage_at = monotonic() + OUTAGE_LOGGED_AFTER
+                        self._log.warning("%s: the server is back", self.queue)
                     self._request_renewal()
                 self._stream.last_response = response.number or self._stream.last_response
                 self._receive(response)
@@ -381,9 +387,9 @@ class Session(Settler):
                 self._allows_extras = not is_repeat
                 await self._beat(is_extra=False)
                 self._allows_extras = False
-                backoff, is_repeat = Backoff(), False
+                backoff, is_repeat, self.previous_error = Backoff(), False, None
             except BbqError as error:
-                is_repeat = True
+                is_repeat, self.previous_error = True, error
                 # A session that holds nothing need not wait for a server that is down.
                 if self._state == LEAVING and not self._held and not self._pending:
                     return
@@ -403,7 +409,7 @@ class Session(Settler):
     def _start_extra(self) -> None:
         self._extra_timer = None
         if self._wants_extra():
-            extra = Background(self._send_extra, self._fail)
+            extra = Background(self._send_extra, self._log, self._fail)
             self._extras.add(extra)
             extra.ended.add_done_callback(lambda _: self._extras.remove(extra))
 

@@ -18,14 +18,13 @@ from contextlib import suppress
 from time import monotonic
 from typing import NamedTuple, cast
 
-from . import _log
 from ._background import Condition, start_task
 from ._handling import Handling, Step
 from ._session import ConsumerOptions, Session, SubscribeOptions
 from ._stub import QueueStub
 from ._threads import HandlerThreads
 from .delivery import AsyncDelivery
-from .errors import Aborted, BbqError, Closed
+from .errors import Aborted, BbqError, Closed, fatal_error
 
 # The server's limit on `max_in_flight`.
 IN_FLIGHT_MAX = 10_000
@@ -71,6 +70,8 @@ class Slots:
         # Since when all slots have been held by cancelled handlers, and the error if that lasts too long.
         self._stuck_since = math.inf
         self._stuck: BbqError | None = None
+        # The first unexpected exception of the worker's own code.
+        self._fatal: BbqError | None = None
         self._is_stopping = self._is_grace_over = False
 
         self.session_id = shared.session_id
@@ -85,7 +86,7 @@ class Slots:
     @property
     def error(self) -> BbqError | None:
         """The error that must stop the worker, if any."""
-        return self._stuck or self.session.error
+        return self._fatal or self._stuck or self.session.error
 
     @property
     def are_free(self) -> bool:
@@ -123,13 +124,16 @@ class Slots:
             self.session.report_busy_slots()
 
     def _fill_slots(self) -> None:
-        if self._is_grace_over:
+        if self._is_grace_over or self._fatal is not None:
             return
         wanted = len(self._running) + self.session.startable
         loop = self._threads.bridge.loop
         while self._taken < wanted and self._taken < self._concurrency:
             if self._is_threaded:
-                self._threads.start(self._work_in_thread, self._on_thread_done)
+                try:
+                    self._threads.start(self._work_in_thread, self._on_thread_done)
+                except Exception as error:
+                    return self._fail(error)
             else:
                 task = start_task(loop, self._work_in_task(), self._context.copy())
                 task.add_done_callback(self._on_task_done)
@@ -156,7 +160,7 @@ class Slots:
             return None
         if self._is_grace_over:
             line = "%s: at-most-once %s is lost, because the grace period ended before it could start"
-            _log.warning(line, acked.queue, acked._label)
+            acked._telemetry.log.warning(line, acked.queue, acked._label)
             return None
         self._running.add(acked)
         return acked
@@ -216,18 +220,27 @@ class Slots:
         self._is_collection_due = False
         while self._finished:
             handling = self._finished.popleft()
-            handling.settle()
+            try:
+                handling.settle()
+            except Exception as error:
+                self._fail(error)
             handling.delivery._abandon()
             self._report_if_unheld(handling.delivery)
 
     def _free_slot(self, error: BaseException | None) -> None:
         if isinstance(error, Exception):
-            _log.warning("the worker cannot handle a message", error=error)
+            self._fail(error)
         self._taken -= 1
         self._stuck_since = math.inf
         self._fill_slots()
         if self._is_stopping:
             self._shared.changed.notify()
+
+    def _fail(self, error: Exception) -> None:
+        """Stops the worker after an exception that is not a handler's, such as a thread that cannot start."""
+        if self._fatal is None:
+            self._fatal = fatal_error(f"the worker of {self.session.queue}", error)
+        self._shared.changed.notify()
 
     def _check_slots(self) -> None:
         """Runs every 50 ms while slots are taken, and once more after that."""

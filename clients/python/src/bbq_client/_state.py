@@ -16,12 +16,13 @@ from collections.abc import AsyncGenerator, Awaitable
 from contextlib import suppress
 from typing import Any
 
-from . import _exit, _log, _process, proto
+from . import _exit, _process, proto
 from ._background import Background
 from ._batcher import Batcher, Limits, Target
 from ._credentials import Credentials
 from ._rpc import Rpc
 from ._stub import QueueStub
+from ._telemetry import Telemetry
 from .errors import Closed
 from .profile import Profile
 from .publisher import AsyncPublisher, Pipeline
@@ -35,7 +36,8 @@ class Identity:
     When it is garbage collected, the client's connections and thread end.
     """
 
-    def __init__(self, profile: Profile, id: str = "") -> None:
+    def __init__(self, profile: Profile, telemetry: Telemetry, id: str = "") -> None:
+        self.telemetry = telemetry
         self.profile, self.id = profile, id or secrets.token_hex(16)
         self.is_closed = False
         # A forked child keeps them, because it may have dropped the privilege to read their files.
@@ -55,7 +57,7 @@ _unpickled: deque[Identity] = deque(maxlen=8)
 
 
 def _unpickle(profile: Profile, id: str) -> Identity:
-    identity = _identities.get(id) or Identity(profile, id)
+    identity = _identities.get(id) or Identity(profile, Telemetry({}), id)
     if identity not in _unpickled:
         _unpickled.append(identity)
     return identity
@@ -68,7 +70,7 @@ def _release(id: str) -> None:
     for (client, loop), state in list(process.states.items()):
         if client == id and (thread is None or loop is not thread.loop):
             try:
-                loop.call_soon_threadsafe(Background, state.finish)
+                loop.call_soon_threadsafe(Background, state.finish, state.rpc.telemetry.log)
             except RuntimeError:
                 # The loop is closed.
                 del process.states[client, loop]
@@ -85,7 +87,7 @@ class LoopState:
         self.loop, self.process = asyncio.get_running_loop(), _process.current()
         self._key = identity.id, self.loop
         identity.credentials = identity.credentials or Credentials(identity.profile)
-        self.rpc = Rpc(identity.profile, identity.credentials, identity.declared_queues)
+        self.rpc = Rpc(identity.profile, identity.credentials, identity.declared_queues, identity.telemetry)
         self.stub = QueueStub(self.rpc, _exit.FLUSH_TIMEOUT)
         # The batchers of `publish`. A target without pending messages has none.
         self._batchers: dict[Target, Batcher] = {}
@@ -149,12 +151,13 @@ class LoopState:
             pipelines = await self._shut_down(cause)
         finally:
             self._is_closing = False
+        # One publisher's error is raised, and those of the others are logged.
+        error = next(filter(None, map(Pipeline.take_error, pipelines)), None)
         for line in self._describe_backlog():
-            _log.warning("%s", line)
+            self.rpc.telemetry.log.warning("%s", line)
         self.forget()
-        for pipeline in pipelines:
-            if pipeline.closing_error is not None:
-                raise pipeline.closing_error
+        if error is not None:
+            raise error
 
     async def finish(self, cause: BaseException | None = None) -> None:
         """Ends a client that was not closed: flushes, reports the rest, and gives handlers no grace."""

@@ -111,6 +111,7 @@ class QueueStub:
 
     def __init__(self, rpc: Rpc, timeout: float) -> None:
         self.rpc, self.timeout, self.process = rpc, timeout, _process.current()
+        self.telemetry = rpc.telemetry
         self.writes = Writes()
         self.pacer = Pacer(rpc.loop)
         # Kept alive by whatever uses this stub, so that the connection is not closed under it.

@@ -21,9 +21,9 @@ from functools import partial
 from queue import Empty
 from typing import Any, TypeVar
 
-from . import _log, _native, _process
+from . import _native, _process
 from ._native import Hub, SimpleQueue, Waiter
-from .errors import Closed, LoopStopped
+from .errors import Closed, LoopStopped, fatal_error
 
 Result = TypeVar("Result")
 # Takes the result of a function and the exception that it raised; one of them is None.
@@ -41,6 +41,8 @@ class Bridge:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop, self.process = loop, _process.current()
         self._is_stopped = False
+        # The exception that has ended the loop, if any.
+        self._crash: Exception | None = None
         self._waiters: set[Waiter[Any]] = set()
         self._calls: deque[tuple[contextvars.Context, Callable[..., object], tuple[object, ...]]] = deque()
         # Whether `_run_calls` is going to run.
@@ -146,6 +148,8 @@ class Bridge:
         finally:
             self._waiters.discard(waiter)
             self.on_woken()
+        if done is None and self._crash is not None:
+            raise fatal_error("the client's event loop", self._crash)
         if done is None or done.cancelled():
             raise LoopStopped("the client was closed")
         return done.result()
@@ -275,7 +279,11 @@ class LoopThread(Bridge):
             try:
                 self.loop.run_forever()
             except (SystemExit, KeyboardInterrupt) as error:
-                _log.warning("a task on the client's event loop raised %r; the loop goes on", error)
+                message = "a task on the event loop of a BBQ client has raised; the loop goes on"
+                self.loop.call_exception_handler({"message": message, "exception": error})
+            except Exception as error:
+                self._crash = error
+                break
         self._is_stopped = True
         for notify in self._notifications:
             notify()

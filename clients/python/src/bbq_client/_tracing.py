@@ -1,6 +1,6 @@
 """OpenTelemetry spans and context propagation; see "Tracing" in docs/reference/protocol.md.
 
-Everything here is a no-op unless `opentelemetry-api` is installed and a tracer provider is set.
+Everything here is a no-op unless `opentelemetry-api` is installed and there is a tracer provider.
 Background work, such as extending leases, has no spans.
 """
 
@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from . import proto
-from ._failures import message_of
-from .errors import BbqError
+from ._failures import error_type, message_of
+from ._log import Log
 from .message import Published, Received
 
 try:
@@ -23,11 +23,11 @@ except ImportError:
     _is_installed = False
 else:
     _is_installed = True
-    _tracer = trace.get_tracer("bbq_client")
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
-    from opentelemetry.trace import SpanContext
+    from opentelemetry.propagators.textmap import TextMapPropagator
+    from opentelemetry.trace import SpanContext, TracerProvider
 
 # The server's limits per message.
 ATTRIBUTES_MAX = 64
@@ -57,21 +57,20 @@ class Span:
         if self.context is not None:
             trace.get_current_span(self.context).set_attribute("messaging.message.id", str(message))
 
-    def record_deliveries(self, deliveries: Sequence[Received]) -> None:
+    def record_deliveries(self, tracing: Tracing, deliveries: Sequence[Received]) -> None:
         """Records the number of received messages and links to the spans that sent them."""
         if self.context is not None:
             span = trace.get_current_span(self.context)
             span.set_attribute("messaging.batch.message_count", len(deliveries))
             for delivery in deliveries:
-                if created := _creation_context(delivery._wire.message.attributes):
+                if created := tracing._creation_context(delivery._wire.message.attributes):
                     span.add_link(created)
 
     def fail(self, error: BaseException) -> None:
         """Marks the span as failed without ending it."""
         if self.context is not None:
             span = trace.get_current_span(self.context)
-            reason = error.reason if isinstance(error, BbqError) else None
-            span.set_attribute("error.type", reason or type(error).__qualname__)
+            span.set_attribute("error.type", error_type(error))
             span.set_status(trace.Status(trace.StatusCode.ERROR, message_of(error)))
 
     def end(self, error: BaseException | None = None) -> None:
@@ -96,73 +95,135 @@ class Span:
 NO_SPAN = Span()
 
 
-def _is_enabled() -> bool:
-    """Whether the application has set a tracer provider."""
-    return _is_installed and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+class Tracing:
+    """A client's spans. A provider or propagator of None stands for the global one, which may be set later."""
 
+    def __init__(
+        self, provider: TracerProvider | None, propagator: TextMapPropagator | None, log: Log
+    ) -> None:
+        self._has_provider = provider is not None
+        self._log = log
+        self._has_warned = False
+        if _is_installed:
+            self._tracer = trace.get_tracer("bbq_client", tracer_provider=provider)
+            self._propagator = propagator or propagate
 
-def send(destination: str, messages: Sequence[proto.Message], *, batch: bool = False) -> Span:
-    """Starts a send span, and injects its context into each message that does not carry one."""
-    if not _is_enabled():
-        return NO_SPAN
-    existing = [_creation_context(message.attributes) for message in messages]
-    attributes = _attributes("send", "send", destination, len(messages) if batch else None)
-    if not batch and len(messages) == 1 and messages[0].kind:
-        attributes["messaging.bbq.message.kind"] = messages[0].kind
-    span = _tracer.start_span(
-        f"send {destination}",
-        kind=trace.SpanKind.PRODUCER if None in existing else trace.SpanKind.CLIENT,
-        attributes=attributes,
-        links=[trace.Link(created) for created in existing if created],
-    )
-    sending = Span(trace.set_span_in_context(span))
-    carrier: dict[str, str] = {}
-    propagate.inject(carrier, sending.context)
-    if carrier:
-        for message, created in zip(messages, existing, strict=True):
-            if created is None:
-                _inject(message.attributes, carrier)
-    return sending
+    def _is_enabled(self) -> bool:
+        """Whether the application has passed or set a tracer provider."""
+        if self._has_provider:
+            return True
+        return _is_installed and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
+    def send(self, destination: str, messages: Sequence[proto.Message], *, batch: bool = False) -> Span:
+        """Starts a send span, and injects its context into each message that does not carry one."""
+        if not self._is_enabled():
+            return NO_SPAN
+        existing = [self._creation_context(message.attributes) for message in messages]
+        attributes = _attributes("send", "send", destination, len(messages) if batch else None)
+        if not batch and len(messages) == 1 and messages[0].kind:
+            attributes["messaging.bbq.message.kind"] = messages[0].kind
+        span = self._tracer.start_span(
+            f"send {destination}",
+            kind=trace.SpanKind.PRODUCER if None in existing else trace.SpanKind.CLIENT,
+            attributes=attributes,
+            links=[trace.Link(created) for created in existing if created],
+        )
+        sending = Span(trace.set_span_in_context(span))
+        carrier: dict[str, str] = {}
+        self._propagator.inject(carrier, sending.context)
+        if carrier:
+            for message, created in zip(messages, existing, strict=True):
+                if created is None:
+                    self._inject(message.attributes, carrier)
+        return sending
 
-def call(kind: str, name: str, queue: str, count: int | None = None) -> Span:
-    """Starts the span of a Receive call, or of an ack or nack by receipts."""
-    if not _is_enabled():
-        return NO_SPAN
-    attributes = _attributes(kind, name, queue, count)
-    span = _tracer.start_span(f"{name} {queue}", kind=trace.SpanKind.CLIENT, attributes=attributes)
-    return Span(trace.set_span_in_context(span))
+    def call(self, kind: str, name: str, queue: str, count: int | None = None) -> Span:
+        """Starts the span of a Receive call, or of an ack or nack by receipts."""
+        if not self._is_enabled():
+            return NO_SPAN
+        attributes = _attributes(kind, name, queue, count)
+        span = self._tracer.start_span(f"{name} {queue}", kind=trace.SpanKind.CLIENT, attributes=attributes)
+        return Span(trace.set_span_in_context(span))
 
+    def record_receive(self, delivery: Received) -> None:
+        """Records that a subscription yielded a message to the application."""
+        if self._is_enabled():
+            self._message_span(delivery, "receive", "receive", trace.SpanKind.CLIENT).end()
 
-def record_receive(delivery: Received) -> None:
-    """Records that a subscription yielded a message to the application."""
-    if _is_enabled():
-        _message_span(delivery, "receive", "receive", trace.SpanKind.CLIENT).end()
+    def process(self, delivery: Received) -> Span:
+        """Starts the span of a worker's handler."""
+        return (
+            self._message_span(delivery, "process", "process", trace.SpanKind.CONSUMER)
+            if self._is_enabled()
+            else NO_SPAN
+        )
 
+    def settle(self, operation: str, delivery: Received) -> Span:
+        """Starts the span of an ack or nack. An at-most-once delivery has none."""
+        return (
+            self._message_span(delivery, "settle", operation, trace.SpanKind.CLIENT)
+            if self._is_enabled() and delivery.receipt
+            else NO_SPAN
+        )
 
-def process(delivery: Received) -> Span:
-    """Starts the span of a worker's handler."""
-    return (
-        _message_span(delivery, "process", "process", trace.SpanKind.CONSUMER) if _is_enabled() else NO_SPAN
-    )
+    def headers(self) -> tuple[tuple[str, str], ...]:
+        """The current context, as headers of a call."""
+        if not self._is_enabled():
+            return ()
+        carrier: dict[str, str] = {}
+        self._propagator.inject(carrier)
+        return tuple(carrier.items())
 
+    def context_of(self, message: proto.Message) -> Context | None:
+        """The context in a message's attributes, without the current one."""
+        return self._propagator.extract(message.attributes, context.Context()) if self._is_enabled() else None
 
-def settle(operation: str, delivery: Received) -> Span:
-    """Starts the span of an ack or nack. An at-most-once delivery has none."""
-    return (
-        _message_span(delivery, "settle", operation, trace.SpanKind.CLIENT)
-        if _is_enabled() and delivery.receipt
-        else NO_SPAN
-    )
+    def _message_span(self, delivery: Received, kind: str, name: str, span_kind: trace.SpanKind) -> Span:
+        """Starts a span linked to the message's send span, which is also its parent if no span is current."""
+        sent = delivery._wire.message.attributes
+        created = self._creation_context(sent)
+        parent = (
+            None if trace.get_current_span().get_span_context().is_valid else self._propagator.extract(sent)
+        )
+        attributes = _attributes(kind, name, delivery.queue)
+        attributes["messaging.message.id"] = str(delivery.sequence)
+        if delivery.kind:
+            attributes["messaging.bbq.message.kind"] = delivery.kind
+        span = self._tracer.start_span(
+            f"{name} {delivery.queue}",
+            parent,
+            span_kind,
+            attributes,
+            [trace.Link(created)] if created else None,
+        )
+        return Span(trace.set_span_in_context(span, parent))
 
+    def _creation_context(self, attributes: MutableMapping[str, str]) -> SpanContext | None:
+        """The context of the span that sent a message, if the attributes carry one."""
+        if not attributes:
+            return None
+        created = trace.get_current_span(
+            self._propagator.extract(attributes, context.Context())
+        ).get_span_context()
+        return created if created.is_valid else None
 
-def headers() -> tuple[tuple[str, str], ...]:
-    """The current context, as headers of a call."""
-    if not _is_enabled():
-        return ()
-    carrier: dict[str, str] = {}
-    propagate.inject(carrier)
-    return tuple(carrier.items())
+    def _inject(self, attributes: MutableMapping[str, str], carrier: dict[str, str]) -> None:
+        """Injects the context unless that would exceed the attribute limits and get the message rejected."""
+        fits = len(attributes) + len(carrier) <= ATTRIBUTES_MAX
+        sizes = (
+            len(key.encode()) + len(value.encode())
+            for mapping in (attributes, carrier)
+            for key, value in mapping.items()
+        )
+        if fits and sum(sizes) <= ATTRIBUTE_BYTES_MAX:
+            for key, value in carrier.items():
+                # In protobuf 5, a map's `setdefault` stores an empty value.
+                if key not in attributes:
+                    attributes[key] = value
+        elif not self._has_warned:
+            self._has_warned = True
+            line = "a trace ends at the queue: its context would exceed a message's %d attributes or %d bytes"
+            self._log.warning(line, ATTRIBUTES_MAX, ATTRIBUTE_BYTES_MAX)
 
 
 @contextmanager
@@ -176,26 +237,6 @@ def use_context(current: Context | None) -> Iterator[None]:
             context.detach(token)
 
 
-def context_of(message: proto.Message) -> Context | None:
-    """The context in a message's attributes, without the current one."""
-    return propagate.extract(message.attributes, context.Context()) if _is_enabled() else None
-
-
-def _message_span(delivery: Received, kind: str, name: str, span_kind: trace.SpanKind) -> Span:
-    """Starts a span linked to the message's send span, which is also its parent if no span is current."""
-    sent = delivery._wire.message.attributes
-    created = _creation_context(sent)
-    parent = None if trace.get_current_span().get_span_context().is_valid else propagate.extract(sent)
-    attributes = _attributes(kind, name, delivery.queue)
-    attributes["messaging.message.id"] = str(delivery.sequence)
-    if delivery.kind:
-        attributes["messaging.bbq.message.kind"] = delivery.kind
-    span = _tracer.start_span(
-        f"{name} {delivery.queue}", parent, span_kind, attributes, [trace.Link(created)] if created else None
-    )
-    return Span(trace.set_span_in_context(span, parent))
-
-
 def _attributes(kind: str, name: str, destination: str, count: int | None = None) -> dict[str, str | int]:
     attributes: dict[str, str | int] = {
         "messaging.system": "bbq",
@@ -206,24 +247,3 @@ def _attributes(kind: str, name: str, destination: str, count: int | None = None
     if count is not None:
         attributes["messaging.batch.message_count"] = count
     return attributes
-
-
-def _creation_context(attributes: MutableMapping[str, str]) -> SpanContext | None:
-    """The context of the span that sent a message, if the attributes carry one."""
-    if not attributes:
-        return None
-    created = trace.get_current_span(propagate.extract(attributes, context.Context())).get_span_context()
-    return created if created.is_valid else None
-
-
-def _inject(attributes: MutableMapping[str, str], carrier: dict[str, str]) -> None:
-    """Injects the context unless that would exceed the attribute limits and get the message rejected."""
-    fits = len(attributes) + len(carrier) <= ATTRIBUTES_MAX
-    sizes = (
-        len(key.encode()) + len(value.encode())
-        for mapping in (attributes, carrier)
-        for key, value in mapping.items()
-    )
-    if fits and sum(sizes) <= ATTRIBUTE_BYTES_MAX:
-        for key, value in carrier.items():
-            attributes.setdefault(key, value)

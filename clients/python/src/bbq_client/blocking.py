@@ -18,12 +18,14 @@ from typing import Any, TypeVar, Unpack
 
 from google.protobuf.message import Message as WireMessage
 
-from . import _process, _tracing, proto
+from . import _process, proto
 from ._batcher import Target
 from ._handling import Handler, Middleware
+from ._liveness import LivenessFile, touching
 from ._native import Hub, relay
 from ._session import ConsumerOptions, SubscribeOptions
 from ._signals import stopped_by_signals
+from ._telemetry import TelemetryOptions
 from ._threads import LoopThread, inherited_error, shared_loop
 from .client import BYTES_MAX, DEADLINE, AsyncClient
 from .delivery import Delivery
@@ -47,30 +49,30 @@ class Client:
     """
 
     def __init__(
-        self, profile: Profile | str | os.PathLike[str] | None = None, *, wait: float = DEADLINE
+        self, profile: Profile | str | os.PathLike[str] | None = None, **telemetry: Unpack[TelemetryOptions]
     ) -> None:
-        self._client = AsyncClient._unconnected(profile)
-        try:
-            self._run(self._client._connect(wait))
-        except BaseException:
-            self._stop(self._thread)
-            raise
+        """Creates a client whose first call connects, within that call's deadline. See `connect`."""
+        self._client = AsyncClient(profile, **telemetry)
 
     @classmethod
     def connect(
-        cls, profile: Profile | str | os.PathLike[str] | None = None, *, wait: float = DEADLINE
+        cls,
+        profile: Profile | str | os.PathLike[str] | None = None,
+        *,
+        wait: float = DEADLINE,
+        **telemetry: Unpack[TelemetryOptions],
     ) -> Client:
         """Connects with a profile or a profile file, by default that of `Profile.find()`.
 
-        Waits up to `wait` seconds for the server to come up, then raises ConnectFailed.
+        Waits up to `wait` seconds for the server to come up, then raises ConnectFailed. `TelemetryOptions`
+        lists the other options.
         """
-        return cls(profile, wait=wait)
-
-    @classmethod
-    def _unconnected(cls, profile: Profile | str | os.PathLike[str] | None) -> Client:
-        """A client whose first call connects, within that call's deadline."""
-        client = cls.__new__(cls)
-        client._client = AsyncClient._unconnected(profile)
+        client = cls(profile, **telemetry)
+        try:
+            client._run(client._client._connect(wait))
+        except BaseException:
+            client._stop(client._thread)
+            raise
         return client
 
     @property
@@ -109,7 +111,8 @@ class Client:
         """Shuts down this client and all clients that share its connection, in this process.
 
         Stops workers as SIGTERM does, and waits up to 10 s for the publishes and acks that have started.
-        Later calls raise Closed. Raises the first error of a message pending in a publisher.
+        Later calls raise Closed. Raises the error of a publisher that has stopped, unless that publisher has
+        raised it.
         """
         self._close(sys.exception())
 
@@ -166,7 +169,7 @@ class Client:
         stored unless the error's `is_unprocessed` is true.
         """
         wire = to_wire(message)
-        with _tracing.send(queue, [wire]) as span:
+        with self._client._telemetry.tracing.send(queue, [wire]) as span:
             result = self._publish((queue, "", ""), wire)
             span.set_message_id(result.sequence)
         return Published(result.sequence, result.duplicate)
@@ -182,7 +185,7 @@ class Client:
     def publish_to_topic(self, topic: str, routing_key: str, message: Message | bytes | str) -> Routes:
         """Publishes one message to a topic. Returns its sequence number in each queue that got it."""
         wire = to_wire(message)
-        with _tracing.send(topic, [wire]):
+        with self._client._telemetry.tracing.send(topic, [wire]):
             return routes([self._publish(("", topic, routing_key), wire)])[0]
 
     def publish_all_to_topic(
@@ -227,6 +230,7 @@ class Client:
         concurrency: int | Mapping[str, int] = CONCURRENCY,
         grace: float = GRACE,
         middleware: Sequence[Middleware] = (),
+        liveness_file: LivenessFile = None,
         **options: Unpack[ConsumerOptions],
     ) -> None:
         """Calls `handler` for each message, in `concurrency` threads, until SIGTERM, SIGINT or `close`.
@@ -245,13 +249,21 @@ class Client:
                 such as `{"resize": 2}` sets the number for the queues that it names.
             grace: The seconds that running handlers may take after the worker is stopped. Default: 25.
             middleware: Wrappers around the handler, the first one outermost.
+            liveness_file: A file that the worker touches every 5 s, unless a handler holds the GIL or blocks
+                the event loop. Default: BBQ_LIVENESS_FILE, or else none.
             **options: See `ConsumerOptions`.
 
         Raises:
             BbqError: A subscription has failed for good, such as with NotFound for a missing queue.
             Aborted: Cancelled handlers have held all slots of a queue for `grace` seconds.
+            FailedPrecondition: The liveness file cannot be created.
+            Internal: A thread or task of the client has failed. Its exception is the `__cause__`.
         """
         worker = Worker(queue, handler, middleware, concurrency, grace, options)
+        with touching(liveness_file, self._thread, Hub.current(), self._client._telemetry.log):
+            self._work(worker)
+
+    def _work(self, worker: Worker) -> None:
         thread = self._thread
         with stopped_by_signals(lambda: thread.call_soon(worker.stop)):
             thread.run(self._client._run(worker, thread, Hub.current()))
@@ -387,7 +399,10 @@ class Client:
 
 
 class Publisher:
-    """Publishes to one queue in batches. Thread-safe. Create it with `Client.publisher`."""
+    """Publishes to one queue in batches. Thread-safe. Create it with `Client.publisher`.
+
+    It stops at its first failure until it has raised the error; see `AsyncPublisher`.
+    """
 
     def __init__(self, client: Client, publisher: AsyncPublisher) -> None:
         self._client, self._publisher = client, publisher
@@ -408,15 +423,18 @@ class Publisher:
         return self._last
 
     def publish(self, message: Message | bytes | str) -> Future[Published]:
-        """Enqueues a message, blocking while `unconfirmed_max` are pending. Returns its confirmation."""
+        """Enqueues a message, blocking while `unconfirmed_max` are pending. Returns its confirmation.
+
+        If an earlier message has failed, this raises the publisher's error instead.
+        """
         wire = to_wire(message)
         thread, pipeline = self._pipeline()
-        while pipeline.is_full:
-            thread.run(pipeline.wait_for_room())
+        while pipeline.must_wait:
+            thread.run(pipeline.wait_until_ready())
         if self._publisher._is_closed:
             raise closed_error()
         confirmed = _Confirmation(thread.process)
-        _tracing.send(pipeline.queue, [wire]).end_with(confirmed)
+        pipeline.telemetry.tracing.send(pipeline.queue, [wire]).end_with(confirmed)
         resolve = relay(confirmed._resolve)
         if not pipeline.put_from_thread(wire, resolve):
             resolve(error := closed_error())
@@ -424,7 +442,7 @@ class Publisher:
         return confirmed
 
     def flush(self) -> None:
-        """Waits for all enqueued messages, then raises the first error since the last flush."""
+        """Waits for all enqueued messages, then raises the publisher's error if a message has failed."""
         self._client._run(self._publisher.flush())
 
     def close(self) -> None:

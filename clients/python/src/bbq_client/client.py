@@ -17,15 +17,17 @@ from typing import Any, Unpack
 
 from google.protobuf.message import Message as WireMessage
 
-from . import _process, _tracing, jobs, proto, settings
+from . import _process, jobs, proto, settings
 from ._batcher import Limits, Target
 from ._handling import Handler, Middleware
+from ._liveness import LivenessFile, touching
 from ._native import Hub
 from ._rpc import Attempt
 from ._session import ConsumerOptions, SubscribeOptions
 from ._signals import stopped_by_signals
 from ._state import Identity, LoopState
 from ._stub import QueueStub
+from ._telemetry import Telemetry, TelemetryOptions
 from ._threads import Bridge
 from .delivery import AsyncDelivery, Settler
 from .errors import AlreadyExists, Closed, ReceiptError
@@ -68,15 +70,23 @@ class AsyncClient:
     it is not closed, it is flushed for up to 10 s when its event loop ends or the process exits.
     """
 
-    def __init__(self, profile: Profile) -> None:
-        """Creates a client that connects on first use."""
-        self._identity = Identity(profile)
+    def __init__(
+        self, profile: Profile | str | os.PathLike[str] | None = None, **telemetry: Unpack[TelemetryOptions]
+    ) -> None:
+        """Creates a client whose first call connects, within that call's deadline. See `connect`."""
+        if not isinstance(profile, Profile):
+            profile = Profile.find(profile)
+        self._identity = Identity(profile, Telemetry(telemetry))
         self._deadline: float = DEADLINE
         self._consumer_name = ""
         self._last_stub: QueueStub | None = None
 
     def __getstate__(self) -> dict[str, object]:
         return {**vars(self), "_last_stub": None}
+
+    @property
+    def _telemetry(self) -> Telemetry:
+        return self._identity.telemetry
 
     @property
     def _state(self) -> LoopState:
@@ -91,18 +101,19 @@ class AsyncClient:
 
     @classmethod
     def connect(
-        cls, profile: Profile | str | os.PathLike[str] | None = None, *, wait: float = DEADLINE
+        cls,
+        profile: Profile | str | os.PathLike[str] | None = None,
+        *,
+        wait: float = DEADLINE,
+        **telemetry: Unpack[TelemetryOptions],
     ) -> Connecting:
         """Connects with a profile or a profile file, by default that of `Profile.find()`.
 
         Waits up to `wait` seconds for the server to come up, then raises ConnectFailed. CertificateError
         and ProfileError are raised immediately. A lost connection is reestablished automatically.
+        `TelemetryOptions` lists the other options.
         """
-        return Connecting(profile, wait)
-
-    @classmethod
-    def _unconnected(cls, profile: Profile | str | os.PathLike[str] | None) -> AsyncClient:
-        return cls(profile if isinstance(profile, Profile) else Profile.find(profile))
+        return Connecting(profile, wait, telemetry)
 
     async def _connect(self, wait: float) -> None:
         state = self._state
@@ -141,7 +152,7 @@ class AsyncClient:
 
         Stops workers as SIGTERM does, closes subscriptions, and waits up to 10 s for the publishes, acks,
         nacks and transactions that have started. All other calls, and later ones, raise Closed. Raises the
-        first error of a message pending in a publisher.
+        error of a publisher that has stopped, unless that publisher has raised it.
         """
         await self._close(sys.exception())
 
@@ -197,7 +208,7 @@ class AsyncClient:
         stored unless the error's `is_unprocessed` is true.
         """
         wire = to_wire(message)
-        with _tracing.send(queue, [wire]) as span:
+        with self._telemetry.tracing.send(queue, [wire]) as span:
             result = await self._enqueue((queue, "", ""), wire)
             span.set_message_id(result.sequence)
         return Published(result.sequence, result.duplicate)
@@ -208,7 +219,7 @@ class AsyncClient:
     async def publish_all(self, queue: str, messages: Sequence[Message | bytes | str]) -> list[Published]:
         """Publishes up to 10,000 messages atomically and in order."""
         wires = all_to_wire(messages)
-        with _tracing.send(queue, wires, batch=True):
+        with self._telemetry.tracing.send(queue, wires, batch=True):
             results = await self._stub.publish(proto.PublishRequest(queue=queue, messages=wires))
         return [Published(result.sequence, result.duplicate) for result in results]
 
@@ -218,7 +229,7 @@ class AsyncClient:
         Concurrent publishes with the same topic and routing key share calls; see `publish`.
         """
         wire = to_wire(message)
-        with _tracing.send(topic, [wire]):
+        with self._telemetry.tracing.send(topic, [wire]):
             return routes([await self._enqueue(("", topic, routing_key), wire)])[0]
 
     async def publish_all_to_topic(
@@ -226,7 +237,7 @@ class AsyncClient:
     ) -> list[Routes]:
         """Publishes to a topic atomically. Returns, per message, its sequence number in each queue."""
         wires = all_to_wire(messages)
-        with _tracing.send(topic, wires, batch=True):
+        with self._telemetry.tracing.send(topic, wires, batch=True):
             request = proto.PublishRequest(topic=topic, routing_key=routing_key, messages=wires)
             return routes(await self._stub.publish(request))
 
@@ -244,7 +255,8 @@ class AsyncClient:
         Args:
             call_messages_max: The maximum number of messages per call.
             call_bytes_max: The maximum encoded size of a call (0: no limit). A larger message goes alone.
-            calls_in_flight: More than 1 hides the round trip, but calls may overtake each other.
+            calls_in_flight: More than 1 hides the round trip, but calls may overtake each other, and the
+                other calls in flight may store their messages after a failure.
             unconfirmed_max: `publish` waits while this many messages are unconfirmed.
         """
         limits = Limits(max(call_messages_max, 1), call_bytes_max or math.inf, max(calls_in_flight, 1))
@@ -277,6 +289,7 @@ class AsyncClient:
         concurrency: int | Mapping[str, int] = CONCURRENCY,
         grace: float = GRACE,
         middleware: Sequence[Middleware] = (),
+        liveness_file: LivenessFile = None,
         **options: Unpack[ConsumerOptions],
     ) -> None:
         """Calls `handler` for each message, `concurrency` at a time, until SIGTERM, SIGINT or `close`.
@@ -310,11 +323,17 @@ class AsyncClient:
         stops and raises if a queue's subscription fails for good, or with Aborted if cancelled handlers have
         held all slots of a queue for `grace` seconds.
 
+        The worker touches `liveness_file` every 5 s while its event loop runs, also without a server. The
+        default is BBQ_LIVENESS_FILE, or else none. Raises FailedPrecondition if the file cannot be created.
+
         A signal stops the workers of all threads, provided that one worker runs in the main thread.
         """
         worker = Worker(queue, handler, middleware, concurrency, grace, options)
         bridge = Bridge(asyncio.get_running_loop())
-        with stopped_by_signals(lambda: bridge.call_soon(worker.stop)):
+        with (
+            touching(liveness_file, bridge, None, self._telemetry.log),
+            stopped_by_signals(lambda: bridge.call_soon(worker.stop)),
+        ):
             await self._run(worker, bridge, None)
 
     async def _run(self, worker: Worker, bridge: Bridge, hub: Hub | None) -> None:
@@ -340,23 +359,23 @@ class AsyncClient:
             lease_duration=duration(lease),
             consumer_name=self._consumer_name or _process.consumer_name(),
         )
-        with _tracing.call("receive", "receive", queue) as span:
+        with self._telemetry.tracing.call("receive", "receive", queue) as span:
             response = await self.call(request, deadline=self.deadline + request.wait.seconds + 1)
             settler = Settler(self._stub)
             deliveries = [AsyncDelivery(queue, wire, settler) for wire in response.deliveries]
             for delivery in deliveries:
                 delivery._lease = lease
-            span.record_deliveries(deliveries)
+            span.record_deliveries(self._telemetry.tracing, deliveries)
         return deliveries
 
     async def ack(self, queue: str, receipts: Sequence[str]) -> list[ReceiptError]:
         """Acks messages by receipt. Returns an error for each receipt that the server rejected."""
-        with self._stub.writes, _tracing.call("settle", "ack", queue, len(receipts)):
+        with self._stub.writes, self._telemetry.tracing.call("settle", "ack", queue, len(receipts)):
             return await self._stub.settle(queue, receipts, None)
 
     async def nack(self, queue: str, receipts: Sequence[str], how: Nack = Nack()) -> list[ReceiptError]:
         """Nacks messages by receipt. Returns an error for each receipt that the server rejected."""
-        with self._stub.writes, _tracing.call("settle", "nack", queue, len(receipts)):
+        with self._stub.writes, self._telemetry.tracing.call("settle", "nack", queue, len(receipts)):
             return await self._stub.settle(queue, receipts, how)
 
     async def extend(
@@ -574,15 +593,17 @@ def _merge_groups(groups: list[proto.FailureGroup]) -> list[proto.FailureGroup]:
 class Connecting:
     """The result of `AsyncClient.connect`. Await it, or enter it with `async with`."""
 
-    def __init__(self, profile: Profile | str | os.PathLike[str] | None, wait: float) -> None:
-        self._profile, self._wait = profile, wait
+    def __init__(
+        self, profile: Profile | str | os.PathLike[str] | None, wait: float, telemetry: TelemetryOptions
+    ) -> None:
+        self._profile, self._wait, self._telemetry = profile, wait, telemetry
         self._client: AsyncClient | None = None
 
     def __await__(self) -> Generator[Any, None, AsyncClient]:
         return self._connect().__await__()
 
     async def _connect(self) -> AsyncClient:
-        client = self._client = AsyncClient._unconnected(self._profile)
+        client = self._client = AsyncClient(self._profile, **self._telemetry)
         await client._connect(self._wait)
         return client
 

@@ -14,9 +14,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from . import _log, _tracing, proto
+from . import _tracing, proto
 from ._background import Background
 from ._stub import Ack, QueueStub
+from ._telemetry import Telemetry
 from ._threads import Bridge, inherited_error
 from .errors import BbqError, Closed, DeadlineExceeded, FailedPrecondition, ReceiptError
 from .jobs import RESULT_BYTES_MAX, encode_progress, encode_value
@@ -26,6 +27,8 @@ Result = TypeVar("Result")
 
 # Seconds that a progress waits for a newer one before it is sent.
 PROGRESS_DELAY = 0.1
+# Seconds past its deadline for which a settlement waits for the error of its call, which says more.
+DEADLINE_SLACK = 0.05
 
 
 class Settler:
@@ -33,6 +36,8 @@ class Settler:
 
     def __init__(self, stub: QueueStub) -> None:
         self.stub = stub
+        # Why the latest heartbeat has failed, if there are heartbeats.
+        self.previous_error: BbqError | None = None
         # The deliveries whose progress a task of `_send_progress` is sending.
         self._reporting: set[AsyncDelivery] = set()
 
@@ -40,7 +45,7 @@ class Settler:
         """Sends the delivery's ack or nack, and later calls its `_resolve`."""
         self.stub.writes.begin()
         self.stub.writes.unsettled[delivery.queue] += 1
-        Background(partial(self._call, delivery))
+        Background(partial(self._call, delivery), self.stub.telemetry.log)
 
     def release(self, delivery: AsyncDelivery) -> None:
         """Forgets a started delivery. Its lease is left to expire."""
@@ -49,7 +54,7 @@ class Settler:
         """Sends what the delivery's `_take_progress` returns, soon."""
         if delivery not in self._reporting:
             self._reporting.add(delivery)
-            Background(partial(self._send_progress, delivery))
+            Background(partial(self._send_progress, delivery), self.stub.telemetry.log)
 
     async def _send_progress(self, delivery: AsyncDelivery) -> None:
         """Makes one call at a time, so that an older progress cannot overtake a newer one."""
@@ -104,6 +109,8 @@ class AsyncDelivery(Received):
     _started_at: float | None = None
     # The level of that record, unless the attempt fails.
     _success_level = logging.DEBUG
+    # Whether its task has failed in a child process.
+    _has_failed_in_child = False
     # Whether its worker is done with it.
     _is_abandoned = False
     # Cancels the handler that is working on this delivery, and takes the reason.
@@ -121,6 +128,7 @@ class AsyncDelivery(Received):
     def __init__(self, queue: str, wire: proto.Delivery, settler: Settler) -> None:
         super().__init__(queue, wire)
         self._settler = settler
+        self._telemetry: Telemetry = settler.stub.telemetry
 
     async def ack(self) -> None:
         """Removes the message from the queue. Raises ReceiptError if it was redelivered or dead-lettered.
@@ -174,10 +182,10 @@ class AsyncDelivery(Received):
             encoded = b"" if value is None else encode_value(value)
         except Exception as error:
             line = "%s: the result of %s cannot be encoded, and is not kept"
-            return _log.warning(line, self.queue, self._label, error=error)
+            return self._telemetry.log.warning(line, self.queue, self._label, error=error)
         if len(encoded) > RESULT_BYTES_MAX:
             line = "%s: the result of %s has %d bytes, and is not kept; the limit is %d"
-            _log.warning(line, self.queue, self._label, len(encoded), RESULT_BYTES_MAX)
+            self._telemetry.log.warning(line, self.queue, self._label, len(encoded), RESULT_BYTES_MAX)
         # One byte too many makes the server record that the result was dropped.
         self._result = encoded[: RESULT_BYTES_MAX + 1]
 
@@ -213,7 +221,7 @@ class AsyncDelivery(Received):
     def _drop_late_result(self, value: object) -> None:
         if self.id and self.receipt and value is not None and value is not self._confirmations:
             line = "%s: the result of %s is not kept; call set_result before you settle the message"
-            _log.warning(line, self.queue, self._label)
+            self._telemetry.log.warning(line, self.queue, self._label)
 
     def _check_process(self) -> None:
         if self._settler.stub.process.is_inherited:
@@ -248,9 +256,9 @@ class AsyncDelivery(Received):
         if self.is_settled:
             raise FailedPrecondition("the message is already settled; nothing was stored")
         # The lease is renewed meanwhile, because the transaction may fail.
-        self.is_settled, span = True, _tracing.settle("ack", self)
+        self.is_settled, span = True, self._telemetry.tracing.settle("ack", self)
         try:
-            with _tracing.send(publish.queue or publish.topic, publish.messages, batch=True):
+            with self._telemetry.tracing.send(publish.queue or publish.topic, publish.messages, batch=True):
                 ack = Ack(self.receipt, self._result)
                 results = await self._settler.stub.ack_and_publish(self.queue, ack, publish)
         except BaseException as error:
@@ -276,11 +284,11 @@ class AsyncDelivery(Received):
                 self._resolved = asyncio.get_running_loop().create_future()
             resolved = self._resolved
             self._settle_later(nack)
-            await asyncio.wait([resolved], timeout=self._settler.stub.timeout)
+            await asyncio.wait([resolved], timeout=self._settler.stub.timeout + DEADLINE_SLACK)
             if not resolved.done():
                 raise DeadlineExceeded(
                     "no response before the deadline; the settlement may still take effect"
-                )
+                )._after(self._settler.previous_error)
         if self._error is not None:
             raise self._error.copy()
 
@@ -295,7 +303,7 @@ class AsyncDelivery(Received):
             await asyncio.wait([resolved])
         if self._error is not None:
             line = "%s: at-most-once %s is skipped, because its ack failed: %s"
-            _log.warning(line, self.queue, self._label, self._error)
+            self._telemetry.log.warning(line, self.queue, self._label, self._error)
             return None
         for field in ("receipt", "ack_first", "lease_expires_at"):
             self._wire.ClearField(field)
@@ -303,7 +311,7 @@ class AsyncDelivery(Received):
 
     def _settle_later(self, nack: Nack | None) -> None:
         if not self.is_settled and self.receipt:
-            self._span = _tracing.settle("ack" if nack is None else "nack", self)
+            self._span = self._telemetry.tracing.settle("ack" if nack is None else "nack", self)
             self._settle_untraced(nack)
 
     def _settle_untraced(self, nack: Nack | None) -> None:
@@ -352,8 +360,9 @@ class AsyncDelivery(Received):
             on_cancel(why)
 
 
-def _log_unsettled(delivery: Received, error: BaseException) -> None:
-    _log.warning("%s: cannot settle %s, so it may be redelivered: %s", delivery.queue, delivery._label, error)
+def _log_unsettled(delivery: AsyncDelivery, error: BaseException) -> None:
+    line = "%s: cannot settle %s, so it may be redelivered: %s"
+    delivery._telemetry.log.warning(line, delivery.queue, delivery._label, error)
 
 
 class Delivery(Received):
@@ -405,7 +414,7 @@ class Delivery(Received):
             self._bridge.call_soon(self._delivery.ack_later)
             self._is_acked = bool(self.receipt)
         except Closed as error:
-            _log_unsettled(self, error)
+            _log_unsettled(self._delivery, error)
 
     def nack(self, *, delay: Seconds | None = None, reason: str = "") -> None:
         """Requeues the message after `delay` seconds, by default the queue's backoff. Raises like `ack`.

@@ -32,6 +32,9 @@ __all__ = [
     "Unimplemented",
 ]
 
+# The endings with which an error says whether its call has stored anything.
+_NOTHING_STORED, _STORAGE_UNKNOWN = "nothing was stored", "it is not known whether anything was stored"
+
 
 class BbqError(Exception):
     """The base class of the client's errors.
@@ -42,9 +45,17 @@ class BbqError(Exception):
         reason: The server's machine-readable reason, such as QUEUE_NOT_FOUND, or None.
         retry_after: The seconds that the server asks the client to wait before a retry, or None.
         is_unprocessed: True if the call certainly had no effect; False if it may have had one.
+        stored: If a publisher has stopped with this error, how many messages it has stored since it was
+            created or last raised one. Otherwise None. With one call in flight, they are its first messages.
+        not_stored: Likewise, the messages that were refused or never sent, including the one whose `publish`
+            raised this error.
+        unknown: Likewise, the messages whose call got no answer. Publishing them again may store them twice.
     """
 
     code = "UNKNOWN"
+    stored: int | None = None
+    not_stored: int | None = None
+    unknown: int | None = None
     # Whether this class of error implies that the call had no effect.
     _implies_unprocessed = False
     # Whether the answer was not BBQ's, or there was none.
@@ -71,9 +82,24 @@ class BbqError(Exception):
         return copy.copy(self)
 
     def _with_storage_outcome(self) -> Self:
-        self._append(
-            "nothing was stored" if self.is_unprocessed else "it is not known whether anything was stored"
-        )
+        self._append(_NOTHING_STORED if self.is_unprocessed else _STORAGE_UNKNOWN)
+        return self
+
+    def _with_counts(self, *, stored: int, not_stored: int, unknown: int) -> Self:
+        """Turns the error of a publisher's first failed message into the error of the publisher."""
+        self.stored, self.not_stored, self.unknown = stored, not_stored, unknown
+        self.is_unprocessed = stored == 0 and unknown == 0
+        # The note is about one call, and would contradict the counts.
+        for note in (_NOTHING_STORED, _STORAGE_UNKNOWN):
+            self.message = self.message.removesuffix(f"; {note}")
+        counts = f"{stored} stored, {not_stored} not stored, {unknown} unknown"
+        self._append(f"the publisher has stopped: {counts}; resume after the stored messages")
+        return self
+
+    def _after(self, previous: BbqError | None) -> Self:
+        """Explains a timeout by the error of the previous attempt."""
+        if previous is not None:
+            self._append(f"previous error: {previous}")
         return self
 
     def _append(self, text: str) -> None:
@@ -188,9 +214,16 @@ class Unimplemented(BbqError):
 
 
 class Internal(BbqError):
-    """The server failed unexpectedly, or violated the protocol."""
+    """The server failed unexpectedly or violated the protocol, or a part of the client has failed."""
 
     code = "INTERNAL"
+
+
+def fatal_error(part: str, cause: BaseException) -> Internal:
+    """The error for an unexpected exception in one of the client's own tasks or threads."""
+    error = Internal(f"{part} has failed: {cause!r}")
+    error.__cause__ = cause
+    return error
 
 
 class ProfileError(BbqError):

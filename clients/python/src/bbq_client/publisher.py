@@ -2,7 +2,9 @@
 
 `AsyncPublisher` is the public publisher. It has a `Pipeline` in each process and event loop that uses it.
 
-Invariant: a pipeline counts each message until it is confirmed, and each failure until a flush raises one.
+Invariants:
+- A pipeline counts each message until it is confirmed, and each failure until the pipeline's error is raised.
+- After a message has failed, no further call is made until `publish`, `flush` or `close` has raised the error.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from . import _tracing, proto
+from . import proto
 from ._background import Condition
 from ._batcher import Batcher, Limits
 from ._stub import QueueStub
@@ -29,6 +31,10 @@ class AsyncPublisher:
 
     Messages are stored in the order of `publish`, unless `calls_in_flight` is above 1. In a forked child it
     starts empty: pending messages are sent by the parent alone.
+
+    A publisher stops at its first failure, so that it leaves no gap in an ordered queue. Its next `publish`,
+    `flush` or `close` raises that message's error once, with the counts `stored`, `not_stored` and `unknown`.
+    The publisher then works again. Awaiting a confirmation does not count as having seen the error.
     """
 
     def __init__(
@@ -51,21 +57,22 @@ class AsyncPublisher:
     async def publish(self, message: Message | bytes | str) -> asyncio.Future[Published]:
         """Enqueues a message, waiting while `unconfirmed_max` are pending. Returns its confirmation.
 
-        The message is published whether or not the returned future is awaited.
+        The message is published whether or not the returned future is awaited. If an earlier message has
+        failed, this raises the publisher's error instead, and the message is not stored.
         """
         wire, pipeline = to_wire(message), self._pipeline()
-        if pipeline.is_full:
-            await pipeline.wait_for_room()
+        if pipeline.must_wait:
+            await pipeline.wait_until_ready()
         if self._is_closed or pipeline.is_closed:
             raise closed_error()
-        span = _tracing.send(self._queue, [wire])
+        span = pipeline.telemetry.tracing.send(self._queue, [wire])
         future: asyncio.Future[Published] = asyncio.get_running_loop().create_future()
         pipeline.put(wire, partial(_resolve, future))
         span.end_with(future)
         return future
 
     async def flush(self) -> None:
-        """Waits for all enqueued messages, then raises the first error since the last flush."""
+        """Waits for all enqueued messages, then raises the publisher's error if a message has failed."""
         await self._pipeline().flush()
 
     async def close(self) -> None:
@@ -90,7 +97,8 @@ class Pipeline:
     ) -> None:
         self._stub, self.queue, self._unconfirmed_max, self._busy = stub, queue, unconfirmed_max, busy
         self._loop = stub.rpc.loop
-        self._batcher = Batcher(stub, (queue, "", ""), limits)
+        self._batcher = Batcher(stub, (queue, "", ""), limits, stop_at_refusal=True)
+        self.telemetry = stub.telemetry
         self._changed = Condition()
         self.is_closed = False
         # Messages from other threads, each with the callback for its outcome. See `put_from_thread`.
@@ -99,11 +107,11 @@ class Pipeline:
         # The number of messages so far, and the numbers of those without an outcome, oldest first.
         self._count = 0
         self._unconfirmed: dict[int, None] = {}
-        # Since the last flush: the number of failed messages, and the first error.
-        self._failed = 0
+        # `_count` when the last error was raised. The next error counts the messages since then.
+        self._reported_count = 0
+        self._not_stored = self._unknown = 0
+        # Set while the pipeline is stopped.
         self._first_error: BbqError | None = None
-        # The first error since `close`.
-        self.closing_error: BbqError | None = None
 
     @property
     def is_current(self) -> bool:
@@ -111,11 +119,29 @@ class Pipeline:
         return self._loop is asyncio.get_running_loop() and not self._stub.process.is_inherited
 
     @property
-    def is_full(self) -> bool:
-        return len(self._unconfirmed) + len(self._inbox) >= self._unconfirmed_max and not self.is_closed
+    def must_wait(self) -> bool:
+        """Whether the next message needs `wait_until_ready`: the pipeline is full or stopped."""
+        if self.is_closed:
+            return False
+        return (
+            self._first_error is not None
+            or len(self._unconfirmed) + len(self._inbox) >= self._unconfirmed_max
+        )
 
-    async def wait_for_room(self) -> None:
-        await self._changed.until(lambda: not self.is_full)
+    async def wait_until_ready(self) -> None:
+        """Waits for room. If the pipeline has stopped, raises its error, which counts the caller's message."""
+        await self._changed.until(lambda: not self.must_wait or self._is_error_ready)
+        if self._is_error_ready and not self.is_closed:
+            self._count += 1
+            self._not_stored += 1
+            self._raise_error()
+
+    @property
+    def _is_error_ready(self) -> bool:
+        """Whether the pipeline has stopped, and the counts are final."""
+        if self._first_error is None or self._unconfirmed:
+            return False
+        return self.is_closed or not self._inbox
 
     def put(self, message: proto.Message, on_done: OnDone) -> None:
         self._count += 1
@@ -145,7 +171,7 @@ class Pipeline:
 
     def close(self) -> None:
         """Stops accepting messages."""
-        self.is_closed, self.closing_error = True, None
+        self.is_closed = True
         self._changed.notify()
         self._empty_inbox()
 
@@ -153,16 +179,41 @@ class Pipeline:
         self._empty_inbox()
         last = self._count
         await self._changed.until(lambda: next(iter(self._unconfirmed), math.inf) > last)
-        error, self._first_error, self._failed = self._first_error, None, 0
-        self._leave_if_idle()
-        if error is not None:
+        await self._changed.until(lambda: self._first_error is None or self._is_error_ready)
+        self._raise_error()
+
+    def _raise_error(self) -> None:
+        if (error := self.take_error()) is not None:
             raise error
+
+    def take_error(self) -> BbqError | None:
+        """Returns the error with which the pipeline has stopped, and lets the pipeline continue."""
+        if not self._is_error_ready:
+            return None
+        error = self._error_with_counts()
+        self._reported_count, self._not_stored, self._unknown = self._count, 0, 0
+        self._first_error = None
+        self._batcher.is_stopped = False
+        self._busy.discard(self)
+        self._changed.notify()
+        return error
 
     def take_losses(self) -> tuple[int, BbqError | None]:
         """Forgets the messages that are unconfirmed or have failed. Returns their number, and an error."""
-        count = len(self._inbox) + len(self._unconfirmed) + self._failed
-        self._unconfirmed, self._failed = {}, 0
-        return count, self._first_error
+        count = len(self._inbox) + len(self._unconfirmed) + self._not_stored + self._unknown
+        error, self._first_error = self._error_with_counts(), None
+        self._unconfirmed, self._not_stored, self._unknown = {}, 0, 0
+        return count, error
+
+    def _error_with_counts(self) -> BbqError | None:
+        if self._first_error is None:
+            return None
+        unknown = self._unknown + len(self._unconfirmed)
+        stored = self._count - self._reported_count - self._not_stored - unknown
+        # A copy, because the message's confirmation has the original.
+        return self._first_error.copy()._with_counts(
+            stored=stored, not_stored=self._not_stored, unknown=unknown
+        )
 
     def record(self, number: int, error: BbqError | None) -> None:
         """Records that a message is stored, or has failed with `error`."""
@@ -170,14 +221,25 @@ class Pipeline:
             return
         del self._unconfirmed[number]
         if error is not None:
-            self._failed += 1
-            self._first_error, self.closing_error = self._first_error or error, self.closing_error or error
+            self._record_failure(error)
         self._changed.notify()
-        self._leave_if_idle()
-
-    def _leave_if_idle(self) -> None:
-        if not self._unconfirmed and not self._failed:
+        if not self._unconfirmed and self._first_error is None:
             self._busy.discard(self)
+
+    def _record_failure(self, error: BbqError) -> None:
+        if error.is_unprocessed:
+            self._not_stored += 1
+        else:
+            self._unknown += 1
+        if self._first_error is not None:
+            return
+        self._first_error = error
+        self._batcher.is_stopped = True
+        # The caller may never use the publisher again. Closing reports the error by itself.
+        if not self.is_closed:
+            self.telemetry.log.warning(
+                "%s: the publisher stops, because a message has failed: %s", self.queue, error
+            )
 
 
 class _Pending:

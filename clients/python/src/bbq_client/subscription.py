@@ -14,7 +14,6 @@ from functools import partial
 from time import monotonic
 from typing import cast
 
-from . import _log, _tracing
 from ._background import Background, Condition
 from ._failures import report
 from ._session import Session, SubscribeOptions, check_options
@@ -44,6 +43,7 @@ class AsyncSubscription:
         """The subscription is in `registry` until it is closed."""
         check_options(options)
         self._process, self._pacer, self._registry = stub.process, stub.pacer, registry
+        self._telemetry = stub.telemetry
         self._changed = _Owner()
         self._session = Session(stub, queue, options, self._changed)
         self._closing: Background | None = None
@@ -74,7 +74,7 @@ class AsyncSubscription:
                     self._acking.append(cast(AsyncDelivery, delivery))
                     raise
             if delivery is not None:
-                _tracing.record_receive(delivery)
+                self._telemetry.tracing.record_receive(delivery)
                 return delivery
             if session.error is not None:
                 raise session.error
@@ -102,7 +102,7 @@ class AsyncSubscription:
                 for delivery in self._session.unsettled():
                     delivery._settle_later(nack)
             self._session.drain()
-            self._closing = Background(partial(self._leave, drain_timeout))
+            self._closing = Background(partial(self._leave, drain_timeout), self._telemetry.log)
         return self._closing.ended
 
     async def _leave(self, drain_timeout: float) -> None:
@@ -110,7 +110,7 @@ class AsyncSubscription:
         await self._session.leave()
         while self._acking:
             line = "%s: at-most-once message %d was acked for an iteration that was cancelled, and is lost"
-            _log.warning(line, self._session.queue, self._acking.popleft().sequence)
+            self._telemetry.log.warning(line, self._session.queue, self._acking.popleft().sequence)
         self._is_closed = True
         self._registry.discard(self)
         self._changed.notify()

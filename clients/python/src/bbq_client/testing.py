@@ -25,6 +25,7 @@ from . import _process, proto
 from ._handling import Handler, Handling, Middleware, steps_of
 from ._native import Hub
 from ._stub import Ack, QueueStub
+from ._telemetry import Telemetry
 from ._threads import Bridge, HandlerThreads, shared_loop
 from .blocking import Client
 from .client import DEADLINE
@@ -111,6 +112,7 @@ class _Recorder(QueueStub):
 
     def __init__(self) -> None:
         self.timeout, self.process, self.outcome = DEADLINE, _process.current(), Outcome()
+        self.telemetry = Telemetry({})
 
     async def ack_and_publish(
         self, queue: str, ack: Ack, publish: proto.PublishRequest

@@ -14,7 +14,6 @@ import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from . import _attempts, _log
 from ._background import Condition
 from ._handling import Handler, Middleware, steps_of
 from ._native import Hub
@@ -54,6 +53,7 @@ class Worker:
         self._grace, self._options = grace, options
         self._queues: list[Slots] = []
         self._changed = Condition()
+        self._failure: BbqError | None = None
         self._is_stopping = self._is_aborted = self._has_ended = False
 
     @property
@@ -65,7 +65,7 @@ class Worker:
 
         `bridge` leads to the running loop. With a `hub`, blocking handlers run in its greenlets.
         """
-        _attempts.find_meter_provider()
+        stub.telemetry.find_meter_provider()
         shared = Shared(
             stub=stub,
             session_id=secrets.token_hex(16),
@@ -91,6 +91,11 @@ class Worker:
         self._is_stopping = True
         self._changed.notify()
 
+    def fail(self, error: BbqError) -> None:
+        """Starts a graceful shutdown, after which `run` raises `error`."""
+        self._failure = error
+        self.stop()
+
     def abort(self) -> None:
         """Starts a shutdown without a grace period."""
         self._is_aborted = True
@@ -100,7 +105,7 @@ class Worker:
         await self._changed.until(lambda: self._has_ended)
 
     def _error(self) -> BbqError | None:
-        return next((slots.error for slots in self._queues if slots.error), None)
+        return self._failure or next((slots.error for slots in self._queues if slots.error), None)
 
     async def _shut_down(self, threads: HandlerThreads) -> None:
         """A cancellation during the grace period ends that period."""
@@ -128,7 +133,9 @@ class Worker:
             await self._changed.until(lambda: all(slots.are_free for slots in self._queues), CLEANUP_TIMEOUT)
         for slots in self._queues:
             if running := slots.describe_running():
-                _log.warning("the worker has stopped, but the handlers of %s still run", running)
+                slots.session.stub.telemetry.log.warning(
+                    "the worker has stopped, but the handlers of %s still run", running
+                )
 
 
 def concurrency_by_queue(queues: list[str], concurrency: int | Mapping[str, int]) -> dict[str, int]:

@@ -1,6 +1,7 @@
 """Tasks: functions that a worker runs. See docs/guides/tasks.md and docs/reference/tasks.md."""
 
-from ._context import ChildError, IncompatibleCall, JobContext, TaskCrashed, TaskTimeout, current_job
+from .._failures import ChildError
+from ._context import IncompatibleCall, JobContext, TaskCrashed, TaskTimeout, current_job
 from ._definition import TaskMiddleware, TaskOptions
 from ._processes import Processes
 from ._registry import EnqueueOptions, Job, JobFailed, ResultLost, Task, Tasks

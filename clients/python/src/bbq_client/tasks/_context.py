@@ -6,6 +6,7 @@ import asyncio
 from contextvars import ContextVar
 from typing import Any, Protocol
 
+from .._log import Log
 from ..message import Received
 
 
@@ -19,10 +20,6 @@ class TaskCrashed(Exception):
 
 class IncompatibleCall(Exception):
     """The failure of a job that has waited in vain for a worker whose task can take its arguments."""
-
-
-class ChildError(Exception):
-    """Stands for an exception in the worker's log, if the task has raised it in a child process."""
 
 
 class Lease(Protocol):
@@ -45,9 +42,10 @@ class JobContext(Received):
         kwargs: The keyword arguments, likewise.
     """
 
-    __slots__ = ("_attempts", "_coroutine", "_is_blocking", "_lease", "_timeout", "args", "kwargs")
+    __slots__ = ("_attempts", "_coroutine", "_is_blocking", "_lease", "_log", "_timeout", "args", "kwargs")
 
-    def __init__(self, message: Received, lease: Lease, attempts: int | None) -> None:
+    def __init__(self, message: Received, lease: Lease, attempts: int | None, log: Log) -> None:
+        self._log = log
         self._wire, self.body, self.queue = message._wire, message.body, message.queue
         self.receipt, self._lease, self._attempts = message.receipt, lease, attempts
         # Set once the time is up. Its traceback is where the task was then.

@@ -16,7 +16,7 @@ from functools import cached_property
 from types import FrameType, TracebackType
 from typing import Any, NamedTuple, TypedDict
 
-from .. import _json, _log, proto
+from .. import _json, proto
 from .._failures import headline, nack_for
 from .._handlers import check_handler, finish, may_hold_work
 from ..errors import FailedPrecondition
@@ -194,7 +194,7 @@ class Definition:
         try:
             return None if value is None else _json.encode(value)
         except Exception as error:
-            _log.warning(
+            job._log.warning(
                 "%s: the result of %s is not JSON, and is not kept", job.queue, job._label, error=error
             )
             return f"not JSON: {headline(error)}".encode()
@@ -214,7 +214,7 @@ class Definition:
                 if may_hold_work(value := self.on_failure(job, error)):
                     wait_for(value, None)
         except BaseException as raised:
-            _log.warning("%s: on_failure of %s has failed", job.queue, job._label, error=raised)
+            job._log.warning("%s: on_failure of %s has failed", job.queue, job._label, error=raised)
         finally:
             CURRENT.reset(token)
 

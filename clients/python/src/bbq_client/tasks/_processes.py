@@ -7,6 +7,7 @@ Invariants:
 - A child is a new interpreter, never a fork of the parent, which has threads.
 - A child leads a process group. Whatever ends the child or the parent ends that group.
 - A child that has not answered a request is killed, so an answer always belongs to the latest request.
+- Each job starts with the context variables that the import has left.
 - A child that was interrupted runs no further job, because the exception may have broken its state.
 
 SIGUSR1 tells a child that its time is up, and SIGINT that its lease is lost. SIGUSR2 ends it with a stack dump.
@@ -15,6 +16,7 @@ SIGUSR1 tells a child that its time is up, and SIGINT that its lease is lost. SI
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import faulthandler
 import io
 import math
@@ -33,14 +35,14 @@ from queue import SimpleQueue
 from types import FrameType
 from typing import Any
 
-from .. import _exit, _log, _tracing, proto
-from .._failures import frames_of_dump, headline
+from .. import _exit, _tracing, proto
+from .._failures import ChildError, error_type, frames_of_dump, headline
 from ..blocking import Client
 from ..delivery import Delivery
 from ..errors import Aborted, InvalidJson
 from ..jobs import encode_progress
 from ..message import Nack, Received
-from ._context import ChildError, IncompatibleCall, JobContext, TaskCrashed
+from ._context import IncompatibleCall, JobContext, TaskCrashed
 from ._definition import POLL_INTERVAL, Definition, Failure, Interrupt
 from ._django import with_fresh_connections
 from ._runner import HOOK_TIMEOUT, SNOOZE_MIN, STOP_TIMEOUT, Runner, exhausted, fail, put_back
@@ -76,7 +78,7 @@ class ProcessRunner(Runner):
         options: Processes,
         count: int,
     ) -> None:
-        super().__init__(tasks, queue_delay)
+        super().__init__(tasks, queue_delay, client._client._telemetry.log)
         self._max_jobs = options.max_jobs or math.inf
         self._children = [_Child(options.load, client) for _ in range(count)]
         self._idle: SimpleQueue[_Child] = SimpleQueue()
@@ -109,10 +111,11 @@ class ProcessRunner(Runner):
             if isinstance(outcome.error, IncompatibleCall):
                 self._wait_for_deploy(delivery, str(outcome.error))
             cause = task.timeout_error() if was_interrupted else outcome.error
+            delivery._delivery._has_failed_in_child = True
             raise fail(task, delivery, outcome, lambda: _run_hook(child, delivery, cause))
         except Aborted as error:
             # No child could run it, for example because the code on disk is broken. The job is not at fault.
-            _log.error("%s: %s is put back: %s", delivery.queue, delivery._label, error)
+            self._log.error("%s: %s is put back: %s", delivery.queue, delivery._label, error)
             raise put_back(delivery, SNOOZE_MIN) from None
         finally:
             if child.jobs >= self._max_jobs:
@@ -140,7 +143,8 @@ def _run_hook(child: _Child, delivery: Delivery, error: BaseException) -> None:
     try:
         child.run_hook(delivery, error)
     except (TimeoutError, TaskCrashed, Aborted) as raised:
-        _log.warning("%s: on_failure of %s has failed: %s", delivery.queue, delivery._label, raised)
+        line = "%s: on_failure of %s has failed: %s"
+        delivery._delivery._telemetry.log.warning(line, delivery.queue, delivery._label, raised)
 
 
 class _Child:
@@ -209,9 +213,10 @@ class _Child:
             raise asyncio.CancelledError
         if delivery.kind not in self._names:
             raise Aborted(f"the code on disk no longer has the task {delivery.kind}; restart the worker")
+        trace = delivery._delivery._telemetry.tracing.headers()
         # `_answer` finds out why the child does not read.
         with suppress(OSError):
-            self._socket.send((delivery.queue, delivery._wire.SerializeToString(), _tracing.headers(), error))
+            self._socket.send((delivery.queue, delivery._wire.SerializeToString(), trace, error))
 
     def _answer_or_kill(self, delivery: Delivery | None, timeout: float) -> Any:
         try:
@@ -341,6 +346,8 @@ def serve() -> None:
     parent, pid, raised = Connection(socket), os.getpid(), None
     load, client = parent.recv()
     tasks = load()
+    # A logger and providers are not pickled. The import has created this process's own.
+    telemetry = client._client._identity.telemetry = tasks._telemetry
     tasks.client = client
     # After the import, which may have installed other handlers.
     timeout = _Timeout()
@@ -353,18 +360,26 @@ def serve() -> None:
             queue, wire, trace, error = parent.recv()
             message, lease = Received(queue, proto.Delivery.FromString(wire)), _RemoteLease(parent)
             task: Definition = tasks._definitions[message.kind]
-            job, outcome = JobContext(message, lease, task.attempts), None
-            with _tracing.use_context(_tracing.context_of(proto.Message(attributes=dict(trace)))):
-                if error is None:
-                    outcome = with_fresh_connections(timeout.run, task, job)
-                else:
-                    # The hook gets the task's own exception, which has stayed in this process.
-                    is_own = raised is not None and isinstance(error, ChildError)
-                    with_fresh_connections(task.run_hook, job, raised if is_own else error)
+            job = JobContext(message, lease, task.attempts, telemetry.log)
+            span = telemetry.tracing.context_of(proto.Message(attributes=dict(trace)))
+            if raised is not None and isinstance(error, ChildError):
+                # The hook gets the task's own exception and context variables, which have stayed here.
+                error = raised
+            else:
+                context = contextvars.copy_context()
+            if error is None:
+                outcome = context.run(_run_traced, span, timeout.run, task, job)
+            else:
+                outcome = context.run(_run_traced, span, task.run_hook, job, error)
             raised = outcome.error if isinstance(outcome, Failure) else None
             if os.getpid() != pid:
                 _exit.end_forked_child(raised)
             lease.finish(_portable(outcome) if isinstance(outcome, Failure) else outcome)
+
+
+def _run_traced(span: Any, function: Callable[..., Any], *arguments: object) -> Any:
+    with _tracing.use_context(span):
+        return with_fresh_connections(function, *arguments)
 
 
 def _portable(failure: Failure) -> Failure:
@@ -372,6 +387,7 @@ def _portable(failure: Failure) -> Failure:
     if type(failure.error) in (IncompatibleCall, InvalidJson):
         return failure
     error = ChildError(headline(failure.error))
+    error._error_type = error_type(failure.error)
     error.add_note("".join(traceback.format_exception(failure.error)).rstrip())
     return Failure(error, failure.nack)
 

@@ -14,15 +14,18 @@ from contextlib import ExitStack, closing
 from datetime import datetime
 from typing import Any, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
-from .. import _json, _log, proto
+from .. import _json, proto
 from .._handlers import check_handler, is_async
+from .._liveness import LivenessFile, touching
+from .._native import Hub
+from .._telemetry import Telemetry, TelemetryOptions
 from ..blocking import Client
 from ..client import AsyncClient
-from ..errors import DeadlineExceeded, FailedPrecondition, Unavailable
+from ..errors import BbqError, DeadlineExceeded, FailedPrecondition, Unavailable
 from ..jobs import Cancellation, MessageStatus
 from ..message import GeneratedId, Message, Seconds, seconds
 from ..profile import Profile
-from ..worker import CONCURRENCY, GRACE, concurrency_by_queue
+from ..worker import CONCURRENCY, GRACE, Worker, concurrency_by_queue
 from . import _schedules
 from ._definition import Definition, TaskMiddleware, TaskOptions
 from ._processes import Processes, ProcessRunner
@@ -217,6 +220,7 @@ class Tasks:
             Default: 10, which outlasts an election.
         middleware: Plain functions around each attempt, the first one outermost.
         defaults: Options for the tasks that do not set them, such as `{"attempts": 3}`.
+        **telemetry: A logger and OpenTelemetry providers; see `TelemetryOptions`.
 
     Attributes:
         queues: The queues that the tasks name. A missing one is created on first use, if the token may.
@@ -230,7 +234,9 @@ class Tasks:
         enqueue_timeout: Seconds = 10,
         middleware: Sequence[TaskMiddleware] = (),
         defaults: TaskOptions | None = None,
+        **telemetry: Unpack[TelemetryOptions],
     ) -> None:
+        self._telemetry = Telemetry(telemetry)
         self._profile, self._middleware = profile, tuple(middleware)
         self._defaults: TaskOptions = {"queue": queue, **(defaults or TaskOptions())}
         _check_options(self._defaults, TaskOptions)
@@ -256,13 +262,13 @@ class Tasks:
     def client(self) -> Client:
         """The client that all threads share. Assign another one to use that, as for an `EphemeralServer`."""
         if self._client is None:
-            self.client = Client._unconnected(self._profile)
+            self.client = Client(self._profile, **self._telemetry.options)
         return cast(Client, self._client)
 
     @client.setter
     def client(self, client: Client) -> None:
         client._client._identity.declared_queues.update(self.queues)
-        self._client = client
+        self._client, self._telemetry = client, client._client._telemetry
 
     @client.deleter
     def client(self) -> None:
@@ -318,10 +324,12 @@ class Tasks:
         grace: float = GRACE,
         processes: Processes | None = None,
         prune_schedules: bool = False,
+        liveness_file: LivenessFile = None,
     ) -> None:
         """Runs the tasks of `queues`, by default of all, until SIGTERM or SIGINT. See `Client.work`.
 
-        `concurrency` is the number of threads for each queue or, with `processes`, of children.
+        `concurrency` is the number of threads for each queue or, with `processes`, of children. The
+        `liveness_file` is also touched while the worker waits for its first connection.
 
         It first ensures the schedules of the tasks with `cron`. It names those that no task declares any more,
         and deletes them with `prune_schedules`. Raises FailedPrecondition if two tasks have one name, or if a
@@ -333,25 +341,38 @@ class Tasks:
             raise FailedPrecondition(self._name_conflict)
         self._has_worked = True
         counts = concurrency_by_queue(sorted(queues or self.queues), concurrency)
-        settings = {queue: _await_server(self._check_queue, queue) for queue in counts}
-        for definition in self._definitions.values():
-            if definition.queue in counts:
-                _await_server(_schedules.ensure, self.client, definition)
-        handle_undeclared = _schedules.prune if prune_schedules else _schedules.report_undeclared
-        for queue in counts:
-            _await_server(handle_undeclared, self.client, queue, self._definitions)
+        client = self.client
         with ExitStack() as stack:
+            stack.enter_context(touching(liveness_file, client._thread, Hub.current(), self._telemetry.log))
+            settings = self._prepare(list(counts), prune_schedules=prune_schedules)
+
+            def fail(error: BbqError) -> None:
+                client._thread.call_soon(worker.fail, error)
+
             runners: dict[str, Runner] = {}
             for queue, count in counts.items():
                 delay = seconds(settings[queue].delay)
                 if processes is None:
-                    runners[queue] = stack.enter_context(closing(ThreadRunner(self._definitions, delay)))
+                    threads = ThreadRunner(self._definitions, delay, self._telemetry.log, fail)
+                    runners[queue] = stack.enter_context(closing(threads))
                 else:
-                    pool = ProcessRunner(self._definitions, delay, self.client, processes, count)
+                    pool = ProcessRunner(self._definitions, delay, client, processes, count)
                     runners[queue] = pool
                     stack.enter_context(closing(pool)).start()
             handlers = {queue: runner.handle for queue, runner in runners.items()}
-            self.client.work(handlers, concurrency=counts, grace=grace)
+            worker = Worker(handlers, None, (), counts, grace, {})
+            client._work(worker)
+
+    def _prepare(self, queues: list[str], *, prune_schedules: bool) -> dict[str, proto.QueueSettings]:
+        """Checks the queues and updates their schedules. Returns the settings of each queue."""
+        settings = {queue: self._await_server(self._check_queue, queue) for queue in queues}
+        for definition in self._definitions.values():
+            if definition.queue in queues:
+                self._await_server(_schedules.ensure, self.client, definition)
+        handle_undeclared = _schedules.prune if prune_schedules else _schedules.report_undeclared
+        for queue in queues:
+            self._await_server(handle_undeclared, self.client, queue, self._definitions)
+        return settings
 
     def _check_queue(self, queue: str) -> proto.QueueSettings:
         settings: proto.QueueSettings = self.client.call(proto.GetQueueRequest(name=queue)).queue.settings
@@ -365,15 +386,20 @@ class Tasks:
                 definition.check_queue(settings)
         return settings
 
-
-def _await_server(step: Callable[..., Result], *arguments: object) -> Result:
-    """Repeats a step of a worker's start until the server answers."""
-    while True:
-        try:
-            return step(*arguments)
-        except (Unavailable, DeadlineExceeded) as error:
-            _log.warning("waiting for the server: %s", error)
-            time.sleep(1)
+    def _await_server(self, step: Callable[..., Result], *arguments: object) -> Result:
+        """Repeats a step of a worker's start until the server answers."""
+        has_waited = False
+        while True:
+            try:
+                result = step(*arguments)
+            except (Unavailable, DeadlineExceeded) as error:
+                self._telemetry.log.warning("waiting for the server: %s", error)
+                has_waited = True
+                time.sleep(1)
+            else:
+                if has_waited:
+                    self._telemetry.log.warning("the server is back")
+                return result
 
 
 def _check_options(given: Iterable[str], known: Any) -> None:

@@ -19,10 +19,11 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from .. import _attempts, _log
+from .. import _attempts
 from .._failures import Snooze
+from .._log import Log
 from ..delivery import Delivery
-from ..errors import BbqError
+from ..errors import BbqError, fatal_error
 from ..message import seconds
 from ._context import IncompatibleCall, JobContext, TaskCrashed
 from ._definition import POLL_INTERVAL, Definition, Failure
@@ -45,8 +46,8 @@ LOG_INTERVAL = 60
 class Runner:
     """Handles the messages of one queue, whose `delay` is `queue_delay`. A subclass decides where the task runs."""
 
-    def __init__(self, tasks: Mapping[str, Definition], queue_delay: float) -> None:
-        self._tasks, self._queue_delay = tasks, queue_delay
+    def __init__(self, tasks: Mapping[str, Definition], queue_delay: float, log: Log) -> None:
+        self._tasks, self._queue_delay, self._log = tasks, queue_delay, log
         # When each kind of waiting job was logged.
         self._logged_at: dict[str, float] = {}
         self._log_lock = threading.Lock()
@@ -82,7 +83,7 @@ class Runner:
                 return
             self._logged_at[delivery.kind] = now
         # Without arguments, because error trackers group lines by their template.
-        _log.error(f"{delivery.queue}: {line}")
+        self._log.error(f"{delivery.queue}: {line}")
 
 
 def put_back(delivery: Delivery, delay: float) -> Snooze:
@@ -137,8 +138,16 @@ class ThreadRunner(Runner):
     STOP_TIMEOUT, the watchdog fails the attempt, and the thread keeps its slot.
     """
 
-    def __init__(self, tasks: Mapping[str, Definition], queue_delay: float = 0) -> None:
-        super().__init__(tasks, queue_delay)
+    def __init__(
+        self,
+        tasks: Mapping[str, Definition],
+        queue_delay: float,
+        log: Log,
+        on_fatal: Callable[[BbqError], object],
+    ) -> None:
+        """`on_fatal` stops the worker if the watchdog dies, because no timeout would hold after that."""
+        super().__init__(tasks, queue_delay, log)
+        self._on_fatal = on_fatal
         # The attempt whose function is running, by the id of its job, or else the sequence.
         self._running: dict[str | int, JobContext] = {}
         # Whoever removes an attempt from here settles it: its own thread, or the watchdog.
@@ -150,7 +159,7 @@ class ThreadRunner(Runner):
         self._closed.set()
 
     def _attempt(self, task: Definition, delivery: Delivery) -> bytes | None:
-        job = JobContext(delivery, delivery, task.attempts)
+        job = JobContext(delivery, delivery, task.attempts, self._log)
         outcome = exhausted(task, delivery) or self._run(task, delivery, job)
         if isinstance(outcome, Failure):
             if isinstance(outcome.error, IncompatibleCall):
@@ -186,21 +195,27 @@ class ThreadRunner(Runner):
             thread.start()
             thread.join(HOOK_TIMEOUT)
             if thread.is_alive():
-                _log.warning(
+                self._log.warning(
                     "%s: on_failure of %s still runs after %g s", job.queue, job._label, HOOK_TIMEOUT
                 )
 
         return fail(task, delivery, failure, run_hook)
 
     def _watch(self) -> None:
-        while not self._closed.wait(POLL_INTERVAL):
-            now = time.monotonic()
-            for job, (deadline, thread, task, delivery) in self._timed.copy().items():
-                if now >= deadline and job._timeout is None:
-                    task.time_out(job, sys._current_frames().get(thread))
-                elif now >= deadline + STOP_TIMEOUT and self._timed.pop(job, None) is not None:
-                    # In its own thread, because the hook may be slow.
-                    threading.Thread(target=self._abandon, args=(task, delivery, job), daemon=True).start()
+        try:
+            while not self._closed.wait(POLL_INTERVAL):
+                self._check_timeouts()
+        except Exception as error:
+            self._on_fatal(fatal_error("the watchdog of the tasks' timeouts", error))
+
+    def _check_timeouts(self) -> None:
+        now = time.monotonic()
+        for job, (deadline, thread, task, delivery) in self._timed.copy().items():
+            if now >= deadline and job._timeout is None:
+                task.time_out(job, sys._current_frames().get(thread))
+            elif now >= deadline + STOP_TIMEOUT and self._timed.pop(job, None) is not None:
+                # In its own thread, because the hook may be slow.
+                threading.Thread(target=self._abandon, args=(task, delivery, job), daemon=True).start()
 
     def _abandon(self, task: Definition, delivery: Delivery, job: JobContext) -> None:
         assert job._timeout is not None

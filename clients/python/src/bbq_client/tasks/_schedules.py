@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 
-from .. import _json, _log, proto
+from .. import _json, proto
 from ..blocking import Client
 from ..errors import InvalidArgument, NotFound, PermissionDenied
 from ..message import Message
@@ -58,14 +58,15 @@ def report_undeclared(client: Client, queue: str, tasks: Mapping[str, Definition
     with suppress(PermissionDenied):
         if names := [schedule.name for schedule in _undeclared(client, queue, tasks)]:
             line = "%s: no task of this worker declares the schedules %s; --prune-schedules deletes them"
-            _log.warning(line, queue, ", ".join(names))
+            client._client._telemetry.log.warning(line, queue, ", ".join(names))
 
 
 def prune(client: Client, queue: str, tasks: Mapping[str, Definition]) -> None:
     for schedule in _undeclared(client, queue, tasks):
         with suppress(NotFound):
             client.delete_schedule(schedule.name)
-            _log.warning("%s: deleted the schedule %s, which no task declares", queue, schedule.name)
+            line = "%s: deleted the schedule %s, which no task declares"
+            client._client._telemetry.log.warning(line, queue, schedule.name)
             if schedule.spec.message.kind not in tasks:
                 # Its last run would wait for a worker, and then fail.
                 client.cancel_message(queue, schedule.spec.message.id)

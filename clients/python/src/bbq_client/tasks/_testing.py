@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
+from contextvars import copy_context
 from typing import Any
 
 from .. import proto
@@ -38,11 +39,14 @@ class RecordedJob(Job[Result]):
         If the last one fails, it calls the hook and raises the task's exception. It also raises a `Snooze`.
         """
         task, status = self._task._definition, self._status
+        log = self._task._tasks._telemetry.log
         while not self.status().finished:
             wire = proto.Delivery(message=self._wire, attempt=status.attempts + 1)
             wire.published_at.GetCurrentTime()
-            job = JobContext(Received(self.queue, wire), _Lease(status), task.attempts or 1)
-            outcome = task.run(job)
+            job = JobContext(Received(self.queue, wire), _Lease(status), task.attempts or 1, log)
+            # As in a worker, an attempt's context variables end with it.
+            context = copy_context()
+            outcome = context.run(task.run, job)
             if isinstance(outcome, Failure) and outcome.nack.snooze:
                 raise outcome.error
             status.attempts += 1
@@ -52,7 +56,7 @@ class RecordedJob(Job[Result]):
             elif outcome.nack.dead_letter or job.last_attempt:
                 status.state, status.last_error = proto.JOB_STATE_DEAD, outcome.nack.reason
                 if task.on_failure is not None:
-                    task.run_hook(job, outcome.error)
+                    context.run(task.run_hook, job, outcome.error)
                 raise outcome.error
 
     async def run_async(self) -> None:

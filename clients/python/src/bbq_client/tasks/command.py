@@ -11,7 +11,6 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from .. import _log
 from ..errors import BbqError
 from ..worker import CONCURRENCY, GRACE
 from . import _django
@@ -19,6 +18,25 @@ from ._processes import Processes
 from ._registry import Task, Tasks
 
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+
+
+class _FallbackHandler(logging.Handler):
+    """Writes to standard error the records that no handler of the application takes, so none appears twice."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._output = logging.StreamHandler()
+        self._output.setFormatter(logging.Formatter(LOG_FORMAT))
+
+    def emit(self, record: logging.LogRecord) -> None:
+        logger: logging.Logger | None = logging.getLogger(record.name)
+        while logger is not None:
+            for handler in logger.handlers:
+                is_other = handler is not self and not isinstance(handler, logging.NullHandler)
+                if is_other and record.levelno >= handler.level:
+                    return
+            logger = logger.parent if logger.propagate else None
+        self._output.emit(record)
 
 
 def main() -> None:
@@ -63,6 +81,11 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
         help="The time that running tasks get to finish at shutdown. Default: %(default)g.",
     )
     parser.add_argument(
+        "--liveness-file",
+        metavar="PATH",
+        help="A file to touch every 5 s, for a liveness probe. Default: BBQ_LIVENESS_FILE, or else none.",
+    )
+    parser.add_argument(
         "--prune-schedules",
         action="store_true",
         help="Delete the schedules of tasks that no longer have cron.",
@@ -77,15 +100,14 @@ def run_worker(load: Callable[[], Tasks], queues: Sequence[str], options: Mappin
     if options["max_jobs_per_child"] and not options["processes"]:
         sys.exit("--max-jobs-per-child needs --processes")
     tasks = load()
-    if not _log.logger.hasHandlers():
+    logger = tasks._telemetry.log.logger
+    if not logger.hasHandlers():
         # Django configures only its own loggers.
-        handler = logging.StreamHandler()
-        handler.setFormatter(logging.Formatter(LOG_FORMAT))
-        _log.logger.addHandler(handler)
+        logger.addHandler(_FallbackHandler())
     if options["quiet"]:
-        _log.logger.setLevel(max(_log.logger.level, logging.WARNING))
-    elif _log.logger.level == logging.NOTSET:
-        _log.logger.setLevel(logging.INFO)
+        logger.setLevel(max(logger.level, logging.WARNING))
+    elif logger.level == logging.NOTSET:
+        logger.setLevel(logging.INFO)
     processes = Processes(load, options["max_jobs_per_child"] or 0) if options["processes"] else None
     count = options["processes"] or options["concurrency"] or CONCURRENCY
     names, slots = ", ".join(sorted(queues or tasks.queues)), "processes" if processes else "threads"
@@ -96,6 +118,7 @@ def run_worker(load: Callable[[], Tasks], queues: Sequence[str], options: Mappin
         grace=options["grace"],
         processes=processes,
         prune_schedules=options["prune_schedules"],
+        liveness_file=options["liveness_file"],
     )
 
 
@@ -110,8 +133,8 @@ def _load(modules: Sequence[str]) -> Tasks:
     values = [value for name in modules for value in vars(import_module(name)).values()]
     # One of the modules may have set DJANGO_SETTINGS_MODULE.
     _django.set_up()
-    # This has no effect if the application has configured logging.
-    logging.basicConfig(level=logging.INFO, format=LOG_FORMAT)
+    # This has no effect if the application has configured the root logger.
+    logging.basicConfig(level=logging.INFO, handlers=[_FallbackHandler()])
     # `isinstance` would evaluate lazy objects, such as Django's.
     found = {value._tasks for value in values if issubclass(type(value), Task)}
     found |= {value for value in values if issubclass(type(value), Tasks) and value.queues}
