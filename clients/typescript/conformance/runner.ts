@@ -5,6 +5,7 @@ import { parseArgs } from "node:util";
 import { Client, findProfile } from "../src/index.js";
 import { APPLICATION_SCENARIOS } from "./application.js";
 import { writeLine } from "./harness.js";
+import { PUBLISHER_SCENARIOS } from "./publishers.js";
 import { SCENARIOS, WORKERS } from "./scenarios.js";
 
 const option = { type: "string" as const, default: "" };
@@ -14,7 +15,9 @@ const { values } = parseArgs({
 try {
   if (!["h2", "auto"].includes(values.transport))
     throw new Error(`this client does not speak ${values.transport}`);
-  const scenario = { ...WORKERS, ...SCENARIOS, ...APPLICATION_SCENARIOS }[values.scenario];
+  const scenario = { ...WORKERS, ...SCENARIOS, ...PUBLISHER_SCENARIOS, ...APPLICATION_SCENARIOS }[
+    values.scenario
+  ];
   if (scenario === undefined) throw new Error(`there is no scenario ${values.scenario}`);
   const transport = values.transport === "h2" ? { transport: "http2" as const } : {};
   const client = Client.connectLazily({ ...findProfile(), ...transport });

@@ -6,8 +6,15 @@
 // - A message waits for the answer to another call for at most 2 ms, unless its order or a limit requires it.
 // - Two calls in flight never have the same ordering key or id, and messages that share one keep their order.
 // - A message whose error says that nothing was stored is never sent afterwards.
+// - A publisher's batcher makes no call while it has a `failure`.
 
-import { BbqError, deadlineBeforeSend, deadlineExceeded, withStackOf } from "./error.js";
+import {
+  BbqError,
+  deadlineBeforeSend,
+  deadlineExceeded,
+  earlierMessageFailed,
+  withStackOf,
+} from "./error.js";
 import { forgetAtExit, reportAtExit, type Unfinished } from "./exit.js";
 import type { Message as WireMessage } from "./gen/bbq/v1/message_pb.js";
 import {
@@ -23,7 +30,6 @@ import {
 import { refusalError } from "./status.js";
 import type { QueueStub } from "./stub.js";
 import { after, now } from "./time.js";
-import { send, withContextOf } from "./tracing.js";
 
 /**
  * While calls are in flight, messages collect until one is answered, or for this long after the last flush. A message
@@ -74,7 +80,7 @@ export class Batchers {
     const key = typeof to === "string" ? `queue ${to}` : JSON.stringify([to.topic, to.routingKey ?? ""]);
     let batcher = this.#byTarget.get(key);
     if (batcher === undefined) {
-      batcher = new Batcher(this.stub, to, DEFAULT_LIMITS, () => this.#byTarget.delete(key));
+      batcher = new Batcher(this.stub, to, DEFAULT_LIMITS, "independent", () => this.#byTarget.delete(key));
       this.#byTarget.set(key, batcher);
     }
     return batcher.publish(wire, bytes, deadline);
@@ -84,6 +90,7 @@ export class Batchers {
 /** The pending messages for one target. */
 export class Batcher implements Unfinished {
   readonly #to: Target;
+  #failure: BbqError | undefined;
   /** The messages that are in no call yet, in the order of their arrival. */
   #waiting = new Set<Entry>();
   #callsInFlight = 0;
@@ -98,14 +105,30 @@ export class Batcher implements Unfinished {
     private readonly stub: QueueStub,
     to: Target,
     private readonly limits: BatchLimits,
+    private readonly mode: "independent" | "stop-at-refusal",
     private readonly onIdle = () => {},
   ) {
     this.#to = copyTarget(to);
   }
 
+  /** The error of the first failed message, if the batcher has stopped at it. */
+  get failure(): BbqError | undefined {
+    return this.#failure;
+  }
+
+  /** Fails the waiting messages at the next flush, and makes no call until `resume`. */
+  stop(error: BbqError): void {
+    this.#failure ??= error;
+  }
+
+  /** Forgets `failure`. No message may be pending. */
+  resume(): void {
+    this.#failure = undefined;
+  }
+
   /** Resolves when the message is confirmed. */
   async publish(message: WireMessage, bytes: number, deadline?: number): Promise<Published> {
-    const span = send(this.#to, [message], false);
+    const span = this.stub.connection.telemetry.tracing.send(this.#to, [message], false);
     // A stack costs more than all else that is done per message, so only the first of a burst records one.
     // The others get theirs when they fail: V8 then lists the functions that await the result.
     const caller = this.#isIdle ? new Error() : undefined;
@@ -159,6 +182,11 @@ export class Batcher implements Unfinished {
     this.#stopWaiting?.();
     this.#stopWaiting = undefined;
     this.#flushedAt = now();
+    if (this.#failure !== undefined) {
+      const error = earlierMessageFailed();
+      for (const entry of this.#waiting) entry.reject(error);
+      this.#waiting.clear();
+    }
     while (this.#callsInFlight < this.limits.callsInFlight) {
       const batch = this.#nextBatch();
       if (batch.length === 0) break;
@@ -202,18 +230,18 @@ export class Batcher implements Unfinished {
     this.#messagesInFlight += batch.length;
     const leftOver = new Set<Entry>();
     try {
-      const call = () => this.stub.publish(this.#to, messages, "independent", deadline);
-      const results = await withContextOf(messages[0]!, call);
+      const call = () => this.stub.publish(this.#to, messages, this.mode, deadline);
+      const results = await this.stub.connection.telemetry.tracing.withContextOf(messages[0]!, call);
       for (const [index, result] of results.entries()) {
         const entry = batch[index]!;
         // A topic limits the copies that one call makes. The first message would not fit alone either.
         const fitsNextCall = result.error?.reason === "BATCH_FULL" && index > 0;
         if (fitsNextCall && (entry.deadline ?? Infinity) > now() + DEADLINE_SLACK_MS) leftOver.add(entry);
         else if (result.error === undefined) entry.resolve(published(result));
-        else entry.reject(refusalError(result.error));
+        else this.#fail(entry, refusalError(result.error));
       }
     } catch (error) {
-      for (const entry of batch) entry.reject(BbqError.from(error));
+      for (const entry of batch) this.#fail(entry, BbqError.from(error));
     }
     for (const entry of batch) if (!leftOver.has(entry)) entry.stopTimer?.();
     if (leftOver.size > 0) this.#waiting = new Set([...leftOver, ...this.#waiting]);
@@ -223,16 +251,21 @@ export class Batcher implements Unfinished {
     this.#flushAfterTurn();
   }
 
+  #fail(entry: Entry, error: BbqError): void {
+    if (this.mode === "stop-at-refusal") this.stop(error);
+    entry.reject(error);
+  }
+
   #expire(entry: Entry): void {
     const { connection } = this.stub;
-    const refusal = connection.refusalSince(entry.addedAt);
+    const previous = connection.errorSince(entry.addedAt);
     if (this.#waiting.delete(entry)) {
       const error =
-        connection.failure ?? refusal ?? deadlineBeforeSend("earlier publishes were not confirmed");
+        connection.failure ?? deadlineBeforeSend("earlier publishes were not confirmed").after(previous);
       entry.reject(error.with({ unprocessed: true }).withOutcome("stored"));
     } else if (entry.callDeadline! - entry.deadline! > DEADLINE_SLACK_MS) {
       // The call goes on for its other messages, and may still store this one.
-      entry.reject((refusal ?? deadlineExceeded()).with({ unprocessed: false }).withOutcome("stored"));
+      entry.reject(deadlineExceeded().after(previous).with({ unprocessed: false }).withOutcome("stored"));
     }
   }
 }

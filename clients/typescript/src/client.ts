@@ -28,8 +28,9 @@ import { ensureSchedule, type ScheduleSettings } from "./schedules.js";
 import { defaultConsumerName, type SubscribeOptions } from "./session.js";
 import { checkNack, checkTransaction, type Nack, QueueStub, type Transaction, wireLease } from "./stub.js";
 import { Subscription } from "./subscription.js";
+import { CLIENT_OPTIONS, type ClientOptions, type Logger, Telemetry } from "./telemetry.js";
 import { duration } from "./time.js";
-import * as tracing from "./tracing.js";
+import type { Tracing } from "./tracing.js";
 import { checkArgumentCount, checkReceipts, checkShape, type Shape } from "./validation.js";
 import { Worker, type WorkOptions } from "./worker.js";
 
@@ -102,11 +103,15 @@ export class Client implements AsyncDisposable {
    * Connects with a profile, a URL or the path of a profile file, by default `findProfile()`. Waits up to
    * `waitMs` (default 30 s) for the server to come up, then throws UNAVAILABLE.
    */
-  static async connect(profile?: Profile | string, options: { waitMs?: number } = {}): Promise<Client> {
-    checkShape("the connect options", options, { waitMs: "a number" });
-    const client = Client.connectLazily(profile);
+  static async connect(
+    profile?: Profile | string,
+    options: ClientOptions & { waitMs?: number } = {},
+  ): Promise<Client> {
+    checkShape("the connect options", options, { ...CLIENT_OPTIONS, waitMs: "a number" });
+    const { waitMs, ...rest } = options;
+    const client = Client.connectLazily(profile, rest);
     try {
-      await client.waitUntilConnected(options.waitMs);
+      await client.waitUntilConnected(waitMs);
     } catch (error) {
       client.stub.connection.close();
       throw error;
@@ -115,8 +120,10 @@ export class Client implements AsyncDisposable {
   }
 
   /** Like `connect`, but returns immediately and connects on the first call. */
-  static connectLazily(profile: Profile | string = findProfile()): Client {
-    const connection = new Connection(typeof profile === "string" ? profileFor(profile) : profile);
+  static connectLazily(profile: Profile | string = findProfile(), options: ClientOptions = {}): Client {
+    checkShape("the connect options", options, CLIENT_OPTIONS);
+    const telemetry = new Telemetry({ ...options });
+    const connection = new Connection(typeof profile === "string" ? profileFor(profile) : profile, telemetry);
     const stub = new QueueStub(connection, DEADLINE_MS);
     return new Client(stub, { batchers: new Batchers(stub), subscriptions: new Set(), workers: new Set() });
   }
@@ -134,6 +141,11 @@ export class Client implements AsyncDisposable {
   /** @internal Makes the calls of this connection create the queue when they find it missing. */
   declareQueue(name: string): void {
     this.stub.connection.declaredQueues.add(name);
+  }
+
+  /** @internal */
+  get logger(): Logger {
+    return this.stub.connection.telemetry.logger;
   }
 
   /** The profile's URL. */
@@ -168,7 +180,7 @@ export class Client implements AsyncDisposable {
     checkArgumentCount(arguments, 2);
     const wires = wireMessages(to, messages);
     this.#checkOpen();
-    const span = tracing.send(to, wires, true);
+    const span = this.#tracing.send(to, wires, true);
     const stored = span.run(() => this.stub.publish(to, wires, "atomic"));
     return (await span.endWith(withCallerStack(stored))).map(published);
   }
@@ -185,7 +197,7 @@ export class Client implements AsyncDisposable {
     return this.publishAll({ topic, routingKey }, messages);
   }
 
-  /** Creates a publisher that batches automatically. */
+  /** Creates a publisher, which batches messages, keeps their order, and stops at the first failure. */
   publisher(to: Target, options?: PublisherOptions): Publisher {
     return new Publisher(this.stub, to, options);
   }
@@ -239,7 +251,7 @@ export class Client implements AsyncDisposable {
       consumerName,
       ...wireLease(leaseDurationMs),
     };
-    const span = tracing.receive(queue);
+    const span = this.#tracing.receive(queue);
     const receive = async () => {
       const response = await this.stub.connection.unary(
         method.receive,
@@ -248,7 +260,7 @@ export class Client implements AsyncDisposable {
       );
       const settler = directSettler(this.stub, queue);
       const deliveries = response.deliveries.map((delivery) => new Delivery(delivery, settler));
-      span.recordDeliveries(deliveries);
+      this.#tracing.recordDeliveries(span, deliveries);
       return deliveries;
     };
     return span.endWith(withCallerStack(span.run(receive)));
@@ -258,7 +270,7 @@ export class Client implements AsyncDisposable {
   async ack(queue: string, receipts: string[]): Promise<ReceiptFailure[]> {
     checkReceipts(receipts);
     this.#checkOpen();
-    const span = tracing.settleAll("ack", queue, receipts.length);
+    const span = this.#tracing.settleAll("ack", queue, receipts.length);
     return span.endWith(withCallerStack(span.run(() => this.stub.ack(queue, receipts))));
   }
 
@@ -267,7 +279,7 @@ export class Client implements AsyncDisposable {
     checkReceipts(receipts);
     checkNack(options);
     this.#checkOpen();
-    const span = tracing.settleAll("nack", queue, receipts.length);
+    const span = this.#tracing.settleAll("nack", queue, receipts.length);
     return span.endWith(withCallerStack(span.run(() => this.stub.nack(queue, receipts, options))));
   }
 
@@ -428,7 +440,7 @@ export class Client implements AsyncDisposable {
    *
    * Stops its workers, with their grace period. Then closes subscriptions, waits up to 10 s for the publishes,
    * acks, nacks and transactions that have started, and cancels all calls. Later calls fail with CANCELLED.
-   * Throws, after closing, if a message pending in a publisher failed.
+   * Throws, after closing, like `Publisher.flush` if a message pending in a publisher failed.
    */
   async close(): Promise<void> {
     const { subscriptions, workers } = this.shared;
@@ -441,14 +453,18 @@ export class Client implements AsyncDisposable {
     // This fails all writes that are left.
     connection.close();
     await writes.finished(Infinity);
-    const { failure } = writes;
-    writes.failure = undefined;
+    const failure = writes.takeFailure?.();
+    writes.takeFailure = undefined;
     if (failure !== undefined) throw failure;
   }
 
   /** Calls `close`, for `await using`. */
   async [Symbol.asyncDispose](): Promise<void> {
     await this.close();
+  }
+
+  get #tracing(): Tracing {
+    return this.stub.connection.telemetry.tracing;
   }
 
   #checkOpen(): void {

@@ -23,14 +23,21 @@ import { Metadata, type StatusObject } from "@grpc/grpc-js";
 import { parseAddresses } from "./address.js";
 import { type Channel, Channels } from "./channels.js";
 import { Credentials } from "./credentials.js";
-import { BbqError, closed, deadlineBeforeSend, deadlineExceeded, invalidArgument } from "./error.js";
+import {
+  BbqError,
+  closed,
+  deadlineBeforeSend,
+  deadlineExceeded,
+  invalidArgument,
+  isRefusal,
+} from "./error.js";
 import { AdminService } from "./gen/bbq/v1/admin_service_pb.js";
 import { QueueService } from "./gen/bbq/v1/queue_service_pb.js";
 import { NAMESPACE_HEADER, requestNamespace, requestQueues } from "./namespace.js";
 import { checkProfile, type Profile } from "./profile.js";
 import { statusError } from "./status.js";
+import type { Telemetry } from "./telemetry.js";
 import { after, Backoff, now } from "./time.js";
-import { injectHeaders } from "./tracing.js";
 
 /** The calls that the server deduplicates by their producer's sequence number. */
 const NUMBERED = new Set<DescMethod>([QueueService.method.publish, QueueService.method.transact]);
@@ -77,18 +84,21 @@ export class Connection {
   readonly #channels: Channels;
   /** Cancels each running call and wait. A listener on one AbortSignal per call would be much slower. */
   readonly #running = new Set<() => void>();
-  /** The latest NO_LEADER or DRAINING, unless a call has succeeded since. */
-  #refusal: { error: BbqError; at: number } | undefined;
+  /** The latest error that calls are repeated after, unless a call has succeeded since. */
+  #transient: { error: BbqError; at: number } | undefined;
   #hasAnswered = false;
   #isClosed = false;
 
   /** Throws PROFILE if the profile is unusable. */
-  constructor(profile: Profile) {
+  constructor(
+    profile: Profile,
+    readonly telemetry: Telemetry,
+  ) {
     // First, because other errors quote the URL, and this one refuses a URL with a password.
     parseAddresses(profile);
     checkProfile(profile);
     this.url = profile.url;
-    this.#credentials = new Credentials({ ...profile });
+    this.#credentials = new Credentials({ ...profile }, telemetry.logger);
     this.#channels = new Channels(profile, this.#credentials);
     dropped.register(this, this.#channels);
   }
@@ -98,9 +108,9 @@ export class Connection {
     return this.#channels.failure;
   }
 
-  /** The NO_LEADER or DRAINING that explains the timeout of a call that began at `time`, if there is one. */
-  refusalSince(time: number): BbqError | undefined {
-    return this.#refusal !== undefined && this.#refusal.at >= time ? this.#refusal.error : undefined;
+  /** The error that explains the timeout of a wait that began at `time`, if there is one. */
+  errorSince(time: number): BbqError | undefined {
+    return this.#transient !== undefined && this.#transient.at >= time ? this.#transient.error : this.failure;
   }
 
   /** Connects, with retries for up to `waitMs`, because the server may still be starting. */
@@ -127,8 +137,8 @@ export class Connection {
   ): Promise<MessageShape<O>> {
     const encoded = encode(method, request);
     const windowMs = repeatWindowMs(method);
-    /** This call's latest NO_LEADER or DRAINING, which says more than a timeout after it. */
-    let refusal: BbqError | undefined;
+    /** The error of this call's previous attempt, which explains a timeout. */
+    let previous: BbqError | undefined;
     /** The start of the first attempt that may have had an effect. */
     let uncertainSince = Infinity;
     const id = needsAttemptHeader(method) ? randomUUID() : undefined;
@@ -151,15 +161,15 @@ export class Connection {
           for (const name of new Set(declared)) await this.#createQueue(name, deadline, signal);
           if (declared.length > 0) continue;
         }
-        if (isRefusal(error)) refusal = error;
         if (!error.unprocessed) uncertainSince = Math.min(uncertainSince, startedAt);
         const leftMs = Math.min(deadline, uncertainSince + windowMs) - now() - ATTEMPT_TIME_MIN_MS;
         if (!this.#shouldRepeat(error) || leftMs <= (error.retryAfterMs ?? 0)) {
-          const last = error.code === "DEADLINE_EXCEEDED" ? (refusal ?? error) : error;
+          const last = error.after(previous);
           if (method.idempotency === Idempotency.NO_SIDE_EFFECTS) throw last;
           const outcome = last.with({ unprocessed: uncertainSince === Infinity });
           throw outcome.withOutcome(NUMBERED.has(method) ? "stored" : "changed");
         }
+        previous = error;
         // Shortened near the deadline, so that there is time for another attempt.
         await this.pause(Math.min(backoff.next(error), (leftMs + (error.retryAfterMs ?? 0)) / 2), signal);
       }
@@ -286,13 +296,13 @@ export class Connection {
     const token = this.#credentials.token();
     if (token !== undefined) headers["authorization"] = `Bearer ${token}`;
     if (namespace !== "") headers[NAMESPACE_HEADER] = namespace;
-    injectHeaders(headers);
+    this.telemetry.tracing.injectHeaders(headers);
     return Metadata.fromHttp2Headers(headers);
   }
 
   #answered(): void {
     this.#hasAnswered = true;
-    this.#refusal = undefined;
+    this.#transient = undefined;
     this.#credentials.accepted();
   }
 
@@ -305,7 +315,7 @@ export class Connection {
       return deadlineExceeded(status);
     if (status.metadata !== undefined) this.#channels.discover(status.metadata);
     if (error.awaitsCredential && this.#credentials.isBoundToConnection) this.#channels.abandon(channel);
-    if (isRefusal(error)) this.#refusal = { error, at: now() };
+    if (error.transient) this.#transient = { error, at: now() };
     if (isRefusal(error) || error.transport !== undefined) this.#channels.moveOn(channel);
     return error;
   }
@@ -378,8 +388,4 @@ function same(bytes: Buffer): Buffer {
 
 function path({ parent, name }: DescMethod): string {
   return `/${parent.typeName}/${name}`;
-}
-
-function isRefusal({ reason }: BbqError): boolean {
-  return reason === "NO_LEADER" || reason === "DRAINING";
 }

@@ -11,6 +11,7 @@ import { createSecureContext, type SecureContext } from "node:tls";
 
 import { usesTls } from "./address.js";
 import { BbqError, CLIENT_CERTIFICATE_REFUSED, rootMessage } from "./error.js";
+import type { Logger } from "./telemetry.js";
 import { now } from "./time.js";
 
 /** How long a token is cached before its file is read again. */
@@ -40,7 +41,10 @@ export class Credentials {
   #warnedAt = -Infinity;
 
   /** Throws PROFILE if a file is unusable. */
-  constructor(sources: Sources & { url: string }) {
+  constructor(
+    sources: Sources & { url: string },
+    private readonly logger: Logger,
+  ) {
     const { token, tokenFile, clientCertificate } = sources;
     const readSecure = () => (usesTls(sources.url) ? readCertificates(sources) : undefined);
     this.#token = new Cached(() => (tokenFile === undefined ? token : readToken(tokenFile)));
@@ -80,7 +84,7 @@ export class Credentials {
     this.#token.expire();
     if (now() - this.#warnedAt >= WARNING_INTERVAL_MS) {
       this.#warnedAt = now();
-      console.error(`bbq: waiting for ${file} to be renewed: ${error.message}`);
+      this.logger.error(`waiting for ${file} to be renewed: ${error.message}`);
     }
     return error.with({ awaitsCredential: true });
   }

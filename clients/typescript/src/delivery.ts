@@ -10,8 +10,9 @@ import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
 import { encodeReport, parseJson } from "./json.js";
 import { type Publishable, type Published, type Target, wireMessages } from "./message.js";
 import { checkNack, type Nack, type QueueStub } from "./stub.js";
-import { durationMs, waitUpTo } from "./time.js";
-import { settle, type Span } from "./tracing.js";
+import type { Telemetry } from "./telemetry.js";
+import { durationMs, now, waitUpTo } from "./time.js";
+import type { Span } from "./tracing.js";
 import { checkArgumentCount } from "./validation.js";
 
 const UTF8 = new TextDecoder();
@@ -23,6 +24,9 @@ const PROGRESS_BYTES_MAX = 1024;
 export interface Settler {
   readonly queue: string;
   readonly stub: Pick<QueueStub, "extendOne" | "transact" | "timeoutMs">;
+  readonly telemetry: Telemetry;
+  /** The error that has held up settlements since `time`, unless `settle` rejects with that error itself. */
+  errorSince?(time: number): BbqError | undefined;
   /** Acks with `result`, or nacks if there is a `nack`. Rejects with a `ReceiptError` for a stale receipt. */
   settle(receipt: string, nack: Nack | undefined, span: Span, result?: Uint8Array): Promise<void>;
   /** Sends a progress in the background. Without this, only `Delivery.extend` sends it. */
@@ -36,6 +40,7 @@ export function directSettler(stub: QueueStub, queue: string): Settler {
   return {
     queue,
     stub,
+    telemetry: stub.connection.telemetry,
     async settle(receipt, nack, span, result) {
       const results = result && { [receipt]: result };
       const call = () => (nack ? stub.nack(queue, [receipt], nack) : stub.ack(queue, [receipt], results));
@@ -133,6 +138,11 @@ export class Delivery {
     return `message ${this.sequence}${kind} of ${this.queue}`;
   }
 
+  /** @internal */
+  get telemetry(): Telemetry {
+    return this.settler.telemetry;
+  }
+
   /** The name of the message's queue. */
   get queue(): string {
     return this.settler.queue;
@@ -176,12 +186,12 @@ export class Delivery {
    * worker calls this with what the handler returns. It does nothing for a message without an `id`.
    *
    * Never throws. A result that is not JSON, exceeds 16 KiB or comes after the ack is dropped, with a line
-   * on standard error. So call this before `ackAndPublish`.
+   * in the log. So call this before `ackAndPublish`.
    */
   setResult(value: unknown): void {
     if (this.id === "" || this.receipt === "") return;
     const warn = (problem: string) =>
-      console.error(`bbq: the result of ${this.label} is dropped: ${problem}`);
+      this.telemetry.logger.error(`the result of ${this.label} is dropped: ${problem}`);
     if (this.#isSettled) {
       if (value !== undefined && value !== this.#confirmations)
         warn("call setResult before you settle the message");
@@ -254,7 +264,7 @@ export class Delivery {
       await this.settleForWorker(undefined);
     } catch (error) {
       const what = `at-most-once ${this.label}`;
-      console.error(`bbq: ${what} is skipped, because its ack failed: ${(error as Error).message}`);
+      this.telemetry.logger.error(`${what} is skipped, because its ack failed: ${(error as Error).message}`);
       return undefined;
     }
     const acked = { ...this.#acksFirst!, receipt: "", ackFirst: false };
@@ -366,7 +376,7 @@ export class Delivery {
   #settle(nack: Nack | undefined, begin: (span: Span) => Promise<void>): Promise<void> {
     if (this.receipt === "") return Promise.resolve();
     if (this.#isSettled) return this.#settlement!;
-    const span = settle(nack ? "nack" : "ack", this);
+    const span = this.telemetry.tracing.settle(nack ? "nack" : "ack", this);
     this.#settledNack = nack;
     this.#isSettled = true;
     this.#settlement = span.endWith(begin(span));
@@ -383,10 +393,13 @@ export class Delivery {
   }
 
   #withDeadline(settled: Promise<void>): Promise<void> {
+    const startedAt = now();
     // The margin lets a call that has the same deadline report its own, more precise error.
     const ended = waitUpTo(settled, this.settler.stub.timeoutMs + 50);
     return withCallerStack(
-      ended.then((isInTime) => (isInTime ? settled : Promise.reject(deadlineExceeded()))),
+      ended.then((isInTime) =>
+        isInTime ? settled : Promise.reject(deadlineExceeded().after(this.settler.errorSince?.(startedAt))),
+      ),
     );
   }
 }

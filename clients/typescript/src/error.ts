@@ -31,6 +31,22 @@ export type ErrorCode =
  */
 export type TransportFailure = "down" | "misconfigured";
 
+/**
+ * What became of the messages that a `Publisher` got since it was created, or since it last threw an error. With
+ * one call in flight, the stored messages come first, and the unknown ones follow them.
+ */
+export interface PublishCounts {
+  /** The messages that the server has confirmed, including duplicates. */
+  stored: number;
+  /** The messages that were refused or never sent, including the one whose `send` threw the error. */
+  notStored: number;
+  /** The messages whose call got no answer. Publishing them again may store them twice. */
+  unknown: number;
+}
+
+/** The ending that `withOutcome` gives to the error of a publish. */
+const STORAGE_NOTE = /; (nothing was|it is not known whether anything was) stored$/;
+
 /** The optional fields of a `BbqError`. */
 export interface ErrorDetails {
   reason?: string | undefined;
@@ -38,6 +54,7 @@ export interface ErrorDetails {
   unprocessed?: boolean | undefined;
   transport?: TransportFailure | undefined;
   awaitsCredential?: boolean | undefined;
+  publishCounts?: PublishCounts | undefined;
   cause?: unknown;
 }
 
@@ -51,6 +68,8 @@ export class BbqError extends Error {
   readonly retryAfterMs: number | undefined;
   /** True if the call certainly had no effect; false if it may have had one. */
   readonly unprocessed: boolean;
+  /** How many messages were stored, if a `Publisher` has stopped with this error. */
+  readonly publishCounts: PublishCounts | undefined;
   /** @internal Set if the failure is not an answer of BBQ. */
   readonly transport: TransportFailure | undefined;
   /** @internal Whether the server refused a credential whose file may yet be renewed. */
@@ -62,6 +81,7 @@ export class BbqError extends Error {
     this.reason = details.reason;
     this.retryAfterMs = details.retryAfterMs;
     this.unprocessed = details.unprocessed ?? false;
+    this.publishCounts = details.publishCounts;
     this.transport = details.transport;
     this.awaitsCredential = details.awaitsCredential ?? false;
   }
@@ -82,10 +102,30 @@ export class BbqError extends Error {
     return this.with({}, `${this.message}; ${effect}`);
   }
 
+  /** @internal Turns the error of a publisher's first failed message into the error of the publisher. */
+  withPublishCounts(publishCounts: PublishCounts): BbqError {
+    const { stored, notStored, unknown } = publishCounts;
+    // The note is about one call, and would contradict the counts.
+    const cause = this.message.replace(STORAGE_NOTE, "");
+    const counts = `${stored} stored, ${notStored} not stored, ${unknown} unknown`;
+    return this.with(
+      { publishCounts, unprocessed: stored === 0 && unknown === 0 },
+      `${cause}; the publisher has stopped: ${counts}; resume after the stored messages`,
+    );
+  }
+
+  /** @internal Explains a timeout by the error of an earlier attempt. NO_LEADER or DRAINING takes its place. */
+  after(previous: BbqError | undefined): BbqError {
+    if (this.code !== "DEADLINE_EXCEEDED" || previous === undefined) return this;
+    return isRefusal(previous)
+      ? previous
+      : this.with({}, `${this.message}; previous error: ${previous.message}`);
+  }
+
   /** @internal A copy with other details. */
   with(changes: ErrorDetails, message = this.message): BbqError {
-    const { reason, retryAfterMs, unprocessed, transport, awaitsCredential, cause } = this;
-    const details = { reason, retryAfterMs, unprocessed, transport, awaitsCredential, cause };
+    const { reason, retryAfterMs, unprocessed, transport, awaitsCredential, publishCounts, cause } = this;
+    const details = { reason, retryAfterMs, unprocessed, transport, awaitsCredential, publishCounts, cause };
     return new BbqError(this.code, message, { ...details, ...changes });
   }
 
@@ -205,6 +245,20 @@ export function invalidArgument(cause: unknown): BbqError {
 /** The client or publisher was closed before the call. Nothing was sent. */
 export function closed(what: "client" | "publisher"): BbqError {
   return new BbqError("CANCELLED", `the ${what} was closed`, { unprocessed: true });
+}
+
+/** A publisher has not sent a message, because it has stopped. */
+export function earlierMessageFailed(): BbqError {
+  const problem = "an earlier message of this publisher has failed, so this message was not sent";
+  return new BbqError("FAILED_PRECONDITION", `${problem}; \`flush\` throws that failure`, {
+    reason: "EARLIER_MESSAGE_REFUSED",
+    unprocessed: true,
+  });
+}
+
+/** Whether a node has refused a call that another node, or the same node later, may accept. */
+export function isRefusal({ reason }: BbqError): boolean {
+  return reason === "NO_LEADER" || reason === "DRAINING";
 }
 
 /** The deadline passed before anything was sent. */

@@ -9,6 +9,7 @@ export {
   BbqError,
   type ErrorCode,
   MessageNotFoundError,
+  type PublishCounts,
   ReceiptError,
   type ReceiptFailure,
   type ReceiptFailureReason,
@@ -29,11 +30,11 @@ export type { Message, Publishable, Published, Target } from "./message.js";
 export type { FailureFilter } from "./pages.js";
 export { findProfile, loadProfile, type Profile, PROFILE_PATH, PROFILE_VARIABLE } from "./profile.js";
 export type { Publisher, PublisherOptions } from "./publisher.js";
-export type { AttemptOutcome, AttemptRecord, Logger } from "./records.js";
 export type { ScheduleSettings } from "./schedules.js";
 export type { SubscribeOptions } from "./session.js";
 export type { Nack, Transaction } from "./stub.js";
 export type { Subscription } from "./subscription.js";
+export type { AfterJson } from "./tasks/codec.js";
 export { currentJob, type JobContext, type TaskOptions } from "./tasks/definition.js";
 export {
   type EnqueueOptions,
@@ -46,4 +47,5 @@ export {
   type TaskWorkOptions,
 } from "./tasks/registry.js";
 export { TaskCrashed, TaskTimeout } from "./tasks/runner.js";
+export type { AttemptOutcome, AttemptRecord, ClientOptions, Logger } from "./telemetry.js";
 export type { WorkOptions } from "./worker.js";

@@ -211,8 +211,10 @@ export async function* follow(
   const { timeoutMs = Infinity, signal } = options;
   if (Number.isNaN(timeoutMs)) throw invalidArgument("`timeoutMs` is NaN; pass a number of milliseconds");
   const end = now() + timeoutMs;
-  const timeout = (cause?: unknown) =>
-    new TimeoutError(`message \`${name.id}\` of ${name.queue} is unfinished after ${timeoutMs} ms`, cause);
+  const timeout = (cause?: BbqError) => {
+    const message = `message \`${name.id}\` of ${name.queue} is unfinished after ${timeoutMs} ms`;
+    return new TimeoutError(cause ? `${message}; previous error: ${cause.message}` : message, cause);
+  };
   let version = 0n;
   let shouldWait = wakeAt === "outcome";
   while (true) {

@@ -1,43 +1,13 @@
 // The record of an attempt: one log line in logfmt, and one sample of an OpenTelemetry histogram.
 //
-// Invariants:
-// - An application's logger cannot fail a job or the worker.
-// - A record that is not logged costs no formatting, and a sample costs nothing without a meter provider.
-
-import { createNoopMeter, type Histogram, type MeterProvider, metrics } from "@opentelemetry/api";
-import { Console } from "node:console";
+// Invariant: a record that is not logged costs no formatting, and a sample costs nothing without a meter provider.
 
 import type { Delivery } from "./delivery.js";
-import { invalidArgument } from "./error.js";
 import { describe, stackTrace } from "./failure.js";
 import type { Nack } from "./stub.js";
+import type { AttemptOutcome, AttemptRecord, Logger } from "./telemetry.js";
 import { now } from "./time.js";
 import { kindAttribute } from "./tracing.js";
-
-/** How an attempt has ended. `lost` means that the lease was lost, or that the grace period has ended. */
-export type AttemptOutcome = "succeeded" | "snoozed" | "cancelled" | "retrying" | "lost" | "dead";
-
-/** The fields of an attempt's record. Their names are the same in all clients. */
-export interface AttemptRecord {
-  queue: string;
-  /** The message's `kind`; empty if none. */
-  task: string;
-  /** The message's `id`; empty if none. */
-  id: string;
-  sequence: number;
-  attempt: number;
-  duration_ms: number;
-  outcome: AttemptOutcome;
-  /** `Type: message`, or the reason of the handler's own nack. Absent if nothing has failed. */
-  error?: string;
-}
-
-/** Takes a worker's log lines. `message` is the whole text. Only the record of an attempt has `fields`. */
-export interface Logger {
-  info(message: string, fields?: AttemptRecord): unknown;
-  warn(message: string, fields?: AttemptRecord): unknown;
-  error(message: string, fields?: AttemptRecord): unknown;
-}
 
 const LEVELS: Record<AttemptOutcome, keyof Logger> = {
   succeeded: "info",
@@ -47,32 +17,6 @@ const LEVELS: Record<AttemptOutcome, keyof Logger> = {
   lost: "warn",
   dead: "error",
 };
-const BUCKETS_SECONDS = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800];
-
-let errorConsole: Console | undefined;
-
-export const STANDARD_ERROR: Logger = {
-  // `console.info` would write to standard output, which belongs to the application.
-  info: (message) => (errorConsole ??= new Console(process.stderr)).info(`bbq: ${message}`),
-  warn: (message) => console.warn(`bbq: ${message}`),
-  error: (message) => console.error(`bbq: ${message}`),
-};
-
-/** Wraps a logger so that a line that it fails to log goes to standard error. Throws INVALID_ARGUMENT. */
-export function safeLogger(logger: Logger = STANDARD_ERROR): Logger {
-  const method = (level: keyof Logger): Logger["info"] => {
-    if (typeof logger?.[level] !== "function")
-      throw invalidArgument("`logger` must have the methods info, warn and error");
-    return async (...line) => {
-      try {
-        await logger[level](...line);
-      } catch (error) {
-        STANDARD_ERROR.error(`${line[0]}\nThe logger has failed: ${stackTrace(error)}`);
-      }
-    };
-  };
-  return { info: method("info"), warn: method("warn"), error: method("error") };
-}
 
 /** Where a worker reports its attempts; see `WorkOptions`. The logger must not throw. */
 export interface Reporting {
@@ -112,7 +56,7 @@ export class Attempt {
     const { job } = this;
     const nack = job.settled ? job.settledNack : requested;
     const outcome = outcomeOf(job, nack);
-    durationHistogram()?.record((now() - this.#startedAt) / 1_000, {
+    job.telemetry.attemptDurations?.record((now() - this.#startedAt) / 1_000, {
       "messaging.system": "bbq",
       "messaging.operation.name": "process",
       "messaging.destination.name": job.queue,
@@ -170,21 +114,4 @@ function logfmt(fields: AttemptRecord): string {
   return Object.entries(fields)
     .map(([key, value]) => `${key}=${quote(String(value))}`)
     .join(" ");
-}
-
-let cached: { provider: MeterProvider; histogram: Histogram | undefined } | undefined;
-
-/** Undefined without a provider. Unlike a tracer, a meter does not follow one that is registered later. */
-function durationHistogram(): Histogram | undefined {
-  const provider = metrics.getMeterProvider();
-  if (cached?.provider !== provider) {
-    const meter = provider.getMeter("bbq-client");
-    const histogram = meter.createHistogram("messaging.process.duration", {
-      description: "The duration of a handler's attempt.",
-      unit: "s",
-      advice: { explicitBucketBoundaries: BUCKETS_SECONDS },
-    });
-    cached = { provider, histogram: meter === createNoopMeter() ? undefined : histogram };
-  }
-  return cached.histogram;
 }

@@ -6,6 +6,7 @@
 // - A settlement is in one heartbeat at a time, and stays pending until a heartbeat with it is answered.
 // - A message starts only while the last renewal is known to be in effect.
 // - Only the server ends a lease. Nothing is cancelled because the server is out of reach.
+// - An exception in one of the loops becomes the session's `error`.
 
 import { hostname } from "node:os";
 import { basename } from "node:path";
@@ -22,6 +23,7 @@ import {
   wireLease,
   wireNack,
 } from "./stub.js";
+import type { Telemetry } from "./telemetry.js";
 import { after, Backoff, type Condition, durationMs, now } from "./time.js";
 import { NO_SPAN, type Span } from "./tracing.js";
 import { type Shape, truncate } from "./validation.js";
@@ -122,6 +124,8 @@ export class Session implements Settler {
   readonly #ended = new AbortController();
   #stream: Stream | undefined;
   #hasOpened = false;
+  /** When the latest outage began, and whether it was logged and its end was not. */
+  #outage = { since: now(), isLogged: false };
 
   /** The messages that have not started. */
   #waiting: Delivery[] = [];
@@ -151,9 +155,10 @@ export class Session implements Settler {
     readonly queue: string,
     private readonly options: SubscribeOptions,
     private readonly owner: Owner,
+    readonly telemetry: Telemetry,
   ) {
     // Deferred, so that the owner is fully constructed when it is asked for its busy slots.
-    process.nextTick(() => void this.#readStreams());
+    process.nextTick(() => this.#spawn(this.#readStreams()));
   }
 
   /** Whether `take` has a message. */
@@ -193,6 +198,10 @@ export class Session implements Settler {
       this.#stopProgressTimer = undefined;
       if (this.#progress.size > 0) this.#requestHeartbeat();
     });
+  }
+
+  errorSince(time: number): BbqError | undefined {
+    return this.stub.connection.errorSince(time);
   }
 
   /** Forgets a started message and leaves its lease to expire. */
@@ -259,12 +268,13 @@ export class Session implements Settler {
       "the session ended before the server confirmed the settlement",
     );
     for (const { reject } of results) reject(unsent);
-    if (results.length > 0) this.#log(`${results.length} results are lost, so their messages may run again`);
+    if (results.length > 0)
+      this.#log("error", `${results.length} results are lost, so their messages may run again`);
   }
 
   /** Opens the stream again and again, until the session leaves or the error is final. */
   async #readStreams(): Promise<void> {
-    let outage = { since: now(), backoff: new Backoff(), isLogged: false };
+    let backoff = new Backoff();
     while (this.#state !== WorkerState.LEAVING) {
       const stream = (this.#stream = new Stream());
       const error = await this.#read(stream);
@@ -276,13 +286,16 @@ export class Session implements Settler {
       const needsPerson = !this.#hasOpened && error.transport === "misconfigured" && !error.awaitsCredential;
       if (needsPerson || !error.transient) return this.#fail(error);
 
-      if (now() - (stream.openedAt ?? Infinity) >= STABLE_STREAM_MS)
-        outage = { since: now(), backoff: new Backoff(), isLogged: false };
+      if (now() - (stream.openedAt ?? Infinity) >= STABLE_STREAM_MS) {
+        this.#outage.since = now();
+        backoff = new Backoff();
+      }
+      const outage = this.#outage;
       if (!outage.isLogged && !error.awaitsCredential && now() - outage.since >= OUTAGE_LOG_MS) {
         outage.isLogged = true;
-        this.#log(`waiting for the server: ${error.message}`);
+        this.#log("warn", `waiting for the server: ${error.message}`);
       }
-      await this.stub.connection.pause(outage.backoff.next(error), this.#ended.signal);
+      await this.stub.connection.pause(backoff.next(error), this.#ended.signal);
     }
   }
 
@@ -304,6 +317,10 @@ export class Session implements Settler {
           stopTimer();
           stream.openedAt = now();
           this.#hasOpened = true;
+          if (this.#outage.isLogged) {
+            this.#outage = { since: now(), isLogged: false };
+            this.#log("warn", "the server is back");
+          }
           this.#requestRenewal();
         }
         if (response.number > 0n) stream.lastResponse = response.number;
@@ -397,7 +414,7 @@ export class Session implements Settler {
     // The first response of a stream requests one too.
     if (!this.#hasOpened || this.#ended.signal.aborted) return;
     this.#isHeartbeatDue = true;
-    if (!this.#isBeating) void this.#sendHeartbeats();
+    if (!this.#isBeating) this.#spawn(this.#sendHeartbeats());
   }
 
   /** Sends one heartbeat after another, for as long as one is due. */
@@ -439,7 +456,7 @@ export class Session implements Settler {
       this.#isExtraScheduled = false;
       // Another heartbeat has begun meanwhile, so the interval starts again.
       if (number !== this.#heartbeatNumber) this.#scheduleExtra();
-      else if (this.#wantsExtra) void this.#sendExtra();
+      else if (this.#wantsExtra) this.#spawn(this.#sendExtra());
     };
     const waitMs = this.#lastSentAt + EXTRA_INTERVAL_MS - now();
     if (waitMs > 0) after(waitMs, onDue);
@@ -563,8 +580,13 @@ export class Session implements Settler {
     this.owner.changed.notify();
   }
 
-  #log(text: string): void {
-    console.error(`bbq: the consumer of ${this.queue}: ${text}`);
+  /** Without this, a program that handles `unhandledRejection` would keep a consumer that does nothing. */
+  #spawn(loop: Promise<void>): void {
+    loop.catch((error: unknown) => this.#fail(BbqError.from(error)));
+  }
+
+  #log(level: "warn" | "error", text: string): void {
+    this.telemetry.logger[level](`the consumer of ${this.queue}: ${text}`);
   }
 }
 

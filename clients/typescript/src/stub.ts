@@ -24,7 +24,6 @@ import {
 } from "./message.js";
 import { requestNamespace } from "./namespace.js";
 import { Condition, duration, now } from "./time.js";
-import * as tracing from "./tracing.js";
 import { checkReceipts, checkShape, type Shape, truncate } from "./validation.js";
 
 const { method } = QueueService;
@@ -102,8 +101,8 @@ export function checkTransaction(transaction: Transaction): void {
 export class Writes {
   /** Set by `Client.close`. The application can then start no more. */
   isClosing = false;
-  /** An error of a publisher's message that failed while closing. */
-  failure: BbqError | undefined;
+  /** Takes the error of the first publisher that stopped while closing, unless a caller has seen that error. */
+  takeFailure: (() => BbqError | undefined) | undefined;
   #running = 0;
   readonly #changed = new Condition();
 
@@ -149,15 +148,20 @@ export class QueueStub {
     return now() + this.timeoutMs;
   }
 
-  /** Returns one result per message. Only `independent` results can hold errors. */
+  /** Returns one result per message. Unless `mode` is `atomic`, results can hold errors. */
   async publish(
     to: Target,
     messages: WireMessage[],
-    mode: "atomic" | "independent",
+    mode: "atomic" | "independent" | "stop-at-refusal",
     deadline = this.deadline(),
   ): Promise<PublishResult[]> {
     if (messages.length === 0) return [];
-    const request = { ...wireTarget(to), messages, independent: mode === "independent" };
+    const request = {
+      ...wireTarget(to),
+      messages,
+      independent: mode !== "atomic",
+      stopAtRefusal: mode === "stop-at-refusal",
+    };
     const { results } = await this.#numbered(requestNamespace(method.publish, request), (numbers) =>
       this.connection.unary(method.publish, { ...request, ...numbers }, deadline),
     );
@@ -200,6 +204,7 @@ export class QueueStub {
   /** The caller has run `checkTransaction`. */
   async transact({ acks = [], publishes = [] }: Transaction): Promise<Published[][]> {
     const batches = publishes.map(({ to, messages }) => ({ to, messages: wireMessages(to, messages) }));
+    const { tracing } = this.connection.telemetry;
     const spans = batches.map(({ to, messages }) => tracing.send(to, messages, true));
     const request = { acks, publishes: batches.map(({ to, messages }) => ({ ...wireTarget(to), messages })) };
     const call = () =>

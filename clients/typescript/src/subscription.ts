@@ -9,7 +9,6 @@ import { isTurnOver, nextTurn } from "./pacing.js";
 import { Session, SUBSCRIBE_OPTIONS, type SubscribeOptions } from "./session.js";
 import type { QueueStub } from "./stub.js";
 import { Condition } from "./time.js";
-import { recordReceive } from "./tracing.js";
 import { checkShape } from "./validation.js";
 
 /** How long `close` waits for pending settlements before it ends the session. */
@@ -38,7 +37,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
   ) {
     checkShape("the subscribe options", options, SUBSCRIBE_OPTIONS);
     const owner = { changed: this.#changed, maxPrefetch: 0, sessionId: randomUUID(), busySlots: () => 0 };
-    this.#session = new Session(stub, queue, options, owner);
+    this.#session = new Session(stub, queue, options, owner, stub.connection.telemetry);
     open.add(this);
     this.#signal = options.signal;
     this.#signal?.addEventListener("abort", this.#onAbort);
@@ -57,7 +56,7 @@ export class Subscription implements AsyncIterableIterator<Delivery>, AsyncDispo
       const taken = session.take();
       const delivery = taken?.needsAckFirst ? await taken.ackBeforeStart() : taken;
       if (delivery !== undefined) {
-        recordReceive(delivery);
+        session.telemetry.tracing.recordReceive(delivery);
         return { done: false, value: delivery };
       }
       await this.#changed.until(() => this.#isClosed || session.canStart);

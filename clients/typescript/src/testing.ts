@@ -26,6 +26,7 @@ import { decodeArguments } from "./tasks/codec.js";
 import type { Definition } from "./tasks/definition.js";
 import { Job, resultOf, type Tasks } from "./tasks/registry.js";
 import { Runner } from "./tasks/runner.js";
+import { Telemetry } from "./telemetry.js";
 import { waitUpTo } from "./time.js";
 import type { Span } from "./tracing.js";
 import { checkShape, type Shape } from "./validation.js";
@@ -109,6 +110,7 @@ export class TestDelivery extends Delivery {
 class Recorder implements Settler {
   outcome: Outcome = { kind: "unsettled" };
   readonly progress: Uint8Array[] = [];
+  readonly telemetry = new Telemetry();
 
   readonly stub = {
     timeoutMs: Infinity,

@@ -1,6 +1,6 @@
 // OpenTelemetry spans and context propagation; see "Tracing" in docs/reference/protocol.md.
 //
-// Everything here is a no-op until the application registers a provider or a propagator.
+// Everything here is a no-op until the application passes or registers a provider or a propagator.
 // Background work, such as extending leases, has no spans.
 
 import * as api from "@opentelemetry/api";
@@ -26,15 +26,7 @@ interface Incoming {
   readonly sequence: bigint;
 }
 
-const tracer = api.trace.getTracer("bbq-client");
 const noProvider = new api.ProxyTracerProvider().getDelegate();
-
-/** Whether spans would be neither recorded nor propagated. An application may register either at any time. */
-function isOff(): boolean {
-  const provider = api.trace.getTracerProvider();
-  const hasNoProvider = provider instanceof api.ProxyTracerProvider && provider.getDelegate() === noProvider;
-  return hasNoProvider && api.propagation.fields().length === 0;
-}
 
 /** A span, or a no-op without a context. */
 export class Span {
@@ -67,9 +59,9 @@ export class Span {
   }
 
   /** Records the number of received messages and links to the spans that sent them. */
-  recordDeliveries(messages: Incoming[]): void {
-    this.#span?.setAttribute("messaging.batch.message_count", messages.length);
-    this.#span?.addLinks(messages.flatMap(({ attributes }) => links([creationContext(attributes)])));
+  recordDeliveries(count: number, senders: Link[]): void {
+    this.#span?.setAttribute("messaging.batch.message_count", count);
+    this.#span?.addLinks(senders);
   }
 
   /** Marks the span as failed without ending it. */
@@ -102,110 +94,176 @@ export class Span {
 
 export const NO_SPAN = new Span();
 
-/**
- * Starts a send span, and injects its context into each message that does not carry one. `isBatch` is true
- * for the batch APIs, even with a single message.
- */
-export function send(to: string | { topic: string }, messages: Outgoing[], isBatch: boolean): Span {
-  if (isOff()) return NO_SPAN;
-  const existing = messages.map(({ attributes }) => creationContext(attributes));
-  const kind =
-    existing.length === 0 || existing.includes(undefined) ? api.SpanKind.PRODUCER : api.SpanKind.CLIENT;
-  const attributes = isBatch
-    ? { "messaging.batch.message_count": messages.length }
-    : kindAttribute(messages[0]?.kind);
-  const destination = typeof to === "string" ? to : to.topic;
-  const context = start(kind, "send", "send", destination, attributes, links(existing));
-  const carrier: Carrier = {};
-  api.propagation.inject(context, carrier);
-  messages.forEach((message, index) => {
-    if (existing[index] === undefined) message.attributes = withContext(message.attributes, carrier);
-  });
-  return new Span(context);
-}
+/** Creates the spans of one client. */
+export class Tracing {
+  readonly #provider: api.TracerProvider | undefined;
+  readonly #propagator: api.TextMapPropagator;
+  #tracer: { provider: api.TracerProvider; tracer: api.Tracer } | undefined;
+  #isChecked = false;
 
-/** Starts the span of a Receive call. */
-export function receive(queue: string): Span {
-  return isOff() ? NO_SPAN : new Span(start(api.SpanKind.CLIENT, "receive", "receive", queue));
-}
+  constructor(
+    options: { tracerProvider?: api.TracerProvider; propagator?: api.TextMapPropagator },
+    private readonly warn: (line: string) => void,
+  ) {
+    this.#provider = options.tracerProvider;
+    this.#propagator = options.propagator ?? api.propagation;
+  }
 
-/** Starts the span of an ack or nack by receipts. */
-export function settleAll(operation: "ack" | "nack", queue: string, count: number): Span {
-  if (isOff()) return NO_SPAN;
-  return new Span(
-    start(api.SpanKind.CLIENT, "settle", operation, queue, { "messaging.batch.message_count": count }),
-  );
-}
+  /**
+   * Starts a send span, and injects its context into each message that does not carry one. `isBatch` is true
+   * for the batch APIs, even with a single message.
+   */
+  send(to: string | { topic: string }, messages: Outgoing[], isBatch: boolean): Span {
+    if (this.#isOff()) return NO_SPAN;
+    const existing = messages.map(({ attributes }) => this.#creationContext(attributes));
+    const kind =
+      existing.length === 0 || existing.includes(undefined) ? api.SpanKind.PRODUCER : api.SpanKind.CLIENT;
+    const attributes = isBatch
+      ? { "messaging.batch.message_count": messages.length }
+      : kindAttribute(messages[0]?.kind);
+    const destination = typeof to === "string" ? to : to.topic;
+    const context = this.#start(kind, "send", "send", destination, attributes, links(existing));
+    const carrier: Carrier = {};
+    this.#propagator.inject(context, carrier, api.defaultTextMapSetter);
+    messages.forEach((message, index) => {
+      if (existing[index] === undefined) message.attributes = withContext(message.attributes, carrier);
+    });
+    return new Span(context);
+  }
 
-/** Records that a subscription yielded a message to the application. */
-export function recordReceive(message: Incoming): void {
-  messageSpan(api.SpanKind.CLIENT, "receive", "receive", message).end();
-}
+  /** Starts the span of a Receive call. */
+  receive(queue: string): Span {
+    return this.#isOff() ? NO_SPAN : new Span(this.#start(api.SpanKind.CLIENT, "receive", "receive", queue));
+  }
 
-/** Starts the span of a worker's handler. */
-export function process(message: Incoming): Span {
-  return messageSpan(api.SpanKind.CONSUMER, "process", "process", message);
-}
+  /** Adds the messages that a Receive call has returned to its span. */
+  recordDeliveries(span: Span, messages: Incoming[]): void {
+    if (span === NO_SPAN) return;
+    span.recordDeliveries(
+      messages.length,
+      links(messages.map(({ attributes }) => this.#creationContext(attributes))),
+    );
+  }
 
-/** Starts the span of a delivery's ack or nack. */
-export function settle(operation: "ack" | "nack", message: Incoming): Span {
-  return messageSpan(api.SpanKind.CLIENT, "settle", operation, message);
-}
+  /** Starts the span of an ack or nack by receipts. */
+  settleAll(operation: "ack" | "nack", queue: string, count: number): Span {
+    if (this.#isOff()) return NO_SPAN;
+    return new Span(
+      this.#start(api.SpanKind.CLIENT, "settle", operation, queue, {
+        "messaging.batch.message_count": count,
+      }),
+    );
+  }
 
-/** Calls `work` in a message's context alone. A shared call belongs to the trace of its first message. */
-export function withContextOf<T>({ attributes }: Outgoing, work: () => T): T {
-  return isOff() ? work() : api.context.with(api.propagation.extract(api.ROOT_CONTEXT, attributes), work);
-}
+  /** Records that a subscription yielded a message to the application. */
+  recordReceive(message: Incoming): void {
+    this.#messageSpan(api.SpanKind.CLIENT, "receive", "receive", message).end();
+  }
 
-/** Adds the current context to the headers of a call. */
-export function injectHeaders(headers: Carrier): void {
-  api.propagation.inject(api.context.active(), headers);
-}
+  /** Starts the span of a worker's handler. */
+  process(message: Incoming): Span {
+    return this.#messageSpan(api.SpanKind.CONSUMER, "process", "process", message);
+  }
 
-/** Starts a span linked to the message's send span, which is also its parent if no span is current. */
-function messageSpan(kind: SpanKind, type: string, name: string, message: Incoming): Span {
-  if (isOff()) return NO_SPAN;
-  const active = api.context.active();
-  const parent =
-    api.trace.getSpanContext(active) === undefined
-      ? api.propagation.extract(active, message.attributes)
-      : active;
-  const attributes = { "messaging.message.id": String(message.sequence), ...kindAttribute(message.kind) };
-  return new Span(
-    start(kind, type, name, message.queue, attributes, links([creationContext(message.attributes)]), parent),
-  );
+  /** Starts the span of a delivery's ack or nack. */
+  settle(operation: "ack" | "nack", message: Incoming): Span {
+    return this.#messageSpan(api.SpanKind.CLIENT, "settle", operation, message);
+  }
+
+  /** Calls `work` in a message's context alone. A shared call belongs to the trace of its first message. */
+  withContextOf<T>({ attributes }: Outgoing, work: () => T): T {
+    return this.#isOff() ? work() : api.context.with(this.#extract(api.ROOT_CONTEXT, attributes), work);
+  }
+
+  /** Adds the current context to the headers of a call. */
+  injectHeaders(headers: Carrier): void {
+    this.#propagator.inject(api.context.active(), headers, api.defaultTextMapSetter);
+  }
+
+  /** Starts a span linked to the message's send span, which is also its parent if no span is current. */
+  #messageSpan(kind: SpanKind, type: string, name: string, message: Incoming): Span {
+    if (this.#isOff()) return NO_SPAN;
+    const active = api.context.active();
+    const parent =
+      api.trace.getSpanContext(active) === undefined ? this.#extract(active, message.attributes) : active;
+    const attributes = { "messaging.message.id": String(message.sequence), ...kindAttribute(message.kind) };
+    return new Span(
+      this.#start(
+        kind,
+        type,
+        name,
+        message.queue,
+        attributes,
+        links([this.#creationContext(message.attributes)]),
+        parent,
+      ),
+    );
+  }
+
+  /** Starts a span and returns a context in which it is current. */
+  #start(
+    kind: SpanKind,
+    type: string,
+    name: string,
+    destination: string,
+    extra: Attributes = {},
+    links: Link[] = [],
+    parent: Context = api.context.active(),
+  ): Context {
+    const attributes = {
+      "messaging.system": "bbq",
+      "messaging.operation.type": type,
+      "messaging.operation.name": name,
+      "messaging.destination.name": destination,
+      ...extra,
+    };
+    const span = this.#currentTracer.startSpan(`${name} ${destination}`, { kind, attributes, links }, parent);
+    const context = api.trace.setSpan(parent, span);
+    if (!this.#isChecked && span.isRecording()) this.#checkSetup(context);
+    return context;
+  }
+
+  /** The context of the span that sent a message, if the attributes carry one. */
+  #creationContext(attributes: Readonly<Carrier>): SpanContext | undefined {
+    return api.trace.getSpanContext(this.#extract(api.ROOT_CONTEXT, attributes));
+  }
+
+  #extract(context: Context, attributes: Readonly<Carrier>): Context {
+    return this.#propagator.extract(context, attributes, api.defaultTextMapGetter);
+  }
+
+  /** Whether spans would be neither recorded nor propagated. An application may register either at any time. */
+  #isOff(): boolean {
+    const provider = this.#provider ?? api.trace.getTracerProvider();
+    const hasNoProvider =
+      provider instanceof api.ProxyTracerProvider && provider.getDelegate() === noProvider;
+    return hasNoProvider && this.#propagator.fields().length === 0;
+  }
+
+  /** A tracer from before the registration would stay a no-op if a bundle has two copies of the API. */
+  get #currentTracer(): api.Tracer {
+    const provider = this.#provider ?? api.trace.getTracerProvider();
+    if (this.#tracer?.provider !== provider)
+      this.#tracer = { provider, tracer: provider.getTracer("bbq-client") };
+    return this.#tracer.tracer;
+  }
+
+  /** Warns, at the first recorded span, about a setup in which traces fall apart. */
+  #checkSetup(context: Context): void {
+    this.#isChecked = true;
+    if (this.#propagator === api.propagation && api.propagation.fields().length === 0)
+      this.warn(
+        "traces end at the queue, because OpenTelemetry has no propagator; pass `propagator` to the client",
+      );
+    if (api.context.with(context, () => api.trace.getActiveSpan()) === undefined)
+      this.warn(
+        "spans do not nest, because OpenTelemetry has no context manager; call `context.setGlobalContextManager`",
+      );
+  }
 }
 
 export function kindAttribute(kind: string | undefined): Record<string, string> {
   return kind ? { "messaging.bbq.message.kind": kind } : {};
-}
-
-/** Starts a span and returns a context in which it is current. */
-function start(
-  kind: SpanKind,
-  type: string,
-  name: string,
-  destination: string,
-  extra: Attributes = {},
-  links: Link[] = [],
-  parent: Context = api.context.active(),
-): Context {
-  const attributes = {
-    "messaging.system": "bbq",
-    "messaging.operation.type": type,
-    "messaging.operation.name": name,
-    "messaging.destination.name": destination,
-    ...extra,
-  };
-  return api.trace.setSpan(
-    parent,
-    tracer.startSpan(`${name} ${destination}`, { kind, attributes, links }, parent),
-  );
-}
-
-/** The context of the span that sent a message, if the attributes carry one. */
-function creationContext(attributes: Readonly<Carrier>): SpanContext | undefined {
-  return api.trace.getSpanContext(api.propagation.extract(api.ROOT_CONTEXT, attributes));
 }
 
 function links(contexts: (SpanContext | undefined)[]): Link[] {

@@ -9,6 +9,7 @@ import { types } from "node:util";
 import { invalidArgument } from "./error.js";
 
 const isString = (value: unknown) => typeof value === "string";
+const hasMethod = (name: string) => (value: unknown) => typeof Object(value)[name] === "function";
 
 const TYPES = {
   "a string": isString,
@@ -18,6 +19,9 @@ const TYPES = {
   "an array": Array.isArray,
   "a valid Date": (value: unknown) => types.isDate(value) && !Number.isNaN(value.getTime()),
   "an AbortSignal": (value: unknown) => typeof (value as AbortSignal | null)?.aborted === "boolean",
+  "a TracerProvider": hasMethod("getTracer"),
+  "a TextMapPropagator": hasMethod("inject"),
+  "a MeterProvider": hasMethod("getMeter"),
   "an object with string values": (value: unknown) => isRecord(value) && Object.values(value).every(isString),
   "an object with Uint8Array values": (value: unknown) =>
     isRecord(value) && Object.values(value).every(types.isUint8Array),

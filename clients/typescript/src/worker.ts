@@ -7,7 +7,9 @@
 // - Each attempt has one record: at its handler's end or, since that may never come, at its cancellation.
 // - Every handler failure and every cancellation is reported to `onError`.
 // - CancelMessage is only a request: the handler's outcome still settles, and its error is no failure.
+// - An exception in the worker's own code stops the worker, and `finished` rejects with it.
 
+import { AsyncResource } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
 
 import type { Delivery } from "./delivery.js";
@@ -15,12 +17,13 @@ import { BbqError, invalidArgument } from "./error.js";
 import { forgetAtExit, reportAtExit, type Unfinished } from "./exit.js";
 import { deepenStackTraces, isDeferral, nackFor } from "./failure.js";
 import { type Handler, type Middleware, type Run, withMiddleware } from "./handlers.js";
+import { keepTouching } from "./liveness.js";
 import { isTurnOver, nextTurn } from "./pacing.js";
-import { Attempt, type Logger, type Reporting, safeLogger } from "./records.js";
+import { Attempt, type Reporting } from "./records.js";
 import { Session, SUBSCRIBE_OPTIONS, type SubscribeOptions } from "./session.js";
 import type { Nack, QueueStub } from "./stub.js";
+import type { Logger } from "./telemetry.js";
 import { after, Condition, now } from "./time.js";
-import { process as processing } from "./tracing.js";
 import { checkShape, isRecord, type Shape, typeName } from "./validation.js";
 
 const CONCURRENCY = 8;
@@ -59,7 +62,7 @@ export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExte
   graceMs?: number;
   /**
    * Gets one record for each attempt: `error` if the job is dead, `warn` if it is retried or its lease is
-   * lost, and else `info`. Default: standard error.
+   * lost, and else `info`. Also gets the worker's other lines. Default: the client's logger.
    */
   logger?: Logger;
   /** Whether to log attempts that succeed, snooze or are cancelled. Default: true only in `Tasks.work`. */
@@ -68,6 +71,12 @@ export interface WorkOptions extends Omit<SubscribeOptions, "signal" | "autoExte
   onError?: (error: unknown, job: Delivery) => void;
   /** Wrappers around the handler, the first outermost. Default: none. */
   middleware?: Middleware[];
+  /**
+   * A file that the worker creates at its start and touches every 5 s while the event loop runs, also without a
+   * server. Default: `BBQ_LIVENESS_FILE`. Unset or empty means none. `work` throws INVALID_ARGUMENT if the file
+   * cannot be created.
+   */
+  livenessFile?: string;
 }
 
 /** The runtime types of `WorkOptions`. */
@@ -79,6 +88,7 @@ export const WORK_OPTIONS: Shape<WorkOptions> = {
   logSuccess: "a boolean",
   onError: "a function",
   middleware: "an array",
+  livenessFile: "a string",
 };
 
 /** One queue of a worker, with its slots. */
@@ -101,12 +111,23 @@ export class Worker implements Unfinished {
   readonly #queues: Queue[];
   #isStopping = false;
   #isGraceOver = false;
+  /** The first exception in the worker's own code. */
+  #fatal: BbqError | undefined;
   #stopSlotsTimer: (() => void) | undefined;
 
   /** Starts to work. Throws INVALID_ARGUMENT for an unusable handler or option. */
   constructor(stub: QueueStub, handlers: Record<string, Handler>, options: WorkOptions) {
     checkShape("the worker options", options, WORK_OPTIONS);
-    const { signal, graceMs = GRACE_MS, logger, logSuccess = false, onError, middleware, ...rest } = options;
+    const {
+      signal,
+      graceMs = GRACE_MS,
+      logger,
+      logSuccess = false,
+      onError,
+      middleware,
+      livenessFile,
+      ...rest
+    } = options;
     if (!isRecord(handlers) || Object.keys(handlers).length === 0)
       throw invalidArgument("pass a queue and a handler, or an object with a handler for each queue");
     for (const name of isRecord(options.concurrency) ? Object.keys(options.concurrency) : [])
@@ -119,7 +140,9 @@ export class Worker implements Unfinished {
       concurrency: concurrencyOf(name, options),
     }));
     this.#graceMs = graceMs;
-    this.#reporting = { logger: safeLogger(logger), logSuccess, onError };
+    const telemetry = stub.connection.telemetry.withLogger(logger);
+    this.#reporting = { logger: telemetry.logger, logSuccess, onError };
+    const stopTouching = keepTouching(livenessFile, telemetry.logger);
     const maxPrefetch = options.maxInFlight === undefined ? PREFETCH_MAX : 0;
     const sessionId = randomUUID();
     this.#queues = checked.map(({ name, run, concurrency }) => {
@@ -127,10 +150,10 @@ export class Worker implements Unfinished {
       const running = new Set<Delivery>();
       const busySlots = (): number => [...running].filter((job) => !session.holds(job)).length;
       const owner = { changed: this.#changed, maxPrefetch, sessionId, busySlots };
-      const session = new Session(stub, name, { ...rest, concurrency, maxInFlight }, owner);
+      const session = new Session(stub, name, { ...rest, concurrency, maxInFlight }, owner, telemetry);
       return { session, run, concurrency, running };
     });
-    this.finished = this.#work(signal);
+    this.finished = this.#work(signal).finally(stopTouching);
   }
 
   /** Starts to stop, and returns `finished`. */
@@ -155,7 +178,7 @@ export class Worker implements Unfinished {
     const stopListening = onStop(signal, () => void this.stop());
     reportAtExit(this);
     deepenStackTraces();
-    void this.#startHandlers();
+    this.#startHandlers().catch((error: unknown) => this.#abort(error));
     await this.#changed.until(() => this.#isStopping || this.#queues.some(hasFailed));
     this.#isStopping = true;
 
@@ -176,8 +199,16 @@ export class Worker implements Unfinished {
     this.#changed.notify();
     stopListening();
     forgetAtExit(this);
+    if (this.#fatal !== undefined) throw this.#fatal;
     const failed = this.#queues.find(hasFailed);
     if (failed !== undefined) throw failed.stuck ?? failed.session.error;
+  }
+
+  /** Without this, a program that handles `unhandledRejection` would keep a worker that does nothing. */
+  #abort(error: unknown): void {
+    this.#fatal ??= BbqError.from(error);
+    this.#isStopping = true;
+    this.#changed.notify();
   }
 
   /** One loop starts all handlers, so that none inherits the async context of another. */
@@ -202,19 +233,23 @@ export class Worker implements Unfinished {
     const { session, run, running } = queue;
     running.add(job);
     this.#watchSlots();
-    if (job.needsAckFirst) {
-      const acked = await job.ackBeforeStart();
-      while (isTurnOver()) await nextTurn();
-      if (acked !== undefined && !this.#isGraceOver) {
-        running.delete(job);
-        return this.#handle(queue, acked);
-      }
-      if (acked !== undefined) {
-        const attempt = new Attempt(acked, this.#reporting);
-        attempt.fail(new BbqError("CANCELLED", `it is lost unstarted: ${GRACE_OVER}`));
-        attempt.end({ unstarted: true });
-      }
-    } else await runJob(run, job, this.#reporting);
+    try {
+      if (job.needsAckFirst) {
+        const acked = await job.ackBeforeStart();
+        while (isTurnOver()) await nextTurn();
+        if (acked !== undefined && !this.#isGraceOver) {
+          running.delete(job);
+          return this.#handle(queue, acked);
+        }
+        if (acked !== undefined) {
+          const attempt = new Attempt(acked, this.#reporting);
+          attempt.fail(new BbqError("CANCELLED", `it is lost unstarted: ${GRACE_OVER}`));
+          attempt.end({ unstarted: true });
+        }
+      } else await runJob(run, job, this.#reporting);
+    } catch (error) {
+      this.#abort(error);
+    }
     running.delete(job);
     queue.stopStuckTimer?.();
     queue.stopStuckTimer = undefined;
@@ -272,9 +307,9 @@ function describe(jobs: Iterable<Delivery>): string {
   return [...jobs].map(({ label }) => label).join(", ");
 }
 
-/** Runs a handler on one delivery, and starts its settlement. Never rejects. */
+/** Runs a handler on one delivery, and starts its settlement. The handler's error does not reject. */
 export function runJob(run: Run, job: Delivery, reporting: Reporting): Promise<void> {
-  const span = processing(job);
+  const span = job.telemetry.tracing.process(job);
   const attempt = new Attempt(job, reporting);
   job.onCancel = (reason) => {
     attempt.fail(reason);
@@ -307,7 +342,8 @@ export function runJob(run: Run, job: Delivery, reporting: Reporting): Promise<v
     // In the background, so that the next message can start.
     if (!job.settled) job.settleForWorker(nack).catch((error: unknown) => attempt.failSettlement(error));
   };
-  return span.endWith(span.run(handle));
+  // In the caller's own scope, a handler's `AsyncLocalStorage.enterWith` would reach all later jobs.
+  return span.endWith(new AsyncResource("bbq.job").runInAsyncScope(() => span.run(handle)));
 }
 
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;

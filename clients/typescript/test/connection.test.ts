@@ -12,6 +12,7 @@ import { Client } from "../src/index.js";
 import { QueueService } from "../src/proto.js";
 import { FIRST, SECOND } from "./certificates.js";
 import {
+  type Call,
   createQueue,
   loseAnswer,
   NOWHERE,
@@ -214,4 +215,34 @@ test("a stream of AdminService runs until its signal aborts", TIMEOUT, async () 
     for await (const _ of server.client.admin.watchStats({}, { signal: stop.signal })) stop.abort();
   };
   await assert.rejects(watch, { code: "CANCELLED" });
+});
+
+test("a timeout names the error of the attempt before it", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context);
+  const deny = ({ stream }: Call) => {
+    const status = { "grpc-status": Code.PERMISSION_DENIED, "grpc-message": "RBAC: access denied" };
+    stream.respond({ "content-type": "application/grpc", ...status }, { endStream: true });
+  };
+  await client.publish(queue, "x");
+  const hasty = client.withDeadline(2_000);
+  const { value: job } = await hasty.subscribe(queue).next();
+  // Each method is denied once, and then gets no answer.
+  const denied = new Set<string>();
+  proxy.onCall = (call) => {
+    if (!denied.has(call.method)) deny(call);
+    denied.add(call.method);
+  };
+  // This call outlasts the message that shares it.
+  const patient = client.withDeadline(4_000).publish(queue, "x");
+  const waits = [
+    patient,
+    hasty.publish(queue, "x"),
+    hasty.ensureQueue(queue),
+    hasty.waitForMessage(queue, "id", { timeoutMs: 2_000 }),
+    job.ack(),
+  ];
+  const expected = { code: "DEADLINE_EXCEEDED", message: /; previous error: .*RBAC: access denied/ };
+  await Promise.all(waits.map((wait) => assert.rejects(wait, expected)));
+  proxy.restore();
+  proxy.dropConnections();
 });

@@ -30,7 +30,10 @@ test("a publisher's failures that no flush has thrown are reported at exit", TIM
     await publisher.flush().catch(() => {});
     await publisher.send("unseen");
     publisher.publish("unseen");`);
-  assert.match(stderr, /^bbq: the process is exiting, and 2 messages for none have failed \(.*none/);
+  assert.match(
+    stderr,
+    /^bbq: the publisher for none stops.*\nbbq: the process is exiting, and nobody has seen .* 2 not stored.*\n$/,
+  );
 });
 
 test("`process.exit` reports running handlers and unconfirmed messages", TIMEOUT, async () => {

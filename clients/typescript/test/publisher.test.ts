@@ -4,10 +4,22 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Client, type Published } from "../src/index.js";
+import { type BbqError, Client, type Published } from "../src/index.js";
 import { QueueService } from "../src/proto.js";
-import { type Call, createQueue, peek, type Proxy, setUp, slowLink, TIMEOUT, until } from "./server.js";
+import {
+  type Call,
+  createQueue,
+  keptLog,
+  peek,
+  type Proxy,
+  setUp,
+  slowLink,
+  TIMEOUT,
+  until,
+} from "./server.js";
 
+const REFUSED = { body: "c", deduplicationId: "c" };
+const EARLIER = "EARLIER_MESSAGE_REFUSED";
 const numbers = (count: number) => Array.from({ length: count }, (_, index) => String(index));
 
 /** The bodies in each Publish call so far. */
@@ -105,20 +117,74 @@ test(
   },
 );
 
-test("a publisher has one call in flight, and keeps the order around a refusal", TIMEOUT, async (context) => {
+test("a publisher has one call in flight, and stores nothing after a refusal", TIMEOUT, async (context) => {
   const { proxy, client, queue } = await setUp(context);
   const release = hold(proxy);
   const publisher = client.publisher(queue, { callMessagesMax: 2 });
-  const results = outcomes(
-    ["a", "b", { body: "c", deduplicationId: "c" }, "d"].map((one) => publisher.publish(one)),
-  );
+  const results = outcomes(["a", "b", REFUSED, "d", "e"].map((one) => publisher.publish(one)));
   await client.publish(await createQueue(), "other");
   release();
-  await assert.rejects(publisher.flush(), { reason: "DEDUPLICATION_DISABLED" });
-  assert.deepEqual(await results, ["1", "2", "DEDUPLICATION_DISABLED", "3"]);
+  await assert.rejects(publisher.flush(), {
+    reason: "DEDUPLICATION_DISABLED",
+    unprocessed: false,
+    publishCounts: { stored: 2, notStored: 3, unknown: 0 },
+    message:
+      /(?<!was stored); the publisher has stopped: 2 stored, 3 not stored, 0 unknown; resume after the stored messages$/,
+  });
+  assert.deepEqual(await results, ["1", "2", "DEDUPLICATION_DISABLED", EARLIER, EARLIER]);
   assert.deepEqual(calls(proxy), [["a", "b"], ["other"], ["c", "d"]]);
   await publisher.close();
   await assert.rejects(publisher.send("late"), /the publisher was closed/);
+});
+
+test("`publish` never takes a publisher's error, and the stop is logged once", TIMEOUT, async (context) => {
+  const { proxy, queue } = await setUp(context);
+  const { logger, lines } = keptLog();
+  const publisher = (await proxy.connect({}, { logger })).publisher(queue);
+  await assert.rejects(publisher.publish(REFUSED), { reason: "DEDUPLICATION_DISABLED" });
+  void publisher.publish("not awaited");
+  await assert.rejects(publisher.publish("awaited"), {
+    code: "FAILED_PRECONDITION",
+    reason: EARLIER,
+    unprocessed: true,
+  });
+  assert.match(lines.join("\n"), /^warn the publisher for \S+ stops, because a message has failed: .*$/);
+
+  const publishCounts = { stored: 0, notStored: 4, unknown: 0 };
+  await assert.rejects(publisher.send("reports"), { publishCounts, unprocessed: true });
+  await publisher.send("resumed");
+  await publisher.close();
+  assert.deepEqual(await peek(queue), ["resumed"]);
+});
+
+test("an invalid message stops a publisher after the messages before it", TIMEOUT, async (context) => {
+  const { client, queue } = await setUp(context);
+  const publisher = client.publisher(queue);
+  for (const message of ["a", { body: "b", priority: 1.5 }, "c"]) void publisher.publish(message);
+  const publishCounts = { stored: 1, notStored: 2, unknown: 0 };
+  await assert.rejects(publisher.flush(), { code: "INVALID_ARGUMENT", publishCounts });
+  assert.deepEqual(await peek(queue), ["a"]);
+
+  for (const message of [REFUSED, { body: "b", priority: 1.5 }]) void publisher.publish(message);
+  await assert.rejects(publisher.flush(), { reason: "DEDUPLICATION_DISABLED" });
+});
+
+test("concurrent sends to a stopped publisher all fail, and one has the counts", TIMEOUT, async (context) => {
+  const { client, queue } = await setUp(context);
+  const publisher = client.publisher(queue);
+  await assert.rejects(publisher.publish(REFUSED));
+  const sends = ["a", "b"].map((body) => publisher.send(body).catch((error: BbqError) => error));
+  const seen = (await Promise.all(sends)).map((error) => error?.publishCounts?.notStored ?? error?.reason);
+  assert.deepEqual([seen, await peek(queue)], [[3, EARLIER], []]);
+});
+
+test("a publisher counts the messages of a call without an answer as unknown", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context);
+  proxy.onCall = () => {};
+  const publisher = client.withDeadline(200).publisher(queue, { callMessagesMax: 2 });
+  for (const body of ["a", "b", "c"]) void publisher.publish(body);
+  const publishCounts = { stored: 0, notStored: 1, unknown: 2 };
+  await assert.rejects(publisher.close(), { code: "DEADLINE_EXCEEDED", publishCounts, unprocessed: false });
 });
 
 test("`send` waits while too many messages are unconfirmed", TIMEOUT, async (context) => {
@@ -142,7 +208,10 @@ test("closing the client waits for what has started, and refuses the rest", TIME
   void client.publishAll(queue, ["c"]);
   void client.transact({ publishes: [{ to: queue, messages: ["d"] }] });
   void client.publisher("none").publish("fails");
-  await assert.rejects(client.close(), { reason: "QUEUE_NOT_FOUND" });
+  await assert.rejects(client.close(), {
+    reason: "QUEUE_NOT_FOUND",
+    publishCounts: { stored: 0, notStored: 1, unknown: 0 },
+  });
   assert.deepEqual((await peek(queue)).sort(), ["a", "b", "c", "d"]);
   await assert.rejects(publisher.send("late"), /the client was closed/);
   await assert.rejects(client.publish(queue, "late"), { code: "CANCELLED", unprocessed: true });

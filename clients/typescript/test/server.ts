@@ -17,7 +17,14 @@ import { promisify } from "node:util";
 
 import { isPem } from "../src/credentials.js";
 import { ErrorInfoSchema, RetryInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
-import { type AttemptRecord, Client, loadProfile, type Profile, type QueueSettings } from "../src/index.js";
+import {
+  type AttemptRecord,
+  Client,
+  type ClientOptions,
+  loadProfile,
+  type Profile,
+  type QueueSettings,
+} from "../src/index.js";
 import { Permission } from "../src/proto.js";
 import { TestServer } from "../src/testing.js";
 
@@ -91,12 +98,15 @@ export class Proxy {
   }
 
   /** A client that is closed before the proxy is. */
-  async connect(changes: Partial<Profile> = {}): Promise<Client> {
-    const client = await Client.connect({
-      url: this.url,
-      ...(changes.tokenFile ? {} : { token }),
-      ...changes,
-    });
+  async connect(changes: Partial<Profile> = {}, options: ClientOptions = {}): Promise<Client> {
+    const client = await Client.connect(
+      {
+        url: this.url,
+        ...(changes.tokenFile ? {} : { token }),
+        ...changes,
+      },
+      options,
+    );
     this.#clients.push(client);
     return client;
   }

@@ -73,6 +73,66 @@ test("the compiler sees a wrong call", async () => {
   assert.throws(() => greet.using({ delay: 1 }), INVALID);
 });
 
+test("a task with a parameter that JSON would change does not compile", () => {
+  const tasks = new Tasks();
+  type Json = string | number | boolean | null | Json[] | { [key: string]: Json };
+  interface Tree<Leaf> {
+    readonly leaf?: Leaf;
+    readonly children: readonly Tree<Leaf>[];
+  }
+  tasks.task(
+    "a",
+    (_json: Json, _tree: Tree<string>, _pair: [string, number?], _any: any, _unknown?: unknown) => {},
+  );
+  tasks.task(
+    "a",
+    (_id: string & { brand: "id" }, _byName: Record<string, number>, ..._rest: boolean[]) => {},
+  );
+  // @ts-expect-error: a Date
+  tasks.task("a", (_: Date) => {});
+  // @ts-expect-error: an optional Date
+  tasks.task("a", (_id: number, _at?: Date) => {});
+  // @ts-expect-error: a Date as the default
+  tasks.task("a", (_: Date = new Date()) => {});
+  // @ts-expect-error: a Date in a union, in an array, in an object
+  tasks.task("a", (_: { times: (string | Date)[] }) => {});
+  // @ts-expect-error: a Date in a recursive type
+  tasks.task("a", (_: Tree<Date>) => {});
+  // @ts-expect-error: a Map
+  tasks.task("a", (_: { prices: Map<string, number> }) => {});
+  // @ts-expect-error: a Set
+  tasks.task("a", (..._: ReadonlySet<string>[]) => {});
+  // @ts-expect-error: a bigint
+  tasks.task("a", (_: [string, bigint]) => {});
+  // @ts-expect-error: bytes
+  tasks.task("a", (_: Record<string, Uint8Array>) => {});
+  // @ts-expect-error: a function
+  tasks.task("a", (_: { onDone?: () => void }) => {});
+  // @ts-expect-error: undefined in an array
+  tasks.task("a", (_: { names: (string | undefined)[] }) => {});
+});
+
+test("the type of a result is what arrives after JSON", async (context) => {
+  const tasks = new Tasks();
+  using _ = runInline(tasks);
+  class Order {
+    times: [Date, Date[]] = [new Date(0), []];
+    parent: Order | null = null;
+    cancel() {}
+  }
+  const order = await (await tasks.task("order", async () => new Order()).enqueue()).result();
+  const expected: typeof order = { times: ["1970-01-01T00:00:00.000Z", []], parent: null };
+  assert.deepEqual(order, expected);
+  // @ts-expect-error: the Date is a string
+  order.times[0] satisfies Date;
+  // @ts-expect-error: the method is gone
+  assert.equal(order.cancel, undefined);
+
+  context.mock.method(console, "error", nothing);
+  const lost: bbq.Job<never> = await tasks.task("map", () => new Map<string, number>()).enqueue();
+  await assert.rejects(lost.result(), bbq.ResultLost);
+});
+
 test("a bad declaration or argument fails without a connection", async () => {
   const tasks = new Tasks({ profile: "/no/such/profile" });
   const task = tasks.task("a", (..._: unknown[]) => {});

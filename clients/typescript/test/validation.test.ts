@@ -64,14 +64,19 @@ const INVALID_MESSAGES: [unknown, RegExp][] = [
 
 test("an invalid message is rejected by every way to publish", async (context) => {
   const { client, job, sent } = await withDelivery(context);
-  const publisher = client.publisher("q");
-  context.after(() => publisher.close().catch(() => {}));
+  // Each case needs a publisher that has not stopped.
+  const publisher = () => {
+    const created = client.publisher("q");
+    context.after(() => created.close().catch(() => {}));
+    return created;
+  };
+  context.mock.method(console, "warn", () => {});
   const ways = [
     (message: unknown) => client.publish("q", message),
     (message: unknown) => client.publish({ topic: "t" }, message),
     (message: unknown) => client.publishAll("q", ["valid", message]),
-    (message: unknown) => publisher.publish(message),
-    (message: unknown) => publisher.send(message),
+    (message: unknown) => publisher().publish(message),
+    (message: unknown) => publisher().send(message),
     (message: unknown) => client.transact({ publishes: [{ to: "q", messages: [message] }] }),
     (message: unknown) => job.ackAndPublish("q", [message]),
   ];
@@ -85,8 +90,13 @@ test("an invalid message is rejected by every way to publish", async (context) =
 
 test("invalid targets, batches and options are rejected", async (context) => {
   const { client, job, sent, url } = await withDelivery(context);
-  const publisher = client.publisher("q");
-  context.after(() => publisher.close().catch(() => {}));
+  // Each case needs a publisher that has not stopped.
+  const publisher = () => {
+    const created = client.publisher("q");
+    context.after(() => created.close().catch(() => {}));
+    return created;
+  };
+  context.mock.method(console, "warn", () => {});
   const cases: [() => unknown, RegExp][] = [
     [() => client.publish({ queue: "q" }, "x"), /unknown key `queue`/],
     [() => client.publish({ topic: "t", routingkey: "k" }, "x"), /unknown key `routingkey`/],
@@ -96,8 +106,8 @@ test("invalid targets, batches and options are rejected", async (context) => {
     [() => client.publishAll("q", new Array(1)), /got undefined/],
     [() => client.publish("q", "x", { delayMs: 5 }), /too many arguments.*\{ body, /],
     [() => client.publishAll("q", ["x"], { delayMs: 5 }), /too many arguments/],
-    [() => publisher.publish("x", { delayMs: 5 }), /too many arguments/],
-    [() => publisher.send("x", { delayMs: 5 }), /too many arguments/],
+    [() => publisher().publish("x", { delayMs: 5 }), /too many arguments/],
+    [() => publisher().send("x", { delayMs: 5 }), /too many arguments/],
     [() => job.ackAndPublish("q", "x", "y"), /too many arguments/],
     [() => client.publisher("q", { batchSize: 5 }), /unknown key `batchSize`/],
     [() => client.transact({ publish: [] }), /unknown key `publish`/],

@@ -214,6 +214,46 @@ test("a handler does not inherit the async context of another", TIMEOUT, async (
   assert.deepEqual(seen, [undefined, undefined, undefined]);
 });
 
+test("what a handler sets with `enterWith` does not reach the next job", TIMEOUT, async (context) => {
+  const [tenant, seen] = [new AsyncLocalStorage<string>(), [] as unknown[]];
+  const handler = (job: Delivery) => {
+    seen.push(tenant.getStore());
+    tenant.enterWith(job.text());
+  };
+  await working(context, [..."abc"], handler, { concurrency: 1 });
+  await until(() => seen.length === 3);
+  assert.deepEqual(seen, [undefined, undefined, undefined]);
+});
+
+test(
+  "an exception in the worker's own code ends `work`, and returns the message",
+  TIMEOUT,
+  async (context) => {
+    const { proxy, queue } = await setUp(context);
+    await server.client.publish(queue, "x");
+    const getTracer = () => assert.fail("a broken tracer");
+    const client = await proxy.connect({}, { tracerProvider: { getTracer } });
+    await assert.rejects(
+      client.work(queue, () => {}),
+      /a broken tracer/,
+    );
+    await untilCounts(queue, { ready: 1, leased: 0 });
+  },
+);
+
+test("a worker logs the loss of its server and its return, once each", TIMEOUT, async (context) => {
+  const { proxy, client, queue } = await setUp(context);
+  const { logger, lines } = keptLog();
+  proxy.onCall = page(502);
+  const handled = gate();
+  void client.work(queue, handled.open, { logger });
+  await until(() => lines.length > 0);
+  proxy.restore();
+  await server.client.publish(queue, "x");
+  await handled.opened;
+  assert.match(lines.join("\n"), /^warn .*waiting for the server: .*\nwarn .*the server is back$/);
+});
+
 test(
   "SIGTERM returns waiting messages, lets handlers finish, and restores the signals",
   TIMEOUT,

@@ -1,4 +1,4 @@
-// A task's arguments as JSON; see "Wire format" in docs/reference/tasks.md.
+// A task's arguments as JSON, and the types that say what JSON does; see "Wire format" in docs/reference/tasks.md.
 //
 // Invariant: an argument reaches the task as it was passed, or the enqueue fails. Only a property or a
 // trailing argument that is `undefined` is left out.
@@ -9,6 +9,69 @@ import { isPlainObject } from "../handlers.js";
 import { parseJson } from "../json.js";
 import type { Message } from "../message.js";
 import { isRecord, typeName } from "../validation.js";
+
+type Primitive = string | number | boolean | null;
+type Callable = (...args: never) => unknown;
+
+/**
+ * `T`, with `never` for each part that JSON would change. That includes methods, so a Date or a Map is not
+ * assignable to it. Arrays are not mapped like tuples, because a recursive type would then expand without end.
+ */
+type Unchanged<T> = unknown extends T
+  ? T
+  : T extends Primitive | undefined | void
+    ? T
+    : T extends bigint | symbol | Callable
+      ? never
+      : T extends readonly unknown[]
+        ? T[number][] extends T
+          ? readonly Unchanged<Exclude<T[number], undefined>>[]
+          : { [Index in keyof T]: Unchanged<T[Index]> }
+        : { [Key in keyof T]: Key extends symbol ? never : Unchanged<T[Key]> };
+
+/** Requires nothing of a function whose parameters `Args` are JSON, and the impossible of any other. */
+export type TakesJson<Args extends unknown[]> = [Args] extends [
+  { [Index in keyof Args]: Unchanged<Args[Index]> },
+]
+  ? unknown
+  : { "a task's parameters must be JSON, without a Date, Map, Set, bigint or function": never };
+
+/** The values for which `Job.result` throws `ResultLost`. Promises and typed arrays have a `toStringTag`. */
+type NotJson =
+  | bigint
+  | symbol
+  | Callable
+  | RegExp
+  | ReadonlyMap<unknown, unknown>
+  | ReadonlySet<unknown>
+  | { readonly [Symbol.toStringTag]: string };
+
+/**
+ * The type of a task's result `T` after JSON has carried it. `toJSON` applies, so a Date becomes a string, and an
+ * instance of a class loses its methods. A value that JSON cannot hold, such as a Map or a bigint, is `never`.
+ */
+export type AfterJson<T> = unknown extends T
+  ? T
+  : T extends Primitive | undefined | void
+    ? T
+    : T extends { toJSON(...args: never): infer Json }
+      ? AfterJson<Json>
+      : T extends NotJson
+        ? never
+        : T extends readonly unknown[]
+          ? T[number][] extends T
+            ? AfterJson<T[number]>[]
+            : { [Index in keyof T]: AfterJson<T[Index]> }
+          : { [Key in keyof T as DataKey<Key, T[Key]>]: AfterJson<T[Key]> };
+
+/** `Key`, unless it is a symbol or names a method. */
+type DataKey<Key, Value> = Key extends symbol
+  ? never
+  : unknown extends Value
+    ? Key
+    : [Value] extends [Callable]
+      ? never
+      : Key;
 
 export function encodeCall(task: string, args: unknown[], options: Omit<Message, "body" | "kind">): Message {
   const attributes = { "content-type": "application/json", ...options.attributes };

@@ -8,7 +8,7 @@ import { createHash } from "node:crypto";
 
 import type { Client } from "../client.js";
 import { BbqError, type ErrorCode } from "../error.js";
-import type { Logger } from "../records.js";
+import type { Logger } from "../telemetry.js";
 import { encodeCall } from "./codec.js";
 import type { Definition } from "./definition.js";
 

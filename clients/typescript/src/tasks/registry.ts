@@ -8,20 +8,21 @@ import { Client } from "../client.js";
 import { BbqError, invalidArgument, MessageNotFoundError } from "../error.js";
 import { DeliveryMode, type QueueSettings } from "../gen/bbq/v1/queue_pb.js";
 import type { Cancellation, MessageStatus, WaitOptions } from "../jobs.js";
+import { keepTouching } from "../liveness.js";
 import { checkMessage, generateId, type Message } from "../message.js";
 import type { Profile } from "../profile.js";
-import { safeLogger } from "../records.js";
+import { CLIENT_OPTIONS, type ClientOptions, safeLogger } from "../telemetry.js";
 import { durationMs } from "../time.js";
 import { checkShape, isRecord, type Shape } from "../validation.js";
 import { WORK_OPTIONS, type WorkOptions } from "../worker.js";
-import { encodeCall } from "./codec.js";
+import { type AfterJson, encodeCall, type TakesJson } from "./codec.js";
 import { syncSchedules } from "./cron.js";
 import { checkDeclaration, checkQueue, type Definition, type TaskOptions } from "./definition.js";
 import { Runner } from "./runner.js";
 import { parameterCount } from "./signature.js";
 
-/** Options of `new Tasks`. */
-export interface TasksOptions {
+/** Options of `new Tasks`. The `ClientOptions` apply to the client that it creates. */
+export interface TasksOptions extends ClientOptions {
   /** The queue of the tasks that name none. Default: `tasks`. */
   queue?: string;
   /** What `Client.connect` takes. Default: `findProfile()`. */
@@ -33,6 +34,7 @@ export interface TasksOptions {
 }
 
 const OPTIONS: Shape<TasksOptions> = {
+  ...CLIENT_OPTIONS,
   queue: "a string",
   profile: "checked by the caller",
   enqueueTimeoutMs: "a number",
@@ -90,7 +92,9 @@ export class Tasks implements AsyncDisposable {
    * that, such as a `TestServer`'s.
    */
   get client(): Client {
-    return this.#client ?? (this.client = Client.connectLazily(this.#options.profile));
+    if (this.#client !== undefined) return this.#client;
+    const { profile, queue, enqueueTimeoutMs, defaults, ...clientOptions } = this.#options;
+    return (this.client = Client.connectLazily(profile, clientOptions));
   }
 
   set client(client: Client) {
@@ -107,12 +111,14 @@ export class Tasks implements AsyncDisposable {
   /**
    * Declares a task. `name` is the `kind` of its messages: 1 to 128 bytes. Throws INVALID_ARGUMENT for a bad
    * option. If another task has that name, `work` refuses to start.
+   *
+   * `run` does not compile if JSON would change one of its parameters, such as a Date at any depth.
    */
   task<Args extends unknown[], Result>(
     name: string,
-    run: (...args: Args) => Result,
+    run: ((...args: Args) => Result) & NoInfer<TakesJson<Args>>,
     options: TaskOptions<NoInfer<Args>> = {},
-  ): Task<Args, Awaited<Result>> {
+  ): Task<Args, AfterJson<Awaited<Result>>> {
     for (const given of [this.#options.defaults ?? {}, options]) checkDeclaration(name, run, given);
     options = { ...this.#options.defaults, ...options };
     const queue = options.queue ?? this.#options.queue ?? "tasks";
@@ -140,30 +146,39 @@ export class Tasks implements AsyncDisposable {
       throw invalidArgument('name one or more queues, as in work({ queues: ["mails"] })');
     checkShape("the worker options", options, TASK_WORK_OPTIONS);
     rest.logSuccess ??= true;
-    const logger = safeLogger(rest.logger);
     const { client } = this;
+    const logger = rest.logger === undefined ? client.logger : safeLogger(rest.logger);
     const handlers = new Map<string, Runner["handle"]>();
     // A stop during the checks is an ordinary one.
     const isStopped = () => client === this.#closedClient || rest.signal?.aborted;
-    for (;;) {
-      try {
-        for (const queue of queues) {
-          const delayMs = durationMs((await this.#checkQueue(queue)).delay);
-          handlers.set(queue, new Runner(this.#definitions, middleware, logger, delayMs).handle);
+    // The checks wait for the server. After them, the worker touches the file.
+    const stopTouching = keepTouching(rest.livenessFile, logger);
+    let isWaiting = false;
+    try {
+      for (;;) {
+        try {
+          for (const queue of queues) {
+            const delayMs = durationMs((await this.#checkQueue(queue)).delay);
+            handlers.set(queue, new Runner(this.#definitions, middleware, logger, delayMs).handle);
+          }
+          for (const queue of queues)
+            await syncSchedules(client, queue, this.#definitions, { logger, pruneSchedules });
+          break;
+        } catch (error) {
+          if (client === this.#closedClient) return;
+          if (!(error instanceof BbqError && error.retryable) || error.transport === "misconfigured")
+            throw error;
+          if (error.reason === "TOO_MANY_SCHEDULES") throw error;
+          if (isStopped()) return;
+          if (!isWaiting) logger.warn(`waiting for the server: ${error.message}`);
+          isWaiting = true;
+          await setTimeout(1_000);
         }
-        for (const queue of queues)
-          await syncSchedules(client, queue, this.#definitions, { logger, pruneSchedules });
-        break;
-      } catch (error) {
-        if (client === this.#closedClient) return;
-        if (!(error instanceof BbqError && error.retryable) || error.transport === "misconfigured")
-          throw error;
-        if (error.reason === "TOO_MANY_SCHEDULES") throw error;
-        if (isStopped()) return;
-        logger.warn(`waiting for the server: ${error.message}`);
-        await setTimeout(1_000);
       }
+    } finally {
+      stopTouching();
     }
+    if (isWaiting) logger.warn("the server is back");
     if (!isStopped()) await client.work(Object.fromEntries(handlers), rest);
   }
 

@@ -11,7 +11,7 @@ import { BbqError } from "../error.js";
 import { Deferral, describe, framesOf, nackFor, stackTrace } from "../failure.js";
 import { finishResult, type Middleware, type Run, wrap } from "../handlers.js";
 import { stringify } from "../json.js";
-import { type Logger, STANDARD_ERROR } from "../records.js";
+import { type Logger, STANDARD_ERROR } from "../telemetry.js";
 import { after, now } from "../time.js";
 import { decodeArguments } from "./codec.js";
 import { current, type Definition, JobContext, retryDelay } from "./definition.js";
