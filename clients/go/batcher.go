@@ -30,7 +30,11 @@ import (
 const flushInterval = 2 * time.Millisecond
 
 // batchLimits bound a batcher's calls. A message above callBytes is sent alone.
-type batchLimits struct{ callMessages, callBytes, calls int }
+type batchLimits struct {
+	callMessages, callBytes, calls int
+	// timeout is that of a call whose messages have no deadline; 0 means Deadline.
+	timeout time.Duration
+}
 
 var defaultBatchLimits = batchLimits{callMessages: 1_000, callBytes: 256 << 10, calls: 64}
 
@@ -57,7 +61,7 @@ type entry struct {
 	// deadline is that of the caller who waits. It is zero for a message of a Publisher, whose deadline starts
 	// with its call.
 	deadline time.Time
-	// finish is called once if the message is put into a call, without the batcher's mutex.
+	// finish is called at most once, with the message's result, and without the batcher's mutex.
 	finish func(*bbqv1.PublishResult, error)
 	// call is nil while the message waits. The batcher's mutex guards it.
 	call *batchCall
@@ -94,10 +98,12 @@ type batcher struct {
 	client *Client
 	target target
 	limits batchLimits
+	// stopsAtRefusal makes the server refuse the messages of a call that follow a refused message.
+	stopsAtRefusal bool
 	// onIdle is called with the mutex held when nothing is pending any more. It may be nil.
 	onIdle func()
-	// refusal is why a call is being repeated, for the callers whose deadline passes meanwhile. It may be nil.
-	refusal atomic.Pointer[Error]
+	// obstacle is why a call is being repeated, for the callers whose deadline passes meanwhile. It may be nil.
+	obstacle atomic.Pointer[Error]
 
 	mutex         *sync.Mutex
 	waiting       []*entry
@@ -163,11 +169,11 @@ func (c *Client) publishOne(
 func (b *batcher) giveUp(ctx context.Context, own *entry) *Error {
 	b.mutex.Lock()
 	defer b.mutex.Unlock()
-	obstacle := cmp.Or(b.client.connection.lastFailure(), b.refusal.Load())
+	unreachable, previous := b.client.connection.lastFailure(), b.obstacle.Load()
 	if own.call == nil {
 		i := slices.Index(b.waiting, own)
 		b.waiting = slices.Delete(b.waiting, i, i+1)
-		return unsentError(ctx, obstacle)
+		return explainRetries(unsentError(ctx, unreachable), previous)
 	}
 	own.call.wanted--
 	if own.call.wanted == 0 {
@@ -175,7 +181,12 @@ func (b *batcher) giveUp(ctx context.Context, own *entry) *Error {
 		return nil
 	}
 	own.call.callers.Done()
-	return explain(contextError(ctx), obstacle)
+	return explainRetries(explain(contextError(ctx), unreachable), previous)
+}
+
+// lastObstacle returns why the batcher's calls make no progress, or nil.
+func (b *batcher) lastObstacle() *Error {
+	return cmp.Or(b.client.connection.lastFailure(), b.obstacle.Load())
 }
 
 // add queues a message. The caller holds the mutex.
@@ -190,6 +201,13 @@ func (b *batcher) add(one *entry) {
 			b.flush()
 		})
 	}
+}
+
+// takeWaiting removes the messages that are in no call. The caller holds the mutex.
+func (b *batcher) takeWaiting() []*entry {
+	waiting := b.waiting
+	b.waiting = nil
+	return waiting
 }
 
 // flush sends the waiting messages, as far as the limits and their keys allow. The caller holds the mutex.
@@ -258,13 +276,14 @@ func (b *batcher) nextCall() *batchCall {
 // run makes a call, and then starts the next ones.
 func (b *batcher) run(call *batchCall) {
 	defer call.cancel(nil)
-	ctx := context.WithValue(call.ctx, refusalKey{}, &b.refusal)
+	ctx := context.WithValue(call.ctx, obstacleKey{}, &b.obstacle)
 	last := slices.MaxFunc(call.entries, func(a, b *entry) int { return a.deadline.Compare(b.deadline) })
-	if !last.deadline.IsZero() {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithDeadline(ctx, last.deadline)
-		defer cancel()
+	deadline := last.deadline
+	if deadline.IsZero() {
+		deadline = time.Now().Add(cmp.Or(b.limits.timeout, Deadline))
 	}
+	ctx, cancel := context.WithDeadline(ctx, deadline)
+	defer cancel()
 	for unsent := call.entries; len(unsent) > 0; {
 		unsent = b.send(ctx, unsent)
 	}
@@ -298,10 +317,10 @@ func (b *batcher) send(ctx context.Context, entries []*entry) (unsent []*entry) 
 		messages[i] = one.message
 	}
 	request := b.target.request(messages)
-	request.Independent = true
+	request.Independent, request.StopAtRefusal = true, b.stopsAtRefusal
 	results, err := b.client.publish(ctx, request)
 	if err == nil {
-		b.refusal.Store(nil)
+		b.obstacle.Store(nil)
 	}
 	// Otherwise the first caller that publishes again would get a call of its own.
 	b.mutex.Lock()

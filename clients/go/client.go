@@ -40,6 +40,7 @@ type Client struct {
 	// sessions is like Queues, but repeats no call.
 	sessions   bbqv1connect.QueueServiceClient
 	connection *connection
+	telemetry  *telemetry
 	producers  producers
 	batchers   batchers
 	// writes counts the running publishes, acks, nacks and transactions, and workers the calls of Work.
@@ -53,29 +54,48 @@ type Client struct {
 	subscriptions, publishers sync.Map
 }
 
-// Connect connects with the profile that [FindProfile] loads. It retries until the context's deadline, or for
-// 30 s, in case the server is still starting. Afterwards the client reconnects automatically.
-func Connect(ctx context.Context) (*Client, error) {
+// ConnectOption is an option of [Connect].
+type ConnectOption func(opts *connectOptions)
+
+type connectOptions struct {
+	isLazy    bool
+	telemetry *telemetry
+}
+
+// Lazy makes [Connect] return without contacting the server, so that a program can start while the server is
+// down. The first call connects, within its own deadline. An invalid profile is still an error of Connect.
+func Lazy() ConnectOption { return func(opts *connectOptions) { opts.isLazy = true } }
+
+// Connect connects with the profile that [FindProfile] loads. Unless it is [Lazy], it retries until the
+// context's deadline, or for 30 s, in case the server is still starting. Afterwards the client reconnects
+// automatically.
+func Connect(ctx context.Context, options ...ConnectOption) (*Client, error) {
 	profile, err := FindProfile()
 	if err != nil {
 		return nil, err
 	}
-	return profile.Connect(ctx)
+	return profile.Connect(ctx, options...)
 }
 
 // Connect connects to the profile's server. See the function [Connect].
-func (p *Profile) Connect(ctx context.Context) (*Client, error) {
+func (p *Profile) Connect(ctx context.Context, options ...ConnectOption) (*Client, error) {
 	connection, err := newConnection(p)
 	if err != nil {
 		return nil, err
 	}
 	client := newClient()
-	client.connection = connection
-	calls := &interceptor{connection: connection, writes: client.writes}
+	opts := connectOptions{telemetry: client.telemetry}
+	for _, option := range options {
+		option(&opts)
+	}
+	client.connection, connection.credentials.telemetry = connection, client.telemetry
+	calls := &interceptor{connection: connection, telemetry: client.telemetry, writes: client.writes}
 	calls.polls, client.endPolls = context.WithCancel(context.Background())
-	if err := calls.waitUntilConnected(ctx); err != nil {
-		connection.close()
-		return nil, err
+	if !opts.isLazy {
+		if err := calls.waitUntilConnected(ctx); err != nil {
+			connection.close()
+			return nil, err
+		}
 	}
 	// The interceptor is reachable for as long as the client or one of its generated clients is.
 	runtime.AddCleanup(calls, func(closeConnection func()) { go closeConnection() }, connection.close)
@@ -94,7 +114,7 @@ func (p *Profile) Connect(ctx context.Context) (*Client, error) {
 
 // newClient returns a client without a connection.
 func newClient() *Client {
-	client := &Client{writes: newTasks(), workers: newTasks()}
+	client := &Client{telemetry: new(telemetry), writes: newTasks(), workers: newTasks()}
 	client.producers.byNamespace = map[string]*producer{}
 	client.batchers.byTarget = map[target]*batcher{}
 	client.closing, client.markClosing = context.WithCancel(context.Background())
@@ -106,8 +126,7 @@ func newClient() *Client {
 // [Subscription.Close], also in a panic. Finally it cancels all calls and closes the connection. Later calls
 // fail with an error that wraps [ErrClosed].
 //
-// Close returns the first error of a [Publisher]'s message that was still unconfirmed, and logs how many
-// there were.
+// If a [Publisher] has stopped and has not returned its error yet, Close returns that error.
 func (c *Client) Close() error {
 	var panicked *PanicError
 	if value := recover(); value != nil {
@@ -135,7 +154,7 @@ func (c *Client) Close() error {
 	}
 	var failed error
 	for _, publisher := range publishers {
-		failed = cmp.Or(failed, publisher.takeFailed())
+		failed = cmp.Or(failed, publisher.Flush(context.Background()))
 	}
 	return failed
 }
@@ -149,9 +168,7 @@ func (c *Client) stopPublishers() []*Publisher {
 		if publisher == nil {
 			continue
 		}
-		publisher.stop()
-		// Close reports only new failures. Earlier ones are Flush's to report.
-		_ = publisher.takeFailed()
+		publisher.markClosed()
 		publishers = append(publishers, publisher)
 	}
 	return publishers
@@ -181,7 +198,7 @@ func (c *Client) Receive(
 	for _, option := range options {
 		option.apply(&opts)
 	}
-	ctx, span := startReceive(ctx, queue)
+	ctx, span := c.telemetry.startReceive(ctx, queue)
 	response, err := c.Queues.Receive(ctx, &bbqv1.ReceiveRequest{
 		Queue: queue, MaxMessages: count, Wait: duration(wait), LeaseDuration: duration(opts.lease),
 		ConsumerName: opts.consumerName(),
@@ -194,7 +211,7 @@ func (c *Client) Receive(
 	for _, one := range response.GetDeliveries() {
 		deliveries = append(deliveries, c.delivery(queue, one, nil))
 	}
-	span.recordReceived(deliveries)
+	c.telemetry.recordReceived(span, deliveries)
 	span.end(nil)
 	return deliveries, nil
 }

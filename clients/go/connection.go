@@ -91,7 +91,7 @@ func (c *connection) acquire(ctx context.Context) (*channel, *Error) {
 			c.current.calls++
 			return c.current, nil
 		case c.failure != nil && time.Since(c.failedAt) < failureShared:
-			return nil, new(*c.failure)
+			return nil, c.failure.clone()
 		case c.dialing == nil:
 			c.dialing = make(chan struct{})
 			go c.dialNodes()

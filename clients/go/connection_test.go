@@ -64,6 +64,84 @@ func TestConnectWaitsForAServerAndThenNamesTheCause(t *testing.T) {
 	says(t, err, nowhere, "bbq serve")
 }
 
+func TestALazyClientStartsWhileTheServerIsDown(t *testing.T) {
+	client := connected(t, &Profile{URL: nowhere, Token: serverProfile.Token}, Lazy())
+	client.connection.nodes = must((&Profile{URL: newProxy(t).url}).addresses())
+	fill(t, client, newQueue(t, client), "a")
+}
+
+func TestAConnectionThatWasClosedBeforeItsFirstCallIsReplaced(t *testing.T) {
+	_, client := proxied(t)
+	unused := client.connection.current
+	check(unused.conn.(*http2Conn).socket.Conn.Close())
+	until(t, "the connection has ended", func() bool { return !unused.isUsable() })
+	newQueue(t, client)
+}
+
+func TestATimeoutNamesThePreviousError(t *testing.T) {
+	logged(t)
+	obstacles := map[string]func(call){
+		"RBAC: access denied": func(c call) {
+			denial := connect.NewError(connect.CodePermissionDenied, errors.New("RBAC: access denied"))
+			check(connect.NewErrorWriter().Write(c.writer, c.request, denial))
+		},
+		"INTERNAL_ERROR": func(call) { panic(http.ErrAbortHandler) },
+	}
+	calls := map[string]func(ctx context.Context, client *Client, queue string) error{
+		"CreateQueue": func(ctx context.Context, client *Client, queue string) error {
+			return client.EnsureQueue(ctx, queue)
+		},
+		"Publish": func(ctx context.Context, client *Client, queue string) error {
+			return errorOf(client.Publish(ctx, queue, Message{}))
+		},
+		"GetMessage": func(ctx context.Context, client *Client, queue string) error {
+			return errorOf(client.WaitForMessage(ctx, queue, "id"))
+		},
+		"Subscribe": func(ctx context.Context, client *Client, queue string) error {
+			return errorOf(client.Subscribe(t.Context(), queue).Next(ctx))
+		},
+	}
+	for cause, obstacle := range obstacles {
+		for method, do := range calls {
+			if method == "Subscribe" && cause == "RBAC: access denied" {
+				// A subscription that has never opened fails at once with the denial.
+				continue
+			}
+			t.Run(method+" "+cause, func(t *testing.T) {
+				proxy, client := proxied(t)
+				queue := newQueue(t, direct(t))
+				proxy.on(method, func(c call) {
+					proxy.hold(method)
+					obstacle(c)
+				})
+				ctx, expire := context.WithCancel(t.Context())
+				wait := background(t, func() error { return do(expiring{ctx}, client, queue) })
+				proxy.sees(t, 2, method)
+				expire()
+				err := wait()
+				says(t, err, "no response within the deadline; previous error: ", cause)
+				is(t, "a timeout", errors.Is(err, context.DeadlineExceeded), true)
+			})
+		}
+	}
+}
+
+func TestATimeoutOfAnAckNamesThePreviousError(t *testing.T) {
+	logged(t)
+	proxy, client := proxied(t)
+	queue := newQueue(t, client)
+	fill(t, client, queue, "a")
+	job := next(t, client.Subscribe(t.Context(), queue))
+	before := len(proxy.seen("Heartbeat"))
+	proxy.on("Heartbeat", answer(http.StatusBadGateway))
+	defer proxy.on("Heartbeat", nil)
+	ctx, expire := context.WithCancel(t.Context())
+	wait := background(t, func() error { return job.Ack(expiring{ctx}) })
+	proxy.sees(t, before+3, "Heartbeat")
+	expire()
+	says(t, wait(), "; previous error: ", "502")
+}
+
 func TestAnUntrustedCertificateFailsAtOnceAndBeatsARefusedConnection(t *testing.T) {
 	for _, transport := range []string{transportHTTP2, transportHTTP3} {
 		logs := logged(t)
@@ -120,7 +198,7 @@ func TestAfterALostAnswerOnlyIdempotentCallsAreRepeated(t *testing.T) {
 
 	_, err := client.Admin.PurgeQueue(ctx, &bbqv1.PurgeQueueRequest{Name: queue})
 	says(t, err, "502")
-	failure, _ := errors.AsType[*Error](err)
+	failure, _ := asType[*Error](err)
 	is(t, "the code", failure.Code, connect.CodeUnavailable)
 	is(t, "unprocessed", failure.Unprocessed(), false)
 	is(t, "purges", len(proxy.seen("PurgeQueue")), 1)
@@ -242,7 +320,7 @@ func TestClientsLeakNothingWhetherClosedOrDropped(t *testing.T) {
 }
 
 func TestAGeneratedClientOutlivesItsDroppedClient(t *testing.T) {
-	client := must(new(serverProfile).Connect(t.Context()))
+	client := must(serverProfile.Connect(t.Context()))
 	admin, collected := client.Admin, make(chan struct{})
 	defer client.connection.close()
 	runtime.AddCleanup(client, func(done chan struct{}) { close(done) }, collected)

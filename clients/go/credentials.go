@@ -6,7 +6,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"log/slog"
 	"os"
 	"regexp"
 	"strings"
@@ -33,7 +32,8 @@ var errTokenAsPath = errors.New("the token file's name looks like a token, and t
 //
 // An unusable file is an error in newCredentials. After that, the last good content stays in use.
 type credentials struct {
-	profile Profile
+	profile   Profile
+	telemetry *telemetry
 	// wasAccepted is set once the server has accepted the credentials.
 	wasAccepted atomic.Bool
 
@@ -117,7 +117,7 @@ func (c *credentials) awaitsRenewal(failure *Error) bool {
 	}
 	c.mutex.Unlock()
 	if isDue {
-		slog.Warn("bbq: the server rejects the credentials; retrying until their file is renewed",
+		c.telemetry.logger().Warn("bbq: the server rejects the credentials; retrying until their file is renewed",
 			"error", failure)
 	}
 	return true

@@ -264,8 +264,16 @@ func (d *Delivery) settle(ctx context.Context, disposition disposition) error {
 	case <-settled.done:
 		return settled.err
 	case <-ctx.Done():
-		return contextError(ctx)
+		return contextError(ctx).after(d.obstacle())
 	}
+}
+
+// obstacle returns why the delivery's session does not reach the server, or nil.
+func (d *Delivery) obstacle() *Error {
+	if d.session == nil {
+		return nil
+	}
+	return d.session.obstacle.Load()
 }
 
 // settleLater settles in the background, and logs a failure.
@@ -300,7 +308,7 @@ func (d *Delivery) ackBeforeStart(ctx context.Context) (*Delivery, error) {
 	select {
 	case <-settled.done:
 	case <-ctx.Done():
-		return nil, contextError(ctx)
+		return nil, contextError(ctx).after(d.obstacle())
 	}
 	if settled.err != nil {
 		log(ctx, slog.LevelWarn, "bbq: an at-most-once message is skipped, because its ack failed", d, settled.err)
@@ -322,7 +330,7 @@ func (d *Delivery) startSettlement(
 	if earlier := d.claim(own); earlier != nil {
 		return earlier, false
 	}
-	_, span := startDeliverySpan(ctx, trace.SpanKindClient, "settle", disposition.name(), d)
+	_, span := d.client.telemetry.startDeliverySpan(ctx, trace.SpanKindClient, "settle", disposition.name(), d)
 	own.span = span.SpanContext()
 	own.onOutcome = func(err error) {
 		span.end(err)
@@ -381,10 +389,10 @@ func (d *Delivery) callTransact(
 ) (_ *bbqv1.PublishResponse, err error) {
 	publish := request.GetPublishes()[0]
 	destination := cmp.Or(publish.GetQueue(), publish.GetTopic())
-	callCtx, sending := startSend(ctx, destination, publish.GetMessages(), true)
+	callCtx, sending := d.client.telemetry.startSend(ctx, destination, publish.GetMessages(), true)
 	defer func() { sending.end(err) }()
 	if len(request.GetAcks()) > 0 {
-		_, acking := startDeliverySpan(ctx, trace.SpanKindClient, "settle", "ack", d)
+		_, acking := d.client.telemetry.startDeliverySpan(ctx, trace.SpanKindClient, "settle", "ack", d)
 		defer func() { acking.end(err) }()
 	}
 	response, err := d.client.transact(callCtx, request)

@@ -20,6 +20,7 @@ import (
 
 	"github.com/quic-go/quic-go"
 	"github.com/quic-go/quic-go/http3"
+	"golang.org/x/net/http2"
 
 	"bbq.internal/client/h3"
 )
@@ -115,19 +116,19 @@ func probe(ctx context.Context, opened conn, to *url.URL) error {
 
 // isTLSAlert reports whether the server has aborted the TLS handshake.
 func isTLSAlert(err error) bool {
-	if closed, ok := errors.AsType[*quic.TransportError](err); ok {
+	if closed, ok := asType[*quic.TransportError](err); ok {
 		return closed.Remote && closed.ErrorCode.IsCryptoError()
 	}
-	failed, ok := errors.AsType[*net.OpError](err)
+	failed, ok := asType[*net.OpError](err)
 	return ok && failed.Op == "remote error"
 }
 
 // unreachable converts a failure to connect to an *Error with a remedy.
 func unreachable(to *url.URL, transport string, cause error) *Error {
 	problem, kind := cause.Error(), serverDown
-	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](cause)
-	_, isNotTLS := errors.AsType[tls.RecordHeaderError](cause)
-	network, isNetwork := errors.AsType[net.Error](cause)
+	_, isUntrusted := asType[*tls.CertificateVerificationError](cause)
+	_, isNotTLS := asType[tls.RecordHeaderError](cause)
+	network, isNetwork := asType[net.Error](cause)
 	switch isTimeout := isNetwork && network.Timeout(); {
 	case isUntrusted:
 		kind = misconfigured
@@ -148,55 +149,70 @@ func unreachable(to *url.URL, transport string, cause error) *Error {
 	return failure
 }
 
+// http2Conn uses golang.org/x/net, because net/http has a ClientConn only since Go 1.26.
 type http2Conn struct {
-	client *http.ClientConn
+	client *http2.ClientConn
+	socket *watchedSocket
 	// secure is nil in plaintext.
 	secure *tls.Conn
 }
 
+// watchedSocket records that the HTTP/2 library has closed it. The library itself accepts calls on a closed
+// connection that has never had a call.
+type watchedSocket struct {
+	net.Conn
+	isClosed atomic.Bool
+}
+
+func (s *watchedSocket) Close() error {
+	s.isClosed.Store(true)
+	return s.Conn.Close()
+}
+
 func dialHTTP2(ctx context.Context, to *url.URL, config *tls.Config) (conn, error) {
-	config.NextProtos = []string{"h2"}
-	c := new(http2Conn)
-	transport := &http.Transport{
-		Protocols:          new(http.Protocols),
-		HTTP2:              &http.HTTP2Config{SendPingTimeout: pingInterval, PingTimeout: pingTimeout},
-		DisableCompression: true,
-		DialTLSContext: func(ctx context.Context, network, address string) (net.Conn, error) {
-			socket, err := (&tls.Dialer{Config: config}).DialContext(ctx, network, address)
-			if err != nil {
-				return nil, err
-			}
-			c.secure = socket.(*tls.Conn)
-			if c.secure.ConnectionState().NegotiatedProtocol != "h2" {
-				_ = socket.Close()
-				return nil, errNoHTTP2
-			}
-			return socket, nil
-		},
+	tcp, err := new(net.Dialer).DialContext(ctx, "tcp", to.Host)
+	if err != nil {
+		return nil, err
 	}
-	transport.Protocols.SetHTTP2(true)
-	transport.Protocols.SetUnencryptedHTTP2(true)
-	var err error
-	c.client, err = transport.NewClientConn(ctx, to.Scheme, to.Host)
-	return c, err
+	c := &http2Conn{socket: &watchedSocket{Conn: tcp}}
+	var stream net.Conn = c.socket
+	if to.Scheme == "https" {
+		config.NextProtos = []string{http2.NextProtoTLS}
+		c.secure = tls.Client(c.socket, config)
+		stream = c.secure
+		err = c.secure.HandshakeContext(ctx)
+		if err == nil && c.secure.ConnectionState().NegotiatedProtocol != http2.NextProtoTLS {
+			err = errNoHTTP2
+		}
+	}
+	if err == nil {
+		transport := &http2.Transport{ReadIdleTimeout: pingInterval, PingTimeout: pingTimeout,
+			DisableCompression: true, AllowHTTP: true}
+		c.client, err = transport.NewClientConn(stream)
+	}
+	if err != nil {
+		_ = stream.Close()
+		return nil, err
+	}
+	return c, nil
 }
 
 func (c *http2Conn) RoundTrip(request *http.Request) (*http.Response, error) {
-	if c.client.Reserve() != nil {
+	if c.socket.isClosed.Load() || !c.client.ReserveNewRequest() {
 		return nil, errNotSent
 	}
 	return c.client.RoundTrip(request)
 }
 
 // isUsable is false after GOAWAY, and at the server's limit of concurrent calls.
-func (c *http2Conn) isUsable() bool { return c.client.Available() > 0 }
+func (c *http2Conn) isUsable() bool { return !c.socket.isClosed.Load() && c.client.CanTakeNewRequest() }
 
 func (c *http2Conn) close() error {
 	_ = c.client.Close()
 	if c.secure == nil {
 		return nil
 	}
-	// net/http may report only that the connection is closed. crypto/tls remembers why.
+	// The HTTP/2 library may report only that the connection is closed. crypto/tls remembers why.
 	_, err := c.secure.Read(make([]byte, 1))
 	return err
 }
@@ -229,7 +245,7 @@ func dialHTTP3(
 		if err == nil {
 			return &http3Conn{opened, h3.NewTransport(config).NewClientConn(opened)}, nil
 		}
-		if closed, ok := errors.AsType[*quic.TransportError](err); ok && closed.ErrorCode.IsCryptoError() {
+		if closed, ok := asType[*quic.TransportError](err); ok && closed.ErrorCode.IsCryptoError() {
 			// The server is there. The silence of another address would hide this error.
 			break
 		}
@@ -255,7 +271,7 @@ func (c *http3Conn) RoundTrip(request *http.Request) (*http.Response, error) {
 	if err == nil || ctx.Err() != nil {
 		return response, err
 	}
-	reset, isReset := errors.AsType[*http3.Error](err)
+	reset, isReset := asType[*http3.Error](err)
 	if !isSent.Load() || (isReset && reset.ErrorCode == http3.ErrCodeRequestRejected) {
 		return nil, fmt.Errorf("%w: %w", errNotSent, err)
 	}

@@ -68,6 +68,8 @@ type Error struct {
 	Reason string
 	// RetryAfter is the delay that the server requests before a retry, or 0.
 	RetryAfter time.Duration
+	// Counts is nil, except in the error with which a [Publisher] has stopped.
+	Counts *PublishCounts
 
 	// unprocessed means that the call certainly had no effect; stores, that the call publishes messages.
 	unprocessed, stores bool
@@ -102,6 +104,9 @@ var (
 // Error returns Message and, for a publish, whether anything was stored.
 func (e *Error) Error() string {
 	switch {
+	case e.Counts != nil:
+		return fmt.Sprintf("%s; the publisher has stopped: %v; resume after the stored messages",
+			e.Message, *e.Counts)
 	case !e.stores:
 		return e.Message
 	case e.unprocessed:
@@ -121,6 +126,24 @@ func (e *Error) isTransport() bool { return e.kind == serverDown || e.kind == mi
 
 // isUnanswered reports whether the deadline has passed without an answer from BBQ.
 func (e *Error) isUnanswered() bool { return e.Code == connect.CodeDeadlineExceeded && e.Reason == "" }
+
+func (e *Error) clone() *Error {
+	cloned := *e
+	return &cloned
+}
+
+// after makes a timeout name the previous attempt's error, which may be nil. It leaves other errors as they are.
+func (e *Error) after(previous *Error) *Error {
+	switch {
+	case e.Code != connect.CodeDeadlineExceeded || previous == nil:
+	case previous.isUnanswered():
+		// The previous timeout has named its cause, if it had one.
+		e.Message = previous.Message
+	default:
+		e.Message += "; previous error: " + previous.Message
+	}
+	return e
+}
 
 // ofPublish makes the error say whether anything was stored.
 func (e *Error) ofPublish() *Error {
@@ -150,9 +173,15 @@ func (e *ReceiptError) Error() string {
 // Unwrap returns ErrLeaseLost.
 func (e *ReceiptError) Unwrap() error { return ErrLeaseLost }
 
+// asType is errors.AsType, which needs Go 1.26.
+func asType[E error](err error) (target E, ok bool) {
+	ok = errors.As(err, &target)
+	return target, ok
+}
+
 // CodeOf returns the code of an *[Error], or connect.CodeUnknown for any other error.
 func CodeOf(err error) connect.Code {
-	if e, ok := errors.AsType[*Error](err); ok {
+	if e, ok := asType[*Error](err); ok {
 		return e.Code
 	}
 	return connect.CodeUnknown
@@ -189,9 +218,18 @@ func explain(failure, obstacle *Error) *Error {
 	if failure.Code != connect.CodeDeadlineExceeded || obstacle == nil {
 		return failure
 	}
-	explained := *obstacle
+	explained := obstacle.clone()
 	explained.unprocessed = failure.unprocessed
-	return &explained
+	return explained
+}
+
+// explainRetries gives a timeout the error of the call's previous attempt, which may be nil. BBQ's refusal
+// replaces the timeout. A proxy's answer or a lost connection is appended.
+func explainRetries(failure, previous *Error) *Error {
+	if previous != nil && previous.Reason != "" {
+		return explain(failure, previous)
+	}
+	return failure.after(previous)
 }
 
 // unsentError returns the error of a call whose context ended before it was sent. See explain for obstacle.
@@ -221,11 +259,11 @@ func notGRPC(from *url.URL, response *http.Response) *Error {
 
 // callError converts an error of connect to a new *Error, which the caller may modify.
 func callError(from *url.URL, err error) *Error {
-	if own, ok := errors.AsType[*Error](err); ok {
-		return new(*own)
+	if own, ok := asType[*Error](err); ok {
+		return own.clone()
 	}
 	code, kind := connect.CodeOf(err), serverDown
-	if status, ok := errors.AsType[*connect.Error](err); ok && connect.IsWireError(err) {
+	if status, ok := asType[*connect.Error](err); ok && connect.IsWireError(err) {
 		if answer := serverError(status); answer != nil {
 			return answer
 		}

@@ -39,7 +39,7 @@ func TestNoErrorCanEndOrStallTheWorker(t *testing.T) {
 }
 
 func TestVerdictsAreFoundInAnyWrapping(t *testing.T) {
-	joined := newReport(errors.Join(errors.New("x"), fmt.Errorf("%w", new(Snooze(time.Second))),
+	joined := newReport(errors.Join(errors.New("x"), fmt.Errorf("%w", pointerTo(Snooze(time.Second))),
 		RetryAfter(2)))
 	if *joined.snooze != Snooze(time.Second) || *joined.retryAfter != 2 || joined.isPermanent {
 		t.Error(joined)
@@ -150,6 +150,13 @@ func TestNullAndInvalidValuesArePermanentFailures(t *testing.T) {
 	}
 }
 
+func TestAHandlerDecodesJSONWithMissingAndUnknownFields(t *testing.T) {
+	check(decodeError[struct {
+		ID       int
+		GiftWrap bool
+	}](`{"ID":7,"Color":"red"}`))
+}
+
 func TestAFailureAfterAnAckPromisesNoRetry(t *testing.T) {
 	logs := logged(t)
 	reason := workOnce(t, func(ctx context.Context, job *Delivery) error {
@@ -197,6 +204,7 @@ func TestEachFailedAttemptHasOneRecord(t *testing.T) {
 
 func TestAnAtMostOnceFailureIsFinal(t *testing.T) {
 	logs := logged(t)
-	process(t.Context(), new(Delivery), func(context.Context, *Delivery) error { return Snooze(time.Second) })
+	process(t.Context(), &Delivery{client: newClient()},
+		func(context.Context, *Delivery) error { return Snooze(time.Second) })
 	is(t, "records", logs.lines("outcome=dead"), 1)
 }

@@ -312,8 +312,11 @@ func (s *session) send(beat *heartbeat) (*bbqv1.HeartbeatResponse, *Error) {
 	}
 	response, err := s.client.sessions.Heartbeat(ctx, beat.request)
 	if err != nil {
-		return nil, callError(s.client.connection.configured[0], err)
+		failure := callError(s.client.connection.configured[0], err)
+		s.obstacle.Store(failure)
+		return nil, failure
 	}
+	s.obstacle.Store(nil)
 	return response, nil
 }
 

@@ -10,7 +10,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"math"
 	"math/rand/v2"
 	"net/http"
@@ -19,7 +18,6 @@ import (
 	"time"
 
 	"connectrpc.com/connect"
-	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/propagation"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -55,6 +53,7 @@ func withDeadline(ctx context.Context, limit time.Duration) (context.Context, co
 // channel for each attempt, and passes it to Do in the context.
 type interceptor struct {
 	connection *connection
+	telemetry  *telemetry
 	// writes counts the calls that Close waits for.
 	writes *tasks
 	// polls ends when Close cancels the long polls.
@@ -71,8 +70,8 @@ type route struct {
 
 type routeKey struct{}
 
-// refusalKey is the key of an *atomic.Pointer[Error] that is told each refusal after which a call is repeated.
-type refusalKey struct{}
+// obstacleKey is the key of an *atomic.Pointer[Error] that is told each failure after which a call is repeated.
+type obstacleKey struct{}
 
 // Do sends a request on its attempt's channel.
 func (i *interceptor) Do(request *http.Request) (*http.Response, error) {
@@ -105,13 +104,17 @@ func (i *interceptor) waitUntilConnected(ctx context.Context) error {
 		channel, failure := i.connection.acquire(ctx)
 		if failure == nil {
 			i.connection.release(channel)
+			if hasWarned {
+				// A warning, so that every log that shows the outage also shows its end.
+				i.telemetry.logger().Warn("bbq: connected")
+			}
 			return nil
 		}
 		if ctx.Err() != nil || !i.mayPass(failure) {
 			return failure
 		}
 		if !hasWarned {
-			slog.Warn("bbq: cannot connect yet, retrying", "error", failure)
+			i.telemetry.logger().Warn("bbq: cannot connect yet, retrying", "error", failure)
 		}
 		i.connection.pause(ctx, retries.next(failure, started))
 	}
@@ -155,8 +158,8 @@ func (i *interceptor) retry(
 	var retries backoff
 	// uncertainSince is the start of the first attempt that may have had an effect.
 	var uncertainSince time.Time
-	// refusal is BBQ's answer to the latest attempt that it has refused.
-	var refusal *Error
+	// obstacle is the error of the latest attempt that did not time out.
+	var obstacle *Error
 	id := attemptID(request)
 	for number := 1; ; number++ {
 		if id != "" {
@@ -179,14 +182,15 @@ func (i *interceptor) retry(
 		if !uncertainSince.IsZero() {
 			left = min(left, repeatWindow(request)-time.Since(uncertainSince))
 		}
-		if left <= failure.RetryAfter || !i.mayPass(failure) {
+		hasExpired := failure.isUnanswered() && ctx.Err() != nil
+		if hasExpired || left <= failure.RetryAfter || !i.mayPass(failure) {
 			failure.unprocessed = uncertainSince.IsZero()
-			return nil, explain(failure, refusal)
+			return nil, explainRetries(failure, obstacle)
 		}
-		if failure.Reason != "" {
-			refusal = failure
-			if shared, ok := ctx.Value(refusalKey{}).(*atomic.Pointer[Error]); ok {
-				shared.Store(refusal)
+		if !failure.isUnanswered() {
+			obstacle = failure
+			if shared, ok := ctx.Value(obstacleKey{}).(*atomic.Pointer[Error]); ok {
+				shared.Store(obstacle)
 			}
 		}
 		// The pause is shortened near the deadline, so that there is time for another attempt.
@@ -214,7 +218,7 @@ func (i *interceptor) attempt(
 	defer i.connection.release(channel)
 	i.authorize(request.Header())
 	setNamespace(request.Header(), request.Any())
-	otel.GetTextMapPropagator().Inject(ctx, propagation.HeaderCarrier(request.Header()))
+	i.telemetry.propagator().Inject(ctx, propagation.HeaderCarrier(request.Header()))
 	response, err := next(context.WithValue(ctx, routeKey{}, route{channel: channel}), request)
 	if err != nil {
 		return nil, channel, i.failed(ctx, channel, err)

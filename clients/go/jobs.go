@@ -7,7 +7,6 @@ package bbq
 
 import (
 	"context"
-	"errors"
 	"iter"
 	"strings"
 	"time"
@@ -157,7 +156,8 @@ func (c *Client) InspectMessage(ctx context.Context, queue, id string) (MessageD
 		DeadLetterSequence: response.GetDeadLetterSequence(),
 	}
 	if wire := response.GetMessage(); wire != nil {
-		details.Message = new(fromWire(wire))
+		message := fromWire(wire)
+		details.Message = &message
 	}
 	return details, err
 }
@@ -206,7 +206,7 @@ func (c *Client) poll(ctx context.Context, request *bbqv1.GetMessageRequest) (*b
 	callCtx, cancel := context.WithTimeout(ctx, request.GetWait().AsDuration()+Deadline)
 	defer cancel()
 	response, err := c.Queues.GetMessage(callCtx, request)
-	failure, hasFailed := errors.AsType[*Error](err)
+	failure, hasFailed := asType[*Error](err)
 	if !hasFailed || (failure.kind == final && failure.Code != connect.CodeDeadlineExceeded) {
 		return response, err
 	}
@@ -216,7 +216,7 @@ func (c *Client) poll(ctx context.Context, request *bbqv1.GetMessageRequest) (*b
 	}
 	switch {
 	case ctx.Err() != nil:
-		return nil, contextError(ctx)
+		return nil, contextError(ctx).after(failure)
 	case request.GetWait() != nil:
 		return c.poll(ctx, &bbqv1.GetMessageRequest{Queue: request.GetQueue(), Id: request.GetId()})
 	default:

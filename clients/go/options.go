@@ -63,7 +63,7 @@ type consumerOptions struct {
 	prefetch              uint32
 	inFlightBytes         uint64
 	lease, grace          time.Duration
-	name                  string
+	name, livenessFile    string
 	middleware            []Middleware
 	queueConcurrency      QueueConcurrency
 	// sessionID is the same for all queues of a worker, so that the server sees its crash as one event.

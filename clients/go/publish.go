@@ -33,7 +33,7 @@ func (c *Client) Publish(ctx context.Context, queue string, message Message) (Pu
 	if err != nil {
 		return Published{}, err
 	}
-	ctx, span := startSend(ctx, queue, protos, false)
+	ctx, span := c.telemetry.startSend(ctx, queue, protos, false)
 	result, err := c.publishOne(ctx, target{name: queue}, protos[0])
 	if err == nil {
 		span.setMessageID(result.GetSequence())
@@ -48,7 +48,7 @@ func (c *Client) PublishAll(ctx context.Context, queue string, messages ...Messa
 	if err != nil {
 		return nil, err
 	}
-	ctx, span := startSend(ctx, queue, protos, true)
+	ctx, span := c.telemetry.startSend(ctx, queue, protos, true)
 	results, err := c.publish(ctx, toQueue(queue, protos))
 	span.end(err)
 	if err != nil {

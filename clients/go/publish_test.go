@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"runtime"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -161,21 +162,55 @@ func sendTogether(t *testing.T, proxy *proxy, publisher *Publisher, messages ...
 	return confirmations
 }
 
-func TestARefusedMessageFailsAloneAndIsNotSentAgain(t *testing.T) {
+// refusedMessage is refused by a queue without deduplication.
+var refusedMessage = Message{Body: []byte("x"), DeduplicationID: "x"}
+
+func reasonOf(err error) string {
+	failure, _ := asType[*Error](err)
+	return fmt.Sprint(failure.Code, " ", failure.Reason, " ", failure.Unprocessed())
+}
+
+func TestAPublisherStopsAtARefusalUntilItHasReturnedTheError(t *testing.T) {
 	logs := logged(t)
 	proxy, client := proxied(t)
-	publisher := client.Publisher(newQueue(t, client))
-	sent := sendTogether(t, proxy, publisher,
-		text("a"), text("b"), Message{Body: []byte("x"), DeduplicationID: "x"}, text("c"))
-	_, err := sent[2].Wait(t.Context())
-	refusal, _ := errors.AsType[*Error](err)
-	is(t, "the refusal", fmt.Sprint(refusal.Code, " ", refusal.Reason, " ", refusal.Unprocessed()),
+	queue := newQueue(t, client)
+	publisher := client.Publisher(queue, MaxCallMessages(3))
+	sent := sendTogether(t, proxy, publisher, text("a"), text("b"), refusedMessage, text("c"), text("d"))
+	is(t, "the refusal", reasonOf(errorOf(sent[2].Wait(t.Context()))),
 		"failed_precondition DEDUPLICATION_DISABLED true")
-	is(t, "the next sequence", must(sent[3].Wait(t.Context())).Sequence, 3)
-	is(t, "the first flush", publisher.Flush(t.Context()), err)
-	is(t, "the second flush", publisher.Flush(t.Context()), nil)
+	for _, later := range sent[3:] {
+		is(t, "a later message", reasonOf(errorOf(later.Wait(t.Context()))),
+			"failed_precondition EARLIER_MESSAGE_REFUSED true")
+	}
+	err := errorOf(publisher.Publish(t.Context(), text("e")))
+	is(t, "the error", reasonOf(err), "failed_precondition DEDUPLICATION_DISABLED false")
+	says(t, err, "; the publisher has stopped: 2 stored, 4 not stored, 0 unknown; resume after the stored messages")
+	is(t, "the next flush", publisher.Flush(t.Context()), nil)
 	same(t, "the calls", proxy.batches(), []string{"a", "bxc"})
-	is(t, "log lines", logs.lines("not confirmed"), 1)
+	counts(t, client, queue, 2, 0)
+	is(t, "log lines", logs.lines("a publisher has stopped"), 1)
+
+	must(publisher.Publish(t.Context(), refusedMessage))
+	err = client.Close()
+	is(t, "the error of Close", reasonOf(err), "failed_precondition DEDUPLICATION_DISABLED true")
+	says(t, err, "0 stored, 1 not stored, 0 unknown")
+}
+
+func TestAPublisherCountsAnUnansweredCallAsUnknown(t *testing.T) {
+	logged(t)
+	proxy, client := proxied(t)
+	publisher := client.Publisher("missing")
+	proxy.once("Publish", answer(http.StatusBadGateway))
+	must(publisher.Publish(t.Context(), Message{}))
+	err := publisher.Close(t.Context())
+	says(t, err, "0 stored, 0 not stored, 1 unknown")
+	is(t, "the note about one call", strings.Contains(err.Error(), "not known"), false)
+}
+
+func TestAPublisherDoesNotMakeSeparatePublishesStopAtARefusal(t *testing.T) {
+	proxy, client := proxied(t)
+	must(client.Publish(t.Context(), newQueue(t, client), Message{}))
+	is(t, "stop_at_refusal", decode(proxy.seen("Publish")[0], new(bbqv1.PublishRequest)).GetStopAtRefusal(), false)
 }
 
 func TestAPublisherKeepsItsOrderAndItsLimits(t *testing.T) {

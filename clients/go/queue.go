@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"connectrpc.com/connect"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/fieldmaskpb"
@@ -151,7 +152,7 @@ func (l LeaseDuration) set(settings *bbqv1.QueueSettings) string {
 }
 
 func (m MaxAttempts) set(settings *bbqv1.QueueSettings) string {
-	settings.MaxAttempts = new(uint32(m))
+	settings.MaxAttempts = proto.Uint32(uint32(m))
 	return "max_attempts"
 }
 

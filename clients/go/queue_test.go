@@ -69,7 +69,7 @@ func TestEnsureQueueCreatesOrUpdatesTheQueue(t *testing.T) {
 		MaxAttempts(5), DeadLetterQueue("dead"), LeaseDuration(time.Minute), Paused(false),
 		RetryBackoff{Initial: time.Second},
 	}
-	existing := &bbqv1.QueueSettings{MaxAttempts: new(uint32(5)), LeaseDuration: durationpb.New(time.Minute),
+	existing := &bbqv1.QueueSettings{MaxAttempts: proto.Uint32(5), LeaseDuration: durationpb.New(time.Minute),
 		Paused: true, MaxBytes: 7}
 	for _, of := range []struct {
 		there   *bbqv1.QueueSettings

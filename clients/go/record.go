@@ -69,11 +69,19 @@ func (r attemptRecord) log(ctx context.Context) {
 	} else if r.outcome == outcomeLost {
 		attrs = append(attrs, "error", context.Cause(ctx))
 	}
-	slog.Log(ctx, level, "bbq: a handler failed", attrs...)
+	r.job.logger().Log(ctx, level, "bbq: a handler failed", attrs...)
 }
 
 func log(ctx context.Context, level slog.Level, what string, job *Delivery, err error) {
-	slog.Log(ctx, level, what, append(job.logAttrs(), "error", err)...)
+	job.logger().Log(ctx, level, what, append(job.logAttrs(), "error", err)...)
+}
+
+func (d *Delivery) logger() *slog.Logger {
+	// An application's test may build a Delivery without a client.
+	if d.client == nil {
+		return slog.Default()
+	}
+	return d.client.telemetry.logger()
 }
 
 // logAttrs names the delivery, for slog.

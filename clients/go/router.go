@@ -8,7 +8,6 @@ package bbq
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"maps"
 	"sync"
 	"time"
@@ -58,7 +57,8 @@ func (r *Router) Handle(ctx context.Context, job *Delivery) error {
 		return fmt.Errorf("this worker has no handler for the kind %q; add one with Router.On", job.Kind)
 	}
 	if r.shouldLog(job.Kind) {
-		slog.ErrorContext(ctx, "bbq: a kind has no handler, so its messages wait up to an hour for another worker",
+		job.logger().ErrorContext(ctx,
+			"bbq: a kind has no handler, so its messages wait up to an hour for another worker",
 			"queue", job.Queue, "task", job.Kind)
 	}
 	return Snooze(min(max(waited/10, unknownKindSnoozeMin), unknownKindSnoozeMax))

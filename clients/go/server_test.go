@@ -82,15 +82,15 @@ func counts(t *testing.T, client *Client, queue string, ready, leased uint64) {
 }
 
 // direct returns a client of the real server.
-func direct(t *testing.T) *Client { return connected(t, new(serverProfile)) }
+func direct(t *testing.T) *Client { return connected(t, &serverProfile) }
 
 // openClients counts the clients from connected.
 var openClients int
 
 // connected returns a client that is closed, and checked for leaked goroutines, when the test ends.
-func connected(t *testing.T, profile *Profile) *Client {
+func connected(t *testing.T, profile *Profile, options ...ConnectOption) *Client {
 	t.Helper()
-	client := must(profile.Connect(t.Context()))
+	client := must(profile.Connect(t.Context(), options...))
 	openClients++
 	t.Cleanup(func() {
 		_ = client.Close()
@@ -296,6 +296,8 @@ func must[T any](value T, err error) T {
 	check(err)
 	return value
 }
+
+func pointerTo[T any](value T) *T { return &value }
 
 func errorOf(_ any, err error) error { return err }
 

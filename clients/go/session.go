@@ -10,9 +10,9 @@ package bbq
 import (
 	"context"
 	"errors"
-	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
@@ -69,6 +69,8 @@ type session struct {
 	wake chan struct{}
 	// These are closed when the two loops have returned.
 	streamsEnded, heartbeatsEnded chan struct{}
+	// obstacle is why the latest stream or heartbeat failed, or nil after an answer. It needs no lock.
+	obstacle atomic.Pointer[Error]
 
 	state bbqv1.WorkerState
 	// stream is nil between two streams.
@@ -209,7 +211,8 @@ func (s *session) leave() {
 		result.finish(errUnconfirmed)
 	}
 	if len(results) > 0 {
-		slog.Warn("bbq: results were not confirmed before the stop, so their messages may run again",
+		s.client.telemetry.logger().Warn(
+			"bbq: results were not confirmed before the stop, so their messages may run again",
 			"queue", s.queue, "count", len(results))
 	}
 }
@@ -219,7 +222,17 @@ func (s *session) leave() {
 func (s *session) runStreams() {
 	defer close(s.streamsEnded)
 	var retries backoff
-	for outageSince, hasWarned := time.Now(), false; ; {
+	logger := s.client.telemetry.logger
+	outageSince, hasWarned := time.Now(), false
+	onOpen := func() {
+		s.obstacle.Store(nil)
+		if hasWarned {
+			// A warning, so that every log that shows the outage also shows its end.
+			logger().Warn("bbq: subscription restored", "queue", s.queue)
+			outageSince, hasWarned = time.Now(), false
+		}
+	}
+	for {
 		started := time.Now()
 		s.owner.Lock()
 		if s.state == leaving {
@@ -232,8 +245,9 @@ func (s *session) runStreams() {
 		s.stream = stream
 		s.owner.Unlock()
 
-		failure := s.read(ctx, stream, request)
+		failure := s.read(ctx, stream, request, onOpen)
 		cancel(nil)
+		s.obstacle.Store(failure)
 		awaitsRenewal := s.client.connection.credentials.awaitsRenewal(failure)
 
 		s.owner.Lock()
@@ -252,11 +266,11 @@ func (s *session) runStreams() {
 		}
 
 		if !stream.openedAt.IsZero() && time.Since(stream.openedAt) >= stableStream {
-			retries, outageSince, hasWarned = backoff{}, time.Now(), false
+			retries, outageSince = backoff{}, time.Now()
 		}
 		if !hasWarned && !awaitsRenewal && time.Since(outageSince) >= outageWarning {
 			hasWarned = true
-			slog.Warn("bbq: subscription interrupted, reconnecting", "queue", s.queue, "error", failure)
+			logger().Warn("bbq: subscription interrupted, reconnecting", "queue", s.queue, "error", failure)
 		}
 		s.client.connection.pause(s.ctx, retries.next(failure, started))
 	}
@@ -284,14 +298,20 @@ func (s *session) subscribeRequest() *bbqv1.SubscribeRequest {
 	}
 }
 
-// read reads one stream to its end, and returns why it ended. It takes the lock.
-func (s *session) read(ctx context.Context, stream *sessionStream, request *bbqv1.SubscribeRequest) *Error {
+// read reads one stream to its end, and returns why it ended. It calls onOpen at the first response. It takes
+// the lock.
+func (s *session) read(
+	ctx context.Context, stream *sessionStream, request *bbqv1.SubscribeRequest, onOpen func(),
+) *Error {
 	timeout := time.AfterFunc(answerTimeout, func() { stream.cancel(errStreamUnanswered) })
 	defer timeout.Stop()
 	responses, err := s.client.sessions.Subscribe(ctx, request)
 	if err == nil {
-		for responses.Receive() {
-			timeout.Stop()
+		for isFirst := true; responses.Receive(); isFirst = false {
+			if isFirst {
+				timeout.Stop()
+				onOpen()
+			}
 			s.owner.Lock()
 			s.receive(stream, responses.Msg())
 			s.owner.Unlock()

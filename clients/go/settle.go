@@ -121,7 +121,7 @@ func (c *Client) Extend(
 func (c *Client) settleTraced(
 	ctx context.Context, queue string, receipts []string, disposition disposition,
 ) ([]*ReceiptError, error) {
-	ctx, span := startSettle(ctx, queue, receipts, disposition)
+	ctx, span := c.telemetry.startSettle(ctx, queue, receipts, disposition)
 	failed, err := c.settle(ctx, queue, receipts, disposition, nil)
 	span.end(err)
 	return failed, err

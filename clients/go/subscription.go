@@ -9,7 +9,6 @@ import (
 	"context"
 	"errors"
 	"iter"
-	"log/slog"
 	"maps"
 	"slices"
 	"time"
@@ -83,7 +82,7 @@ func (s *Subscription) run() {
 	}
 	consumer.waitFor(timeout, s.session.isDrained)
 	for _, job := range consumer.acking {
-		slog.Warn("bbq: an at-most-once message was acked for a call of Next that ended first, and is lost",
+		job.logger().Warn("bbq: an at-most-once message was acked for a call of Next that ended first, and is lost",
 			job.logAttrs()...)
 	}
 	consumer.Unlock()
@@ -95,7 +94,7 @@ func (s *Subscription) run() {
 func (s *Subscription) Next(ctx context.Context) (*Delivery, error) {
 	delivery, err := s.next(ctx)
 	if err == nil {
-		_, span := startDeliverySpan(ctx, trace.SpanKindClient, "receive", "receive", delivery)
+		_, span := delivery.client.telemetry.startDeliverySpan(ctx, trace.SpanKindClient, "receive", "receive", delivery)
 		span.end(nil)
 	}
 	return delivery, err
@@ -129,7 +128,7 @@ func (s *Subscription) take(ctx context.Context) (*Delivery, error) {
 	}
 	switch {
 	case !consumer.wait(ctx, isReady):
-		return nil, contextError(ctx)
+		return nil, contextError(ctx).after(s.session.obstacle.Load())
 	case s.closed.Err() != nil && consumer.failure != nil:
 		return nil, consumer.failure
 	case s.closed.Err() != nil:

@@ -97,7 +97,7 @@ func (c *Client) PublishToTopic(
 	if err != nil {
 		return nil, err
 	}
-	ctx, span := startSend(ctx, topic, protos, false)
+	ctx, span := c.telemetry.startSend(ctx, topic, protos, false)
 	result, err := c.publishOne(ctx, target{name: topic, routingKey: routingKey, isTopic: true}, protos[0])
 	span.end(err)
 	return queuesOf(result), err
@@ -112,7 +112,7 @@ func (c *Client) PublishAllToTopic(
 	if err != nil {
 		return nil, err
 	}
-	ctx, span := startSend(ctx, topic, protos, true)
+	ctx, span := c.telemetry.startSend(ctx, topic, protos, true)
 	results, err := c.publish(ctx, toTopic(topic, routingKey, protos))
 	span.end(err)
 	return toRouted(results), err

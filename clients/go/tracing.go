@@ -2,11 +2,9 @@ package bbq
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 
-	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/codes"
 	"go.opentelemetry.io/otel/propagation"
@@ -24,21 +22,6 @@ const (
 	attributesMax     = 64
 	attributeBytesMax = 64 << 10
 )
-
-var tracer = otel.Tracer("bbq.internal/client")
-
-// unsetProvider is OpenTelemetry's placeholder, or nil if a provider was set before this package's start.
-var unsetProvider = func() trace.TracerProvider {
-	provider := otel.GetTracerProvider()
-	// Only a real provider assigns IDs. The span is not ended, so it is never exported.
-	if _, probe := tracer.Start(context.Background(), "probe"); probe.SpanContext().IsValid() {
-		return nil
-	}
-	return provider
-}()
-
-// isTracingOff reports whether no tracer provider is set. Even unrecorded spans would cost 2 µs per message.
-func isTracingOff() bool { return otel.GetTracerProvider() == unsetProvider }
 
 // span adds this package's helpers to a trace.Span.
 type span struct{ trace.Span }
@@ -65,7 +48,7 @@ func (s span) setError(errorType, message string) {
 }
 
 func errorType(err error) string {
-	if own, ok := errors.AsType[*Error](err); ok {
+	if own, ok := asType[*Error](err); ok {
 		if own.Reason != "" {
 			return own.Reason
 		}
@@ -75,16 +58,16 @@ func errorType(err error) string {
 }
 
 // startSend starts a send span, and adds its context to those messages that do not have one yet.
-func startSend(
+func (t *telemetry) startSend(
 	ctx context.Context, destination string, messages []*bbqv1.Message, batch bool,
 ) (context.Context, span) {
-	if isTracingOff() {
+	if t.isTracingOff() {
 		return ctx, noopSpan
 	}
 	var links []trace.Link
 	own := make([]bool, len(messages))
 	for i, message := range messages {
-		if created := creationContext(message.GetAttributes()); created.IsValid() {
+		if created := t.creationContext(message.GetAttributes()); created.IsValid() {
 			own[i] = true
 			links = append(links, trace.Link{SpanContext: created})
 		}
@@ -99,43 +82,43 @@ func startSend(
 	} else if len(messages) == 1 {
 		options = append(options, withMessageKind(messages[0].GetKind()))
 	}
-	ctx, span := startSpan(ctx, kind, "send", "send", destination, options...)
+	ctx, span := t.startSpan(ctx, kind, "send", "send", destination, options...)
 	carrier := propagation.MapCarrier{}
-	otel.GetTextMapPropagator().Inject(ctx, carrier)
+	t.propagator().Inject(ctx, carrier)
 	for i, message := range messages {
 		if !own[i] && len(carrier) > 0 {
-			message.Attributes = withTraceContext(message.GetAttributes(), carrier)
+			message.Attributes = t.withTraceContext(message.GetAttributes(), carrier)
 		}
 	}
 	return ctx, span
 }
 
-func startReceive(ctx context.Context, queue string) (context.Context, span) {
-	if isTracingOff() {
+func (t *telemetry) startReceive(ctx context.Context, queue string) (context.Context, span) {
+	if t.isTracingOff() {
 		return ctx, noopSpan
 	}
-	return startSpan(ctx, trace.SpanKindClient, "receive", "receive", queue)
+	return t.startSpan(ctx, trace.SpanKindClient, "receive", "receive", queue)
 }
 
 // recordReceived records the received messages and links to their send spans.
-func (s span) recordReceived(deliveries []*Delivery) {
+func (t *telemetry) recordReceived(s span, deliveries []*Delivery) {
 	s.SetAttributes(attribute.Int("messaging.batch.message_count", len(deliveries)))
 	for _, delivery := range deliveries {
-		if created := creationContext(delivery.Attributes); created.IsValid() {
+		if created := t.creationContext(delivery.Attributes); created.IsValid() {
 			s.AddLink(trace.Link{SpanContext: created})
 		}
 	}
 }
 
 // startSettle starts the span of settling a list of receipts.
-func startSettle(
+func (t *telemetry) startSettle(
 	ctx context.Context, queue string, receipts []string, disposition disposition,
 ) (context.Context, span) {
-	if isTracingOff() {
+	if t.isTracingOff() {
 		return ctx, noopSpan
 	}
 	count := trace.WithAttributes(attribute.Int("messaging.batch.message_count", len(receipts)))
-	return startSpan(ctx, trace.SpanKindClient, "settle", disposition.name(), queue, count)
+	return t.startSpan(ctx, trace.SpanKindClient, "settle", disposition.name(), queue, count)
 }
 
 func (d disposition) name() string {
@@ -147,22 +130,22 @@ func (d disposition) name() string {
 
 // startDeliverySpan starts a span for one delivery, linked to the message's send span. Its parent is the
 // current span if there is one, else the send span.
-func startDeliverySpan(
+func (t *telemetry) startDeliverySpan(
 	ctx context.Context, kind trace.SpanKind, operation, name string, job *Delivery,
 ) (context.Context, span) {
-	if isTracingOff() {
+	if t.isTracingOff() {
 		return ctx, noopSpan
 	}
-	created := creationContext(job.Attributes)
+	created := t.creationContext(job.Attributes)
 	id := attribute.String("messaging.message.id", fmt.Sprint(job.Sequence))
 	options := []trace.SpanStartOption{trace.WithAttributes(id), withMessageKind(job.Kind)}
 	if created.IsValid() {
 		options = append(options, trace.WithLinks(trace.Link{SpanContext: created}))
 	}
 	if !trace.SpanContextFromContext(ctx).IsValid() {
-		ctx = contextOf(ctx, job.Attributes)
+		ctx = t.contextOf(ctx, job.Attributes)
 	}
-	return startSpan(ctx, kind, operation, name, job.Queue, options...)
+	return t.startSpan(ctx, kind, operation, name, job.Queue, options...)
 }
 
 func withMessageKind(kind string) trace.SpanStartOption {
@@ -172,7 +155,7 @@ func withMessageKind(kind string) trace.SpanStartOption {
 	return trace.WithAttributes(attribute.String("messaging.bbq.message.kind", kind))
 }
 
-func startSpan(
+func (t *telemetry) startSpan(
 	ctx context.Context, kind trace.SpanKind, operation, name, destination string,
 	options ...trace.SpanStartOption,
 ) (context.Context, span) {
@@ -182,25 +165,28 @@ func startSpan(
 		attribute.String("messaging.operation.name", name),
 		attribute.String("messaging.destination.name", destination),
 	))
-	ctx, started := tracer.Start(ctx, name+" "+destination, options...)
+	ctx, started := t.tracer().Start(ctx, name+" "+destination, options...)
+	if started.IsRecording() {
+		t.propagatorCheck.Do(t.checkPropagator)
+	}
 	return ctx, span{started}
 }
 
 // contextOf adds the trace context in a message's attributes to ctx.
-func contextOf(ctx context.Context, attributes map[string]string) context.Context {
+func (t *telemetry) contextOf(ctx context.Context, attributes map[string]string) context.Context {
 	if len(attributes) == 0 {
 		return ctx
 	}
-	return otel.GetTextMapPropagator().Extract(ctx, propagation.MapCarrier(attributes))
+	return t.propagator().Extract(ctx, propagation.MapCarrier(attributes))
 }
 
 // creationContext returns the span that sent a message.
-func creationContext(attributes map[string]string) trace.SpanContext {
-	return trace.SpanContextFromContext(contextOf(context.Background(), attributes))
+func (t *telemetry) creationContext(attributes map[string]string) trace.SpanContext {
+	return trace.SpanContextFromContext(t.contextOf(context.Background(), attributes))
 }
 
 // withTraceContext adds carrier to attributes, unless that would exceed the server's limits.
-func withTraceContext(attributes, carrier map[string]string) map[string]string {
+func (t *telemetry) withTraceContext(attributes, carrier map[string]string) map[string]string {
 	both := maps.Clone(carrier)
 	maps.Copy(both, attributes)
 	size := 0
@@ -208,6 +194,10 @@ func withTraceContext(attributes, carrier map[string]string) map[string]string {
 		size += len(key) + len(value)
 	}
 	if len(both) > attributesMax || size > attributeBytesMax {
+		t.fullMessageWarning.Do(func() {
+			t.logger().Warn("bbq: a trace ends at the queue, because the message's attributes leave no room for " +
+				"its context; the limits are 64 attributes and 64 KiB")
+		})
 		return attributes
 	}
 	return both

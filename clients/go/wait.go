@@ -73,10 +73,12 @@ func (t *tasks) ended() <-chan struct{} {
 	defer t.mutex.Unlock()
 	earlier, done := t.running, make(chan struct{})
 	t.running = new(sync.WaitGroup)
-	t.running.Go(func() {
+	t.running.Add(1)
+	go func(running *sync.WaitGroup) {
+		defer running.Done()
 		earlier.Wait()
 		close(done)
-	})
+	}(t.running)
 	return done
 }
 

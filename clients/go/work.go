@@ -13,6 +13,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -40,7 +41,7 @@ var errGraceOver = errors.New("the worker is stopping and its grace period has e
 //
 // If the handler returns nil, the message is acked. After an error, a panic or [runtime.Goexit] it is retried
 // after the queue's backoff. [RetryAfter] sets another delay, [Snooze] postpones it without using an attempt,
-// and [Permanent] dead-letters it. Failures are logged with [log/slog], and the nack's reason has the error,
+// and [Permanent] dead-letters it. Failures are logged (see [WithLogger]), and the nack's reason has the error,
 // the frames of a panic, and the wrapped errors. If the handler settles the delivery itself, Work does
 // nothing more. [Middleware] runs around the handler.
 //
@@ -64,7 +65,8 @@ var errGraceOver = errors.New("the worker is stopping and its grace period has e
 //
 // Work survives lost connections and server restarts. It stops in the same way and returns an error if the
 // queue does not exist, the token may not consume from it, the address has never led to BBQ, or cancelled
-// handlers have held all slots for the GraceTime. A nil handler is an error too.
+// handlers have held all slots for the GraceTime. A nil handler, or a [LivenessFile] that cannot be created, is
+// an error too.
 func (c *Client) Work(ctx context.Context, queue string, handler Handler, options ...WorkOption) error {
 	return c.WorkQueues(ctx, map[string]Handler{queue: handler}, options...)
 }
@@ -74,7 +76,8 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 // worker stops and returns that error.
 func (c *Client) WorkQueues(ctx context.Context, handlers map[string]Handler, options ...WorkOption) error {
 	opts := consumerOptions{concurrency: concurrencyDefault, grace: graceDefault,
-		queueConcurrency: QueueConcurrency{}, sessionID: randomID()}
+		queueConcurrency: QueueConcurrency{}, sessionID: randomID(),
+		livenessFile: strings.TrimSpace(os.Getenv(livenessVariable))}
 	for _, option := range options {
 		option.apply(&opts)
 	}
@@ -86,7 +89,7 @@ func (c *Client) WorkQueues(ctx context.Context, handlers map[string]Handler, op
 			return fmt.Errorf("QueueConcurrency names the queue %q, which has no handler", queue)
 		}
 	}
-	w := &worker{grace: opts.grace}
+	w := &worker{grace: opts.grace, telemetry: c.telemetry}
 	for queue, handler := range handlers {
 		wrapped, err := wrap(handler, opts.middleware)
 		if err != nil {
@@ -98,6 +101,13 @@ func (c *Client) WorkQueues(ctx context.Context, handlers map[string]Handler, op
 	defer c.workers.begin().Done()
 	if c.closing.Err() != nil {
 		return closedError("the client is closed")
+	}
+	if opts.livenessFile != "" {
+		stopTouching, err := w.startTouching(opts.livenessFile)
+		if err != nil {
+			return err
+		}
+		defer stopTouching()
 	}
 
 	// Handlers keep the values of ctx but must outlive it by the grace period.
@@ -129,7 +139,8 @@ func (o consumerOptions) forQueue(queue string) consumerOptions {
 
 // worker is the state of one call of [Client.WorkQueues].
 type worker struct {
-	grace time.Duration
+	grace     time.Duration
+	telemetry *telemetry
 	// ctx is the parent of the handlers' contexts. Once it has ended, no handler starts.
 	ctx            context.Context
 	cancelHandlers context.CancelCauseFunc
@@ -169,11 +180,16 @@ func (w *worker) stop() error {
 	stillRunning, failure := describeRunning(w.queues...), w.failure
 	w.Unlock()
 	if stillRunning != "" {
-		slog.Error("bbq: the worker has stopped, but cancelled handlers still run", "messages", stillRunning)
+		w.telemetry.logger().Error("bbq: the worker has stopped, but cancelled handlers still run",
+			"messages", stillRunning)
 	}
 	var left sync.WaitGroup
 	for _, q := range w.queues {
-		left.Go(q.session.leave)
+		left.Add(1)
+		go func() {
+			defer left.Done()
+			q.session.leave()
+		}()
 	}
 	left.Wait()
 	return failure
@@ -278,7 +294,7 @@ func describeRunning(queues ...*workerQueue) string {
 
 // process runs a handler on one delivery, and starts its settlement.
 func process(ctx context.Context, job *Delivery, handler Handler) {
-	ctx, span := startDeliverySpan(ctx, trace.SpanKindConsumer, "process", "process", job)
+	ctx, span := job.client.telemetry.startDeliverySpan(ctx, trace.SpanKindConsumer, "process", "process", job)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	// Only the end of ctx voids the handler's result.

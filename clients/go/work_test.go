@@ -5,6 +5,10 @@ package bbq
 import (
 	"context"
 	"errors"
+	"log/slog"
+	"net/http"
+	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -192,4 +196,60 @@ func TestClosingTheClientLetsAHandlerFinishAndPublish(t *testing.T) {
 	end()
 	counts(t, other, queue, 0, 0)
 	counts(t, other, results, 1, 0)
+}
+
+func TestAWorkerLogsTheLossAndTheReturnOfItsServerToItsOwnLogger(t *testing.T) {
+	global, own, proxy := logged(t), new(logs), newProxy(t)
+	logger := slog.New(slog.NewTextHandler(own, &slog.HandlerOptions{Level: slog.LevelWarn}))
+	client := connected(t, &Profile{URL: proxy.url, Token: serverProfile.Token}, WithLogger(logger))
+	queue := newQueue(t, client)
+	fill(t, client, queue, "a")
+	proxy.on("Subscribe", answer(http.StatusBadGateway))
+	end := begin(t, client, queue, func(context.Context, *Delivery) error { return Permanent("no") })
+	until(t, "the loss is logged", func() bool { return own.lines("subscription interrupted") == 1 })
+	proxy.on("Subscribe", nil)
+	until(t, "the failure is logged", func() bool { return own.lines("a handler failed") == 1 })
+	end()
+	is(t, "lines about the return", own.lines("subscription restored"), 1)
+	is(t, "lines of the default logger", global.lines("bbq"), 0)
+}
+
+// touched waits until a worker touches or creates a file again.
+func touched(t *testing.T, path string) {
+	t.Helper()
+	old := time.Unix(1, 0)
+	until(t, "the file exists", func() bool { return os.Chtimes(path, old, old) == nil })
+	until(t, "the file is touched", func() bool { return must(os.Stat(path)).ModTime().After(old) })
+}
+
+func TestAWorkerTouchesItsLivenessFileWithoutAServer(t *testing.T) {
+	logged(t)
+	path := filepath.Join(t.TempDir(), "alive")
+	t.Setenv(livenessVariable, path)
+	defer begin(t, connected(t, &Profile{URL: nowhere}, Lazy()), "q", succeed)()
+	touched(t, path)
+}
+
+func TestAWorkerTouchesItsLivenessFileWhileItDrains(t *testing.T) {
+	client, path := direct(t), filepath.Join(t.TempDir(), "alive")
+	queue := newQueue(t, client)
+	fill(t, client, queue, "a")
+	ctx, stop := context.WithCancel(t.Context())
+	release := make(chan struct{})
+	wait := background(t, func() error {
+		return client.Work(ctx, queue, func(context.Context, *Delivery) error {
+			stop()
+			<-release
+			return nil
+		}, LivenessFile(path), GraceTime(2*bound))
+	})
+	receive(t, ctx.Done())
+	touched(t, path)
+	close(release)
+	check(wait())
+}
+
+func TestAWorkerFailsIfItCannotCreateItsLivenessFile(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "missing", "alive")
+	says(t, direct(t).Work(t.Context(), "q", succeed, LivenessFile(path)), path, "LivenessFile", livenessVariable)
 }

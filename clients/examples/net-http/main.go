@@ -24,7 +24,8 @@ func main() {
 func run() (err error) {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	client, err := bbq.Connect(ctx) // reads BBQ_URL, BBQ_TOKEN and BBQ_CA_FILE
+	// Reads BBQ_URL, BBQ_TOKEN and BBQ_CA_FILE. With Lazy, the service starts even while BBQ is down.
+	client, err := bbq.Connect(ctx, bbq.Lazy())
 	if err != nil {
 		return err
 	}

@@ -116,7 +116,8 @@ func (r *recorder) Nack(_ context.Context, request *bbqv1.NackRequest) (*bbqv1.N
 		r.outcome.Settlement = Snoozed
 	}
 	if request.GetDelay() != nil {
-		r.outcome.Delay = new(request.GetDelay().AsDuration())
+		delay := request.GetDelay().AsDuration()
+		r.outcome.Delay = &delay
 	}
 	return &bbqv1.NackResponse{}, nil
 }

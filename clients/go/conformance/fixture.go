@@ -70,6 +70,8 @@ func get[T any](value T, err error) T {
 	return value
 }
 
+func pointerTo[T any](value T) *T { return &value }
+
 func same(what string, actual, expected any) {
 	if !reflect.DeepEqual(actual, expected) {
 		found, wanted := fmt.Sprint(actual), fmt.Sprint(expected)
@@ -77,8 +79,14 @@ func same(what string, actual, expected any) {
 	}
 }
 
+// asType is errors.AsType, which needs Go 1.26.
+func asType[E error](err error) (target E, ok bool) {
+	ok = errors.As(err, &target)
+	return target, ok
+}
+
 func refused(what string, err error, code connect.Code, reason string) *bbq.Error {
-	own, ok := errors.AsType[*bbq.Error](err)
+	own, ok := asType[*bbq.Error](err)
 	if !ok {
 		panic(failure{fmt.Errorf("%s is not refused: %v", what, err)})
 	}

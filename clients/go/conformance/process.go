@@ -213,8 +213,8 @@ func testKit(w *fixture) {
 	}{
 		{nil, bbqtest.Outcome{Settlement: bbqtest.Acked}},
 		{bbq.Permanent("no"), bbqtest.Outcome{Settlement: bbqtest.DeadLettered, Reason: "bbq.Permanent: no"}},
-		{bbq.Snooze(time.Hour), bbqtest.Outcome{Settlement: bbqtest.Snoozed, Delay: new(time.Hour)}},
-		{bbq.RetryAfter(time.Second), bbqtest.Outcome{Settlement: bbqtest.Nacked, Delay: new(time.Second),
+		{bbq.Snooze(time.Hour), bbqtest.Outcome{Settlement: bbqtest.Snoozed, Delay: pointerTo(time.Hour)}},
+		{bbq.RetryAfter(time.Second), bbqtest.Outcome{Settlement: bbqtest.Nacked, Delay: pointerTo(time.Second),
 			Reason: "bbq.RetryAfter: retry after 1s"}},
 	} {
 		handler := func(context.Context, *bbq.Delivery) error { return c.result }

@@ -2,12 +2,13 @@ module bbq.internal/client/tools
 
 go 1.26.0
 
+// The generated code needs a runtime at least as new as its plugin, so these versions are those of ../go.mod.
 tool (
 	connectrpc.com/connect/cmd/protoc-gen-connect-go
 	google.golang.org/protobuf/cmd/protoc-gen-go
 )
 
 require (
-	connectrpc.com/connect v1.21.1 // indirect
-	google.golang.org/protobuf v1.36.12 // indirect
+	connectrpc.com/connect v1.19.0 // indirect
+	google.golang.org/protobuf v1.36.9 // indirect
 )

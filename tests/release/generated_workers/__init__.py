@@ -72,7 +72,7 @@ def _ruby(directory):
 
 
 def _run_go(script, module):
-    # The client's build has compiled the dependencies without cgo.
+    # The client's tests have compiled the dependencies without cgo.
     variables = {
         "CGO_ENABLED": "0",
         "CHECKOUT": str(ROOT),
@@ -96,9 +96,10 @@ def _go_module(parent):
     (directory / "dial.go").write_text(GO_DIAL)
     (directory / "buf.gen.yaml").write_text(GO_TEMPLATE)
     shutil.copy(HERE / "job.go", directory)
-    # The recipe takes the newest dependencies. The test takes those that the Go client pins.
+    # The recipe takes the newest dependencies. The test takes the recent ones of the Go client's tracing tests.
     pinned = {
-        "go mod init": 'cp "$CHECKOUT/clients/go/go.mod" "$CHECKOUT/clients/go/go.sum" .\ngo mod edit -module',
+        "go mod init": 'cp "$CHECKOUT"/clients/go/conformance/tracing/go.[ms]* .\n'
+        "go mod edit -droprequire bbq.internal/client -dropreplace bbq.internal/client -module",
         "go get -tool": "go mod edit -tool",
     }
     _run_go(_replace(BUILD_GO, pinned), directory)

@@ -1,5 +1,5 @@
 // Command tracing processes one message of the queue `jobs` and exports its spans to a collector. It is a
-// separate module, so that the client does not depend on an exporter.
+// separate module, so that the client does not depend on OpenTelemetry's SDK or an exporter.
 package main
 
 import (

@@ -1,9 +1,12 @@
-package bbq
+package main
+
+// The client's tests that need OpenTelemetry's SDK, which the client's own module must not require.
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strings"
 	"sync"
@@ -15,7 +18,7 @@ import (
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 	"go.opentelemetry.io/otel/trace"
 
-	bbqv1 "bbq.internal/client/gen/bbq/v1"
+	bbq "bbq.internal/client"
 )
 
 const elsewhere = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -63,22 +66,14 @@ func attributesOf(span tracetest.SpanStub) string {
 }
 
 // traced returns a queue with these messages, which carry another process's trace context.
-func traced(t *testing.T, client *Client, bodies ...string) string {
+func traced(t *testing.T, client *bbq.Client, bodies ...string) string {
 	queue := newQueue(t, client)
 	for _, body := range bodies {
 		must(client.PublishAll(t.Context(), queue,
-			Message{Body: []byte(body), Attributes: map[string]string{"traceparent": elsewhere}}))
+			bbq.Message{Body: []byte(body), Attributes: map[string]string{"traceparent": elsewhere}}))
 	}
 	exporting().Reset()
 	return queue
-}
-
-// traces returns the traceparent header of each call of a method.
-func (p *proxy) traces(method string) (traces []string) {
-	for _, c := range p.seen(method) {
-		traces = append(traces, c.request.Header.Get("traceparent"))
-	}
-	return traces
 }
 
 func TestAMessageCarriesTheSpanThatSentIt(t *testing.T) {
@@ -88,17 +83,17 @@ func TestAMessageCarriesTheSpanThatSentIt(t *testing.T) {
 	ctx, order := otel.Tracer("application").Start(t.Context(), "order")
 	attributes := map[string]string{"color": "red"}
 	publisher := client.Publisher(many)
-	for queue, publish := range map[string]func(Message) error{
-		one: func(message Message) error {
+	for queue, publish := range map[string]func(bbq.Message) error{
+		one: func(message bbq.Message) error {
 			_, err := client.Publish(ctx, one, message)
 			return err
 		},
-		many: func(message Message) error {
+		many: func(message bbq.Message) error {
 			_, err := publisher.Publish(ctx, message)
 			return errors.Join(err, publisher.Flush(ctx))
 		},
 	} {
-		if err := publish(Message{Attributes: attributes}); err != nil {
+		if err := publish(bbq.Message{Attributes: attributes}); err != nil {
 			t.Fatal(err)
 		}
 		send := finished(t, "send "+queue)
@@ -116,24 +111,26 @@ func TestAMessageCarriesTheSpanThatSentIt(t *testing.T) {
 
 func TestAContextOfTheApplicationIsKeptAndLinked(t *testing.T) {
 	exporting().Reset()
-	proxy, client := proxied(t)
+	var log strings.Builder
+	_, client := proxied(t, bbq.WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
 	queue := newQueue(t, client)
 	full := map[string]string{}
-	for i := range attributesMax {
+	for i := range 64 {
 		full[fmt.Sprint(i)] = ""
 	}
 	_, err := client.PublishAll(t.Context(), queue,
-		Message{Attributes: map[string]string{"traceparent": elsewhere}}, Message{},
-		Message{Attributes: full})
+		bbq.Message{Attributes: map[string]string{"traceparent": elsewhere}}, bbq.Message{},
+		bbq.Message{Attributes: full})
 	if err != nil {
 		t.Fatal(err)
 	}
 	send := finished(t, "send "+queue)
 	var carried []string
-	for _, message := range decode(proxy.seen("Publish")[0], new(bbqv1.PublishRequest)).GetMessages() {
-		carried = append(carried, message.GetAttributes()["traceparent"])
+	for _, message := range must(client.Receive(t.Context(), queue, 3, 0)) {
+		carried = append(carried, message.Attributes["traceparent"])
 	}
-	same(t, "what the messages carry", carried, []string{elsewhere, header(send), ""})
+	is(t, "what the messages carry", strings.Join(carried, ","), elsewhere+","+header(send)+",")
+	is(t, "warnings", strings.Count(log.String(), "leave no room"), 1)
 	is(t, "links", len(send.Links), 1)
 	is(t, "the link", send.Links[0].SpanContext.SpanID().String(), strings.Split(elsewhere, "-")[2])
 	is(t, "the attributes", attributesOf(send),
@@ -141,12 +138,11 @@ func TestAContextOfTheApplicationIsKeptAndLinked(t *testing.T) {
 }
 
 func TestAHandlerWorksWithinTheTraceOfItsMessage(t *testing.T) {
-	logged(t)
 	proxy, client := proxied(t)
 	results, queue := newQueue(t, client), traced(t, client, "a")
-	handler := func(ctx context.Context, job *Delivery) error {
+	handler := func(ctx context.Context, job *bbq.Delivery) error {
 		if string(job.Body) == "a" {
-			return job.AckAndPublish(ctx, results, Message{})
+			return job.AckAndPublish(ctx, results, bbq.Message{})
 		}
 		return errors.New("no such picture")
 	}
@@ -171,13 +167,44 @@ func TestAHandlerWorksWithinTheTraceOfItsMessage(t *testing.T) {
 }
 
 func TestManualConsumptionRecordsReceiveSpans(t *testing.T) {
-	client := direct(t)
+	_, client := proxied(t)
 	queue := traced(t, client, "a")
-	check(next(t, client.Subscribe(t.Context(), queue)).Ack(t.Context()))
+	check(must(client.Subscribe(t.Context(), queue).Next(t.Context())).Ack(t.Context()))
 	for _, name := range []string{"receive " + queue, "ack " + queue} {
 		span := finished(t, name)
 		is(t, "the trace", span.SpanContext.TraceID().String(), strings.Split(elsewhere, "-")[1])
 		is(t, "links", len(span.Links), 1)
 		is(t, "the kind", span.SpanKind, trace.SpanKindClient)
 	}
+}
+
+func TestAClientUsesItsOwnProviderAndPropagator(t *testing.T) {
+	exporting().Reset()
+	defer otel.SetTextMapPropagator(otel.GetTextMapPropagator())
+	otel.SetTextMapPropagator(propagation.Baggage{})
+	spans := tracetest.NewInMemoryExporter()
+	_, client := proxied(t, bbq.WithTracerProvider(sdk.NewTracerProvider(sdk.WithSyncer(spans))),
+		bbq.WithPropagator(propagation.TraceContext{}))
+	queue := newQueue(t, client)
+	must(client.Publish(t.Context(), queue, bbq.Message{}))
+	traces := make(chan trace.TraceID, 1)
+	defer begin(t, client, queue, func(ctx context.Context, _ *bbq.Delivery) error {
+		traces <- trace.SpanContextFromContext(ctx).TraceID()
+		return nil
+	})()
+	is(t, "the handler's trace", <-traces, spans.GetSpans()[0].SpanContext.TraceID())
+	is(t, "spans of the global provider", len(exporting().GetSpans()), 0)
+}
+
+func TestAMissingPropagatorIsLoggedOnce(t *testing.T) {
+	exporting()
+	defer otel.SetTextMapPropagator(otel.GetTextMapPropagator())
+	otel.SetTextMapPropagator(propagation.NewCompositeTextMapPropagator())
+	var log strings.Builder
+	_, client := proxied(t, bbq.WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
+	queue := newQueue(t, client)
+	for range 2 {
+		must(client.Publish(t.Context(), queue, bbq.Message{}))
+	}
+	is(t, "warnings", strings.Count(log.String(), "no propagator is set"), 1)
 }
