@@ -14,13 +14,15 @@
     <license><name>Apache-2.0</name><url>https://www.apache.org/licenses/LICENSE-2.0</url></license>
   </licenses>
 
-  <!-- All versions are pinned here. checksums.sha256 has the hash of every jar on the runtime and test class paths. -->
+  <!-- gRPC, protobuf and Jackson are the oldest supported versions, so that the client raises none in its host.
+       Generated code runs only on its own version of protobuf and later ones. conformance/oldest checks the range.
+       All versions are pinned here. checksums.sha256 has the hash of every jar on the runtime and test class paths. -->
   <properties>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <grpc.version>1.80.0</grpc.version>
-    <protobuf.version>4.34.1</protobuf.version>
-    <jackson.version>2.21.8</jackson.version>
+    <grpc.version>1.69.0</grpc.version>
+    <protobuf.version>3.25.5</protobuf.version>
+    <jackson.version>2.18.2</jackson.version>
     <opentelemetry.version>1.69.0</opentelemetry.version>
     <junit.version>5.14.4</junit.version>
     <bbq.directory>${project.basedir}/target</bbq.directory>
@@ -50,7 +52,7 @@
       <groupId>com.fasterxml.jackson.datatype</groupId><artifactId>jackson-datatype-jdk8</artifactId>
       <version>${jackson.version}</version>
     </dependency>
-    <!-- Tracing; used only if the application has OpenTelemetry on its class path. -->
+    <!-- Tracing; used only if the application has OpenTelemetry on its class path, in the application's version. -->
     <dependency>
       <groupId>io.opentelemetry</groupId><artifactId>opentelemetry-api</artifactId><version>${opentelemetry.version}</version>
       <optional>true</optional>

@@ -20,6 +20,9 @@
     <dependency>
       <groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-webmvc</artifactId>
     </dependency>
+    <dependency>
+      <groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-opentelemetry</artifactId>
+    </dependency>
     <dependency><groupId>bbq</groupId><artifactId>bbq-client</artifactId><version>0.1.0</version></dependency>
   </dependencies>
 

@@ -2,8 +2,11 @@ package shop;
 
 import bbq.client.CallException;
 import bbq.client.Client;
+import bbq.client.ClientOptions;
 import bbq.client.Delivery;
 import bbq.client.Message;
+import bbq.client.Profile;
+import io.opentelemetry.api.OpenTelemetry;
 import java.time.Duration;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
@@ -29,11 +32,11 @@ public class Shop {
 
   /**
    * Reads BBQ_URL, BBQ_TOKEN and BBQ_CA_FILE. On SIGTERM, Spring finishes the requests, then closes
-   * it.
+   * it. Spring sets no global OpenTelemetry instance, so traces need this one to reach the workers.
    */
   @Bean
-  Client bbq() {
-    return Client.connect();
+  Client bbq(OpenTelemetry openTelemetry) {
+    return Client.connect(Profile.find(), new ClientOptions().openTelemetry(openTelemetry));
   }
 
   /** A worker that Spring stops before it closes the beans that its handler uses. */

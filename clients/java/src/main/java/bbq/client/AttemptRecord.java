@@ -30,9 +30,9 @@ record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Na
     // expected.
     boolean hasError = nack != null && !nack.snooze() && !delivery.isCancelRequested();
     if (outcome == Outcome.DEAD) {
-      Log.error(line(outcome), printableFailure());
+      delivery.log().error(line(outcome), printableFailure());
     } else if (outcome == Outcome.RETRYING || outcome == Outcome.LOST || hasError) {
-      Log.warn(line(outcome), printableFailure());
+      delivery.log().warn(line(outcome), printableFailure());
     }
   }
 

@@ -44,6 +44,7 @@ final class Authorization implements ClientInterceptor {
   /** One of the server's own tokens, or a JWT. */
   private static final Pattern TOKEN = Pattern.compile("bbq_[\\w-]{40,}|(?<![\\w-])eyJ[\\w-]{8,}");
 
+  private final Log log;
   private final String file;
 
   /** Null unless the client certificate comes from a file. */
@@ -56,7 +57,8 @@ final class Authorization implements ClientInterceptor {
   /** Until then, a refused token is more likely wrong than late. */
   private volatile boolean wasAccepted;
 
-  Authorization(Profile profile) {
+  Authorization(Profile profile, Log log) {
+    this.log = log;
     file = profile.tokenFile();
     token = file == null ? profile.token() : read();
     if (token != null && !token.matches("[ -~]*")) {
@@ -122,7 +124,7 @@ final class Authorization implements ClientInterceptor {
       return error;
     }
     if (isWarningDue()) {
-      Log.warn(
+      log.warn(
           "the server refuses the credential in "
               + renewable
               + "; retrying until that file is renewed: "
@@ -150,7 +152,7 @@ final class Authorization implements ClientInterceptor {
       } catch (ProfileException unusable) {
         // The file may be in the middle of being replaced; keep the previous token.
         if (isWarningDue()) {
-          Log.warn(unusable.getMessage() + "; the previous token stays in use");
+          log.warn(unusable.getMessage() + "; the previous token stays in use");
         }
       }
     }

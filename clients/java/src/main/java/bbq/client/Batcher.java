@@ -21,8 +21,6 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
-import java.util.function.IntPredicate;
-import java.util.stream.IntStream;
 
 /**
  * Puts single messages into shared Publish calls, for {@link Client#publish} and for {@link
@@ -31,7 +29,7 @@ import java.util.stream.IntStream;
  * <p>Invariants: a message waits for the answer to another call for at most 2 ms, unless its order
  * or a limit requires it. Messages that share an ordering key or an id are sent in order, and never
  * in two calls at once. A message whose error says that nothing was stored is never sent
- * afterwards. An idle target has no state.
+ * afterwards. An idle target has no state. A stopped batcher starts no call.
  */
 final class Batcher {
   /**
@@ -50,6 +48,13 @@ final class Batcher {
   /** The limits for one target. A message above {@code callBytesMax} is sent alone. */
   record Limits(int callMessagesMax, int callBytesMax, int callsInFlight) {
     static final Limits DEFAULT = new Limits(1_000, 256 * 1024, 64);
+  }
+
+  /** What a failed message means for the later ones. */
+  enum OnFailure {
+    CONTINUE,
+    /** The later messages fail without being stored, until {@link Batcher#resume} is called. */
+    STOP
   }
 
   /** A message and its result. */
@@ -105,12 +110,20 @@ final class Batcher {
   private final Connection connection;
   private final Producers producers;
   private final Limits limits;
+  private final OnFailure onFailure;
   private final Duration timeout;
+  private boolean isStopped;
 
   /** The targets with a call in flight. */
   private final Map<PublishRequest, Target> targets = new HashMap<>();
 
-  Batcher(Connection connection, Producers producers, Limits limits, Duration timeout) {
+  Batcher(
+      Connection connection,
+      Producers producers,
+      Limits limits,
+      OnFailure onFailure,
+      Duration timeout) {
+    this.onFailure = onFailure;
     this.connection = connection;
     this.producers = producers;
     this.limits = limits;
@@ -119,12 +132,20 @@ final class Batcher {
 
   /** Publishes a message in the background. The future completes on the thread of its call. */
   synchronized CompletableFuture<Published> submit(PublishRequest destination, Message message) {
+    if (isStopped) {
+      return CompletableFuture.failedFuture(CallException.earlierMessageFailed());
+    }
     Entry entry = new Entry(message, null);
     Target target = add(destination, entry);
     if (target.callsInFlight == 0) {
       flush(target);
     }
     return entry.result;
+  }
+
+  /** Accepts messages again after a failure. No call may be in flight. */
+  synchronized void resume() {
+    isStopped = false;
   }
 
   /** Publishes a message and waits for its result. Giving up never affects another caller. */
@@ -177,7 +198,7 @@ final class Batcher {
           entry.result, entry.deadline.offset(DEADLINE_SLACK_MS, TimeUnit.MILLISECONDS));
     }
     entry.result.completeExceptionally(
-        cancelled != null ? cancelled : CallException.deadlineExceeded());
+        cancelled != null ? cancelled : connection.unansweredAtDeadline());
   }
 
   private Target add(PublishRequest destination, Entry entry) {
@@ -238,7 +259,10 @@ final class Batcher {
 
   /** Makes one call, and gives each entry its result. */
   private void send(Target target, List<Entry> batch) {
-    PublishRequest.Builder request = target.destination.toBuilder().setIndependent(true);
+    PublishRequest.Builder request =
+        target.destination.toBuilder()
+            .setIndependent(true)
+            .setStopAtRefusal(onFailure == OnFailure.STOP);
     batch.forEach(entry -> request.addMessages(entry.message.wire()));
     Deadline fromNow = Waits.deadline(timeout);
     Deadline deadline =
@@ -249,40 +273,75 @@ final class Batcher {
     List<PublishResult> results;
     try {
       results =
-          Tracing.TRACING
+          connection
+              .tracing()
               .of(batch.get(0).message)
               .within(() -> producers.publish(request, deadline));
     } catch (RuntimeException | Error error) {
+      List<Entry> unsent = stop(target);
       endCall(target, batch, List.of());
       batch.forEach(entry -> entry.result.completeExceptionally(error));
+      failUnsent(unsent);
       return;
     }
-    // A topic's message may not fit into the call, through no fault of its own. Refusals may follow
-    // it.
-    IntPredicate isLeftOver =
-        i -> i > 0 && results.get(i).getError().getReason().equals("BATCH_FULL");
-    endCall(
-        target,
-        batch,
-        IntStream.range(0, batch.size()).filter(isLeftOver).mapToObj(batch::get).toList());
+    List<Entry> leftOver = new ArrayList<>();
+    boolean hasRefusal = false;
+    for (int i = 0; i < batch.size(); i++) {
+      if (isLeftOver(results, i)) {
+        leftOver.add(batch.get(i));
+      } else if (results.get(i).hasError()) {
+        hasRefusal = true;
+      }
+    }
+    List<Entry> unsent = hasRefusal ? stop(target) : List.of();
+    boolean isRequeued = endCall(target, batch, leftOver);
     for (int i = 0; i < batch.size(); i++) {
       PublishResult result = results.get(i);
       if (!result.hasError()) {
         batch.get(i).result.complete(Published.of(result));
-      } else if (!isLeftOver.test(i)) {
+      } else if (!isLeftOver(results, i)) {
         batch.get(i).result.completeExceptionally(CallException.refused(result.getError()));
       }
     }
+    if (!isRequeued) {
+      failUnsent(leftOver);
+    }
+    failUnsent(unsent);
   }
 
-  private synchronized void endCall(Target target, List<Entry> batch, List<Entry> leftOver) {
+  /** Whether only sharing the call has kept a message from being stored. Refusals may follow it. */
+  private static boolean isLeftOver(List<PublishResult> results, int index) {
+    return index > 0 && results.get(index).getError().getReason().equals("BATCH_FULL");
+  }
+
+  /** Applies {@link #onFailure}, and returns the waiting messages that will not be sent. */
+  private synchronized List<Entry> stop(Target target) {
+    if (onFailure == OnFailure.CONTINUE) {
+      return List.of();
+    }
+    isStopped = true;
+    List<Entry> unsent = List.copyOf(target.waiting);
+    target.waiting.clear();
+    return unsent;
+  }
+
+  /** The caller must not hold the batcher's lock, because the results take the publisher's. */
+  private static void failUnsent(List<Entry> entries) {
+    for (Entry entry : entries) {
+      entry.result.completeExceptionally(CallException.earlierMessageFailed());
+    }
+  }
+
+  /** Returns whether the left-over messages wait for another call. */
+  private synchronized boolean endCall(Target target, List<Entry> batch, List<Entry> leftOver) {
     batch.forEach(entry -> entry.keys.forEach(target.keysInFlight::remove));
     target.callsInFlight--;
     for (int i = leftOver.size() - 1; i >= 0; i--) {
-      if (!leftOver.get(i).result.isDone()) {
+      if (!isStopped && !leftOver.get(i).result.isDone()) {
         target.waiting.addFirst(leftOver.get(i));
       }
     }
     flush(target);
+    return !isStopped;
   }
 }

@@ -27,9 +27,12 @@ import javax.net.ssl.SSLException;
  * <p>An error is the server's only if it has a {@link #reason}. Whatever a proxy or the network
  * makes of a call is reported as {@code UNAVAILABLE}.
  */
-public sealed class CallException extends BbqException permits MessageNotFoundException {
+public sealed class CallException extends BbqException
+    permits MessageNotFoundException, PublisherStoppedException {
   private static final long serialVersionUID = 1L;
   private static final String DOMAIN = "bbq.v1";
+  private static final String PREVIOUS_ERROR = "previous error: ";
+  static final String EARLIER_MESSAGE_REFUSED = "EARLIER_MESSAGE_REFUSED";
 
   /**
    * The codes that gRPC gives to a broken connection, a reset stream, and HTTP's 429 and 502 to
@@ -127,6 +130,17 @@ public sealed class CallException extends BbqException permits MessageNotFoundEx
     return new CallException(code, error.getMessage(), Source.SERVER, answer, Effect.NONE, null);
   }
 
+  /** The error of a message that a stopped publisher has not sent. */
+  static CallException earlierMessageFailed() {
+    return new CallException(
+        Code.FAILED_PRECONDITION,
+        "an earlier message of this publisher has failed, so this message was not sent",
+        Source.CALLER,
+        new Answer(EARLIER_MESSAGE_REFUSED, null),
+        Effect.NONE,
+        null);
+  }
+
   /** Converts the status of a channel that could not connect. */
   static CallException connecting(String url, Status status) {
     Throwable cause = status.getCause();
@@ -188,9 +202,23 @@ public sealed class CallException extends BbqException permits MessageNotFoundEx
 
   /** Returns a copy whose message says whether anything was stored. For calls that publish. */
   CallException withStorageOutcome() {
-    String stored =
-        isUnprocessed() ? "; nothing was stored" : "; it is not known whether anything was stored";
-    return new CallException(code, getMessage() + stored, source, answer, effect, getCause());
+    return withNote(
+        isUnprocessed() ? "nothing was stored" : "it is not known whether anything was stored");
+  }
+
+  /** Explains a timeout by the error of an earlier attempt, unless {@code previous} is null. */
+  CallException after(CallException previous) {
+    if (code != Code.DEADLINE_EXCEEDED
+        || previous == null
+        || getMessage().contains(PREVIOUS_ERROR)) {
+      return this;
+    }
+    return withNote(PREVIOUS_ERROR + previous.getMessage());
+  }
+
+  /** Returns a copy whose message ends with {@code note}. */
+  CallException withNote(String note) {
+    return new CallException(code, getMessage() + "; " + note, source, answer, effect, getCause());
   }
 
   /** Returns the gRPC status code. */

@@ -138,7 +138,8 @@ final class Channels {
               failure = null;
               endPass();
               pass.complete(channel);
-            } catch (RuntimeException | LinkageError error) {
+            } catch (RuntimeException | Error error) {
+              Threads.reportFatalCause(error);
               Threads.after(FAILURE_SHARED, this::endPass);
               pass.completeExceptionally(error);
             }
@@ -213,6 +214,7 @@ final class Channels {
     boolean isFirst = lastConnected == null && addresses.size() == 1;
     Status status = handshake(channel, isFirst ? FIRST_HANDSHAKE_TIMEOUT : HANDSHAKE_TIMEOUT);
     if (!status.isOk()) {
+      Threads.reportFatalCause(status.getCause());
       abandon(channel);
       errors.add(CallException.connecting(address.endpoint().url(), status));
       failure = mostTelling(errors);
@@ -258,6 +260,8 @@ final class Channels {
     ManagedChannelBuilder<?> builder =
         Grpc.newChannelBuilder(address.target(), credentials)
             .overrideAuthority(endpoint.authority())
+            // On gRPC's own threads, a fatal error would end a stream's callbacks unnoticed.
+            .executor(Threads::run)
             .proxyDetector(target -> null)
             .keepAliveTime(KEEP_ALIVE_SECONDS, SECONDS)
             .keepAliveTimeout(KEEP_ALIVE_TIMEOUT_SECONDS, SECONDS)

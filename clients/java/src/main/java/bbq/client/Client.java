@@ -1,6 +1,5 @@
 package bbq.client;
 
-import static bbq.client.Tracing.TRACING;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import bbq.v1.AdminServiceGrpc;
@@ -105,7 +104,17 @@ public final class Client implements AutoCloseable {
    * attempt.
    */
   public static Client connect(Profile profile, Duration wait) {
-    Client client = connectLazily(profile);
+    return connect(profile, wait, new ClientOptions());
+  }
+
+  /** Like {@link #connect(Profile)}, with the application's logger or OpenTelemetry instance. */
+  public static Client connect(Profile profile, ClientOptions options) {
+    return connect(profile, DEADLINE, options);
+  }
+
+  /** Like {@link #connect(Profile, Duration)}, with options. */
+  public static Client connect(Profile profile, Duration wait, ClientOptions options) {
+    Client client = connectLazily(profile, options);
     try {
       client.connection.waitUntilConnected(Waits.deadline(wait));
     } catch (RuntimeException unreachable) {
@@ -117,10 +126,17 @@ public final class Client implements AutoCloseable {
 
   /** Returns a client that connects on its first call. */
   public static Client connectLazily(Profile profile) {
-    Connection connection = new Connection(profile);
+    return connectLazily(profile, new ClientOptions());
+  }
+
+  /** Like {@link #connectLazily(Profile)}, with options. */
+  public static Client connectLazily(Profile profile, ClientOptions options) {
+    Connection connection = new Connection(profile, options);
     Producers producers = new Producers(connection);
-    Batcher batcher = new Batcher(connection, producers, Batcher.Limits.DEFAULT, DEADLINE);
-    Outstanding outstanding = new Outstanding();
+    Batcher batcher =
+        new Batcher(
+            connection, producers, Batcher.Limits.DEFAULT, Batcher.OnFailure.CONTINUE, DEADLINE);
+    Outstanding outstanding = new Outstanding(connection.log());
     connection.whenDropped(outstanding::release);
     return new Client(connection, producers, batcher, DEADLINE, outstanding);
   }
@@ -338,7 +354,7 @@ public final class Client implements AutoCloseable {
 
   private Published publishOne(PublishRequest.Builder request, Message message) {
     List<Message> messages = List.of(message);
-    Tracing.Span span = TRACING.send(destination(request), messages, false);
+    Tracing.Span span = connection.tracing().send(destination(request), messages, false);
     return span.during(
         () -> {
           Message traced = span.injectInto(messages).get(0);
@@ -351,7 +367,7 @@ public final class Client implements AutoCloseable {
   }
 
   private List<Published> publishAll(PublishRequest.Builder request, List<Message> messages) {
-    Tracing.Span span = TRACING.send(destination(request), messages, true);
+    Tracing.Span span = connection.tracing().send(destination(request), messages, true);
     return span.during(
         () -> {
           if (messages.isEmpty()) {
@@ -387,8 +403,9 @@ public final class Client implements AutoCloseable {
   /** Returns a publisher that batches messages for one queue. */
   public Publisher publisher(String queue, Publisher.Options options) {
     Objects.requireNonNull(queue, "queue");
-    Batcher own = new Batcher(connection, producers, options.limits(), timeout);
-    return new Publisher(own, outstanding, queue, options);
+    Batcher own =
+        new Batcher(connection, producers, options.limits(), Batcher.OnFailure.STOP, timeout);
+    return new Publisher(connection, own, outstanding, queue, options);
   }
 
   /**
@@ -495,7 +512,10 @@ public final class Client implements AutoCloseable {
    *
    * @throws CallException after such a stop, on a permanent error such as a missing queue or a
    *     token that may not consume from it; or with {@code ABORTED} if cancelled handlers hold all
-   *     slots for the grace period
+   *     slots for the grace period, or gRPC no longer ends its calls
+   * @throws Error after such a stop, if one of the client's own threads has had a fatal error, such
+   *     as an {@link OutOfMemoryError}. An error that a handler throws only fails its attempt
+   * @throws java.io.UncheckedIOException if the liveness file cannot be created
    */
   public void work(String queue, Handler handler, WorkOptions options) {
     work(new QueueHandlers().on(queue, handler), options);
@@ -557,7 +577,7 @@ public final class Client implements AutoCloseable {
             .setConsumerName(ConsumerName.orDefault(request.getConsumerName()))
             .build();
     PlainCalls origin = plainCalls(request.getQueue());
-    Tracing.Span span = TRACING.receive(request.getQueue());
+    Tracing.Span span = connection.tracing().receive(request.getQueue());
     return span.during(
         () -> {
           List<Delivery> deliveries =
@@ -575,14 +595,16 @@ public final class Client implements AutoCloseable {
 
   /** Acks messages by receipt. Returns the receipts that failed; all others succeeded. */
   public List<ReceiptFailure> ack(String queue, List<String> receipts) {
-    return TRACING
+    return connection
+        .tracing()
         .settleAll("ack", queue, receipts.size())
         .during(() -> outstanding.writing(() -> plainCalls(queue).ack(receipts)));
   }
 
   /** Nacks messages by receipt. Returns the receipts that failed; all others succeeded. */
   public List<ReceiptFailure> nack(String queue, List<String> receipts, Nack how) {
-    return TRACING
+    return connection
+        .tracing()
         .settleAll("nack", queue, receipts.size())
         .during(() -> outstanding.writing(() -> plainCalls(queue).nack(receipts, how)));
   }
@@ -615,8 +637,8 @@ public final class Client implements AutoCloseable {
    * all subscriptions like {@link Subscription#close}, cancels all calls and closes the connection.
    * Later calls fail with {@code CANCELLED}, also on clients from {@link #withDeadline}.
    *
-   * @throws BbqException after closing, if a message accepted by a {@link Publisher} was not
-   *     confirmed
+   * @throws PublisherStoppedException after closing, if a {@link Publisher} still had unconfirmed
+   *     messages, and has failed
    */
   @Override
   public void close() {

@@ -60,13 +60,20 @@ final class Connection {
   private static final Cleaner CLEANER = Cleaner.create();
 
   private final String url;
+  private final Log log;
+  private final Tracing tracing;
   private final Authorization authorization;
   private final Channels channels;
   private final CompletableFuture<Void> closed = new CompletableFuture<>();
   private volatile boolean hasAnswered;
 
+  /** The latest transient failure of any call; null once a call has had a response. */
+  private volatile CallException latestFailure;
+
   /** Throws {@link ProfileException} if the profile is unusable. */
-  Connection(Profile profile) {
+  Connection(Profile profile, ClientOptions options) {
+    log = options.log();
+    tracing = options.tracing();
     url = profile.url();
     List<Endpoint> endpoints = Endpoint.parseAll(profile);
     if (profile.transport() != null
@@ -77,7 +84,7 @@ final class Connection {
     if ((profile.clientCertificate() == null) != (profile.clientKey() == null)) {
       throw Endpoint.invalid(url, "`client_certificate` and `client_key` must be set together");
     }
-    authorization = new Authorization(profile);
+    authorization = new Authorization(profile, log);
     channels = new Channels(profile, endpoints);
     whenDropped(channels::shutDown);
   }
@@ -89,6 +96,14 @@ final class Connection {
 
   String url() {
     return url;
+  }
+
+  Log log() {
+    return log;
+  }
+
+  Tracing tracing() {
+    return tracing;
   }
 
   /** Connects, with retries until the deadline, because the server may still be starting. */
@@ -139,7 +154,13 @@ final class Connection {
         .failure()
         .orElseGet(
             () -> new CallException(Status.Code.DEADLINE_EXCEEDED, why + " before the deadline"))
+        .after(latestFailure)
         .unsent();
+  }
+
+  /** The error of a caller whose deadline has passed while another thread repeats its request. */
+  CallException unansweredAtDeadline() {
+    return CallException.deadlineExceeded().after(channels.failure().orElse(latestFailure));
   }
 
   /** Makes a unary call, and repeats it until the deadline where that is safe. */
@@ -148,6 +169,7 @@ final class Connection {
     Deadline until = deadline;
     boolean mayBeApplied = false;
     CallException unavailable = null;
+    CallException previous = null;
     String id = needsAttemptHeader(method) ? RandomId.generate() : null;
     for (long attempt = 1; ; attempt++) {
       Metadata headers = new Metadata();
@@ -170,9 +192,11 @@ final class Connection {
         if (!shouldRepeat(error) || spare.isNegative()) {
           // NO_LEADER or DRAINING says more than the timeout of the attempt that followed it.
           boolean isTimeout = error.code() == Status.Code.DEADLINE_EXCEEDED;
-          CallException reported = isTimeout && unavailable != null ? unavailable : error;
+          CallException reported =
+              isTimeout && unavailable != null ? unavailable : error.after(previous);
           throw mayBeApplied ? reported.withUnknownOutcome() : reported;
         }
+        previous = error;
         if (isNodeUnavailable(error)) {
           unavailable = error;
         }
@@ -200,19 +224,20 @@ final class Connection {
 
   /** Returns a channel that adds the token, the namespace and the trace context to each call. */
   Channel withHeaders(ManagedChannel channel) {
-    return Tracing.TRACING.propagating(
-        ClientInterceptors.intercept(channel, authorization, NAMESPACES));
+    return tracing.propagating(ClientInterceptors.intercept(channel, authorization, NAMESPACES));
   }
 
   /** Records that a call or a stream has had a response. */
   void answered() {
     hasAnswered = true;
+    latestFailure = null;
   }
 
   /**
    * Converts the status of a failed attempt, and leaves the channel if another one may do better.
    */
   CallException failed(ManagedChannel channel, StatusRuntimeException status, Deadline deadline) {
+    Threads.reportFatalCause(status);
     CallException error = authorization.allowingRenewal(CallException.from(status));
     if (error.isTransportFailure()) {
       Optional<CallException> cancelled = cancellation();
@@ -222,6 +247,9 @@ final class Connection {
       if (Waits.left(deadline).compareTo(ATTEMPT_MIN) < 0) {
         return CallException.deadlineExceeded();
       }
+    }
+    if (error.isTransient()) {
+      latestFailure = error;
     }
     if (error.source() == Source.STALE_CREDENTIAL && authorization.dependsOnConnection()) {
       channels.abandon(channel);

@@ -1,7 +1,5 @@
 package bbq.client;
 
-import static bbq.client.Tracing.TRACING;
-
 import bbq.v1.AckRequest;
 import bbq.v1.ExtendRequest;
 import bbq.v1.ExtendResponse;
@@ -206,7 +204,7 @@ public final class Delivery {
    *     on trying
    */
   public void ack() {
-    Waits.result(settle(Optional.empty()), origin.settlementDeadline());
+    await(settle(Optional.empty()));
   }
 
   /**
@@ -221,7 +219,7 @@ public final class Delivery {
    * #ack}.
    */
   public void nack(Nack how) {
-    Waits.result(settle(Optional.of(how)), origin.settlementDeadline());
+    await(settle(Optional.of(how)));
   }
 
   /**
@@ -267,7 +265,8 @@ public final class Delivery {
   }
 
   private Published ackAndPublish(PublishRequest.Builder target, Message message) {
-    Tracing.Span sending = TRACING.send(Client.destination(target), List.of(message), false);
+    Tracing.Span sending =
+        origin.tracing().send(Client.destination(target), List.of(message), false);
     target.addMessages(sending.injectInto(List.of(message)).get(0).wire());
     TransactRequest.Builder request = TransactRequest.newBuilder().addPublishes(target);
     if (!receipt().isEmpty()) {
@@ -279,7 +278,7 @@ public final class Delivery {
     }
     CompletableFuture<Void> done = new CompletableFuture<>();
     if (!receipt().isEmpty()) {
-      TRACING.settle("ack", this).endWith(done);
+      origin.tracing().settle("ack", this).endWith(done);
     }
     synchronized (this) {
       sentNack = null;
@@ -372,6 +371,10 @@ public final class Delivery {
     }
   }
 
+  Log log() {
+    return origin.log();
+  }
+
   Nack sentNack() {
     return sentNack;
   }
@@ -429,7 +432,7 @@ public final class Delivery {
       sentNack = nack.orElse(null);
       settlement = result;
     }
-    Tracing.Span span = TRACING.settle(nack.isEmpty() ? "ack" : "nack", this);
+    Tracing.Span span = origin.tracing().settle(nack.isEmpty() ? "ack" : "nack", this);
     span.endWith(result);
     ByteString ackResult = nack.isEmpty() ? result() : ByteString.EMPTY;
     // Outside this object's lock, which a session takes while it holds its own.
@@ -460,6 +463,15 @@ public final class Delivery {
                   wire.toBuilder().clearReceipt().clearAckFirst().clearLeaseExpiresAt().build();
               return Optional.of(new Delivery(acked, origin));
             });
+  }
+
+  private void await(CompletableFuture<Void> settled) {
+    if (!Waits.untilDone(settled, origin.settlementDeadline())) {
+      throw Thread.currentThread().isInterrupted()
+          ? CallException.interrupted()
+          : origin.settlementTimeout();
+    }
+    Waits.result(settled, Waits.NEVER);
   }
 
   /** Returns a copy whose callbacks cannot hold up the thread that sends settlements. */

@@ -224,9 +224,9 @@ final class Endings {
   static void log(Delivery delivery, String what, Throwable error) {
     String message = "attempt " + delivery.attempt() + " at " + delivery.label() + " " + what;
     if (error == null) {
-      Log.warn(message);
+      delivery.log().warn(message);
     } else {
-      Log.warn(message + ": " + Failures.headline(error), Failures.printable(error));
+      delivery.log().warn(message + ": " + Failures.headline(error), Failures.printable(error));
     }
   }
 }

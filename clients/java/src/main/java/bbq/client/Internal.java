@@ -66,6 +66,16 @@ public final class Internal {
 
   private record Recording(String queue, Recorder recorder) implements Origin {
     @Override
+    public Log log() {
+      return Log.DEFAULT;
+    }
+
+    @Override
+    public Tracing tracing() {
+      return Tracing.OFF;
+    }
+
+    @Override
     public void settle(Settlement settlement) {
       recorder.settle(settlement.nack());
       settlement.complete(null);

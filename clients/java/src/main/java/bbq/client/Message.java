@@ -147,7 +147,9 @@ public final class Message {
   }
 
   /**
-   * Decodes the body as JSON, whatever its {@code content-type}. Unknown fields are ignored.
+   * Decodes the body as JSON, whatever its {@code content-type}. Unknown fields are ignored. A
+   * missing field of a record is 0, false, null or an empty {@code Optional}, and so is a null
+   * field.
    *
    * @throws Permanent if the body is not JSON of this type, or is {@code null}
    * @throws IllegalArgumentException if Jackson cannot create this type at all

@@ -9,6 +9,7 @@ import io.grpc.ForwardingClientCall.SimpleForwardingClientCall;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.opentelemetry.api.GlobalOpenTelemetry;
+import io.opentelemetry.api.OpenTelemetry;
 import io.opentelemetry.api.trace.SpanBuilder;
 import io.opentelemetry.api.trace.SpanContext;
 import io.opentelemetry.api.trace.SpanKind;
@@ -23,11 +24,13 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 
 /**
- * Records OpenTelemetry spans once the application has set {@code GlobalOpenTelemetry}. The client
- * never initializes the global itself, because it can be set only once.
+ * Records OpenTelemetry spans with the application's instance, or else with {@code
+ * GlobalOpenTelemetry} once that is set. The client never initializes the global itself, because it
+ * can be set only once. If a trace is lost for lack of an instance, the client logs that once.
  */
 final class OpenTelemetryTracing extends Tracing {
   /** The server's limits on a message's attributes. */
@@ -48,13 +51,60 @@ final class OpenTelemetryTracing extends Tracing {
         }
       };
 
-  OpenTelemetryTracing() {
-    // Throws a LinkageError if the API is missing or too old.
-    GlobalOpenTelemetry.isSet();
+  private static final String REMEDY =
+      "; pass your instance, or OpenTelemetry.noop(), to ClientOptions.openTelemetry";
+
+  /** Null means the global instance. */
+  private final OpenTelemetry supplied;
+
+  /** Null if the client has its own instance. */
+  private final Log log;
+
+  private final AtomicBoolean hasWarned = new AtomicBoolean();
+
+  private OpenTelemetryTracing(OpenTelemetry supplied, Log log) {
+    this.supplied = supplied;
+    this.log = log;
+  }
+
+  static Tracing of(OpenTelemetry instance) {
+    return new OpenTelemetryTracing(instance, null);
+  }
+
+  static Tracing ofGlobal(Log log) {
+    try {
+      GlobalOpenTelemetry.isSet();
+    } catch (NoSuchMethodError tooOld) {
+      // `GlobalOpenTelemetry.get` would make the application's later `set` throw.
+      log.warn(
+          "tracing is off, because this version of opentelemetry-api has no"
+              + " GlobalOpenTelemetry.isSet"
+              + REMEDY);
+      return OFF;
+    }
+    return new OpenTelemetryTracing(null, log);
+  }
+
+  private boolean isEnabled() {
+    return supplied != null || GlobalOpenTelemetry.isSet();
+  }
+
+  private OpenTelemetry instance() {
+    return supplied != null ? supplied : GlobalOpenTelemetry.getOrNoop();
+  }
+
+  /** A framework such as Spring Boot records spans, but sets no global instance. */
+  private void warnIfTraceEnds() {
+    if (!hasWarned.get()
+        && io.opentelemetry.api.trace.Span.current().getSpanContext().isValid()
+        && hasWarned.compareAndSet(false, true)) {
+      log.warn(
+          "the current trace ends at the queue, because GlobalOpenTelemetry is not set" + REMEDY);
+    }
   }
 
   /** A span, held as the context in which it is current. */
-  private static final class Traced extends Span {
+  private final class Traced extends Span {
     private final Context context;
 
     Traced(Context context) {
@@ -122,7 +172,8 @@ final class OpenTelemetryTracing extends Tracing {
 
   @Override
   Span send(String destination, List<Message> messages, boolean isBatch) {
-    if (!GlobalOpenTelemetry.isSet()) {
+    if (!isEnabled()) {
+      warnIfTraceEnds();
       return super.send(destination, messages, isBatch);
     }
     List<SpanContext> own =
@@ -144,35 +195,35 @@ final class OpenTelemetryTracing extends Tracing {
 
   @Override
   Span receive(String queue) {
-    return GlobalOpenTelemetry.isSet()
+    return isEnabled()
         ? begin(span(SpanKind.CLIENT, "receive", "receive", queue), Context.current())
         : super.receive(queue);
   }
 
   @Override
   void recordDelivery(Delivery delivery) {
-    if (GlobalOpenTelemetry.isSet()) {
+    if (isEnabled()) {
       deliverySpan(SpanKind.CLIENT, "receive", "receive", delivery).end(null);
     }
   }
 
   @Override
   Span process(Delivery delivery) {
-    return GlobalOpenTelemetry.isSet()
+    return isEnabled()
         ? deliverySpan(SpanKind.CONSUMER, "process", "process", delivery)
         : super.process(delivery);
   }
 
   @Override
   Span settle(String how, Delivery delivery) {
-    return GlobalOpenTelemetry.isSet()
+    return isEnabled()
         ? deliverySpan(SpanKind.CLIENT, "settle", how, delivery)
         : super.settle(how, delivery);
   }
 
   @Override
   Span settleAll(String how, String queue, int count) {
-    if (!GlobalOpenTelemetry.isSet()) {
+    if (!isEnabled()) {
       return super.settleAll(how, queue, count);
     }
     SpanBuilder span =
@@ -183,7 +234,7 @@ final class OpenTelemetryTracing extends Tracing {
 
   @Override
   Span of(Message message) {
-    return GlobalOpenTelemetry.isSet()
+    return isEnabled()
         ? new Traced(context(Context.root(), message.attributes()))
         : super.of(message);
   }
@@ -202,8 +253,7 @@ final class OpenTelemetryTracing extends Tracing {
    * Starts a span for one delivery, linked to the message's send span. Its parent is the current
    * span if there is one, else the send span.
    */
-  private static Span deliverySpan(
-      SpanKind kind, String operation, String name, Delivery delivery) {
+  private Span deliverySpan(SpanKind kind, String operation, String name, Delivery delivery) {
     SpanBuilder span =
         span(kind, operation, name, delivery.queue())
             .setAttribute("messaging.message.id", Long.toString(delivery.sequence()));
@@ -224,9 +274,8 @@ final class OpenTelemetryTracing extends Tracing {
     }
   }
 
-  private static SpanBuilder span(
-      SpanKind kind, String operation, String name, String destination) {
-    return GlobalOpenTelemetry.getOrNoop()
+  private SpanBuilder span(SpanKind kind, String operation, String name, String destination) {
+    return instance()
         .getTracer("bbq-client")
         .spanBuilder(name + " " + destination)
         .setSpanKind(kind)
@@ -236,20 +285,20 @@ final class OpenTelemetryTracing extends Tracing {
         .setAttribute("messaging.destination.name", destination);
   }
 
-  private static Span begin(SpanBuilder span, Context parent) {
+  private Span begin(SpanBuilder span, Context parent) {
     return new Traced(span.setParent(parent).startSpan().storeInContext(parent));
   }
 
-  private static TextMapPropagator propagator() {
-    return GlobalOpenTelemetry.getOrNoop().getPropagators().getTextMapPropagator();
+  private TextMapPropagator propagator() {
+    return instance().getPropagators().getTextMapPropagator();
   }
 
-  private static Context context(Context within, Map<String, String> attributes) {
+  private Context context(Context within, Map<String, String> attributes) {
     return attributes.isEmpty() ? within : propagator().extract(within, attributes, ATTRIBUTES);
   }
 
   /** Extracts the message's creation context: the span that sent it. */
-  private static SpanContext creationContext(Map<String, String> attributes) {
+  private SpanContext creationContext(Map<String, String> attributes) {
     return io.opentelemetry.api.trace.Span.fromContext(context(Context.root(), attributes))
         .getSpanContext();
   }
@@ -257,7 +306,7 @@ final class OpenTelemetryTracing extends Tracing {
   /**
    * Adds the trace context to a message, unless it has one or would exceed the attribute limits.
    */
-  private static Message withContext(Message message, Map<String, String> carrier) {
+  private Message withContext(Message message, Map<String, String> carrier) {
     if (creationContext(message.attributes()).isValid()) {
       return message;
     }
@@ -281,12 +330,12 @@ final class OpenTelemetryTracing extends Tracing {
    * Adds the current trace context to the headers of unary calls. Streams outlive the span that
    * opens them.
    */
-  private static final class ContextInterceptor implements ClientInterceptor {
+  private final class ContextInterceptor implements ClientInterceptor {
     @Override
     public <Q, R> ClientCall<Q, R> interceptCall(
         MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
       ClientCall<Q, R> call = next.newCall(method, options);
-      if (method.getType() != MethodDescriptor.MethodType.UNARY || !GlobalOpenTelemetry.isSet()) {
+      if (method.getType() != MethodDescriptor.MethodType.UNARY || !isEnabled()) {
         return call;
       }
       return new SimpleForwardingClientCall<>(call) {

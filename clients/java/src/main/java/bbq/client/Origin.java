@@ -11,6 +11,10 @@ import java.util.concurrent.Executor;
 interface Origin {
   String queue();
 
+  Log log();
+
+  Tracing tracing();
+
   /** Starts an ack or a nack, and completes its result later. */
   void settle(Settlement settlement);
 
@@ -31,6 +35,11 @@ interface Origin {
   /** When a caller that starts to wait for a settlement now should give up. */
   default Deadline settlementDeadline() {
     return Waits.NEVER;
+  }
+
+  /** The error of a caller that has given up at the {@link #settlementDeadline}. */
+  default CallException settlementTimeout() {
+    return CallException.deadlineExceeded();
   }
 
   /** Completes the futures that the application gets for its settlements. */

@@ -6,6 +6,7 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Set;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
@@ -41,15 +42,15 @@ final class Outstanding {
 
   private final Set<Context.CancellableContext> polls = ConcurrentHashMap.newKeySet();
 
-  /**
-   * By queue, the number of a publisher's messages whose failure no {@code flush} has thrown yet.
-   */
+  /** By queue, the number of a publisher's messages whose failure has not been thrown yet. */
   private final Map<String, Integer> unreported = new ConcurrentHashMap<>();
 
+  private final Log log;
   private final Thread hook = new Thread(this::onExit, "bbq-exit");
   private volatile boolean isClosing;
 
-  Outstanding() {
+  Outstanding(Log log) {
+    this.log = log;
     try {
       Runtime.getRuntime().addShutdownHook(hook);
     } catch (IllegalStateException exiting) {
@@ -120,7 +121,6 @@ final class Outstanding {
   private void flushAndClose(Connection connection) {
     isClosing = true;
     List<Publisher> busy = List.copyOf(publishers);
-    List<?> failuresBefore = busy.stream().map(Publisher::lastFailure).toList();
     polls.forEach(poll -> poll.cancel(null));
     // The sessions stay, because acks and transactions need their leases.
     subscriptions.forEach(Subscription::drain);
@@ -130,9 +130,11 @@ final class Outstanding {
     Deadline cancelled = Waits.deadline(CANCELLED_TIMEOUT);
     busy.forEach(publisher -> publisher.awaitResults(cancelled));
     release();
-    for (int i = 0; i < busy.size(); i++) {
-      if (!busy.get(i).lastFailure().equals(failuresBefore.get(i))) {
-        throw busy.get(i).lastFailure().orElseThrow();
+    for (Publisher publisher : busy) {
+      // The publisher keeps its error, so that a flush on another thread cannot succeed.
+      Optional<PublisherStoppedException> error = publisher.error();
+      if (error.isPresent()) {
+        throw error.get();
       }
     }
   }
@@ -174,7 +176,7 @@ final class Outstanding {
     messages.forEach(
         (queue, count) -> {
           if (count > 0) {
-            Log.warn(
+            log.warn(
                 when
                     + count
                     + " messages for the queue "
@@ -186,7 +188,7 @@ final class Outstanding {
     int others =
         writes.size() + subscriptions.stream().mapToInt(one -> one.unconfirmed().size()).sum();
     if (others > 0) {
-      Log.warn(
+      log.warn(
           when
               + others
               + " publishes, acks or nacks were not confirmed and may have had no effect");

@@ -98,6 +98,16 @@ final class PlainCalls implements Origin {
   }
 
   @Override
+  public Log log() {
+    return connection.log();
+  }
+
+  @Override
+  public Tracing tracing() {
+    return connection.tracing();
+  }
+
+  @Override
   public void settle(Settlement settlement) {
     outstanding.track(settlement.result());
     List<String> receipts = List.of(settlement.receipt());
@@ -116,7 +126,7 @@ final class PlainCalls implements Origin {
                                 .map(how -> nack(receipts, how))
                                 .orElseGet(() -> ack(receipts, results)));
             settlement.complete(failures.isEmpty() ? null : failures.get(0));
-          } catch (RuntimeException error) {
+          } catch (RuntimeException | Error error) {
             settlement.result().completeExceptionally(error);
           }
         });

@@ -13,9 +13,13 @@ import java.util.concurrent.CompletableFuture;
  * Batches messages for one queue. There is no linger time: a message is sent at once if no call is
  * in flight, and the next batch fills meanwhile. Thread-safe.
  *
- * <p>With one call in flight, messages are stored in the order of the {@code publish} calls. A
- * message that the server refuses fails alone, together with the later ones in its call that have
- * its ordering key.
+ * <p>With one call in flight, messages are stored in the order of the {@code publish} calls.
+ *
+ * <p><b>A publisher stops at its first failure</b>, so that it leaves no gap in an ordered queue.
+ * It logs the failure, and stores no later message until {@link #publish}, {@link #flush} or {@link
+ * #close} has thrown a {@link PublisherStoppedException}, whose counts say where to resume. That
+ * exception is thrown once, and the publisher then works again. A failed future does not replace
+ * it.
  *
  * <p>The callbacks of the futures run one after another. They may call any method of the client,
  * but must not wait for another future of this publisher.
@@ -27,7 +31,8 @@ public final class Publisher implements AutoCloseable {
    * @param callMessagesMax the most messages per call: 1 to 10,000
    * @param callBytesMax the most bytes per call; a larger message is sent in a call of its own
    * @param callsInFlight the most concurrent calls; more than one hides the round trip, but keeps
-   *     the order only within each ordering key and each id
+   *     the order only within each ordering key and each id, and the other calls in flight may
+   *     store their messages after a failure
    * @param unconfirmedMax how many messages may be unconfirmed before {@code publish} blocks
    */
   public record Options(
@@ -56,6 +61,7 @@ public final class Publisher implements AutoCloseable {
     }
   }
 
+  private final Connection connection;
   private final Batcher batcher;
   private final Outstanding outstanding;
   private final PublishRequest destination;
@@ -68,20 +74,25 @@ public final class Publisher implements AutoCloseable {
    */
   private final Set<CompletableFuture<Void>> unconfirmed = new HashSet<>();
 
-  /**
-   * The first failure since the last flush, and the number of messages that have failed since then.
-   */
+  /** Null unless the publisher has stopped. */
   private CallException firstFailure;
 
-  private int failedMessages;
+  /** The results since the publisher was created, or last threw its error. */
+  private long stored;
 
-  /** The most recent failure. A flush does not clear it. */
-  private CallException lastFailure;
+  private int notStored;
+  private int unknown;
 
   private boolean isClosed;
 
   /** The publisher keeps itself in {@code outstanding} while it has unconfirmed messages. */
-  Publisher(Batcher batcher, Outstanding outstanding, String queue, Options options) {
+  Publisher(
+      Connection connection,
+      Batcher batcher,
+      Outstanding outstanding,
+      String queue,
+      Options options) {
+    this.connection = connection;
     this.batcher = batcher;
     this.outstanding = outstanding;
     destination = PublishRequest.newBuilder().setQueue(queue).build();
@@ -93,12 +104,14 @@ public final class Publisher implements AutoCloseable {
    * is published whether or not the caller waits for the returned future. Its deadline starts when
    * it is sent.
    *
+   * @throws PublisherStoppedException if an earlier message has failed; {@code message} is then not
+   *     stored
    * @throws CallException if the publisher or its client is closed
    */
   public CompletableFuture<Published> publish(Message message) {
     synchronized (lock) {
       awaitRoom();
-      Tracing.Span span = Tracing.TRACING.send(queue(), List.of(message), false);
+      Tracing.Span span = connection.tracing().send(queue(), List.of(message), false);
       CompletableFuture<Published> result =
           batcher.submit(destination, span.injectInto(List.of(message)).get(0));
       span.endWith(result);
@@ -118,7 +131,7 @@ public final class Publisher implements AutoCloseable {
                   if (error == null) {
                     confirmed.complete(published);
                   } else {
-                    confirmed.completeExceptionally(error);
+                    confirmed.completeExceptionally(error.withStorageOutcome());
                   }
                 });
           });
@@ -132,20 +145,23 @@ public final class Publisher implements AutoCloseable {
   }
 
   /**
-   * Waits for the outcome of every accepted message. Throws the first error since the previous
-   * flush.
+   * Waits for the outcome of every accepted message.
+   *
+   * @throws PublisherStoppedException if a message has failed
    */
   public void flush() {
     if (!awaitResults(Waits.NEVER)) {
       throw CallException.interrupted();
     }
     synchronized (lock) {
-      CallException error = firstFailure;
-      firstFailure = null;
-      outstanding.addUnreported(queue(), -failedMessages);
-      failedMessages = 0;
-      if (error != null) {
-        throw error;
+      try {
+        // Other threads may have added messages meanwhile, which the counts must include.
+        Waits.until(lock, () -> firstFailure == null || unconfirmed.isEmpty(), Waits.NEVER);
+      } catch (InterruptedException interrupted) {
+        throw CallException.interrupted();
+      }
+      if (firstFailure != null) {
+        throw takeError(0);
       }
     }
   }
@@ -170,9 +186,14 @@ public final class Publisher implements AutoCloseable {
     }
   }
 
-  Optional<CallException> lastFailure() {
+  /** Returns the error with which the publisher has stopped, and leaves the publisher stopped. */
+  Optional<PublisherStoppedException> error() {
     synchronized (lock) {
-      return Optional.ofNullable(lastFailure);
+      return Optional.ofNullable(firstFailure)
+          .map(
+              first ->
+                  new PublisherStoppedException(
+                      first, stored, notStored, unknown + unconfirmed.size()));
     }
   }
 
@@ -189,33 +210,76 @@ public final class Publisher implements AutoCloseable {
         || Waits.untilDone(CompletableFuture.runAsync(() -> {}, callbacks), deadline);
   }
 
+  /** Returns once a message may be queued, or throws why the message is not stored. */
   private void awaitRoom() {
     try {
-      Waits.until(lock, () -> isClosed || unconfirmed.size() < unconfirmedMax, Waits.NEVER);
+      Waits.until(lock, () -> isClosed || hasRoomOrError(), Waits.NEVER);
     } catch (InterruptedException interrupted) {
       throw CallException.interrupted().unsent();
     }
-    if (isClosed || outstanding.isClosing()) {
-      throw CallException.closed(isClosed ? "publisher" : "client");
+    if (isClosed) {
+      throw CallException.closed("publisher");
+    }
+    if (firstFailure != null) {
+      throw takeError(1);
+    }
+    if (outstanding.isClosing()) {
+      throw CallException.closed("client");
     }
   }
 
+  /** An error is complete only when every message has its result. */
+  private boolean hasRoomOrError() {
+    return firstFailure == null ? unconfirmed.size() < unconfirmedMax : unconfirmed.isEmpty();
+  }
+
+  /**
+   * Returns the error, and lets the publisher continue. {@code rejected} is the number of messages
+   * that the throwing call does not accept.
+   */
+  private PublisherStoppedException takeError(int rejected) {
+    var error = new PublisherStoppedException(firstFailure, stored, notStored + rejected, unknown);
+    outstanding.addUnreported(queue(), -(notStored + unknown));
+    firstFailure = null;
+    stored = 0;
+    notStored = 0;
+    unknown = 0;
+    batcher.resume();
+    return error;
+  }
+
   private static CallException describe(Throwable thrown) {
-    CallException error =
-        thrown instanceof CallException known
-            ? known
-            : new CallException(Status.Code.INTERNAL, thrown.toString());
-    return error.withStorageOutcome();
+    return thrown instanceof CallException known
+        ? known
+        : new CallException(Status.Code.INTERNAL, thrown.toString());
+  }
+
+  private void recordFailure(CallException error) {
+    if (error.isUnprocessed()) {
+      notStored++;
+    } else {
+      unknown++;
+    }
+    outstanding.addUnreported(queue(), 1);
+    // The batcher may reject a new message before the failure that has stopped it is recorded.
+    if (firstFailure != null && !firstFailure.hasReason(CallException.EARLIER_MESSAGE_REFUSED)) {
+      return;
+    }
+    firstFailure = error;
+    if (!error.hasReason(CallException.EARLIER_MESSAGE_REFUSED)) {
+      // The application may never call the publisher again.
+      String text = "the publisher for queue " + queue() + " stops, because a message has failed: ";
+      CompletableFuture.runAsync(() -> connection.log().warn(text + error.getMessage()), callbacks);
+    }
   }
 
   /** Records a result before its callbacks run, because they may wait for room or for a flush. */
   private void record(CompletableFuture<Void> recorded, CallException error, Runnable report) {
     synchronized (lock) {
-      if (error != null) {
-        firstFailure = firstFailure == null ? error : firstFailure;
-        lastFailure = error;
-        failedMessages++;
-        outstanding.addUnreported(queue(), 1);
+      if (error == null) {
+        stored++;
+      } else {
+        recordFailure(error);
       }
       callbacks.execute(report);
       unconfirmed.remove(recorded);

@@ -68,12 +68,13 @@ public final class Router implements Handler {
       return new IllegalStateException(problem + "; add one with Router.on");
     }
     if (shouldLog(job.kind())) {
-      Log.error(
-          job.queue()
-              + ": "
-              + problem
-              + "; its messages wait up to an hour for a worker that has one",
-          null);
+      job.log()
+          .error(
+              job.queue()
+                  + ": "
+                  + problem
+                  + "; its messages wait up to an hour for a worker that has one",
+              null);
     }
     long seconds =
         Math.min(Math.max(waited.toSeconds() / 10, SNOOZE_SECONDS_MIN), SNOOZE_SECONDS_MAX);

@@ -91,6 +91,15 @@ final class Session implements Origin {
   /** How long leaving tries to reach the server. */
   private static final Duration LEAVE_TIMEOUT = Duration.ofSeconds(2);
 
+  /** How often the owner calls {@link #checkThreads}. More frequent calls count as one check. */
+  static final Duration CHECK_INTERVAL = Duration.ofSeconds(1);
+
+  /**
+   * A heartbeat that outlasts this many checks is far beyond its deadline. Unlike a time, a count
+   * does not rise while the process is suspended.
+   */
+  private static final int HEARTBEAT_CHECKS_MAX = 30;
+
   static final Optional<Nack> UNSTARTED = Optional.of(Nack.notStarted());
 
   /**
@@ -111,13 +120,6 @@ final class Session implements Origin {
   private record Beat(
       HeartbeatRequest request, List<Settlement> settlements, Stream stream, long sentAt) {}
 
-  /** A series of attempts to open a stream. */
-  private static final class Outage {
-    final Backoff backoff = new Backoff();
-    final Deadline logAt = Waits.deadline(OUTAGE_UNLOGGED);
-    boolean isLogged;
-  }
-
   private final Connection connection;
   private final PlainCalls plain;
 
@@ -137,13 +139,21 @@ final class Session implements Origin {
   private Stream stream;
 
   private boolean hasOpened;
-  private Outage outage = new Outage();
+  private Backoff streamBackoff = new Backoff();
+
+  /**
+   * When the current outage is logged; null unless a stream has failed and none has opened since.
+   */
+  private Deadline logOutageAt;
+
+  private boolean isOutageLogged;
+  private final long fatalErrorsAtStart = Threads.fatalErrors();
 
   /** Why the latest stream has ended. */
   private CallException streamError;
 
-  /** The error that has ended the stream or the heartbeats for good. */
-  private CallException fatalError;
+  /** The error that has ended the stream or the heartbeats for good. It is unchecked. */
+  private Throwable fatalError;
 
   /** The messages that have not started. */
   private final Deque<Delivery> waiting = new ArrayDeque<>();
@@ -169,6 +179,11 @@ final class Session implements Origin {
   private boolean isRenewalDue;
   private boolean isBeating;
   private long lastSentAt;
+
+  /** How many checks have seen the current attempt of a regular heartbeat. */
+  private int heartbeatChecks;
+
+  private Deadline nextCheckAt = Waits.deadline(CHECK_INTERVAL);
 
   /**
    * Whether a regular heartbeat is on its first attempt, and no extra one has failed since it
@@ -208,9 +223,41 @@ final class Session implements Origin {
     return calls.isCancelled();
   }
 
-  /** Returns the error after which the owner must stop the session, or null. */
-  CallException fatalError() {
-    return fatalError;
+  /** Whether there is an error after which the owner must stop the session. */
+  boolean hasFailed() {
+    return fatalError != null;
+  }
+
+  void throwIfFailed() {
+    if (fatalError instanceof Error error) {
+      throw error;
+    }
+    if (fatalError != null) {
+      throw (RuntimeException) fatalError;
+    }
+  }
+
+  /** Fails the session if a thread that it depends on has died. */
+  void checkThreads() {
+    if (fatalError != null || hasEnded()) {
+      return;
+    }
+    fatalError = Threads.fatalErrorSince(fatalErrorsAtStart);
+    if (isBeating && nextCheckAt.isExpired()) {
+      nextCheckAt = Waits.deadline(CHECK_INTERVAL);
+      heartbeatChecks++;
+    }
+    if (fatalError == null && heartbeatChecks > HEARTBEAT_CHECKS_MAX) {
+      // Netty only logs the death of an event loop, and its calls then never end.
+      fatalError =
+          new CallException(
+              Status.Code.ABORTED,
+              "a heartbeat has not ended long after its deadline, so a thread of gRPC has died or"
+                  + " is blocked, as after an OutOfMemoryError; restart the process");
+    }
+    if (fatalError != null) {
+      owner.changed();
+    }
   }
 
   /** Returns why the latest stream has ended, or null. */
@@ -316,7 +363,7 @@ final class Session implements Origin {
       owner.changed();
     }
     if (!lost.isEmpty()) {
-      log(lost.size() + " acks or nacks are lost, so their messages may be delivered again");
+      warn(lost.size() + " acks or nacks are lost, so their messages may be delivered again");
       CallException error =
           CallException.outage("the session ended before the server confirmed the settlement");
       lost.forEach(result -> result.completeExceptionally(error));
@@ -331,19 +378,39 @@ final class Session implements Origin {
   }
 
   @Override
+  public Log log() {
+    return connection.log();
+  }
+
+  @Override
+  public Tracing tracing() {
+    return connection.tracing();
+  }
+
+  @Override
   public void settle(Settlement settlement) {
     synchronized (lock) {
       if (state != WORKER_STATE_LEAVING) {
         // A heartbeat's failures would not tell a renewal of this receipt from its settlement.
         started.remove(settlement.receipt());
-        pending.put(settlement.receipt(), settlement);
-        unsent.add(settlement);
-        requestHeartbeat();
-        scheduleExtra();
+        addPending(settlement);
         return;
       }
     }
     plain.settle(settlement);
+  }
+
+  private void addPending(Settlement settlement) {
+    try {
+      pending.put(settlement.receipt(), settlement);
+      unsent.add(settlement);
+      requestHeartbeat();
+      scheduleExtra();
+    } catch (Error error) {
+      // This may be the application's thread, which would leave the session half updated.
+      Threads.reportFatal(error);
+      throw error;
+    }
   }
 
   @Override
@@ -383,6 +450,11 @@ final class Session implements Origin {
   @Override
   public Deadline settlementDeadline() {
     return plain.deadline();
+  }
+
+  @Override
+  public CallException settlementTimeout() {
+    return connection.unansweredAtDeadline();
   }
 
   @Override
@@ -451,12 +523,27 @@ final class Session implements Origin {
 
     @Override
     public void onNext(SubscribeResponse response) {
+      reportingFatal(() -> onResponse(response));
+    }
+
+    /** gRPC only logs what a callback throws, or turns it into a status. */
+    private void reportingFatal(Runnable callback) {
+      try {
+        callback.run();
+      } catch (RuntimeException | Error error) {
+        Threads.reportFatal(error);
+        throw error;
+      }
+    }
+
+    private void onResponse(SubscribeResponse response) {
       synchronized (lock) {
         if (stableAt == null) {
           stableAt = Waits.deadline(STABLE_STREAM);
           answerTimer.cancel(false);
           connection.answered();
           hasOpened = true;
+          endOutage();
           // A restart or a change of leader has cleared the progress on the server.
           started.values().stream()
               .filter(delivery -> !delivery.progress().isEmpty())
@@ -470,18 +557,21 @@ final class Session implements Origin {
 
     @Override
     public void onError(Throwable error) {
-      if (context.isCancelled()) {
-        // The stream or a heartbeat got no answer, or the session has ended.
-        end(CallException.outage("no response within " + ANSWER_TIMEOUT.toSeconds() + " s"));
-      } else {
-        // The generated stub reports every failure as this type.
-        end(connection.failed(channel, (StatusRuntimeException) error, Waits.NEVER));
-      }
+      reportingFatal(() -> end(describe(error)));
     }
 
     @Override
     public void onCompleted() {
-      end(CallException.outage("the server ended the subscription"));
+      reportingFatal(() -> end(CallException.outage("the server ended the subscription")));
+    }
+
+    private CallException describe(Throwable error) {
+      if (context.isCancelled()) {
+        // The stream or a heartbeat got no answer, or the session has ended.
+        return CallException.outage("no response within " + ANSWER_TIMEOUT.toSeconds() + " s");
+      }
+      // The generated stub reports every failure as this type.
+      return connection.failed(channel, (StatusRuntimeException) error, Waits.NEVER);
     }
 
     private void end(CallException error) {
@@ -489,7 +579,7 @@ final class Session implements Origin {
       abort();
       synchronized (lock) {
         if (stableAt != null && stableAt.isExpired()) {
-          outage = new Outage();
+          streamBackoff = new Backoff();
         }
         onStreamEnd(error);
       }
@@ -505,17 +595,32 @@ final class Session implements Origin {
       if (!error.isTransient() || (!hasOpened && error.needsPerson())) {
         fail(error);
       } else if (state != WORKER_STATE_LEAVING) {
-        // A refused credential has its own warning.
-        boolean isLogged =
-            outage.isLogged || error.source() == CallException.Source.STALE_CREDENTIAL;
-        if (!isLogged && outage.logAt.isExpired()) {
-          outage.isLogged = true;
-          log("waiting for the server: " + error.getMessage());
-        }
-        Threads.after(outage.backoff.next(error), this::open);
+        noteOutage(error);
+        Threads.after(streamBackoff.next(error), this::open);
       }
       owner.changed();
     }
+  }
+
+  /** A planned change ends a stream too, but the next stream opens before the outage is logged. */
+  private void noteOutage(CallException error) {
+    // A refused credential has its own warning.
+    boolean isCredential = error.source() == CallException.Source.STALE_CREDENTIAL;
+    if (logOutageAt == null) {
+      logOutageAt = Waits.deadline(OUTAGE_UNLOGGED);
+    } else if (logOutageAt.isExpired() && !isOutageLogged && !isCredential) {
+      isOutageLogged = true;
+      warn("waiting for the server: " + error.getMessage());
+    }
+  }
+
+  private void endOutage() {
+    if (isOutageLogged) {
+      // A warning, so that whoever has seen the outage also sees its end.
+      warn("the server is back");
+    }
+    isOutageLogged = false;
+    logOutageAt = null;
   }
 
   private void receive(SubscribeResponse response) {
@@ -621,6 +726,7 @@ final class Session implements Origin {
     while (true) {
       Beat beat;
       synchronized (lock) {
+        heartbeatChecks = 0;
         beat = nextRegularBeat();
         allowsExtras = beat != null && !isRepeat;
       }
@@ -848,7 +954,7 @@ final class Session implements Origin {
     }
   }
 
-  private void log(String text) {
-    Log.warn("the consumer of " + queue() + ": " + text);
+  private void warn(String text) {
+    log().warn("the consumer of " + queue() + ": " + text);
   }
 }

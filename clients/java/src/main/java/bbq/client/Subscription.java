@@ -9,6 +9,7 @@ import java.util.Optional;
 import java.util.Queue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
 import java.util.stream.Stream;
 
@@ -45,7 +46,7 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
   private final class Owner implements Session.Owner {
     @Override
     public void changed() {
-      if (session.fatalError() != null && !hasFailed) {
+      if (session.hasFailed() && !hasFailed) {
         hasFailed = true;
         Threads.run(Subscription.this::close);
       }
@@ -114,19 +115,23 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
       }
       delivery = acked.join();
     }
-    delivery.ifPresent(Tracing.TRACING::recordDelivery);
+    delivery.ifPresent(session.tracing()::recordDelivery);
     return delivery;
   }
 
   private Optional<Delivery> take(Deadline deadline) {
     synchronized (lock) {
       try {
-        Waits.until(lock, () -> session.canStart() || hasFailed || session.hasEnded(), deadline);
+        BooleanSupplier isReady = () -> session.canStart() || hasFailed || session.hasEnded();
+        while (!isReady.getAsBoolean() && !deadline.isExpired()) {
+          session.checkThreads();
+          Waits.until(lock, isReady, Waits.deadline(Session.CHECK_INTERVAL).minimum(deadline));
+        }
       } catch (InterruptedException interrupted) {
         throw CallException.interrupted();
       }
-      if (!session.canStart() && hasFailed) {
-        throw session.fatalError();
+      if (!session.canStart()) {
+        session.throwIfFailed();
       }
       return session.canStart() ? Optional.of(session.take()) : Optional.empty();
     }
@@ -181,10 +186,12 @@ public final class Subscription implements Iterable<Delivery>, AutoCloseable {
     for (Subscription one : all) {
       one.outstanding.subscriptions.remove(one);
       while (one.acking.poll() != null) {
-        Log.warn(
-            "an at-most-once message of "
-                + one.session.queue()
-                + " was acked for a call of next that ended first, and is lost");
+        one.session
+            .log()
+            .warn(
+                "an at-most-once message of "
+                    + one.session.queue()
+                    + " was acked for a call of next that ended first, and is lost");
       }
     }
   }

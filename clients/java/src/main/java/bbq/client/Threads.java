@@ -1,6 +1,7 @@
 package bbq.client;
 
 import java.time.Duration;
+import java.util.concurrent.Executor;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
@@ -8,11 +9,14 @@ import java.util.concurrent.SynchronousQueue;
 import java.util.concurrent.ThreadFactory;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicLong;
 
 /**
  * The background threads, which all clients share. They are daemons and end when they are idle, so
  * a client owns no thread that it could leak.
+ *
+ * <p>Invariant: whatever escapes from one of these threads is a fatal error. The lost task may have
+ * belonged to any session, so the error ends every worker and subscription that is open.
  */
 final class Threads {
   private static final long IDLE_SECONDS = 10;
@@ -30,7 +34,41 @@ final class Threads {
     TIMER.allowCoreThreadTimeOut(true);
   }
 
+  /** The latest fatal error, and how many there have been. The JVM reuses OutOfMemoryErrors. */
+  private static volatile Throwable fatalError;
+
+  private static volatile long fatalErrors;
+
   private Threads() {}
+
+  /** Records an error that has interrupted the client's own code. It needs no free memory. */
+  static synchronized void reportFatal(Throwable error) {
+    fatalError = error;
+    fatalErrors++;
+  }
+
+  /**
+   * Reports the {@link Error} among the causes of a failure, which gRPC has caught on its threads.
+   */
+  static void reportFatalCause(Throwable failure) {
+    for (Throwable cause : Failures.chain(failure)) {
+      if (cause instanceof VirtualMachineError || cause instanceof LinkageError) {
+        reportFatal(cause);
+        return;
+      }
+    }
+  }
+
+  static long fatalErrors() {
+    return fatalErrors;
+  }
+
+  /**
+   * Returns the latest fatal error if {@link #fatalErrors} has risen above {@code count}, or null.
+   */
+  static Throwable fatalErrorSince(long count) {
+    return fatalErrors > count ? fatalError : null;
+  }
 
   /** Runs a task that may block. */
   static void run(Runnable task) {
@@ -39,14 +77,29 @@ final class Threads {
 
   /** Schedules a task that must not block. */
   static Future<?> after(Duration delay, Runnable task) {
-    return TIMER.schedule(task, delay.toNanos(), TimeUnit.NANOSECONDS);
+    Runnable reporting =
+        () -> {
+          try {
+            task.run();
+          } catch (RuntimeException | Error error) {
+            // The timer would only store the error in a future that nobody reads.
+            reportFatal(error);
+            Thread timer = Thread.currentThread();
+            timer.getUncaughtExceptionHandler().uncaughtException(timer, error);
+          }
+        };
+    return TIMER.schedule(reporting, delay.toNanos(), TimeUnit.NANOSECONDS);
   }
 
-  /** Returns a pool for a worker's handlers. Its threads have the caller's context class loader. */
-  static ExecutorService forHandlers() {
+  /**
+   * Returns an executor for a worker's handlers. Each task gets a new thread, because nothing else
+   * clears thread-local values. The threads have the caller's context class loader.
+   */
+  static Executor forHandlers() {
     boolean hasVirtualThreads = Runtime.version().feature() >= VIRTUAL_SINCE;
-    return pool(
-        named("bbq-handler", hasVirtualThreads ? virtualThreads() : Threads::platformThread));
+    ThreadFactory factory =
+        named("bbq-handler", hasVirtualThreads ? virtualThreads() : Threads::platformThread);
+    return task -> factory.newThread(task).start();
   }
 
   /** The JVM reveals its shutdown only by refusing to change the hooks. This thread is not one. */
@@ -66,9 +119,19 @@ final class Threads {
 
   private static ThreadFactory named(String name, ThreadFactory factory) {
     ClassLoader loader = Thread.currentThread().getContextClassLoader();
-    AtomicInteger count = new AtomicInteger();
+    AtomicLong count = new AtomicLong();
     return task -> {
-      Thread thread = factory.newThread(task);
+      Thread thread =
+          factory.newThread(
+              () -> {
+                try {
+                  task.run();
+                } catch (RuntimeException | Error error) {
+                  reportFatal(error);
+                  throw error;
+                }
+              });
+      thread.setPriority(Thread.NORM_PRIORITY);
       thread.setName(name + "-" + count.incrementAndGet());
       thread.setDaemon(true);
       thread.setContextClassLoader(loader);
@@ -84,8 +147,9 @@ final class Threads {
   private static ThreadFactory virtualThreads() {
     try {
       Object builder = Thread.class.getMethod("ofVirtual").invoke(null);
-      return (ThreadFactory)
-          Class.forName("java.lang.Thread$Builder").getMethod("factory").invoke(builder);
+      Class<?> type = Class.forName("java.lang.Thread$Builder");
+      type.getMethod("inheritInheritableThreadLocals", boolean.class).invoke(builder, false);
+      return (ThreadFactory) type.getMethod("factory").invoke(builder);
     } catch (ReflectiveOperationException missing) {
       throw new IllegalStateException("this Java has no virtual threads", missing);
     }

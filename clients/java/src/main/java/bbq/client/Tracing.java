@@ -12,7 +12,7 @@ import java.util.function.Supplier;
  * not traced. See "Tracing" in docs/reference/protocol.md.
  */
 class Tracing {
-  static final Tracing TRACING = load();
+  static final Tracing OFF = new Tracing();
 
   /** One traced operation. This base class records nothing. */
   static class Span {
@@ -53,13 +53,15 @@ class Tracing {
 
   static final Span NONE = new Span();
 
-  private static Tracing load() {
+  /** Returns the tracing of a client that was given no OpenTelemetry instance. */
+  static Tracing global(Log log) {
     try {
-      return new OpenTelemetryTracing();
-    } catch (LinkageError missing) {
-      // The API is missing, or too old to have GlobalOpenTelemetry.isSet.
-      return new Tracing();
+      Class.forName(
+          "io.opentelemetry.api.GlobalOpenTelemetry", false, Tracing.class.getClassLoader());
+    } catch (ClassNotFoundException noOpenTelemetry) {
+      return OFF;
     }
+    return OpenTelemetryTracing.ofGlobal(log);
   }
 
   /**

@@ -1,6 +1,7 @@
 package bbq.client;
 
 import bbq.v1.SubscribeRequest;
+import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.stream.Stream;
@@ -23,6 +24,8 @@ import java.util.stream.Stream;
  *     and waits for it; true by default. Interrupting the thread in {@code work} or closing the
  *     client always stops it
  * @param middleware wrappers around the handler, of which the first is outermost; none by default
+ * @param livenessFile a file that the worker creates at its start and touches every 5 s, also while
+ *     the server is away; null means none. The default is the variable {@code BBQ_LIVENESS_FILE}
  */
 @SuppressWarnings("overloads") // See Handler.Async.
 public record WorkOptions(
@@ -32,7 +35,8 @@ public record WorkOptions(
     String consumerName,
     Duration grace,
     boolean stopsOnSignals,
-    List<Middleware> middleware) {
+    List<Middleware> middleware,
+    Path livenessFile) {
   private static final int PREFETCH_MAX = 1_000;
   private static final int IN_FLIGHT_MAX = 10_000;
 
@@ -47,49 +51,84 @@ public record WorkOptions(
 
   /** The defaults. */
   public WorkOptions() {
-    this(8, 0, null, "", Duration.ofSeconds(25), true, List.of());
+    this(8, 0, null, "", Duration.ofSeconds(25), true, List.of(), LivenessFile.fromEnvironment());
   }
 
   /** Returns a copy with this concurrency. */
   public WorkOptions concurrency(int messages) {
     return new WorkOptions(
-        messages, maxInFlight, lease, consumerName, grace, stopsOnSignals, middleware);
+        messages,
+        maxInFlight,
+        lease,
+        consumerName,
+        grace,
+        stopsOnSignals,
+        middleware,
+        livenessFile);
   }
 
   /** Returns a copy with this limit on leased messages. */
   public WorkOptions maxInFlight(int messages) {
     return new WorkOptions(
-        concurrency, messages, lease, consumerName, grace, stopsOnSignals, middleware);
+        concurrency,
+        messages,
+        lease,
+        consumerName,
+        grace,
+        stopsOnSignals,
+        middleware,
+        livenessFile);
   }
 
   /** Returns a copy with this lease duration. */
   public WorkOptions lease(Duration length) {
     return new WorkOptions(
-        concurrency, maxInFlight, length, consumerName, grace, stopsOnSignals, middleware);
+        concurrency,
+        maxInFlight,
+        length,
+        consumerName,
+        grace,
+        stopsOnSignals,
+        middleware,
+        livenessFile);
   }
 
   /** Returns a copy with this consumer name. */
   public WorkOptions consumerName(String name) {
     return new WorkOptions(
-        concurrency, maxInFlight, lease, name, grace, stopsOnSignals, middleware);
+        concurrency, maxInFlight, lease, name, grace, stopsOnSignals, middleware, livenessFile);
   }
 
   /** Returns a copy with this grace period. */
   public WorkOptions grace(Duration time) {
     return new WorkOptions(
-        concurrency, maxInFlight, lease, consumerName, time, stopsOnSignals, middleware);
+        concurrency,
+        maxInFlight,
+        lease,
+        consumerName,
+        time,
+        stopsOnSignals,
+        middleware,
+        livenessFile);
   }
 
   /** Returns a copy that stops when the JVM shuts down, or leaves that to the application. */
   public WorkOptions stopsOnSignals(boolean stops) {
-    return new WorkOptions(concurrency, maxInFlight, lease, consumerName, grace, stops, middleware);
+    return new WorkOptions(
+        concurrency, maxInFlight, lease, consumerName, grace, stops, middleware, livenessFile);
+  }
+
+  /** Returns a copy with this liveness file; null means none. */
+  public WorkOptions livenessFile(Path file) {
+    return new WorkOptions(
+        concurrency, maxInFlight, lease, consumerName, grace, stopsOnSignals, middleware, file);
   }
 
   /** Returns a copy with one more middleware, which runs inside those that were added before. */
   public WorkOptions middleware(Middleware inner) {
     List<Middleware> all = Stream.concat(middleware.stream(), Stream.of(inner)).toList();
     return new WorkOptions(
-        concurrency, maxInFlight, lease, consumerName, grace, stopsOnSignals, all);
+        concurrency, maxInFlight, lease, consumerName, grace, stopsOnSignals, all, livenessFile);
   }
 
   /** Like {@link #middleware(Middleware)}, and waits for the future that the middleware returns. */

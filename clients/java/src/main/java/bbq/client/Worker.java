@@ -1,7 +1,5 @@
 package bbq.client;
 
-import static bbq.client.Tracing.TRACING;
-
 import io.grpc.Deadline;
 import io.grpc.Status;
 import java.time.Duration;
@@ -15,7 +13,7 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
-import java.util.concurrent.ExecutorService;
+import java.util.function.BooleanSupplier;
 import java.util.function.Function;
 import java.util.stream.Collectors;
 
@@ -24,8 +22,8 @@ import java.util.stream.Collectors;
  * has its own slots.
  *
  * <p>Invariants: a handler owns its slot until it returns, even if it was cancelled. The worker
- * does not settle a message whose lease is lost. An interrupt meant for one message never reaches
- * the handler of the next. Every way to stop gives the handlers the same grace period.
+ * does not settle a message whose lease is lost. Each attempt has a new thread, so no interrupt or
+ * thread-local value reaches the next. Every way to stop gives the handlers the same grace period.
  */
 final class Worker {
   /** How long cancelled handlers get to return before their messages are requeued anyway. */
@@ -42,8 +40,10 @@ final class Worker {
   /** The same for all queues, so that the server sees a crash of the worker as one event. */
   private final String sessionId = RandomId.generate();
 
-  private final ExecutorService pool = Threads.forHandlers();
-  private final Executor threads = TRACING.withCurrentContext(pool);
+  private final Log log;
+  private final Tracing tracing;
+  private final LivenessFile liveness;
+  private final Executor threads;
   private final CompletableFuture<Void> stopped = new CompletableFuture<>();
 
   /** Guards the fields below and the sessions. Only the thread in {@link #run} waits on it. */
@@ -54,7 +54,10 @@ final class Worker {
 
   private boolean isStopping;
   private boolean isGraceOver;
-  private CallException failure;
+  private Deadline nextTickAt = Waits.deadline(Session.CHECK_INTERVAL);
+
+  /** Set if cancelled handlers hold all slots of a queue. */
+  private CallException stuckError;
 
   Worker(
       Connection connection,
@@ -62,6 +65,10 @@ final class Worker {
       QueueHandlers byName,
       WorkOptions options) {
     this.options = options;
+    log = connection.log();
+    tracing = connection.tracing();
+    liveness = new LivenessFile(options.livenessFile(), log);
+    threads = tracing.withCurrentContext(Threads.forHandlers());
     byName
         .byQueue()
         .forEach(
@@ -77,22 +84,38 @@ final class Worker {
   /** Blocks until the worker has stopped. Throws the error that has stopped it, if any. */
   void run() {
     try {
-      synchronized (lock) {
+      workAndDrain();
+    } finally {
+      leave();
+    }
+    if (stuckError != null) {
+      throw stuckError;
+    }
+    sessions().forEach(Session::throwIfFailed);
+  }
+
+  private void workAndDrain() {
+    synchronized (lock) {
+      try {
         // The shutdown hook does not know a worker that starts after it.
         isStopping |= options.stopsOnSignals() && Threads.isJvmExiting();
         if (!isStopping) {
           sessions().forEach(Session::open);
         }
         superviseUntilStop();
+      } finally {
+        // This thread may have a fatal error too.
+        isStopping = true;
         drain();
       }
+    }
+  }
+
+  private void leave() {
+    try {
       Session.leaveAll(sessions());
     } finally {
-      pool.shutdown();
       stopped.complete(null);
-    }
-    if (failure != null) {
-      throw failure;
     }
   }
 
@@ -126,8 +149,9 @@ final class Worker {
   private void superviseUntilStop() {
     try {
       while (!isStopping) {
-        Waits.until(lock, () -> isStopping || isCheckDue, Waits.NEVER);
-        if (!Waits.until(lock, () -> isStopping, Waits.deadline(SLOTS_CHECK))) {
+        tickIfDue();
+        if (Waits.until(lock, () -> isStopping || isCheckDue, nextTickAt)
+            && !Waits.until(lock, () -> isStopping, Waits.deadline(SLOTS_CHECK))) {
           isCheckDue = !running().isEmpty();
           sessions().forEach(Session::reportBusySlots);
           queues.forEach(Slots::failIfStuck);
@@ -142,12 +166,31 @@ final class Worker {
   /** Gives the handlers their grace period, and then cancels them. */
   private void drain() {
     sessions().forEach(Session::drain);
-    Waits.uninterruptibly(
-        lock, () -> queues.stream().allMatch(Slots::isDrained), Waits.deadline(options.grace()));
+    awaitTicking(() -> queues.stream().allMatch(Slots::isDrained), Waits.deadline(options.grace()));
     isGraceOver = true;
     running().forEach(Attempt::endGrace);
-    if (!Waits.uninterruptibly(lock, () -> running().isEmpty(), Waits.deadline(CLEANUP_TIMEOUT))) {
-      Log.warn("the worker has stopped, but the handlers of " + describe(running()) + " still run");
+    if (!awaitTicking(() -> running().isEmpty(), Waits.deadline(CLEANUP_TIMEOUT))) {
+      log.warn("the worker has stopped, but the handlers of " + describe(running()) + " still run");
+    }
+  }
+
+  /** Like {@link Waits#uninterruptibly}, and keeps the ticks going. */
+  private boolean awaitTicking(BooleanSupplier condition, Deadline deadline) {
+    while (!Waits.uninterruptibly(lock, condition, deadline.minimum(nextTickAt))) {
+      if (deadline.isExpired()) {
+        return false;
+      }
+      tickIfDue();
+    }
+    return true;
+  }
+
+  /** Once a second, looks for dead threads and keeps the liveness file fresh. */
+  private void tickIfDue() {
+    if (nextTickAt.isExpired()) {
+      nextTickAt = Waits.deadline(Session.CHECK_INTERVAL);
+      sessions().forEach(Session::checkThreads);
+      liveness.touchIfDue();
     }
   }
 
@@ -181,13 +224,13 @@ final class Worker {
 
     @Override
     public void changed() {
-      if (failure == null && session.fatalError() != null) {
-        failure = session.fatalError();
+      if (session.hasFailed()) {
         isStopping = true;
       }
       for (Attempt attempt = nextAttempt(); attempt != null; attempt = nextAttempt()) {
+        // Starting a thread waits until that thread runs, which is too long to hold the lock.
         Attempt first = attempt;
-        threads.execute(() -> runSlot(first));
+        Threads.run(() -> start(first));
       }
       if (isStopping) {
         lock.notifyAll();
@@ -212,7 +255,7 @@ final class Worker {
         stuckAt = Waits.deadline(Collections.max(List.of(options.grace(), CLEANUP_TIMEOUT)));
       } else if (stuckAt.isExpired()) {
         isStopping = true;
-        failure =
+        stuckError =
             new CallException(
                 Status.Code.ABORTED,
                 "all slots of a queue are held by cancelled handlers that do not return: "
@@ -243,24 +286,45 @@ final class Worker {
       return attempt;
     }
 
-    /** Runs one handler after another on this thread, for as long as messages wait. */
-    private void runSlot(Attempt first) {
-      for (Attempt attempt = first; attempt != null; ) {
-        try {
-          attempt.run();
-        } catch (RuntimeException | Error unexpected) {
-          Endings.log(attempt.delivery, "was not settled, and may be redelivered", unexpected);
-        }
+    /** The caller must not hold the lock. */
+    private void start(Attempt attempt) {
+      try {
+        threads.execute(() -> runInSlot(attempt));
+      } catch (Error noThread) {
+        Threads.reportFatal(noThread);
         synchronized (lock) {
-          session.release(attempt.delivery);
+          isStopping = true;
           running.remove(attempt);
-          session.reportFreedSlot();
-          stuckAt = null;
-          attempt = nextAttempt();
-          if (isStopping) {
-            lock.notifyAll();
-          }
+          lock.notifyAll();
         }
+      }
+    }
+
+    /** Runs one handler, and passes its slot on if a message waits. */
+    private void runInSlot(Attempt attempt) {
+      try {
+        attempt.run();
+      } catch (RuntimeException unexpected) {
+        Endings.log(attempt.delivery, "was not settled, and may be redelivered", unexpected);
+      } finally {
+        Attempt next = free(attempt);
+        if (next != null) {
+          start(next);
+        }
+      }
+    }
+
+    /** Frees the slot of an attempt, and returns the next attempt in that slot, or null. */
+    private Attempt free(Attempt attempt) {
+      synchronized (lock) {
+        session.release(attempt.delivery);
+        running.remove(attempt);
+        session.reportFreedSlot();
+        stuckAt = null;
+        if (isStopping) {
+          lock.notifyAll();
+        }
+        return nextAttempt();
       }
     }
   }
@@ -304,7 +368,7 @@ final class Worker {
       if (delivery.needsAckFirst() && !ackBeforeStart()) {
         return;
       }
-      Tracing.Span span = TRACING.process(delivery);
+      Tracing.Span span = tracing.process(delivery);
       span.within(
           () -> {
             startedAtNanos = System.nanoTime();
@@ -327,7 +391,7 @@ final class Worker {
           });
     }
 
-    /** Also clears an interrupt that was meant for an earlier handler. */
+    /** Also clears an interrupt, which must not reach the settlement. */
     private synchronized void setThread(Thread current) {
       thread = current;
       Thread.interrupted();

@@ -48,7 +48,7 @@ class CredentialsTest {
       assertEquals("Bearer old", relay.calls("ListTopics").get(0).header("authorization"));
     }
     long before = System.nanoTime();
-    Authorization authorization = new Authorization(profile);
+    Authorization authorization = new Authorization(profile, Log.DEFAULT);
     write("token", "new");
     assertEquals("old", authorization.tokenAt(before));
     assertEquals("new", authorization.tokenAt(System.nanoTime() + TimeUnit.SECONDS.toNanos(2)));

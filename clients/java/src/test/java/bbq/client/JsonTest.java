@@ -43,11 +43,18 @@ class JsonTest {
 
   @Test
   void aBodyThatDoesNotDecodeIsAPermanentFailureButAnUnknownFieldIsNot() {
-    for (String body :
-        List.of("", "null", "{", "[]", "{\"id\":1} x", "{\"id\":1.5}", "{\"id\":null}", "{}")) {
+    for (String body : List.of("", "null", "{", "[]", "{\"id\":1} x", "{\"id\":1.5}")) {
       assertThrows(Permanent.class, () -> Message.of(body).json(Order.class), body);
     }
     assertEquals(1, Message.of("{\"id\":1,\"new\":2}").json(Order.class).id());
+  }
+
+  record NextOrder(int id, boolean giftWrap, double tip, String coupon, Optional<String> gift) {}
+
+  @Test
+  void aRecordThatHasGainedFieldsStillDecodes() {
+    Message old = Message.ofJson(new Order(1, Instant.EPOCH, Optional.empty()));
+    assertEquals(new NextOrder(1, false, 0, null, Optional.empty()), old.json(NextOrder.class));
   }
 
   record Line(String sku, int qty, Double price, Boolean gift, DayOfWeek day) {

@@ -152,7 +152,7 @@ class ProfileTest {
   void aByteOrderMarkInATokenFileIsIgnored() throws IOException {
     String file = Files.writeString(directory.resolve("token"), "\uFEFFt\r\n").toString();
     Profile profile = Profile.of("https://a", null, null).withTokenFile(file);
-    assertEquals("t", new Authorization(profile).tokenAt(System.nanoTime()));
+    assertEquals("t", new Authorization(profile, Log.DEFAULT).tokenAt(System.nanoTime()));
   }
 
   private Profile load(String text) throws IOException {

@@ -8,6 +8,7 @@ import static bbq.client.Fixtures.next;
 import static bbq.client.Fixtures.until;
 import static bbq.client.Fixtures.untilCounts;
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -18,6 +19,7 @@ import java.io.IOException;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
@@ -106,23 +108,68 @@ class PublishTest {
   }
 
   @Test
-  void aPublisherKeepsItsOrderAndARefusedMessageFailsAlone() throws Exception {
+  void aPublisherStoresNothingAfterARefusalUntilItHasThrownTheError() throws Exception {
     BlockingQueue<Call> held = relay.hold("Publish");
-    Publisher publisher = client.publisher(queue);
+    Publisher publisher = client.publisher(queue, new Publisher.Options(3, 1_000, 1, 10));
     publisher.publish("1");
     Call first = next(held);
     publisher.publish("2");
     var refused = publisher.publish(Message.of("bad").deduplicationId("not enabled"));
-    var last = publisher.publish("3");
+    var sameCall = publisher.publish("3");
+    var nextCall = publisher.publish("4");
     relay.pass("Publish");
     first.forward();
-    assertEquals(3, last.get().sequence());
     assertEquals(Optional.of("DEDUPLICATION_DISABLED"), failureOf(refused).reason());
-    assertTrue(failureOf(refused).isUnprocessed());
+    for (var later : List.of(sameCall, nextCall)) {
+      assertEquals(Optional.of("EARLIER_MESSAGE_REFUSED"), failureOf(later).reason());
+      assertTrue(failureOf(later).isUnprocessed());
+    }
+    var error = assertThrows(PublisherStoppedException.class, () -> publisher.publish("5"));
+    assertEquals(Optional.of("DEDUPLICATION_DISABLED"), error.reason());
+    assertEquals(
+        failureOf(refused).getMessage().replace("nothing was stored", "")
+            + "the publisher has stopped: 2 stored, 4 not stored, 0 unknown; resume after the"
+            + " stored messages",
+        error.getMessage());
+    assertFalse(error.isUnprocessed());
     assertEquals(List.of(List.of("1"), List.of("2", "bad", "3")), sentBodies());
-    assertThrows(CallException.class, publisher::flush);
+    assertEquals(3, publisher.publish("3").get().sequence());
     publisher.close();
     assertThrows(CallException.class, () -> publisher.publish("late"));
+  }
+
+  @Test
+  void aPublisherLogsAFailureThatNobodyAsksFor() throws Exception {
+    RecordingLogger logger = new RecordingLogger();
+    try (Client own = relay.client(new ClientOptions().logger(logger))) {
+      Publisher publisher = own.publisher(queue + "-none");
+      publisher.publish("x");
+      assertTrue(
+          next(logger.lines)
+              .startsWith("WARNING the publisher for queue " + queue + "-none stops"));
+      assertTrue(assertThrows(PublisherStoppedException.class, publisher::close).isUnprocessed());
+    }
+    assertEquals(List.of(), List.copyOf(logger.lines));
+  }
+
+  @Test
+  void aTimeoutNamesTheErrorOfThePreviousAttempt() throws Exception {
+    // The connection is open before a short deadline starts.
+    client.publish(queue, "x");
+    Client impatient = client.withDeadline(Duration.ofSeconds(5));
+    Map<String, Runnable> calls =
+        Map.of(
+            "Publish", () -> impatient.publish(queue, "x"),
+            "CreateQueue", () -> impatient.ensureQueue(queue));
+    for (var call : calls.entrySet()) {
+      BlockingQueue<Call> held = relay.hold(call.getKey());
+      var result = CompletableFuture.runAsync(call.getValue(), Threads::run);
+      next(held)
+          .fail(
+              Status.PERMISSION_DENIED.withDescription("RBAC: access denied").asRuntimeException());
+      String text = failureOf(result).getMessage();
+      assertTrue(text.contains("; previous error: no answer from BBQ: RBAC: access denied"), text);
+    }
   }
 
   @Test
@@ -146,10 +193,16 @@ class PublishTest {
     for (int i = 0; i < 21; i++) {
       admin().createBinding(topic, newQueue(), "");
     }
-    Connection connection = new Connection(Profile.of(relay.url(), null, null));
+    Connection connection =
+        new Connection(Profile.of(relay.url(), null, null), new ClientOptions());
     Batcher.Limits oneCall = new Batcher.Limits(1_000, 256 * 1024, 1);
     Batcher batcher =
-        new Batcher(connection, new Producers(connection), oneCall, Duration.ofHours(1));
+        new Batcher(
+            connection,
+            new Producers(connection),
+            oneCall,
+            Batcher.OnFailure.CONTINUE,
+            Duration.ofHours(1));
     PublishRequest destination = PublishRequest.newBuilder().setTopic(topic).build();
     BlockingQueue<Call> held = relay.hold("Publish");
     var results =

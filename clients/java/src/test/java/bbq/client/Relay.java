@@ -90,6 +90,10 @@ final class Relay extends HandlerRegistry implements AutoCloseable {
     return Client.connect(Profile.of(url(), null, null));
   }
 
+  Client client(ClientOptions options) {
+    return Client.connect(Profile.of(url(), null, null), options);
+  }
+
   List<Call> calls(String method) {
     return calls.stream().filter(call -> call.method().equals(method)).toList();
   }

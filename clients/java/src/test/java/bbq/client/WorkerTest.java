@@ -6,12 +6,23 @@ import static bbq.client.Fixtures.next;
 import static bbq.client.Fixtures.peek;
 import static bbq.client.Fixtures.until;
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import bbq.v1.HeartbeatRequest;
+import io.grpc.Status;
+import io.opentelemetry.api.OpenTelemetry;
+import io.opentelemetry.context.Context;
+import io.opentelemetry.context.propagation.ContextPropagators;
+import io.opentelemetry.context.propagation.TextMapGetter;
+import io.opentelemetry.context.propagation.TextMapPropagator;
+import io.opentelemetry.context.propagation.TextMapSetter;
 import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.nio.file.Files;
 import java.nio.file.Path;
+import java.nio.file.attribute.FileTime;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
@@ -23,6 +34,7 @@ import java.util.concurrent.LinkedBlockingQueue;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.io.TempDir;
 
 /**
  * Tests what is particular to Java's worker. The life cycle is tested for all clients in
@@ -173,6 +185,130 @@ class WorkerTest {
     assertEquals(
         Optional.of("QUEUE_NOT_FOUND"),
         assertThrows(CallException.class, () -> client.work(queue + "-none", job -> {})).reason());
+  }
+
+  @Test
+  void aJobSeesNoThreadLocalOfThePreviousJob() throws Exception {
+    admin().publishAll(queue, List.of(Message.of("a"), Message.of("b"), Message.of("c")));
+    ThreadLocal<String> tenant = new InheritableThreadLocal<>();
+    BlockingQueue<String> seen = new LinkedBlockingQueue<>();
+    Handler handler =
+        job -> {
+          seen.add(String.valueOf(tenant.get()));
+          tenant.set(job.text());
+        };
+    Threads.run(() -> client.work(queue, handler, new WorkOptions().concurrency(1)));
+    assertEquals(List.of("null", "null", "null"), List.of(next(seen), next(seen), next(seen)));
+  }
+
+  @Test
+  void aFatalErrorInAThreadOfTheClientEndsTheWorker() {
+    Error fatal = new OutOfMemoryError("pretended");
+    Runnable dying =
+        () -> {
+          throw fatal;
+        };
+    for (Handler handler :
+        List.<Handler>of(job -> Threads.run(dying), job -> Threads.after(Duration.ZERO, dying))) {
+      admin().publish(queue, "x");
+      assertSame(fatal, assertThrows(Error.class, () -> client.work(queue, handler)));
+    }
+  }
+
+  @Test
+  void aHeartbeatThatOutlastsItsDeadlineEndsTheWorker() {
+    CompletableFuture<Void> released = new CompletableFuture<>();
+    // The propagator runs at the start of each unary call, so it can block the call as a dead event
+    // loop does.
+    TextMapPropagator blocking =
+        new TextMapPropagator() {
+          @Override
+          public List<String> fields() {
+            return List.of();
+          }
+
+          @Override
+          public <C> void inject(Context context, C carrier, TextMapSetter<C> setter) {
+            released.join();
+          }
+
+          @Override
+          public <C> Context extract(Context context, C carrier, TextMapGetter<C> getter) {
+            return context;
+          }
+        };
+    var options =
+        new ClientOptions()
+            .openTelemetry(OpenTelemetry.propagating(ContextPropagators.create(blocking)));
+    try (Client own = Client.connect(Fixtures.server().profile(), options)) {
+      CallException error = assertThrows(CallException.class, () -> own.work(queue, job -> {}));
+      assertEquals(Status.Code.ABORTED, error.code());
+    } finally {
+      released.complete(null);
+    }
+  }
+
+  @Test
+  void aWorkerThatHasLoggedTheLossOfItsServerLogsItsReturnOnce() throws Exception {
+    RecordingLogger logger = new RecordingLogger();
+    try (Relay relay = new Relay();
+        Client own = relay.client(new ClientOptions().logger(logger))) {
+      BlockingQueue<Relay.Call> held = relay.hold("Subscribe");
+      Threads.run(() -> own.work(queue, job -> {}));
+      Relay.Call call = next(held);
+      while (logger.lines.isEmpty()) {
+        call.fail(Status.UNAVAILABLE.asRuntimeException());
+        call = next(held);
+      }
+      relay.pass("Subscribe");
+      call.forward();
+      String prefix = "WARNING the consumer of " + queue + ": ";
+      assertTrue(next(logger.lines).startsWith(prefix + "waiting for the server"));
+      assertEquals(prefix + "the server is back", next(logger.lines));
+    }
+    assertEquals(List.of(), List.copyOf(logger.lines));
+  }
+
+  @Test
+  void theLivenessFileIsTouchedWithoutAServer(@TempDir Path directory) throws Exception {
+    Path file = directory.resolve("alive");
+    try (Client own = Client.connectLazily(Profile.of("http://127.0.0.1:1", null, null))) {
+      Threads.run(() -> own.work(queue, job -> {}, new WorkOptions().livenessFile(file)));
+      until("the file exists", () -> Files.exists(file));
+      untilTouched(file);
+      untilTouched(file);
+    }
+  }
+
+  @Test
+  void theLivenessFileIsTouchedWhileTheWorkerDrains(@TempDir Path directory) {
+    Path file = directory.resolve("alive");
+    admin().publish(queue, "x");
+    Thread working = Thread.currentThread();
+    client.work(
+        queue,
+        job -> {
+          working.interrupt();
+          untilTouched(file);
+        },
+        new WorkOptions().livenessFile(file).grace(Duration.ofHours(1)));
+    assertTrue(Thread.interrupted());
+    assertEquals(List.of(), peek(queue));
+  }
+
+  private static void untilTouched(Path file) throws IOException {
+    Files.setLastModifiedTime(file, FileTime.fromMillis(0));
+    until("the file is touched", () -> file.toFile().lastModified() > 0);
+  }
+
+  @Test
+  void aLivenessFileThatCannotBeCreatedFailsTheStart(@TempDir Path directory) {
+    Path file = directory.resolve("missing/alive");
+    WorkOptions options = new WorkOptions().livenessFile(file);
+    String text =
+        assertThrows(UncheckedIOException.class, () -> client.work(queue, job -> {}, options))
+            .getMessage();
+    assertTrue(text.contains(file + " (`livenessFile` or BBQ_LIVENESS_FILE)"), text);
   }
 
   @Test

@@ -44,12 +44,12 @@ final class Child {
       return;
     }
     Client client = Client.connect();
-    for (String queue : List.of(args).subList(1, args.length)) {
-      Publisher publisher = client.publisher(queue);
-      for (int i = 0; i < 1_000; i++) {
-        publisher.publish(String.valueOf(i));
-      }
+    Publisher publisher = client.publisher(args[1]);
+    for (int i = 0; i < 1_000; i++) {
+      publisher.publish(String.valueOf(i));
     }
+    // This queue is missing. A second publish could throw the error, which nobody is meant to see.
+    client.publisher(args[2]).publish("lost");
   }
 
   private static void useAServer() {

@@ -292,9 +292,7 @@ record Handlers(Client client, String queue) {
   void exit() throws Exception {
     client.ensureQueue(queue);
     String said = Child.run(Map.of(), "publish", queue, queue + "-none");
-    holds(
-        said.contains("1000 messages for the queue " + queue + "-none "),
-        "the child said: " + said);
+    holds(said.contains("1 messages for the queue " + queue + "-none "), "the child said: " + said);
     if (!said.contains(" messages for the queue " + queue + " ")) {
       untilCounts(client, queue, 1_000, 0);
     }

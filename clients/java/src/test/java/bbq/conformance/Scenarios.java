@@ -68,11 +68,14 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
    * The first call loads Netty and TLS, which takes longer than the default deadline on a busy
    * machine.
    */
-  private static final Duration FIRST_CALL = Duration.ofMinutes(10);
+  static final Duration FIRST_CALL = Duration.ofMinutes(10);
 
   void run(String scenario) throws Exception {
     switch (scenario) {
       case "publish-consume" -> publishConsume();
+      case "publisher-refusal" -> new Publishers(host, client, queue).refusal();
+      case "publisher-full" -> new Publishers(host, client, queue).full(messages);
+      case "publisher-outage" -> new Publishers(host, client, queue).outage();
       case "cancel" -> cancel();
       case "restart", "kill" -> survives(scenario);
       case "lease-expiry" -> leaseExpiry();
