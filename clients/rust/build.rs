@@ -30,6 +30,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     tonic_prost_build::configure()
         .build_server(false)
+        .build_transport(false)
         .codec_path("bbq_http3::codec::SizedCodec")
         .bytes(".bbq.v1")
         .compile_fds(descriptors.clone())?;

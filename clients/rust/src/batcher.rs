@@ -19,10 +19,11 @@ use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use crate::Error;
 use crate::producer::Producers;
 use crate::proto::{self, publish_request::Target};
 use crate::rpc::Rpc;
-use crate::{Error, spans, warnings};
+use crate::warnings::keep_subscriber;
 
 /// While calls are in flight, messages collect until one is answered, or for this long after the last flush. A message
 /// after a pause is thus sent at once, and does not miss the server's next fsync. Tokio's timer adds up to 1 ms.
@@ -58,11 +59,6 @@ impl Destination {
         Self { target: Target::Topic(name.to_owned()), routing_key: routing_key.to_owned() }
     }
 
-    pub(crate) fn name(&self) -> &str {
-        let (Target::Queue(name) | Target::Topic(name)) = &self.target;
-        name
-    }
-
     pub(crate) fn request(self, messages: Vec<proto::Message>) -> proto::PublishRequest {
         let Self { target, routing_key } = self;
         proto::PublishRequest { target: Some(target), routing_key, messages, ..Default::default() }
@@ -71,14 +67,20 @@ impl Destination {
 
 /// The receiver of one message's result.
 pub(crate) trait Caller: Send + 'static {
+    /// Whether the server refuses all messages of a call that follow a refused message.
+    const STOPS_AT_REFUSAL: bool;
+
     /// Called before the message goes into a call. Returns its deadline, or `None` if it must not be sent.
     fn commit(&mut self, now: Instant) -> Option<Instant>;
+
+    /// Called in place of `complete` if `commit` has returned `None`.
+    fn abandon(self);
 
     /// Ready once the caller no longer wants the message to be sent.
     fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 
-    /// Passes the result on. Returns an error that nobody else will report.
-    fn complete(self, result: Result<proto::PublishResult, Error>) -> Option<Error>;
+    /// Passes the result on.
+    fn complete(self, result: Result<proto::PublishResult, Error>);
 }
 
 pub(crate) struct Entry<C> {
@@ -142,9 +144,8 @@ impl Batcher {
             if calls.is_empty() || send_at.is_some_and(|at| at <= now) {
                 send_at = None;
                 flushed_at = now;
-                while calls.len() < self.limits.calls_in_flight
-                    && let Some(batch) = waiting.next_batch(self.limits, now)
-                {
+                while calls.len() < self.limits.calls_in_flight {
+                    let Some(batch) = waiting.next_batch(self.limits, now) else { break };
                     calls.push(self.send(batch));
                 }
             }
@@ -171,14 +172,17 @@ impl Batcher {
 
     /// Makes one call, and gives each caller its result.
     async fn send<C: Caller>(&self, Batch { messages, mut callers, deadline }: Batch<C>) -> Ended<C> {
-        // Keeps `Client::close` waiting until the warning below is out.
-        let _unconfirmed = self.producers.unconfirmed.token();
         let mut ended = Ended { keys: Keys::default(), left_over: Vec::new() };
         ended.keys.add(&messages);
         // The call belongs to the trace of its first message.
-        let Some(trace) = messages.first().map(spans::context_of_message) else { return ended };
-        let mut request =
-            proto::PublishRequest { independent: true, ..self.destination.clone().request(messages) };
+        let Some(trace) = messages.first().map(|first| self.rpc.tracing.context_of_message(first)) else {
+            return ended;
+        };
+        let mut request = proto::PublishRequest {
+            independent: true,
+            stop_at_refusal: C::STOPS_AT_REFUSAL,
+            ..self.destination.clone().request(messages)
+        };
         let rpc = self.rpc.with_deadline(round_up(deadline.saturating_duration_since(Instant::now())));
         let all_are_gone = std::future::poll_fn(|cx| {
             if callers.iter_mut().all(|caller| caller.poll_gone(cx).is_ready()) {
@@ -196,7 +200,6 @@ impl Batcher {
             Ok(results) => results.into_iter().map(into_result).collect(),
             Err(error) => vec![Err(error); callers.len()],
         };
-        let mut unreported = Vec::new();
         for (index, ((message, caller), result)) in
             request.messages.into_iter().zip(callers).zip(results).enumerate()
         {
@@ -205,12 +208,8 @@ impl Batcher {
                 Err(error) if index > 0 && error.reason() == Some("BATCH_FULL") => {
                     ended.left_over.push(Entry { message, caller });
                 }
-                result => unreported.extend(caller.complete(result)),
+                result => caller.complete(result),
             }
-        }
-        if let Some(error) = unreported.first() {
-            let queue = self.destination.name();
-            warnings::warn(&format!("failed messages for queue {queue}: {}; {error}", unreported.len()));
         }
         ended
     }
@@ -244,6 +243,8 @@ impl<C: Caller> Waiting<C> {
                 batch.deadline = batch.deadline.max(deadline);
                 batch.messages.push(entry.message);
                 batch.callers.push(entry.caller);
+            } else {
+                entry.caller.abandon();
             }
         }
         self.put_back(blocked);
@@ -322,7 +323,9 @@ impl Batchers {
         message: proto::Message,
     ) -> Result<proto::PublishResult, Error> {
         let _unconfirmed = producers.unconfirmed.token();
-        let deadline = Instant::now() + rpc.deadline;
+        let started = Instant::now();
+        let deadline = started + rpc.deadline;
+        let explain = |timeout| rpc.channel.explain_timeout(timeout, started);
         let is_decided = Arc::new(AtomicBool::new(false));
         let (sender, mut receiver) = oneshot::channel();
         let caller =
@@ -331,13 +334,13 @@ impl Batchers {
         let received = match timeout_at(deadline, &mut receiver).await {
             Ok(received) => received,
             Err(_) if !is_decided.swap(true, Ordering::AcqRel) => {
-                let error = rpc.channel.failure().unwrap_or(Error::not_sent(rpc.deadline));
+                let error = rpc.channel.failure().unwrap_or_else(|| explain(Error::not_sent(rpc.deadline)));
                 return Err(error.with_storage_note());
             }
             // If the call goes on for its other messages, it may still store this one.
             Err(_) => timeout(DEADLINE_SLACK, receiver)
                 .await
-                .map_err(|_| Error::no_response(rpc.deadline).with_storage_note())?,
+                .map_err(|_| explain(Error::no_response(rpc.deadline)).with_storage_note())?,
         };
         received.map_err(|_| Error::unavailable("the runtime stopped during the call").with_storage_note())?
     }
@@ -360,13 +363,13 @@ impl Batchers {
             limits: LIMITS,
         };
         let batchers = self.clone();
-        tokio::spawn(batcher.run(inbox, move |inbox| {
+        tokio::spawn(keep_subscriber(batcher.run(inbox, move |inbox| {
             // Messages are sent under this lock, so none can arrive between the check and the removal.
             let mut inboxes = batchers.inboxes();
             if inbox.is_empty() && !inbox.is_closed() {
                 inboxes.remove(&destination);
             }
-        }));
+        })));
     }
 
     fn inboxes(&self) -> MutexGuard<'_, HashMap<Destination, mpsc::UnboundedSender<Entry<Single>>>> {
@@ -375,17 +378,20 @@ impl Batchers {
 }
 
 impl Caller for Single {
+    const STOPS_AT_REFUSAL: bool = false;
+
     fn commit(&mut self, _: Instant) -> Option<Instant> {
         self.is_committed = self.is_committed || !self.is_decided.swap(true, Ordering::AcqRel);
         (self.is_committed && !self.result.is_closed()).then_some(self.deadline)
     }
 
+    fn abandon(self) {}
+
     fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.result.poll_closed(cx)
     }
 
-    fn complete(self, result: Result<proto::PublishResult, Error>) -> Option<Error> {
+    fn complete(self, result: Result<proto::PublishResult, Error>) {
         let _ = self.result.send(result);
-        None
     }
 }

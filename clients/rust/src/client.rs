@@ -8,13 +8,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[cfg(feature = "opentelemetry")]
+use opentelemetry::{
+    propagation::TextMapPropagator,
+    trace::{Tracer, TracerProvider},
+};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::batcher::Batchers;
 use crate::connection::Channel;
+use crate::message::truncate;
 use crate::producer::Producers;
 use crate::rpc::Rpc;
+use crate::spans::Tracing;
 use crate::{Error, Profile, Protocol};
 
 /// The default deadline of a call, including its retries: 30 s. See [`Client::with_deadline`].
@@ -100,7 +107,7 @@ impl Client {
     /// [`Error::Profile`] if the profile cannot be used.
     pub fn connect_lazily(profile: &Profile) -> Result<Self, Error> {
         Ok(Self {
-            rpc: Rpc { channel: Channel::new(profile)?, deadline: DEADLINE },
+            rpc: Rpc { channel: Channel::new(profile)?, deadline: DEADLINE, tracing: Tracing::GLOBAL },
             consumer_name: "".into(),
             producers: Producers::default(),
             batchers: Batchers::default(),
@@ -123,6 +130,28 @@ impl Client {
     #[must_use]
     pub fn with_consumer_name(&self, name: &str) -> Self {
         Self { consumer_name: name.into(), ..self.clone() }
+    }
+
+    /// A clone whose spans go to `provider`. The default is OpenTelemetry's global tracer provider.
+    #[cfg(feature = "opentelemetry")]
+    #[must_use]
+    pub fn with_tracer_provider<P>(&self, provider: &P) -> Self
+    where
+        P: TracerProvider<Tracer: Tracer<Span: Send + Sync + 'static> + Send + Sync + 'static>,
+    {
+        let mut client = self.clone();
+        client.rpc.tracing.set_provider(provider);
+        client
+    }
+
+    /// A clone that writes and reads the trace context of messages and calls with `propagator`. The default is
+    /// OpenTelemetry's global propagator, which does nothing until the application sets it.
+    #[cfg(feature = "opentelemetry")]
+    #[must_use]
+    pub fn with_propagator(&self, propagator: impl TextMapPropagator + Send + Sync + 'static) -> Self {
+        let mut client = self.clone();
+        client.rpc.tracing.set_propagator(propagator);
+        client
     }
 
     pub(crate) fn consumer_name(&self) -> String {
@@ -184,8 +213,8 @@ impl Client {
 
 /// `PROGRAM@HOST:PID`, with program and host cut so that it stays within the server's 128 bytes.
 fn default_consumer_name(program: &str, host: &str, pid: u32) -> String {
-    let program = &program[..program.floor_char_boundary(52)];
-    let host = &host[..host.floor_char_boundary(64)];
+    let program = truncate(program, 52);
+    let host = truncate(host, 64);
     format!("{program}@{host}:{pid}")
 }
 

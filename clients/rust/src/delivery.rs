@@ -14,7 +14,7 @@ use crate::message::proto_duration;
 use crate::proto::publish_request::Target;
 use crate::settlement::{AckHandle, Disposition, Settled, Settlement, Signals, Source, by_receipt};
 use crate::spans::MessageTrace;
-use crate::{CallError, Error, FailedReceipt, Message, Nack, Published, proto, spans};
+use crate::{CallError, Error, FailedReceipt, Message, Nack, Published, proto};
 
 /// The largest result that the server keeps: 16 KiB. See [`Delivery::set_result`].
 pub const RESULT_BYTES_MAX: usize = 16 << 10;
@@ -42,7 +42,7 @@ impl Delivery {
     pub(crate) fn new(source: Arc<dyn Source>, mut delivery: proto::Delivery, signals: Signals) -> Self {
         let to_system_time = |time: prost_types::Timestamp| SystemTime::try_from(time).ok();
         let message: Message = delivery.message.take().unwrap_or_default().into();
-        let trace = MessageTrace::new(delivery.sequence, &message);
+        let trace = MessageTrace::new(source.tracing(), delivery.sequence, &message);
         Self {
             handle: Arc::new(AckHandle::new(source, &delivery, message.kind.clone(), trace, signals)),
             published_at: delivery.published_at.and_then(to_system_time),
@@ -270,7 +270,7 @@ impl Delivery {
         };
         let (Target::Queue(destination) | Target::Topic(destination)) = &target;
         let mut messages = vec![proto::Message::from(message)];
-        let send_span = spans::start_send(destination, &mut messages, false);
+        let send_span = self.handle.source.tracing().start_send(destination, &mut messages, false);
         let publish = proto::PublishRequest {
             target: Some(target),
             routing_key: routing_key.to_owned(),
@@ -279,8 +279,8 @@ impl Delivery {
         };
         // A message from an at-most-once queue has no receipt to ack.
         let acks = if self.handle.receipt.is_empty() { Vec::new() } else { vec![ack] };
-        let ack_span =
-            (!acks.is_empty()).then(|| spans::start_settle("ack", self.queue(), &self.handle.trace));
+        let ack_span = (!acks.is_empty())
+            .then(|| self.handle.source.tracing().start_settle("ack", self.queue(), &self.handle.trace));
         let request = proto::TransactRequest { acks, publishes: vec![publish], ..Default::default() };
         let result = send_span.instrument(self.handle.source.transact(&self.handle.receipt, request)).await;
         send_span.end(&result);

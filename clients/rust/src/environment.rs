@@ -152,7 +152,7 @@ impl Environment<'_> {
             Target::all(&Profile { ca: ca.clone(), allow_plaintext, ..Profile::new(url) }).map(drop)
         };
         let uses_tls = self.text(URL).as_ref().unwrap_or(&profile.url).contains("https://");
-        if uses_tls && let Some(file) = self.get(CA_FILE) {
+        if let Some(file) = self.get(CA_FILE).filter(|_| uses_tls) {
             if file.to_string_lossy().contains("-----BEGIN") {
                 return Err(Error::Profile(format!(
                     "{CA_FILE} holds PEM text; set it to the path of a file"

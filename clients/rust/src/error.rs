@@ -19,6 +19,9 @@ use crate::proto;
 
 /// The domain of the server's `ErrorInfo`.
 const DOMAIN: &str = "bbq.v1";
+/// The endings with which an error says whether its call has stored anything.
+const NOTHING_STORED_NOTE: &str = "; nothing was stored";
+const STORAGE_UNKNOWN_NOTE: &str = "; it is not known whether anything was stored";
 
 /// The details of a failed call, from the server's status or from the client itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +35,27 @@ pub struct CallError {
     /// Whether it is certain that the server did nothing.
     pub(crate) unprocessed: bool,
     pub(crate) origin: Origin,
+    /// Set in the error with which a publisher has stopped. Boxed to keep every `Result` small.
+    pub(crate) publish_counts: Option<Box<PublishCounts>>,
+}
+
+/// What became of the messages that a [`Publisher`](crate::Publisher) got since it was created, or since it last
+/// reported an error. With one call in flight, the stored messages come first, and the unknown ones follow them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PublishCounts {
+    /// The messages that the server has confirmed, including duplicates.
+    pub stored: u64,
+    /// The messages that were refused or never sent, including the one whose `publish` returned the error.
+    pub not_stored: u64,
+    /// The messages whose call got no answer. Publishing them again may store them twice.
+    pub unknown: u64,
+}
+
+impl std::fmt::Display for PublishCounts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { stored, not_stored, unknown } = self;
+        write!(f, "{stored} stored, {not_stored} not stored, {unknown} unknown")
+    }
 }
 
 /// Where a failure comes from.
@@ -207,22 +231,51 @@ impl Error {
         | Self::Unimplemented(details)
         | Self::Internal(details) = &mut self
         {
-            details.message += if unprocessed {
-                "; nothing was stored"
-            } else {
-                "; it is not known whether anything was stored"
-            };
+            details.message += if unprocessed { NOTHING_STORED_NOTE } else { STORAGE_UNKNOWN_NOTE };
         }
         self
     }
 
+    /// How many messages were stored, if a [`Publisher`](crate::Publisher) has stopped with this error.
+    #[must_use]
+    pub fn publish_counts(&self) -> Option<PublishCounts> {
+        self.details()?.publish_counts.as_deref().copied()
+    }
+
+    /// Turns the error of a bulk import's first failed call into the error of the whole import.
+    #[must_use]
+    pub fn with_publish_counts(mut self, counts: PublishCounts) -> Self {
+        let Some(details) = self.details_mut() else {
+            return Self::unprocessed(self.to_string()).with_publish_counts(counts);
+        };
+        // The note is about one call, and would contradict the counts.
+        let cause =
+            details.message.trim_end_matches(NOTHING_STORED_NOTE).trim_end_matches(STORAGE_UNKNOWN_NOTE);
+        details.message =
+            format!("{cause}; the publisher has stopped: {counts}; resume after the stored messages");
+        details.unprocessed = counts.stored == 0 && counts.unknown == 0;
+        details.publish_counts = Some(Box::new(counts));
+        self
+    }
+
     /// Explains a timeout by the previous attempt's error. One such as NO_LEADER takes its place.
-    pub(crate) fn after(mut self, previous: Option<&Self>) -> Self {
-        if let (Self::DeadlineExceeded(details), Some(previous)) = (&mut self, previous) {
-            if matches!(previous, Self::Unavailable(CallError { reason: Some(_), .. })) {
+    pub(crate) fn after(self, previous: Option<&Self>) -> Self {
+        match (&self, previous) {
+            (
+                Self::DeadlineExceeded(_),
+                Some(previous @ Self::Unavailable(CallError { reason: Some(_), .. })),
+            ) => {
                 // The attempt that timed out may have been processed.
-                return previous.clone().mark_maybe_processed();
+                previous.clone().mark_maybe_processed()
             }
+            (_, Some(previous)) => self.with_previous_error(previous),
+            (_, None) => self,
+        }
+    }
+
+    /// Appends `previous` to the text of a timeout. Other errors stay as they are.
+    pub(crate) fn with_previous_error(mut self, previous: &Self) -> Self {
+        if let Self::DeadlineExceeded(details) = &mut self {
             details.message += &format!("; previous error: {previous}");
         }
         self
@@ -265,7 +318,17 @@ impl Error {
     /// Clears the claim that the server did nothing, because an earlier attempt or part of the call may have
     /// been processed.
     pub(crate) fn mark_maybe_processed(mut self) -> Self {
-        match &mut self {
+        if matches!(self, Self::Connect { .. } | Self::Certificate { .. }) {
+            return Self::unavailable(self.to_string());
+        }
+        if let Some(details) = self.details_mut() {
+            details.unprocessed = false;
+        }
+        self
+    }
+
+    fn details_mut(&mut self) -> Option<&mut CallError> {
+        match self {
             Self::NotFound(details)
             | Self::AlreadyExists(details)
             | Self::InvalidArgument(details)
@@ -279,11 +342,9 @@ impl Error {
             | Self::Cancelled(details)
             | Self::Unimplemented(details)
             | Self::Internal(details)
-            | Self::Closed(details) => details.unprocessed = false,
-            Self::Connect { .. } | Self::Certificate { .. } => return Self::unavailable(self.to_string()),
-            Self::Profile(_) | Self::Receipt { .. } => {}
+            | Self::Closed(details) => Some(details),
+            Self::Connect { .. } | Self::Certificate { .. } | Self::Profile(_) | Self::Receipt { .. } => None,
         }
-        self
     }
 
     /// A transport failure, such as a lost connection. The call may have been processed.
@@ -317,6 +378,13 @@ impl Error {
     pub(crate) fn not_sent(deadline: Duration) -> Self {
         let message = format!("earlier publishes were not confirmed within {deadline:?}");
         Self::DeadlineExceeded(CallError::unprocessed(message))
+    }
+
+    /// An error for a message that a publisher has not sent, because an earlier message failed.
+    pub(crate) fn earlier_message_failed() -> Self {
+        let message = "an earlier message of this publisher has failed, so this message was not sent";
+        let reason = Some("EARLIER_MESSAGE_REFUSED".to_owned());
+        Self::FailedPrecondition(CallError { reason, ..CallError::unprocessed(message) })
     }
 
     /// An error for a deadline that passed after the call was sent.
@@ -401,6 +469,7 @@ impl CallError {
             retry_after: None,
             unprocessed: false,
             origin: Origin::Bbq,
+            publish_counts: None,
         }
     }
 
@@ -458,6 +527,7 @@ impl From<Status> for Error {
         };
         let details = CallError {
             message,
+            publish_counts: None,
             reason: Some(info.reason.clone()),
             retry_after: details.retry_info().map(|info| info.retry_delay.unwrap_or_default()),
             unprocessed: info.metadata.get("applied").is_some_and(|applied| applied == "no"),

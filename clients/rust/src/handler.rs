@@ -16,7 +16,7 @@ use crate::failure::HandlerError;
 use crate::record::{Outcome, Record};
 use crate::report::{Failure, Report};
 use crate::settlement::Disposition;
-use crate::{Delivery, Nack, panic, spans};
+use crate::{Delivery, Nack, panic};
 
 type HandlerFuture = BoxFuture<'static, Result<(), HandlerError>>;
 type Layer = Arc<dyn Fn(Delivery, Next) -> HandlerFuture + Send + Sync>;
@@ -88,7 +88,7 @@ impl Next {
         let id = delivery.message().id.clone();
         let started = Instant::now();
         let shutdown = shutdown.clone();
-        let span = spans::start_process(handle.source.queue(), &handle.trace);
+        let span = handle.source.tracing().start_process(handle.source.queue(), &handle.trace);
         let handler = span.enter(|| self.clone().run(delivery));
         async move {
             // If this future is dropped, notify the tasks that the handler has spawned.

@@ -43,6 +43,9 @@ impl Message {
 impl Delivery {
     /// Parses the body as JSON, whatever its `content-type` is.
     ///
+    /// An unknown field is ignored, and a missing `Option` is `None`. Any other missing field is an error, so
+    /// give a field that you add later `#[serde(default)]`.
+    ///
     /// # Errors
     /// [`Permanent`] with the parse error, because another attempt would fail too. A handler that returns it
     /// with `?` dead-letters the message.
@@ -210,6 +213,19 @@ mod tests {
             let error = reading(value).unwrap_err();
             assert!(error.to_string().ends_with(&format!("Reading as JSON: it holds {value}")), "{error}");
         }
+    }
+
+    #[test]
+    fn an_unknown_field_and_a_missing_field_with_a_default_are_accepted() {
+        #[derive(Debug, PartialEq, Deserialize)]
+        struct Order {
+            id: u64,
+            note: Option<String>,
+            #[serde(default)]
+            gift_wrap: bool,
+        }
+        let (job, _) = crate::testing::TestDelivery::new(r#"{"id":7,"removed":1}"#).build();
+        assert_eq!(job.json::<Order>().unwrap(), Order { id: 7, note: None, gift_wrap: false });
     }
 
     #[test]

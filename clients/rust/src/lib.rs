@@ -42,6 +42,7 @@ mod failure;
 mod handler;
 mod job;
 mod json;
+mod liveness;
 mod message;
 mod namespace;
 #[cfg(not(feature = "opentelemetry"))]
@@ -78,7 +79,7 @@ pub use connection::{Channel, Protocol};
 pub use delivery::{Delivery, PROGRESS_BYTES_MAX, RESULT_BYTES_MAX};
 pub use ensure::EnsureQueue;
 pub use environment::{PROFILE_PATH, PROFILE_VARIABLE, ProfileSource};
-pub use error::{CallError, Error, ReceiptFailure};
+pub use error::{CallError, Error, PublishCounts, ReceiptFailure};
 pub use failed_messages::{Failures, Retried};
 pub use failure::{HandlerError, Permanent, RetryAfter, Snooze};
 pub use handler::Next;

@@ -206,3 +206,12 @@ impl From<proto::Message> for Message {
 pub(crate) fn proto_duration(duration: Duration) -> prost_types::Duration {
     prost_types::Duration::try_from(duration).unwrap_or(prost_types::Duration { seconds: i64::MAX, nanos: 0 })
 }
+
+/// The longest start of `text` that has at most `bytes_max` bytes and splits no character.
+pub(crate) fn truncate(text: &str, bytes_max: usize) -> &str {
+    let mut end = bytes_max.min(text.len());
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    &text[..end]
+}

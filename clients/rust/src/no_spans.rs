@@ -6,6 +6,9 @@ use tonic::metadata::MetadataMap;
 
 use crate::{Error, Message, proto};
 
+#[derive(Clone)]
+pub(crate) struct Tracing;
+
 #[derive(Clone, Debug)]
 pub(crate) struct Span;
 
@@ -13,7 +16,7 @@ pub(crate) struct Span;
 pub(crate) struct MessageTrace;
 
 impl MessageTrace {
-    pub(crate) fn new(_: u64, _: &Message) -> Self {
+    pub(crate) fn new(_: &Tracing, _: u64, _: &Message) -> Self {
         Self
     }
 }
@@ -38,30 +41,34 @@ impl Span {
     pub(crate) fn end_publish(&self, _: Result<u64, &Error>) {}
 }
 
-pub(crate) fn start_send(_: &str, _: &mut [proto::Message], _: bool) -> Span {
-    Span
+impl Tracing {
+    pub(crate) const GLOBAL: Self = Self;
+
+    pub(crate) fn start_send(&self, _: &str, _: &mut [proto::Message], _: bool) -> Span {
+        Span
+    }
+
+    pub(crate) fn start_receive(&self, _: &str) -> Span {
+        Span
+    }
+
+    pub(crate) fn start_settle_batch(&self, _: &str, _: &str, _: usize) -> Span {
+        Span
+    }
+
+    pub(crate) fn record_receive(&self, _: &str, _: &MessageTrace) {}
+
+    pub(crate) fn start_process(&self, _: &str, _: &MessageTrace) -> Span {
+        Span
+    }
+
+    pub(crate) fn start_settle(&self, _: &str, _: &str, _: &MessageTrace) -> Span {
+        Span
+    }
+
+    pub(crate) fn context_of_message(&self, _: &proto::Message) -> Span {
+        Span
+    }
+
+    pub(crate) fn inject_context(&self, _: &mut MetadataMap) {}
 }
-
-pub(crate) fn start_receive(_: &str) -> Span {
-    Span
-}
-
-pub(crate) fn start_settle_batch(_: &str, _: &str, _: usize) -> Span {
-    Span
-}
-
-pub(crate) fn record_receive(_: &str, _: &MessageTrace) {}
-
-pub(crate) fn start_process(_: &str, _: &MessageTrace) -> Span {
-    Span
-}
-
-pub(crate) fn start_settle(_: &str, _: &str, _: &MessageTrace) -> Span {
-    Span
-}
-
-pub(crate) fn context_of_message(_: &proto::Message) -> Span {
-    Span
-}
-
-pub(crate) fn inject_context(_: &mut MetadataMap) {}

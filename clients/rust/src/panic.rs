@@ -1,4 +1,4 @@
-//! [`Panic`]: turns a handler's panic into an error.
+//! [`Panic`]: turns the panic of a handler, or of one of the client's tasks, into an error.
 //!
 //! Only the message survives unwinding. The process's panic hook reports the location and the stack.
 
@@ -26,7 +26,7 @@ pub(crate) fn catch<T>(work: impl FnOnce() -> T) -> Result<T, Panic> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|payload| Panic { message: message_of(payload) })
 }
 
-/// Awaits the application's future, and catches its panic.
+/// Awaits a future, and catches its panic.
 pub(crate) async fn catch_future<T>(mut future: impl Future<Output = T> + Unpin) -> Result<T, Panic> {
     std::future::poll_fn(move |cx| match catch(|| std::pin::Pin::new(&mut future).poll(cx)) {
         Ok(poll) => poll.map(Ok),

@@ -131,9 +131,8 @@ impl Profile {
         let mut profile = self.clone();
         let base = path.parent().unwrap_or(Path::new(""));
         for file in profile.file_paths_mut() {
-            if !base.as_os_str().is_empty()
-                && let Ok(relative) = file.strip_prefix(base)
-            {
+            // An empty base leaves the path as it is.
+            if let Ok(relative) = file.strip_prefix(base) {
                 *file = relative.to_owned();
             }
         }

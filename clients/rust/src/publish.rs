@@ -2,7 +2,7 @@
 //! requests, so that the server stores their messages only once, however often they are retried.
 
 use crate::batcher::Destination;
-use crate::{Client, Error, Message, proto, spans};
+use crate::{Client, Error, Message, proto};
 
 /// The result of publishing one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Client {
     /// [`Error::ResourceExhausted`] for a full queue, and those of any call.
     pub async fn publish(&self, queue: &str, message: impl Into<Message>) -> Result<Published, Error> {
         let mut message = proto::Message::from(message.into());
-        let span = spans::start_send(queue, std::slice::from_mut(&mut message), false);
+        let span = self.rpc.tracing.start_send(queue, std::slice::from_mut(&mut message), false);
         let published = self.publish_batched(Destination::queue(queue), message).await;
         span.end_publish(published.as_ref().map(|published| published.sequence));
         Ok(Published::of(&published?))
@@ -54,7 +54,7 @@ impl Client {
             return Ok(Vec::new());
         }
         let mut messages: Vec<proto::Message> = messages.into_iter().map(Into::into).collect();
-        let span = spans::start_send(queue, &mut messages, true);
+        let span = self.rpc.tracing.start_send(queue, &mut messages, true);
         let mut request = Destination::queue(queue).request(messages);
         let results = span.instrument(self.producers.publish(&self.rpc, &mut request)).await;
         span.end(&results);
@@ -75,7 +75,7 @@ impl Client {
         message: impl Into<Message>,
     ) -> Result<Vec<proto::RoutedMessage>, Error> {
         let mut message = proto::Message::from(message.into());
-        let span = spans::start_send(topic, std::slice::from_mut(&mut message), false);
+        let span = self.rpc.tracing.start_send(topic, std::slice::from_mut(&mut message), false);
         let published = self.publish_batched(Destination::topic(topic, routing_key), message).await;
         span.end(&published);
         Ok(published?.routed)
@@ -112,7 +112,7 @@ impl Client {
             return Ok(Vec::new());
         }
         let mut messages: Vec<proto::Message> = messages.into_iter().map(Into::into).collect();
-        let span = spans::start_send(topic, &mut messages, true);
+        let span = self.rpc.tracing.start_send(topic, &mut messages, true);
         let mut request = Destination::topic(topic, routing_key).request(messages);
         let results = span.instrument(self.producers.publish(&self.rpc, &mut request)).await;
         span.end(&results);

@@ -2,10 +2,11 @@
 //!
 //! Invariants:
 //! - With one call in flight, messages are stored in the order of `publish`.
+//! - After a message has failed, no further call is made until `publish` or `flush` has returned the error.
 //! - At most `unconfirmed_max` messages are unconfirmed.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -14,20 +15,20 @@ use tokio::time::Instant;
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use crate::batcher::{Batcher, Caller, Destination, Entry, LIMITS, Limits};
-use crate::spans::{self, Span};
-use crate::warnings::{self, Unsent};
-use crate::{Client, Error, Message, Published, proto};
+use crate::spans::{Span, Tracing};
+use crate::warnings::{self, Unsent, keep_subscriber};
+use crate::{Client, Error, Message, PublishCounts, Published, proto};
 
 /// The limits of a publisher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublisherOptions {
-    /// The maximum number of messages per call: 1 to 10,000, 1,000 by default. A message that the server
-    /// refuses fails alone, or with the later ones of its ordering key in the same call.
+    /// The maximum number of messages per call: 1 to 10,000, 1,000 by default.
     pub call_messages_max: usize,
     /// The maximum number of bytes per call; 256 KiB by default. A larger message is sent alone.
     pub call_bytes_max: usize,
     /// The maximum number of concurrent calls; 1 by default. A higher value hides the round-trip time, but
-    /// then only messages with the same ordering key or id keep their order.
+    /// then only messages with the same ordering key or id keep their order, and the other calls in flight
+    /// may store their messages after a failure.
     pub calls_in_flight: usize,
     /// How many messages may be unconfirmed before `publish` waits; 10,000 by default. This bounds memory
     /// use.
@@ -36,10 +37,14 @@ pub struct PublisherOptions {
 
 /// Publishes to one queue in batches; created by [`Client::publisher`]. Clones share one ordered buffer.
 ///
+/// **A publisher stops at its first failure**, so that it leaves no gap in an ordered queue. It stores no later
+/// message until [`Publisher::publish`] or [`Publisher::flush`] has returned the error. That error is returned once,
+/// to one clone, and its [`publish_counts`](Error::publish_counts) say where to resume.
+///
 /// Messages that `publish` has accepted are still sent after the publisher is dropped, as long as the runtime
 /// is running. Await [`Publisher::flush`] or [`Client::close`] before `main` returns. Otherwise the number of
-/// messages that may be lost is written to standard error. Failed messages whose [`Confirmation`] was dropped
-/// are logged.
+/// messages that may be lost is written to standard error. A failure whose [`Confirmation`] was dropped
+/// is logged.
 #[derive(Clone)]
 pub struct Publisher {
     shared: Arc<Shared>,
@@ -54,8 +59,35 @@ struct Shared {
     queue: String,
     /// How long a call may take. It starts when the call is sent.
     deadline: Duration,
-    first_error: Mutex<Option<Error>>,
+    tracing: Tracing,
+    progress: Mutex<Progress>,
     unsent: Unsent,
+}
+
+/// The outcomes since the publisher was created, or last returned an error.
+#[derive(Default)]
+struct Progress {
+    counts: PublishCounts,
+    /// Set while the publisher is stopped.
+    first_error: Option<Error>,
+}
+
+impl Progress {
+    /// Returns the error with which the publisher has stopped, and lets the publisher continue.
+    fn take_error(&mut self) -> Option<Error> {
+        let error = self.first_error.take()?;
+        Some(error.with_publish_counts(std::mem::take(&mut self.counts)))
+    }
+}
+
+impl Shared {
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.progress().first_error.is_some()
+    }
 }
 
 /// Resolves when the server has confirmed or rejected one message. The message is published even if this is
@@ -79,23 +111,42 @@ struct Unconfirmed {
 }
 
 impl Caller for Unconfirmed {
+    const STOPS_AT_REFUSAL: bool = true;
+
     fn commit(&mut self, now: Instant) -> Option<Instant> {
-        Some(now + self.publisher.deadline)
+        if self.publisher.is_stopped() { None } else { Some(now + self.publisher.deadline) }
+    }
+
+    fn abandon(self) {
+        self.complete(Err(Error::earlier_message_failed()));
     }
 
     fn poll_gone(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Pending
     }
 
-    fn complete(self, result: Result<proto::PublishResult, Error>) -> Option<Error> {
+    fn complete(self, result: Result<proto::PublishResult, Error>) {
         let result = result.map(|result| Published::of(&result));
         self.span.end_publish(result.as_ref().map(|published| published.sequence));
         self.publisher.unsent.complete();
-        if let Err(error) = &result {
-            let mut first_error = self.publisher.first_error.lock().unwrap_or_else(PoisonError::into_inner);
-            first_error.get_or_insert_with(|| error.clone());
+        let mut progress = self.publisher.progress();
+        match &result {
+            Ok(_) => progress.counts.stored += 1,
+            Err(error) if error.is_unprocessed() => progress.counts.not_stored += 1,
+            Err(_) => progress.counts.unknown += 1,
         }
-        self.result_sender.send(result).err()?.err()
+        let is_first_failure = result.is_err() && progress.first_error.is_none();
+        if is_first_failure {
+            progress.first_error = result.clone().err();
+        }
+        drop(progress);
+        let Err(Err(error)) = self.result_sender.send(result) else { return };
+        if is_first_failure {
+            let queue = &self.publisher.queue;
+            warnings::warn(&format!(
+                "the publisher for queue {queue} stops, because a message has failed: {error}"
+            ));
+        }
     }
 }
 
@@ -135,13 +186,14 @@ impl Client {
             },
         };
         // The task ends once every clone of the publisher is dropped and all messages are confirmed.
-        tokio::spawn(batcher.run(entries, |_| {}));
+        tokio::spawn(keep_subscriber(batcher.run(entries, |_| {})));
         let unsent = Unsent::new(format!("unconfirmed messages for queue {queue}, which may be lost"));
         Publisher {
             shared: Arc::new(Shared {
                 queue,
                 deadline: self.rpc.deadline,
-                first_error: Mutex::new(None),
+                tracing: self.rpc.tracing.clone(),
+                progress: Mutex::default(),
                 unsent,
             }),
             inbox,
@@ -158,8 +210,23 @@ impl Publisher {
     /// Queues a message, first waiting if `unconfirmed_max` is reached. It is published whether or not the
     /// returned [`Confirmation`] is awaited.
     ///
-    /// Cancel safe: the message is queued if and only if this returns.
-    pub async fn publish(&self, message: impl Into<Message>) -> Confirmation {
+    /// Cancel safe: the message is queued if and only if this returns `Ok`.
+    ///
+    /// # Errors
+    /// If an earlier message has failed, its error with the [`publish_counts`](Error::publish_counts). `message` is
+    /// then not stored.
+    pub async fn publish(&self, message: impl Into<Message>) -> Result<Confirmation, Error> {
+        if self.shared.is_stopped() {
+            let _all_permits = self.unconfirmed_permits.acquire_many(self.unconfirmed_max).await;
+            let mut progress = self.shared.progress();
+            // A clone may have taken the error meanwhile.
+            if progress.first_error.is_some() {
+                progress.counts.not_stored += 1;
+            }
+            if let Some(error) = progress.take_error() {
+                return Err(error);
+            }
+        }
         let mut message = proto::Message::from(message.into());
         let (result_sender, result) = oneshot::channel();
         // The semaphore is never closed, so acquiring a permit cannot fail.
@@ -167,7 +234,7 @@ impl Publisher {
             let queue = &self.shared.queue;
             let caller = Unconfirmed {
                 publisher: Arc::clone(&self.shared),
-                span: spans::start_send(queue, std::slice::from_mut(&mut message), false),
+                span: self.shared.tracing.start_send(queue, std::slice::from_mut(&mut message), false),
                 result_sender,
                 _permit: permit,
                 _pending: self.pending.token(),
@@ -176,11 +243,10 @@ impl Publisher {
             // The permits bound the channel's length.
             if let Err(mpsc::error::SendError(entry)) = self.inbox.send(Entry { message, caller }) {
                 let error = Error::unprocessed("the runtime that created the publisher has stopped");
-                warnings::warn(&format!("a message for queue {queue} was not published: {error}"));
                 entry.caller.complete(Err(error));
             }
         }
-        Confirmation { result }
+        Ok(Confirmation { result })
     }
 
     /// Waits until every queued message is confirmed or has failed.
@@ -188,11 +254,10 @@ impl Publisher {
     /// Cancel safe. While this waits, `publish` is blocked on all clones of the publisher.
     ///
     /// # Errors
-    /// The first error since the last flush.
+    /// If a message has failed, its error with the [`publish_counts`](Error::publish_counts).
     pub async fn flush(&self) -> Result<(), Error> {
         let _all_permits = self.unconfirmed_permits.acquire_many(self.unconfirmed_max).await;
-        let error = self.shared.first_error.lock().unwrap_or_else(PoisonError::into_inner).take();
-        error.map_or(Ok(()), Err)
+        self.shared.progress().take_error().map_or(Ok(()), Err)
     }
 }
 

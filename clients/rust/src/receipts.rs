@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use crate::message::proto_duration;
+use crate::message::truncate;
 use crate::rpc::{Rpc, call};
 use crate::{CallError, Error, ReceiptFailure, proto};
 
@@ -100,7 +101,7 @@ impl Nack {
             receipts,
             delay: self.delay.map(|delay| proto_duration(delay.min(DELAY_MAX))),
             action: self.action().into(),
-            reason: self.reason[..self.reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
+            reason: truncate(&self.reason, REASON_BYTES_MAX).to_owned(),
             leave: false,
         }
     }

@@ -12,8 +12,9 @@ use tokio::runtime::Handle;
 use crate::message::proto_duration;
 use crate::rpc::call;
 use crate::settlement::{Disposition, Pending, Signals, Source, by_receipt};
-use crate::warnings::Unsent;
-use crate::{Client, Delivery, Error, FailedReceipt, Nack, proto, spans};
+use crate::spans::Tracing;
+use crate::warnings::{Unsent, keep_subscriber};
+use crate::{Client, Delivery, Error, FailedReceipt, Nack, proto};
 
 impl Client {
     /// Waits up to `wait` (at most 60 s) for messages, and returns up to `max` (at most 1,000), or none on a
@@ -39,7 +40,7 @@ impl Client {
             consumer_name: self.consumer_name(),
         };
         let rpc = self.rpc.with_deadline(self.rpc.deadline.saturating_add(wait));
-        let span = spans::start_receive(queue);
+        let span = self.rpc.tracing.start_receive(queue);
         let response = span.instrument(call!(rpc, queue_service, receive, request)).await;
         let deliveries = response.map(|response| self.wrap_deliveries(queue, response.deliveries));
         if let Ok(deliveries) = &deliveries {
@@ -68,7 +69,7 @@ impl Client {
     /// # Errors
     /// [`Error::NotFound`] without such a queue, and those of any call.
     pub async fn ack<S: AsRef<str>>(&self, queue: &str, receipts: &[S]) -> Result<Vec<FailedReceipt>, Error> {
-        let span = spans::start_settle_batch("ack", queue, receipts.len());
+        let span = self.rpc.tracing.start_settle_batch("ack", queue, receipts.len());
         let failed = span.instrument(self.rpc.ack(queue, receipts)).await;
         span.end(&failed);
         failed
@@ -86,7 +87,7 @@ impl Client {
         receipts: &[S],
         options: &Nack,
     ) -> Result<Vec<FailedReceipt>, Error> {
-        let span = spans::start_settle_batch("nack", queue, receipts.len());
+        let span = self.rpc.tracing.start_settle_batch("nack", queue, receipts.len());
         let failed = span.instrument(self.rpc.nack(queue, receipts, options)).await;
         span.end(&failed);
         failed
@@ -159,15 +160,19 @@ impl Source for Direct {
         &self.queue
     }
 
+    fn tracing(&self) -> &Tracing {
+        &self.client.rpc.tracing
+    }
+
     fn settle(self: Arc<Self>, pending: Pending) {
         self.unsent.add();
         let unsettled = self.client.unsettled.token();
-        self.runtime.clone().spawn(async move {
+        self.runtime.clone().spawn(keep_subscriber(async move {
             let result = pending.span.instrument(self.send(&pending)).await;
             self.unsent.complete();
             pending.complete(&self.queue, result);
             drop(unsettled);
-        });
+        }));
     }
 
     fn transact<'a>(

@@ -8,6 +8,7 @@ use std::error::Error as StdError;
 use std::path::Path;
 
 use crate::failure::{Action, causes};
+use crate::message::truncate;
 use crate::receipts::REASON_BYTES_MAX;
 use crate::{HandlerError, Nack, Panic, Permanent, RetryAfter, panic};
 
@@ -124,7 +125,7 @@ fn with_frames(summary: &str, frames: &[String]) -> String {
 }
 
 fn cut(message: &str) -> &str {
-    &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)]
+    truncate(message, MESSAGE_BYTES_MAX)
 }
 
 /// The error's type. A boxed error has forgotten it, but a derived `Debug` begins with the name of the struct

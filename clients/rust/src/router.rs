@@ -12,10 +12,10 @@ use tokio::time::Instant;
 
 use crate::{Delivery, HandlerError, Next, Snooze, warnings};
 
-const UNKNOWN_KIND_WAIT: Duration = Duration::from_hours(1);
+const UNKNOWN_KIND_WAIT: Duration = Duration::from_secs(3600);
 const SNOOZE_MIN: Duration = Duration::from_secs(5);
-const SNOOZE_MAX: Duration = Duration::from_mins(5);
-const LOG_INTERVAL: Duration = Duration::from_mins(1);
+const SNOOZE_MAX: Duration = Duration::from_secs(300);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A handler for each [kind](Delivery::kind) of message on a queue.
 ///

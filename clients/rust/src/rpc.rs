@@ -12,13 +12,14 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::Error;
 use crate::connection::{Channel, Route};
 use crate::namespace::{self, Named};
 use crate::proto::admin_service_client::AdminServiceClient;
 use crate::proto::cluster_service_client::ClusterServiceClient;
 use crate::proto::queue_service_client::QueueServiceClient;
 use crate::retry::{Attempts, Backoff, RetryPolicy};
-use crate::{Error, spans};
+use crate::spans::Tracing;
 
 /// The size limit for responses. Most stay below 4 MiB, but one large queue message can exceed that.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -58,6 +59,7 @@ pub(crate) struct Rpc {
     pub(crate) channel: Channel,
     /// How long a unary call may take, including its retries.
     pub(crate) deadline: Duration,
+    pub(crate) tracing: Tracing,
 }
 
 /// The responses of a server-streaming call.
@@ -68,7 +70,7 @@ pub(crate) struct ResponseStream<T> {
 
 impl Rpc {
     pub(crate) fn with_deadline(&self, deadline: Duration) -> Self {
-        Self { channel: self.channel.clone(), deadline: deadline.min(TIMEOUT_MAX) }
+        Self { deadline: deadline.min(TIMEOUT_MAX), ..self.clone() }
     }
 
     /// Connects, with retries until the deadline. The first attempt always runs to its end.
@@ -77,10 +79,10 @@ impl Rpc {
         let deadline = started + self.deadline;
         let mut backoff = Backoff::default();
         let mut result = self.channel.route().await;
-        while let Err(error) = &result
-            && self.should_repeat(error)
-            && Instant::now() < deadline
-        {
+        while let Err(error) = &result {
+            if !self.should_repeat(error) || Instant::now() >= deadline {
+                break;
+            }
             let retry = async {
                 self.sleep(backoff.delay(error, started.elapsed())).await;
                 started = Instant::now();
@@ -155,15 +157,15 @@ impl Rpc {
     ) -> Result<R, Error> {
         let mut request = namespace::request(message);
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
-        spans::inject_context(request.metadata_mut());
+        self.tracing.inject_context(request.metadata_mut());
         match timeout_at(deadline, route.outcome(call(route.clone(), request))).await {
             Ok(Ok(response)) => {
                 self.channel.record_accepted();
                 Ok(response.into_inner())
             }
-            Ok(Err(error))
-                if !error.is_transport_failure() || Instant::now() + ATTEMPT_TIME_MIN < deadline =>
-            {
+            Ok(Err(error)) if !error.is_transport_failure() => Err(error),
+            Ok(Err(error)) if Instant::now() + ATTEMPT_TIME_MIN < deadline => {
+                self.channel.record_call_failure(&error);
                 Err(error)
             }
             // A proxy enforces the deadline too, and may be a moment ahead of our timer.

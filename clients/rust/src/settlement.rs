@@ -16,15 +16,24 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::spans::{self, MessageTrace, Span};
-use crate::{Error, Nack, proto, warnings};
+use crate::spans::{MessageTrace, Span, Tracing};
+use crate::{Channel, Error, Nack, proto, warnings};
 
 /// Where a delivery came from, and so where its settlement goes: a session, a long poll or a test.
 pub(crate) trait Source: Send + Sync {
     fn queue(&self) -> &str;
 
+    fn tracing(&self) -> &Tracing {
+        &Tracing::GLOBAL
+    }
+
     /// How long a [`Settlement`] waits for its result; `None` for as long as the source tries.
     fn settlement_deadline(&self) -> Option<Duration> {
+        None
+    }
+
+    /// The channel whose failures explain why a [`Settlement`] has timed out.
+    fn channel(&self) -> Option<Channel> {
         None
     }
 
@@ -162,6 +171,7 @@ impl AckHandle {
             result,
             started: Instant::now(),
             deadline: self.source.settlement_deadline(),
+            channel: self.source.channel(),
             timer: None,
         }
     }
@@ -184,7 +194,7 @@ impl AckHandle {
             }
         }
         let pending = Pending {
-            span: spans::start_settle(disposition.name(), self.source.queue(), &self.trace),
+            span: self.source.tracing().start_settle(disposition.name(), self.source.queue(), &self.trace),
             receipt: self.receipt.clone(),
             disposition,
             ack_result: self.reported().result.clone(),
@@ -315,6 +325,7 @@ pub struct Settlement {
     started: Instant,
     /// Counted from `started`, so that awaiting many settlements in turn does not add up their deadlines.
     deadline: Option<Duration>,
+    channel: Option<Channel>,
     /// Created by the first poll, because a delivery may be settled on a thread without a runtime.
     timer: Option<Pin<Box<Sleep>>>,
 }
@@ -337,7 +348,11 @@ impl Future for Settlement {
         let Some(deadline) = self.deadline else { return Poll::Pending };
         let end = self.started + deadline;
         ready!(self.timer.get_or_insert_with(|| Box::pin(sleep_until(end))).as_mut().poll(cx));
-        Poll::Ready(Err(Error::no_response(deadline)))
+        let mut error = Error::no_response(deadline);
+        if let Some(channel) = &self.channel {
+            error = channel.explain_timeout(error, self.started);
+        }
+        Poll::Ready(Err(error))
     }
 }
 
@@ -362,7 +377,7 @@ mod tests {
         let deadline = Duration::from_secs(30);
         let started = Instant::now();
         let (_unanswered, result) = oneshot::channel();
-        let settlement = Settlement { result, started, deadline: Some(deadline), timer: None };
+        let settlement = Settlement { result, started, deadline: Some(deadline), channel: None, timer: None };
         tokio::time::sleep(deadline).await;
         assert_eq!(settlement.await, Err(Error::no_response(deadline)));
         assert!(started.elapsed() < 2 * deadline);

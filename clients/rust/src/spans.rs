@@ -4,24 +4,41 @@
 //! Background work such as extending leases has no span. Without the `opentelemetry` feature, `no_spans.rs`
 //! replaces this module with no-ops.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{collections::HashMap, fmt::Display};
 
 use opentelemetry::{
     Context, KeyValue,
     context::{FutureExt as _, WithContext},
-    global,
-    propagation::Injector,
-    trace::{Link, Span as _, SpanBuilder, SpanContext, SpanKind, Status, TraceContextExt as _, Tracer as _},
+    global::{self, BoxedTracer},
+    propagation::{Injector, TextMapPropagator},
+    trace::{
+        Link, Span as _, SpanBuilder, SpanContext, SpanKind, Status, TraceContextExt as _, Tracer,
+        TracerProvider,
+    },
 };
 use tonic::metadata::{Ascii, MetadataKey, MetadataMap};
 
-use crate::{Error, Message, proto};
+use crate::{Error, Message, proto, warnings};
 
 /// The server's limit on the number of attributes in a message.
 const ATTRIBUTES_MAX: usize = 64;
 /// The server's limit on the total size of a message's attributes.
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
+const TRACER_NAME: &str = "bbq_client";
+
+/// Whether a global tracer provider has been seen. The API has no way to ask.
+static HAS_PROVIDER: AtomicBool = AtomicBool::new(false);
+/// Whether the missing propagator has been logged.
+static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+
+/// A client's tracer and propagator. `None` stands for the global one, which is looked up at each use.
+#[derive(Clone)]
+pub(crate) struct Tracing {
+    tracer: Option<Arc<BoxedTracer>>,
+    propagator: Option<Arc<dyn TextMapPropagator + Send + Sync>>,
+}
 
 /// The trace span of one operation. Dropping it also ends it.
 #[derive(Clone, Debug)]
@@ -36,8 +53,8 @@ pub(crate) struct MessageTrace {
 }
 
 impl MessageTrace {
-    pub(crate) fn new(sequence: u64, message: &Message) -> Self {
-        Self { sequence, kind: message.kind.clone(), context: extract_context(&message.attributes) }
+    pub(crate) fn new(tracing: &Tracing, sequence: u64, message: &Message) -> Self {
+        Self { sequence, kind: message.kind.clone(), context: tracing.extract_context(&message.attributes) }
     }
 }
 
@@ -84,128 +101,174 @@ impl Span {
 
     /// Ends the span of a single publish, and records the message's sequence number.
     pub(crate) fn end_publish(&self, result: Result<u64, &Error>) {
-        if let Ok(sequence) = result
-            && self.0.span().is_recording()
-        {
+        if let Some(sequence) = result.ok().filter(|_| self.0.span().is_recording()) {
             self.0.span().set_attribute(message_id_attribute(sequence));
         }
         self.end(&result.map_err(Error::clone));
     }
 }
 
-/// Starts a `send` span, and injects its context into each message that does not already carry one.
-pub(crate) fn start_send(destination: &str, messages: &mut [proto::Message], is_batch: bool) -> Span {
-    let existing_contexts: Vec<Option<SpanContext>> =
-        messages.iter().map(|message| valid_span_context(&extract_context(&message.attributes))).collect();
-    let all_have_context = !existing_contexts.is_empty() && existing_contexts.iter().all(Option::is_some);
-    let kind = if all_have_context { SpanKind::Client } else { SpanKind::Producer };
-    let attributes = || match &*messages {
-        [message] if !is_batch => kind_attribute(&message.kind),
-        batch => is_batch.then(|| batch_size_attribute(batch.len())),
-    };
-    let links = existing_contexts.iter().flatten().cloned();
-    let span = start_span(kind, ["send", "send", destination], attributes, links, &Context::current());
-    let mut injected = Carrier(HashMap::new());
-    global::get_text_map_propagator(|propagator| propagator.inject_context(&span.0, &mut injected));
-    for (message, _) in messages.iter_mut().zip(existing_contexts).filter(|(_, context)| context.is_none()) {
-        add_attributes(&mut message.attributes, &injected.0);
+impl Tracing {
+    pub(crate) const GLOBAL: Self = Self { tracer: None, propagator: None };
+
+    pub(crate) fn set_provider<P>(&mut self, provider: &P)
+    where
+        P: TracerProvider<Tracer: Tracer<Span: Send + Sync + 'static> + Send + Sync + 'static>,
+    {
+        self.tracer = Some(Arc::new(BoxedTracer::new(Box::new(provider.tracer(TRACER_NAME)))));
     }
-    span
-}
 
-/// Starts the span of a long poll.
-pub(crate) fn start_receive(queue: &str) -> Span {
-    start_span(SpanKind::Client, ["receive", "receive", queue], || None, [], &Context::current())
-}
-
-/// Starts the span of an ack or nack by receipts.
-pub(crate) fn start_settle_batch(operation_name: &str, queue: &str, receipts: usize) -> Span {
-    start_span(
-        SpanKind::Client,
-        ["settle", operation_name, queue],
-        || Some(batch_size_attribute(receipts)),
-        [],
-        &Context::current(),
-    )
-}
-
-/// Records that a subscription returned a message to the application.
-pub(crate) fn record_receive(queue: &str, trace: &MessageTrace) {
-    start_for_message(SpanKind::Client, ["receive", "receive", queue], trace).0.span().end();
-}
-
-/// Starts the span in which a worker's handler runs.
-pub(crate) fn start_process(queue: &str, trace: &MessageTrace) -> Span {
-    start_for_message(SpanKind::Consumer, ["process", "process", queue], trace)
-}
-
-/// Starts the span of an ack or nack of one delivery.
-pub(crate) fn start_settle(operation_name: &str, queue: &str, trace: &MessageTrace) -> Span {
-    start_for_message(SpanKind::Client, ["settle", operation_name, queue], trace)
-}
-
-/// The trace context that `message` carries, without starting a span.
-pub(crate) fn context_of_message(message: &proto::Message) -> Span {
-    Span(extract_context(&message.attributes))
-}
-
-/// Injects the current context into the headers of a call.
-pub(crate) fn inject_context(headers: &mut MetadataMap) {
-    global::get_text_map_propagator(|propagator| propagator.inject(&mut Headers(headers)));
-}
-
-/// Starts a span for one message, linked to its `send` span. The parent is the current span, if there is one,
-/// and otherwise the `send` span.
-fn start_for_message(kind: SpanKind, names: [&str; 3], trace: &MessageTrace) -> Span {
-    let current = Context::current();
-    let parent = if valid_span_context(&current).is_some() { current } else { trace.context.clone() };
-    start_span(
-        kind,
-        names,
-        || std::iter::once(message_id_attribute(trace.sequence)).chain(kind_attribute(&trace.kind)),
-        valid_span_context(&trace.context),
-        &parent,
-    )
-}
-
-/// Whether a tracer provider has been seen. The API has no way to ask.
-static HAS_PROVIDER: AtomicBool = AtomicBool::new(false);
-
-/// Without a provider, a span costs no name and no attributes. The first span of a provider gets them just
-/// after its start, and all others before, so that samplers see them.
-fn start_span<A: IntoIterator<Item = KeyValue>>(
-    kind: SpanKind,
-    [operation, name, destination]: [&str; 3],
-    own_attributes: impl FnOnce() -> A,
-    links: impl IntoIterator<Item = SpanContext>,
-    parent: &Context,
-) -> Span {
-    let attributes = || {
-        own_attributes().into_iter().chain([
-            KeyValue::new("messaging.system", "bbq"),
-            KeyValue::new("messaging.operation.type", operation.to_owned()),
-            KeyValue::new("messaging.operation.name", name.to_owned()),
-            KeyValue::new("messaging.destination.name", destination.to_owned()),
-        ])
-    };
-    let tracer = global::tracer("bbq_client");
-    let full_name = || format!("{name} {destination}");
-    if HAS_PROVIDER.load(Ordering::Relaxed) {
-        let builder = SpanBuilder::from_name(full_name())
-            .with_kind(kind)
-            .with_attributes(attributes())
-            .with_links(links.into_iter().map(|context| Link::new(context, Vec::new(), 0)).collect());
-        return Span(parent.with_span(tracer.build_with_context(builder, parent)));
+    pub(crate) fn set_propagator(&mut self, propagator: impl TextMapPropagator + Send + Sync + 'static) {
+        self.propagator = Some(Arc::new(propagator));
     }
-    let mut span = tracer.build_with_context(SpanBuilder::from_name("bbq").with_kind(kind), parent);
-    // The tracer that stands in for a missing provider repeats the parent's context.
-    if span.span_context() != parent.span().span_context() {
-        HAS_PROVIDER.store(true, Ordering::Relaxed);
-        span.update_name(full_name());
-        span.set_attributes(attributes());
-        links.into_iter().for_each(|context| span.add_link(context, Vec::new()));
+
+    fn with_propagator<T>(&self, mut work: impl FnMut(&dyn TextMapPropagator) -> T) -> T {
+        match &self.propagator {
+            Some(propagator) => work(&**propagator),
+            None => global::get_text_map_propagator(work),
+        }
     }
-    Span(parent.with_span(span))
+
+    /// Starts a `send` span, and injects its context into each message that does not already carry one.
+    pub(crate) fn start_send(
+        &self,
+        destination: &str,
+        messages: &mut [proto::Message],
+        is_batch: bool,
+    ) -> Span {
+        let existing_contexts: Vec<Option<SpanContext>> = messages
+            .iter()
+            .map(|message| valid_span_context(&self.extract_context(&message.attributes)))
+            .collect();
+        let all_have_context = !existing_contexts.is_empty() && existing_contexts.iter().all(Option::is_some);
+        let kind = if all_have_context { SpanKind::Client } else { SpanKind::Producer };
+        let attributes = || match &*messages {
+            [message] if !is_batch => kind_attribute(&message.kind),
+            batch => is_batch.then(|| batch_size_attribute(batch.len())),
+        };
+        let links = existing_contexts.iter().flatten().cloned();
+        let span =
+            self.start_span(kind, ["send", "send", destination], attributes, links, &Context::current());
+        let mut injected = Carrier(HashMap::new());
+        self.with_propagator(|propagator| propagator.inject_context(&span.0, &mut injected));
+        if injected.0.is_empty() && span.0.span().is_recording() && !HAS_WARNED.swap(true, Ordering::Relaxed)
+        {
+            warnings::warn(
+                "traces end at the queue, because no propagator writes their context into messages; set one \
+                 with `Client::with_propagator` or `opentelemetry::global::set_text_map_propagator`",
+            );
+        }
+        for (message, _) in
+            messages.iter_mut().zip(existing_contexts).filter(|(_, context)| context.is_none())
+        {
+            add_attributes(&mut message.attributes, &injected.0);
+        }
+        span
+    }
+
+    /// Starts the span of a long poll.
+    pub(crate) fn start_receive(&self, queue: &str) -> Span {
+        self.start_span(SpanKind::Client, ["receive", "receive", queue], || None, [], &Context::current())
+    }
+
+    /// Starts the span of an ack or nack by receipts.
+    pub(crate) fn start_settle_batch(&self, operation_name: &str, queue: &str, receipts: usize) -> Span {
+        self.start_span(
+            SpanKind::Client,
+            ["settle", operation_name, queue],
+            || Some(batch_size_attribute(receipts)),
+            [],
+            &Context::current(),
+        )
+    }
+
+    /// Records that a subscription returned a message to the application.
+    pub(crate) fn record_receive(&self, queue: &str, trace: &MessageTrace) {
+        self.start_for_message(SpanKind::Client, ["receive", "receive", queue], trace).0.span().end();
+    }
+
+    /// Starts the span in which a worker's handler runs.
+    pub(crate) fn start_process(&self, queue: &str, trace: &MessageTrace) -> Span {
+        self.start_for_message(SpanKind::Consumer, ["process", "process", queue], trace)
+    }
+
+    /// Starts the span of an ack or nack of one delivery.
+    pub(crate) fn start_settle(&self, operation_name: &str, queue: &str, trace: &MessageTrace) -> Span {
+        self.start_for_message(SpanKind::Client, ["settle", operation_name, queue], trace)
+    }
+
+    /// The trace context that `message` carries, without starting a span.
+    pub(crate) fn context_of_message(&self, message: &proto::Message) -> Span {
+        Span(self.extract_context(&message.attributes))
+    }
+
+    /// Injects the current context into the headers of a call.
+    pub(crate) fn inject_context(&self, headers: &mut MetadataMap) {
+        self.with_propagator(|propagator| propagator.inject(&mut Headers(headers)));
+    }
+
+    /// Starts a span for one message, linked to its `send` span. The parent is the current span, if there is one,
+    /// and otherwise the `send` span.
+    fn start_for_message(&self, kind: SpanKind, names: [&str; 3], trace: &MessageTrace) -> Span {
+        let current = Context::current();
+        let parent = if valid_span_context(&current).is_some() { current } else { trace.context.clone() };
+        self.start_span(
+            kind,
+            names,
+            || std::iter::once(message_id_attribute(trace.sequence)).chain(kind_attribute(&trace.kind)),
+            valid_span_context(&trace.context),
+            &parent,
+        )
+    }
+
+    /// Without a provider, a span costs no name and no attributes. The first span of a provider gets them just
+    /// after its start, and all others before, so that samplers see them.
+    fn start_span<A: IntoIterator<Item = KeyValue>>(
+        &self,
+        kind: SpanKind,
+        [operation, name, destination]: [&str; 3],
+        own_attributes: impl FnOnce() -> A,
+        links: impl IntoIterator<Item = SpanContext>,
+        parent: &Context,
+    ) -> Span {
+        let attributes = || {
+            own_attributes().into_iter().chain([
+                KeyValue::new("messaging.system", "bbq"),
+                KeyValue::new("messaging.operation.type", operation.to_owned()),
+                KeyValue::new("messaging.operation.name", name.to_owned()),
+                KeyValue::new("messaging.destination.name", destination.to_owned()),
+            ])
+        };
+        let tracer = match &self.tracer {
+            Some(tracer) => &**tracer,
+            None => &global::tracer(TRACER_NAME),
+        };
+        let full_name = || format!("{name} {destination}");
+        if self.tracer.is_some() || HAS_PROVIDER.load(Ordering::Relaxed) {
+            let builder = SpanBuilder::from_name(full_name())
+                .with_kind(kind)
+                .with_attributes(attributes())
+                .with_links(links.into_iter().map(|context| Link::new(context, Vec::new(), 0)).collect());
+            return Span(parent.with_span(tracer.build_with_context(builder, parent)));
+        }
+        let mut span = tracer.build_with_context(SpanBuilder::from_name("bbq").with_kind(kind), parent);
+        // The tracer that stands in for a missing provider repeats the parent's context.
+        if span.span_context() != parent.span().span_context() {
+            HAS_PROVIDER.store(true, Ordering::Relaxed);
+            span.update_name(full_name());
+            span.set_attributes(attributes());
+            links.into_iter().for_each(|context| span.add_link(context, Vec::new()));
+        }
+        Span(parent.with_span(span))
+    }
+
+    /// The context that a message was sent with.
+    fn extract_context(&self, attributes: &HashMap<String, String>) -> Context {
+        if attributes.is_empty() {
+            return Context::new();
+        }
+        self.with_propagator(|propagator| propagator.extract_with_context(&Context::new(), attributes))
+    }
 }
 
 fn message_id_attribute(sequence: u64) -> KeyValue {
@@ -218,14 +281,6 @@ fn kind_attribute(kind: &str) -> Option<KeyValue> {
 
 fn batch_size_attribute(messages: usize) -> KeyValue {
     KeyValue::new("messaging.batch.message_count", i64::try_from(messages).unwrap_or(i64::MAX))
-}
-
-/// The context that a message was sent with.
-fn extract_context(attributes: &HashMap<String, String>) -> Context {
-    if attributes.is_empty() {
-        return Context::new();
-    }
-    global::get_text_map_propagator(|propagator| propagator.extract_with_context(&Context::new(), attributes))
 }
 
 fn valid_span_context(context: &Context) -> Option<SpanContext> {

@@ -9,16 +9,15 @@ use std::time::Duration;
 
 use futures_util::Stream;
 use tokio::sync::Notify;
-use tokio::sync::futures::OwnedNotified;
 use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, ReusableBoxFuture};
 
 use crate::message::proto_duration;
 use crate::pacing::Turn;
 use crate::retry::random_id;
 use crate::session::{Options, Owner, Session, State, Taken};
 use crate::settlement::{Source as _, nack_after_panic};
-use crate::{Client, Delivery, Error, proto, spans};
+use crate::{Client, Delivery, Error, proto};
 
 /// The default of `max_in_flight`. The server's own is one message at a time.
 const DEFAULT_MAX_IN_FLIGHT: u32 = 100;
@@ -42,7 +41,7 @@ pub struct Subscription {
     session: Arc<Session>,
     task: JoinHandle<()>,
     changed: Arc<Notify>,
-    next_change: Pin<Box<OwnedNotified>>,
+    next_change: ReusableBoxFuture<'static, ()>,
     /// The next delivery, while its ack is pending.
     taken: Option<Taken>,
     turn: Turn,
@@ -128,7 +127,7 @@ impl SubscribeBuilder {
             settlement_deadline: Some(client.rpc.deadline),
         };
         let (session, task) = Session::spawn(&client, options, owner);
-        let next_change = Box::pin(Arc::clone(&changed).notified_owned());
+        let next_change = ReusableBoxFuture::new(notified(Arc::clone(&changed)));
         let mut subscription = Subscription {
             session,
             task,
@@ -193,7 +192,7 @@ impl Subscription {
                 }
                 self.turn.begin();
                 let delivery = taken.delivery;
-                spans::record_receive(delivery.queue(), &delivery.handle().trace);
+                self.session.tracing().record_receive(delivery.queue(), &delivery.handle().trace);
                 return Poll::Ready(Some(Ok(delivery)));
             }
             if self.session.has_ended() {
@@ -205,14 +204,18 @@ impl Subscription {
     }
 
     fn poll_change(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        ready!(self.next_change.as_mut().poll(cx));
-        self.next_change.set(Arc::clone(&self.changed).notified_owned());
+        ready!(self.next_change.poll(cx));
+        self.next_change.set(notified(Arc::clone(&self.changed)));
         Poll::Ready(())
     }
 
     fn final_error(&self) -> Error {
         self.session.read(|state| state.error().cloned()).unwrap_or_else(Error::closed)
     }
+}
+
+async fn notified(changed: Arc<Notify>) {
+    changed.notified().await;
 }
 
 impl Drop for Subscription {

@@ -3,6 +3,9 @@
 use std::io::Write as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use futures_util::future::Either;
+use tracing::instrument::WithSubscriber as _;
+
 /// Counts the messages or settlements that were accepted and not yet completed, and reports those that are
 /// left when it is dropped.
 ///
@@ -68,6 +71,16 @@ pub(crate) fn warn_about(queue: &str, sequence: u64, kind: &str, attempt: u32, t
 /// Names a message in a log line: `message 7`, or `message 7 [send_invoice]` if it has a kind.
 pub(crate) fn label(sequence: u64, kind: &str) -> String {
     if kind.is_empty() { format!("message {sequence}") } else { format!("message {sequence} [{kind}]") }
+}
+
+/// Makes a task that is about to be spawned log to the caller's subscriber, which may be a scoped one.
+pub(crate) fn keep_subscriber<F: Future>(task: F) -> impl Future<Output = F::Output> {
+    if has_subscriber() {
+        Either::Left(task.with_current_subscriber())
+    } else {
+        // The application may still install a global subscriber.
+        Either::Right(task)
+    }
 }
 
 pub(crate) fn has_subscriber() -> bool {

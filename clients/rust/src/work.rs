@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::IntoFuture;
 use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -11,8 +12,10 @@ use futures_util::{FutureExt, StreamExt, stream};
 use tokio_util::sync::CancellationToken;
 
 use crate::handler::{Middleware, Next};
+use crate::liveness::LivenessFile;
 use crate::message::proto_duration;
 use crate::rpc::TIMEOUT_MAX;
+use crate::warnings::{self, keep_subscriber};
 use crate::worker::{Settings, Worker};
 use crate::{CallError, Client, Delivery, Error, HandlerError, proto};
 
@@ -30,6 +33,7 @@ pub struct Work {
     handlers: Vec<(String, Next)>,
     middleware: Middleware,
     settings: Settings,
+    liveness_file: Option<PathBuf>,
     until: Option<BoxFuture<'static, ()>>,
     grace_until: Option<BoxFuture<'static, ()>>,
 }
@@ -102,6 +106,7 @@ impl Client {
                 grace: DEFAULT_GRACE,
                 messages_max: None,
             },
+            liveness_file: None,
             until: None,
             grace_until: None,
         }
@@ -219,8 +224,18 @@ impl Work {
         self
     }
 
+    /// A file that the worker creates when it starts and touches every 5 s, also while the server is away and
+    /// while it drains. A probe can tell from the file's age that blocking code has frozen the runtime. The
+    /// default is `BBQ_LIVENESS_FILE`; without that variable, or with an empty path, there is no file.
+    ///
+    /// The worker fails at its start with [`Error::InvalidArgument`] if it cannot create the file.
+    pub fn liveness_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.liveness_file = Some(path.into());
+        self
+    }
+
     async fn run(self) -> Result<(), Error> {
-        let Self { client, handlers, middleware, settings, until, grace_until } = self;
+        let Self { client, handlers, middleware, settings, liveness_file, until, grace_until } = self;
         if client.rpc.channel.is_closed() {
             return Err(Error::closed());
         }
@@ -231,14 +246,22 @@ impl Work {
                 ))));
             }
         }
+        let liveness_file = LivenessFile::create(liveness_file)?;
         let mut stop_requests = until.map_or_else(stop_on_signals, stop_once);
         let stop = client.stop_workers.child_token();
         let interrupt = CancellationToken::new();
         let handlers =
             handlers.into_iter().map(|(queue, handler)| (queue, middleware.clone().around(handler)));
         let worker = Worker::new(&client, handlers, settings, stop.clone());
+        let working = worker.run(interrupt.clone());
         // The worker is a task of its own, so that it can stop gracefully after this future is dropped.
-        let task = client.workers.spawn(worker.run(interrupt.clone()));
+        let task = client.workers.spawn(keep_subscriber(async {
+            tokio::select! {
+                biased;
+                never = liveness_file.keep_touching() => match never {},
+                result = working => result,
+            }
+        }));
         let _stop_on_drop = stop.clone().drop_guard();
         let follow_requests = async {
             let repeated_request = async {
@@ -294,7 +317,9 @@ fn stop_once(future: impl Future<Output = ()> + Send + 'static) -> StopRequests 
 /// Installing the handlers disables their default action for the process.
 fn stop_on_signals() -> StopRequests {
     listen_for_signals().unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot install signal handlers; a signal will kill the process");
+        warnings::warn(&format!(
+            "cannot install signal handlers, so a signal will kill the process: {error}"
+        ));
         stream::pending().boxed()
     })
 }

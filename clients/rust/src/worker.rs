@@ -22,7 +22,8 @@ use crate::receipts::RECEIPTS_MAX;
 use crate::retry::random_id;
 use crate::session::{Options, Owner, Session, State, Taken};
 use crate::settlement::{AckHandle, Disposition};
-use crate::{CallError, Client, Delivery, Error, Nack, proto, warnings};
+use crate::warnings::{self, keep_subscriber};
+use crate::{CallError, Client, Delivery, Error, Nack, proto};
 
 /// How long cancelled handlers get to end before their messages are requeued anyway.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -224,10 +225,16 @@ impl Worker {
         let handle = Arc::clone(taken.delivery.handle());
         let handler = &self.queues[queue_index].handler;
         let task = match taken.ack {
-            None => self.tasks.spawn(paced(run_handler(handler, taken.delivery, &self.grace_over))),
-            Some(_) => {
-                self.tasks.spawn(paced(run_after_ack(handler.clone(), taken, self.grace_over.clone())))
-            }
+            None => self.tasks.spawn(keep_subscriber(paced(run_handler(
+                handler,
+                taken.delivery,
+                &self.grace_over,
+            )))),
+            Some(_) => self.tasks.spawn(keep_subscriber(paced(run_after_ack(
+                handler.clone(),
+                taken,
+                self.grace_over.clone(),
+            )))),
         };
         self.running.insert(task.id(), Job { queue_index, handle, is_reported_busy: false });
         true

@@ -3,8 +3,8 @@
 //! By default, all bodies are published in one atomic call. With `--count` or `--lines`, they are published
 //! in batches, and each batch is a separate call.
 //!
-//! Invariant: only confirmed messages are reported as published. The first failure ends the command, and the
-//! error says how many were published before it.
+//! Invariant: only confirmed messages are reported as published. The first failure ends the command, no later message
+//! is stored, and the error says how many were published before it.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use bbq_client::{Client, Message, Published, proto};
+use bbq_client::{Client, Message, PublishCounts, Published, proto};
 use bytes::Bytes;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
@@ -256,9 +256,10 @@ impl Publish {
         progress.set_style(progress_style(&progress));
         let publisher = client.publisher(self.queue_name());
         let (confirmations, mut unconfirmed) = mpsc::channel(UNCONFIRMED_MAX);
+        let sender = publisher.clone();
         let send = async move {
             while let Some(body) = next().await? {
-                let confirmation = publisher.publish(self.properties.build_message(body)).await;
+                let confirmation = sender.publish(self.properties.build_message(body)).await?;
                 if confirmations.send(confirmation).await.is_err() {
                     break;
                 }
@@ -268,15 +269,21 @@ impl Publish {
         let mut tally = PublishTally::default();
         let confirm = async {
             while let Some(confirmation) = unconfirmed.recv().await {
-                tally.add(confirmation.await)?;
+                tally.add(confirmation.await?);
                 progress.set_position(tally.published);
             }
             Ok::<(), anyhow::Error>(())
         };
         let outcome = send_and_confirm(send, confirm).await;
+        // A confirmation has the error of one message. The publisher's error also has the counts.
+        let outcome = publisher.flush().await.map_err(anyhow::Error::from).and(outcome);
         progress.finish_and_clear();
-        outcome.map_err(|error| {
-            anyhow!("{error:#}; {} published before this error", count_with_verb(tally.published, "message"))
+        outcome.map_err(|error| match error.downcast_ref().and_then(bbq_client::Error::publish_counts) {
+            Some(counts) => anyhow!("message {}: {error:#}", counts.stored + 1),
+            None => anyhow!(
+                "{error:#}; {} published before this error",
+                count_with_verb(tally.published, "message")
+            ),
         })?;
         tally.print(&self.queue_name(), started.elapsed(), global)
     }
@@ -289,7 +296,7 @@ fn usage_error(kind: ErrorKind, message: impl fmt::Display) -> clap::Error {
 }
 
 /// Runs `send`, which publishes messages, together with `confirm`, which awaits their confirmations. If
-/// `send` ends first, even with an error, `confirm` still runs to its end. If `confirm` fails, this function
+/// `send` ends first, even with an error, `confirm` still runs to its end, and the error of `send` wins. If `confirm` fails, this function
 /// returns immediately.
 async fn send_and_confirm(
     send: impl Future<Output = Result<()>>,
@@ -299,7 +306,7 @@ async fn send_and_confirm(
     tokio::select! {
         biased;
         confirm_result = &mut confirm => confirm_result,
-        send_result = &mut send => confirm.await.and(send_result),
+        send_result = &mut send => send_result.and(confirm.await),
     }
 }
 
@@ -312,14 +319,11 @@ struct PublishTally {
 }
 
 impl PublishTally {
-    fn add(&mut self, published: Result<Published, bbq_client::Error>) -> Result<()> {
-        let Published { sequence, duplicate } =
-            published.with_context(|| format!("message {}", self.published + 1))?;
+    fn add(&mut self, Published { sequence, duplicate }: Published) {
         self.published += 1;
         self.duplicates += u64::from(duplicate);
         self.first_sequence = self.first_sequence.min(Some(sequence)).or(Some(sequence));
         self.last_sequence = self.last_sequence.max(Some(sequence));
-        Ok(())
     }
 
     fn print(&self, queue: &str, elapsed: Duration, global: &GlobalArgs) -> Result<()> {
@@ -472,10 +476,17 @@ impl TopicTarget {
             if is_end_of_input || batch.len() >= TOPIC_BATCH_MESSAGES || bytes >= TOPIC_BATCH_BYTES {
                 let messages = std::mem::take(&mut batch);
                 bytes = 0;
+                let count = messages.len() as u64;
                 let routed = client.publish_all_to_topic(&self.topic, &self.routing_key, messages).await;
-                for routed in routed.with_context(|| {
-                    format!("{} published before this error", count_with_verb(published, "message"))
-                })? {
+                let routed = routed.map_err(|error| {
+                    let unknown = if error.is_unprocessed() { 0 } else { count };
+                    error.with_publish_counts(PublishCounts {
+                        stored: published,
+                        not_stored: count - unknown,
+                        unknown,
+                    })
+                })?;
+                for routed in routed {
                     published += 1;
                     stored += u64::try_from(routed.len()).unwrap_or(u64::MAX);
                     unroutable += u64::from(routed.is_empty());
@@ -526,18 +537,16 @@ mod tests {
     }
 
     #[test]
-    fn the_tally_names_the_message_that_failed() {
+    fn the_tally_counts_duplicates() {
         let mut tally = PublishTally::default();
         for sequence in [5, 6, 4] {
-            tally.add(Ok(Published { sequence, duplicate: sequence == 4 })).unwrap();
+            tally.add(Published { sequence, duplicate: sequence == 4 });
         }
         assert_eq!(
             tally,
             PublishTally { published: 3, duplicates: 1, first_sequence: Some(4), last_sequence: Some(6) }
         );
         assert_eq!(tally.text("q", 0.04), "3 messages published to q in 0.0 s: 2 stored, 1 duplicate");
-        let error = tally.add(Err(bbq_client::Error::Profile("no".into()))).unwrap_err();
-        assert_eq!(format!("{error:#}"), "message 4: no");
     }
 
     #[test]

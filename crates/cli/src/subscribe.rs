@@ -8,6 +8,7 @@
 //! exited. `bbq subscribe` exits only after all settlements have completed.
 
 use std::collections::VecDeque;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,6 +68,10 @@ pub struct Subscribe {
     /// of printing it
     #[arg(long, requires = "exec")]
     result: bool,
+    /// With --exec, a file that is touched every 5s for a liveness probe, also while the server is away
+    /// [default: $BBQ_LIVENESS_FILE, else none]
+    #[arg(long, value_name = "FILE", requires = "exec")]
+    liveness_file: Option<PathBuf>,
     /// The maximum number of messages leased to this consumer at once; `bbq queue update --max-in-flight`
     /// limits all consumers together [default: 100; with --exec, the value of --parallel]
     #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(1..=u32::MAX.into()),
@@ -132,6 +137,9 @@ impl Subscribe {
         }
         if let Some(count) = self.count {
             work = work.stop_after(count);
+        }
+        if let Some(path) = &self.liveness_file {
+            work = work.liveness_file(path);
         }
         let mut work = std::pin::pin!(work.into_future());
         let mut worked = stop.run_until_cancelled(&mut work).await;

@@ -151,9 +151,8 @@ impl quic::RecvStream for GuardedRecvStream {
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamErrorIncoming>> {
         let polled = self.guard.poll_next(|| self.inner.poll_data(cx));
         self.is_read_pending = polled.is_pending();
-        if let Poll::Ready(Err(error)) = &polled
-            && let Some(failure) = StreamFailure::within(error)
-        {
+        let Poll::Ready(Err(error)) = &polled else { return polled };
+        if let Some(failure) = StreamFailure::within(error) {
             close(&self.connection, failure.code(), b"a control frame is too long or malformed");
             let connection_error =
                 ConnectionErrorIncoming::Undefined(Arc::new(quinn::ConnectionError::LocallyClosed));

@@ -96,7 +96,7 @@ async fn counts_are_pluralized_correctly() {
     let full = server.run(&["publish", "q", "x"]).await.error_line();
     assert!(full.contains("it holds 1 message, the publish adds 1 message"), "{full}");
     let error = server.cli(&["publish", "q", "--lines", "-"]).stdin("a\n").run().await.error_line();
-    assert!(error.contains("0 messages were published before this error"), "{error}");
+    assert!(error.contains("0 stored, 1 not stored, 0 unknown"), "{error}");
     assert_eq!(server.run(&["queue", "purge", "q"]).await.ok(), "1 message removed from q\n");
 }
 

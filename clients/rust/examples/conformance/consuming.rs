@@ -17,7 +17,7 @@ pub async fn publish_consume(context: &Context) -> Outcome {
     let publisher = context.client.publisher(&context.queue);
     let mut confirmations = Vec::new();
     for number in 0..context.messages {
-        confirmations.push(publisher.publish(number.to_string()).await);
+        confirmations.push(publisher.publish(number.to_string()).await?);
     }
     for (sequence, confirmation) in (1..).zip(confirmations) {
         expect_eq("a sequence", confirmation.await?.sequence, sequence)?;

@@ -16,6 +16,7 @@ mod helpers;
 mod host;
 mod leases;
 mod outage;
+mod publishers;
 mod testing;
 mod working;
 
@@ -40,6 +41,9 @@ async fn main() -> ExitCode {
     };
     let outcome = match scenario.as_str() {
         "publish-consume" => consuming::publish_consume(&context).await,
+        "publisher-refusal" => publishers::refusal(&context).await,
+        "publisher-full" => publishers::full(&context).await,
+        "publisher-outage" => publishers::outage(&context).await,
         "cancel" => consuming::cancel(&context).await,
         "restart" => consuming::survives(&context, "restart").await,
         "kill" => consuming::survives(&context, "kill").await,

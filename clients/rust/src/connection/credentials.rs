@@ -184,9 +184,8 @@ impl TokenSource {
 
     /// Reads a token file again without waiting for the cache to expire.
     pub(crate) fn reload(&self) {
-        if let Self::File(file, cached) = self
-            && let Ok(header) = read_token(file)
-        {
+        let Self::File(file, cached) = self else { return };
+        if let Ok(header) = read_token(file) {
             *cached.lock().unwrap_or_else(PoisonError::into_inner) = (header, Instant::now());
         }
     }

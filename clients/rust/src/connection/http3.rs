@@ -30,6 +30,7 @@ use super::handshake::{CERTIFICATE_ALERTS, bad_client_certificate, bad_server_ce
 use super::target::bracketed;
 use crate::Error;
 use crate::error::root_cause;
+use crate::warnings::keep_subscriber;
 
 /// The receive window of a stream, in bytes: enough for a full `SubscribeResponse`.
 const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
@@ -84,10 +85,10 @@ impl Connection {
                 None => unreachable(url, error.to_string()),
             })?;
         // The task ends with the connection, so it does not need to be tracked.
-        tokio::spawn(async move {
+        tokio::spawn(keep_subscriber(async move {
             let end = driver.wait_idle().await;
             tracing::debug!(%end, "HTTP/3 connection ended");
-        });
+        }));
         Ok(Self { h3, connection, endpoint, authority, url: url.to_owned() })
     }
 
@@ -246,9 +247,8 @@ async fn write_request_body(mut stream: RequestStream<SendHalf, Bytes>, mut body
 }
 
 fn poll_body_writer(body_writer: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>) {
-    if let Some(future) = body_writer
-        && future.poll_unpin(cx).is_ready()
-    {
+    let Some(future) = body_writer else { return };
+    if future.poll_unpin(cx).is_ready() {
         *body_writer = None;
     }
 }

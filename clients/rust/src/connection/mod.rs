@@ -34,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
+use crate::warnings::keep_subscriber;
 use crate::{Error, Profile};
 
 /// The least time between a failure to connect and the next attempt, however many callers are waiting.
@@ -84,6 +85,8 @@ struct State {
     protocol: Protocol,
     /// When and why the last attempt to connect failed, unless it succeeded.
     failure: Option<(Instant, Error)>,
+    /// The last transport failure of a call, such as a proxy's refusal or a reset, and its time.
+    call_failure: Option<(Instant, Error)>,
 }
 
 type Dialed = Result<Arc<Connection>, Error>;
@@ -103,7 +106,14 @@ impl Channel {
     /// [`Error::Profile`] if the profile cannot be used.
     pub fn new(profile: &Profile) -> Result<Self, Error> {
         let nodes = Nodes::new(Target::all(profile)?);
-        let state = State { nodes, current: None, dialing: None, protocol: Protocol::Http3, failure: None };
+        let state = State {
+            nodes,
+            current: None,
+            dialing: None,
+            protocol: Protocol::Http3,
+            failure: None,
+            call_failure: None,
+        };
         Ok(Self(Arc::new(Shared {
             url: profile.url.clone(),
             discovery: profile.discovery,
@@ -127,6 +137,22 @@ impl Channel {
     /// Why the last attempt to connect failed, unless it succeeded.
     pub(crate) fn failure(&self) -> Option<Error> {
         self.state().failure.as_ref().map(|(_, error)| error.clone())
+    }
+
+    /// Remembers a call's transport failure for [`Channel::explain_timeout`].
+    pub(crate) fn record_call_failure(&self, error: &Error) {
+        self.state().call_failure = Some((Instant::now(), error.clone()));
+    }
+
+    /// Appends the likely cause to the timeout of a caller that has waited for calls in the background: why
+    /// connecting fails, or else the last transport failure after `since`.
+    pub(crate) fn explain_timeout(&self, timeout: Error, since: Instant) -> Error {
+        let state = self.state();
+        let call_failure = state.call_failure.as_ref().filter(|(failed_at, _)| *failed_at >= since);
+        match state.failure.as_ref().or(call_failure) {
+            Some((_, previous)) => timeout.with_previous_error(previous),
+            None => timeout,
+        }
     }
 
     /// Records that the server has accepted the client's credentials.
@@ -202,7 +228,12 @@ impl Channel {
     fn spawn_dial(&self) -> watch::Receiver<Option<Dialed>> {
         let (result, dialing) = watch::channel(None);
         let channel = self.clone();
-        tokio::spawn(async move { result.send_replace(channel.until_closed(channel.dial()).await) });
+        tokio::spawn(keep_subscriber(async move {
+            let dialed =
+                crate::panic::catch_future(std::pin::pin!(channel.until_closed(channel.dial()))).await;
+            let failed = |panic| Some(Err(Error::internal(format!("connecting has failed: {panic}"))));
+            result.send_replace(dialed.unwrap_or_else(failed));
+        }));
         dialing
     }
 
@@ -217,9 +248,7 @@ impl Channel {
         let mut state = self.state();
         state.dialing = None;
         state.failure = dialed.as_ref().err().map(|error| (Instant::now(), error.clone()));
-        if let Ok(connection) = &dialed
-            && !self.is_closed()
-        {
+        if let (Ok(connection), false) = (&dialed, self.is_closed()) {
             tracing::debug!(url = connection.url(), protocol = ?connection.protocol(), "connected");
             state.nodes.start_at(connection.url());
             state.protocol = connection.protocol();

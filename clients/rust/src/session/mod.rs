@@ -31,7 +31,9 @@ use crate::receive::Direct;
 use crate::retry::Backoff;
 use crate::rpc::{ResponseStream, Rpc, queue_service};
 use crate::settlement::{Pending, Settlement, Source};
-use crate::{Client, Delivery, Error, proto, warnings};
+use crate::spans::Tracing;
+use crate::warnings::{self, keep_subscriber};
+use crate::{Channel, Client, Delivery, Error, panic, proto};
 
 /// How long the server may take to answer a heartbeat, or to send the first response of a stream.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -106,7 +108,7 @@ impl Session {
             last_stream_error: Mutex::new(None),
             ended: CancellationToken::new(),
         });
-        let task = client.sessions.spawn(Task(Arc::clone(&session)).run());
+        let task = client.sessions.spawn(keep_subscriber(Task(Arc::clone(&session)).run()));
         (session, task)
     }
 
@@ -175,11 +177,20 @@ impl Session {
     /// Opens the stream again and again, until the session leaves or the error is final.
     async fn read_streams(&self) {
         let mut backoff = Backoff::default();
+        // `None` while an outage has been logged, and its end has not.
         let mut log_at = Some(Instant::now() + OUTAGE_LOG_AFTER);
         while !self.owner.leave.is_cancelled() {
             let started = Instant::now();
             let mut opened_at = None;
-            let Err(error) = self.read_stream(&mut opened_at).await;
+            let on_open = || {
+                opened_at = Some(Instant::now());
+                if log_at.is_none() {
+                    // A warning, so that every filter that has shown the outage also shows its end.
+                    warnings::warn(&format!("the consumer of {} has reached the server", self.queue()));
+                    log_at = Some(Instant::now() + OUTAGE_LOG_AFTER);
+                }
+            };
+            let Err(error) = self.read_stream(on_open).await;
             self.state().end_stream();
             self.owner.changed.notify_one();
             if !self.should_reopen(&error) {
@@ -205,8 +216,8 @@ impl Session {
         }
     }
 
-    /// Reads one stream to its end, and returns why it ended. Sets `opened_at` at its first response.
-    async fn read_stream(&self, opened_at: &mut Option<Instant>) -> Result<std::convert::Infallible, Error> {
+    /// Reads one stream to its end, and returns why it ended. Calls `on_open` at its first response.
+    async fn read_stream(&self, on_open: impl FnOnce()) -> Result<std::convert::Infallible, Error> {
         let route = self.rpc.channel.route().await?;
         if self.owner.leave.is_cancelled() {
             return Err(Error::closed());
@@ -223,9 +234,11 @@ impl Session {
             return Err(silent());
         };
         let (mut next, mut stream) = opened?;
+        if next.is_some() {
+            on_open();
+        }
         let mut heartbeat_missed = std::pin::pin!(self.heartbeat_missed.notified());
         while let Some(response) = next {
-            opened_at.get_or_insert_with(Instant::now);
             self.rpc.channel.record_accepted();
             self.update(|state| state.receive(response));
             self.owner.changed.notify_one();
@@ -353,6 +366,15 @@ struct Task(Arc<Session>);
 impl Task {
     async fn run(self) {
         let session = &*self.0;
+        if let Err(panic) = panic::catch_future(std::pin::pin!(self.run_loops())).await {
+            let error = Error::internal(format!("the consumer of {} has failed: {panic}", session.queue()));
+            session.state().abort(error);
+            session.owner.failed.cancel();
+        }
+    }
+
+    async fn run_loops(&self) {
+        let session = &*self.0;
         tokio::select! {
             // In this order, so that the heartbeats see at once that the session is leaving.
             biased;
@@ -393,8 +415,16 @@ impl Source for Session {
         self.direct.queue()
     }
 
+    fn tracing(&self) -> &Tracing {
+        &self.rpc.tracing
+    }
+
     fn settlement_deadline(&self) -> Option<Duration> {
         self.owner.settlement_deadline
+    }
+
+    fn channel(&self) -> Option<Channel> {
+        Some(self.rpc.channel.clone())
     }
 
     fn settle(self: Arc<Self>, pending: Pending) {

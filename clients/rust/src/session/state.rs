@@ -158,6 +158,11 @@ impl State {
         }
     }
 
+    /// Records that the session's task has panicked. Unlike [`State::fail`], that also counts while draining.
+    pub(crate) fn abort(&mut self, error: Error) {
+        self.error.get_or_insert(error);
+    }
+
     /// Starts the oldest waiting message, if it may start.
     pub(crate) fn take(&mut self, now: Instant) -> Option<(proto::Delivery, Signals)> {
         if self.valid_until.is_none_or(|until| until <= now) {
@@ -205,9 +210,8 @@ impl State {
     }
 
     pub(crate) fn begin_transaction(&mut self, receipt: &str) {
-        if let Some(lease) = self.leases.get_mut(receipt)
-            && let Lease::Started(signals) = lease
-        {
+        let Some(lease) = self.leases.get_mut(receipt) else { return };
+        if let Lease::Started(signals) = lease {
             *lease = Lease::InTransaction(signals.clone());
         }
     }
@@ -215,9 +219,10 @@ impl State {
     pub(crate) fn end_transaction<T>(&mut self, receipt: &str, result: &Result<T, Error>) {
         if result.is_ok() {
             self.leases.remove(receipt);
-        } else if let Some(lease) = self.leases.get_mut(receipt)
-            && let Lease::InTransaction(signals) = lease
-        {
+            return;
+        }
+        let Some(lease) = self.leases.get_mut(receipt) else { return };
+        if let Lease::InTransaction(signals) = lease {
             *lease = Lease::Started(signals.clone());
         }
     }

@@ -17,8 +17,9 @@ const BOTH: [Transport; 2] = [Transport::Http3, Transport::Http2];
 fn assert_closed<T: std::fmt::Debug>(outcome: Result<T, Error>) {
     let error = outcome.unwrap_err();
     assert!(matches!(error, Error::Closed(_)), "{error:?}");
+    // A publisher appends its counts.
     assert_eq!(
-        error.to_string(),
+        error.to_string().split("; the publisher has stopped").next().unwrap(),
         "the client or one of its clones was closed; create a new one with `Client::connect`"
     );
     assert!(error.is_unprocessed() && !error.is_retryable());
@@ -38,9 +39,9 @@ async fn closed_client_makes_no_calls() {
         assert_closed(within(clone.receive("q", 1, Duration::from_secs(5), None)).await);
         assert_closed(within(clone.ack("q", &["r1"])).await);
         assert_closed(within(clone.subscribe("q").start()).await);
-        assert_closed(within(within(publisher.publish("a")).await).await);
+        assert_closed(within(within(publisher.publish("a")).await.unwrap()).await);
         assert_closed(within(publisher.flush()).await);
-        assert_closed(within(within(clone.publisher("q").publish("a")).await).await);
+        assert_closed(within(within(clone.publisher("q").publish("a")).await.unwrap()).await);
         within(clone.close()).await;
         assert!(fake.publishes.try_recv().is_err());
         assert!(fake.receives.try_recv().is_err());

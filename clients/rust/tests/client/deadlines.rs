@@ -65,6 +65,41 @@ async fn a_call_that_times_out_after_finding_no_leader_says_so() {
     assert_eq!((error.reason(), error.is_unprocessed()), (Some("NO_LEADER"), false));
 }
 
+/// Refuses a call as a proxy does, without BBQ's ErrorInfo.
+fn deny<Q, A>(call: fake::Call<Q, A>) {
+    call.respond(Err(tonic::Status::permission_denied("RBAC: access denied")));
+}
+
+fn assert_names_the_denial(error: &Error) {
+    let text = error.to_string();
+    let previous = text.split_once("; previous error: ").map(|(_, previous)| previous);
+    assert!(previous.is_some_and(|previous| previous.contains("RBAC: access denied")), "{text}");
+}
+
+#[tokio::test]
+async fn a_publish_that_times_out_behind_another_names_the_proxys_refusal() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http2).await.with_deadline(Duration::from_secs(600));
+    let impatient = client.with_deadline(Duration::from_secs(5));
+    let message = || bbq_client::Message::new("a").ordering_key("key");
+    let _first = tokio::spawn(async move { client.publish("q", message()).await });
+    let call = fake.publish().await;
+    let (second, ()) = tokio::join!(biased; impatient.publish("q", message()), async { deny(call) });
+    assert_names_the_denial(&second.unwrap_err());
+}
+
+#[tokio::test]
+async fn an_ack_that_times_out_names_the_proxys_refusal() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http2).await.with_deadline(Duration::from_secs(5));
+    let mut subscription = within(client.subscribe("q").start()).await.unwrap();
+    let stream = fake.stream().await;
+    stream.deliver([1]).await;
+    let ack = within(subscription.next()).await.unwrap().unwrap().ack();
+    deny(fake.settling_heartbeat().await);
+    assert_names_the_denial(&within(ack).await.unwrap_err());
+}
+
 /// A long poll's deadline is the client's deadline plus its wait.
 #[tokio::test]
 async fn receive_may_wait_beyond_the_deadline() {

@@ -21,6 +21,7 @@ mod sessions;
 #[cfg(feature = "opentelemetry")]
 mod tracing;
 mod transports;
+mod workers;
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Publishing in batches.
 
-use bbq_client::{Client, Error, Publisher, PublisherOptions, Transport, proto::AckResponse};
+use bbq_client::{Client, Error, PublishCounts, Publisher, PublisherOptions, Transport, proto::AckResponse};
 use futures_util::{FutureExt, future::join_all};
-use tonic::Code;
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::{
     TIMEOUT,
@@ -25,13 +26,13 @@ fn bodies(call: &bbq_client::proto::PublishRequest) -> Vec<String> {
 #[tokio::test]
 async fn next_call_fills_while_one_is_in_flight() {
     let (mut fake, _client, publisher) = publisher(PublisherOptions::default()).await;
-    let first = within(publisher.publish("a")).await;
+    let first = within(publisher.publish("a")).await.unwrap();
     let call = fake.publish().await;
     assert_eq!(bodies(&call.request), ["a"]);
 
     let mut rest = Vec::new();
     for body in ["b", "c", "d"] {
-        rest.push(within(publisher.publish(body)).await);
+        rest.push(within(publisher.publish(body)).await.unwrap());
     }
     call.respond(published(1, 1));
     assert_eq!(within(first).await.unwrap().sequence, 1);
@@ -50,12 +51,12 @@ async fn batches_respect_their_limits() {
     let options =
         PublisherOptions { call_messages_max: 3, call_bytes_max: 100, ..PublisherOptions::default() };
     let (mut fake, _client, publisher) = publisher(options).await;
-    let mut confirmations = vec![within(publisher.publish("first")).await];
+    let mut confirmations = vec![within(publisher.publish("first")).await.unwrap()];
     let held = fake.publish().await;
     let large = "x".repeat(200);
     let half = "y".repeat(60);
     for body in ["a", "b", "c", "d", &large, &half, &half] {
-        confirmations.push(within(publisher.publish(body.to_owned())).await);
+        confirmations.push(within(publisher.publish(body.to_owned())).await.unwrap());
     }
     held.respond(published(1, 1));
     let mut counts = Vec::new();
@@ -76,7 +77,7 @@ async fn calls_in_flight_are_bounded() {
     let (mut fake, _client, publisher) = publisher(options).await;
     let mut confirmations = Vec::new();
     for body in ["a", "b", "c"] {
-        confirmations.push(within(publisher.publish(body)).await);
+        confirmations.push(within(publisher.publish(body)).await.unwrap());
     }
     let one = fake.publish().await;
     let two = fake.publish().await;
@@ -91,12 +92,12 @@ async fn calls_in_flight_are_bounded() {
 async fn publish_waits_while_too_many_messages_are_unconfirmed() {
     let options = PublisherOptions { unconfirmed_max: 1, ..PublisherOptions::default() };
     let (mut fake, _client, publisher) = publisher(options).await;
-    let first = within(publisher.publish("a")).await;
+    let first = within(publisher.publish("a")).await.unwrap();
     let mut second = Box::pin(publisher.publish("b"));
     assert!((&mut second).now_or_never().is_none(), "publish did not wait");
     fake.publish().await.respond(published(1, 1));
     within(first).await.unwrap();
-    let second = within(second).await;
+    let second = within(second).await.unwrap();
     fake.publish().await.respond(published(2, 1));
     assert_eq!(within(second).await.unwrap().sequence, 2);
 }
@@ -106,7 +107,8 @@ async fn publish_waits_while_too_many_messages_are_unconfirmed() {
 async fn close_waits_for_queued_messages() {
     let options = PublisherOptions { call_messages_max: 1, ..PublisherOptions::default() };
     let (mut fake, client, publisher) = publisher(options).await;
-    let confirmations = [within(publisher.publish("a")).await, within(publisher.publish("b")).await];
+    let confirmations =
+        [within(publisher.publish("a")).await.unwrap(), within(publisher.publish("b")).await.unwrap()];
     drop(publisher);
     let close = tokio::spawn({
         let client = client.clone();
@@ -134,7 +136,7 @@ async fn close_waits_for_queued_messages() {
 #[tokio::test]
 async fn flush_waits_and_reports_the_first_error_once() {
     let (mut fake, _client, publisher) = publisher(PublisherOptions::default()).await;
-    let _lost = within(publisher.publish("a")).await;
+    let _lost = within(publisher.publish("a")).await.unwrap();
     let mut flush = Box::pin(publisher.flush());
     assert!((&mut flush).now_or_never().is_none(), "flushed before the response");
     fake.publish().await.respond(Err(refusal(Code::NotFound, "QUEUE_NOT_FOUND", None)));
@@ -143,9 +145,33 @@ async fn flush_waits_and_reports_the_first_error_once() {
 }
 
 #[tokio::test]
+async fn after_a_failure_nothing_is_sent_until_the_caller_has_seen_the_error() {
+    let options = PublisherOptions { call_messages_max: 1, ..PublisherOptions::default() };
+    let (mut fake, _client, publisher) = publisher(options).await;
+    let mut confirmations = Vec::new();
+    for body in ["stored", "unknown", "waiting"] {
+        confirmations.push(within(publisher.publish(body)).await.unwrap());
+    }
+    fake.publish().await.respond(published(1, 1));
+    let call = fake.publish().await;
+    assert!(call.request.independent && call.request.stop_at_refusal);
+    let may_be_applied = ErrorDetails::with_error_info("INTERNAL", "bbq.v1", []);
+    call.respond(Err(Status::with_error_details(Code::Internal, "a bug", may_be_applied)));
+    let waiting = within(join_all(confirmations)).await.pop().unwrap().unwrap_err();
+    assert_eq!((waiting.reason(), waiting.is_unprocessed()), (Some("EARLIER_MESSAGE_REFUSED"), true));
+
+    let error = within(publisher.publish("too early")).await.unwrap_err();
+    assert_eq!(error.publish_counts(), Some(PublishCounts { stored: 1, not_stored: 2, unknown: 1 }));
+    let text = error.to_string();
+    assert!(text.contains("1 stored, 2 not stored, 1 unknown") && !text.contains("anything"), "{text}");
+    let _resumed = within(publisher.publish("resumed")).await.unwrap();
+    assert_eq!(bodies(&fake.publish().await.request), ["resumed"]);
+}
+
+#[tokio::test]
 async fn dropped_publisher_still_sends() {
     let (mut fake, _client, publisher) = publisher(PublisherOptions::default()).await;
-    drop(within(publisher.publish("a")).await);
+    drop(within(publisher.publish("a")).await.unwrap());
     drop(publisher);
     let call = fake.publish().await;
     assert_eq!(bodies(&call.request), ["a"]);

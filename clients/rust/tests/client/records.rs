@@ -12,7 +12,7 @@ fn job() -> TestDelivery {
     TestDelivery::new(Message::new("").id("a\nb").kind("greet")).queue("mails").sequence(7).attempt(2)
 }
 
-async fn log_of(work: impl Future) -> String {
+pub async fn log_of(work: impl Future) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
     let format = tracing_subscriber::fmt().without_time().with_ansi(false).with_target(false);
     work.with_subscriber(format.with_writer(file.reopen().unwrap()).finish()).await;

@@ -1,6 +1,6 @@
 //! OpenTelemetry spans: their names, attributes, parents and links.
 
-use std::sync::{Mutex, Once};
+use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use bbq_client::{
@@ -10,6 +10,7 @@ use bbq_client::{
 use opentelemetry::context::FutureExt as _;
 use opentelemetry::{
     Context, global,
+    propagation::TextMapCompositePropagator,
     trace::{SpanKind, Status, TraceContextExt as _, Tracer as _},
 };
 use opentelemetry_sdk::{
@@ -94,7 +95,7 @@ async fn a_message_carries_the_span_that_sent_it() {
     let publisher = client.publisher("many");
     let publishing = async move {
         client.publish("one", Message::new("x").attribute("color", "red")).await.unwrap();
-        publisher.publish("y").await.await.unwrap();
+        publisher.publish("y").await.unwrap().await.unwrap();
     };
     let publishing = tokio::spawn(publishing.with_context(order.clone()));
     for queue in ["one", "many"] {
@@ -208,4 +209,51 @@ async fn a_subscription_creates_receive_and_ack_spans() {
         assert_eq!((span.span_kind.clone(), span.links.len()), (SpanKind::Client, 1));
         assert_eq!(span.span_context.trace_id().to_string(), TRACE);
     }
+}
+
+/// Collects the spans of a provider that is not the global one.
+#[derive(Clone, Debug, Default)]
+struct OwnExporter(Arc<Mutex<Vec<SpanData>>>);
+
+impl SpanExporter for OwnExporter {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        self.0.lock().unwrap().extend(batch);
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_clients_own_provider_gets_the_trace_from_the_publish_to_the_handler() {
+    let mut fake = Fake::start().await;
+    let exporter = OwnExporter::default();
+    let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
+    let client = fake.client(Transport::Http2).await.with_tracer_provider(&provider);
+    let client = client.with_propagator(TraceContextPropagator::new());
+    let _confirmation = client.publisher("own").publish("x").await.unwrap();
+    let call = fake.publish().await;
+    let message = call.request.messages.first().cloned();
+    call.respond(published(1, 1));
+
+    let work = client.work("own", async |_| Ok::<_, HandlerError>(())).until(std::future::pending());
+    let _work = tokio::spawn(work.into_future());
+    let stream = fake.stream().await;
+    stream.send(vec![bbq_client::proto::Delivery { message, ..delivery(1) }]).await;
+    fake.settling_heartbeat().await.respond(Ok(HeartbeatResponse::default()));
+    within(client.close()).await;
+    let spans = exporter.0.lock().unwrap();
+    let span = |name| spans.iter().find(|span| span.name == name).unwrap();
+    assert_eq!(span("process own").parent_span_id, span("send own").span_context.span_id());
+}
+
+#[tokio::test]
+async fn a_missing_propagator_is_logged_once() {
+    let fake = Fake::start().await;
+    let client = fake.client(Transport::Http2).await;
+    let client = client.with_tracer_provider(&SdkTracerProvider::builder().build());
+    let publisher = client.with_propagator(TextMapCompositePropagator::new(Vec::new())).publisher("q");
+    let log = crate::records::log_of(async {
+        let _first = publisher.publish("a").await.unwrap();
+        let _second = publisher.publish("b").await.unwrap();
+    });
+    assert_eq!(log.await.matches("traces end at the queue").count(), 1);
 }

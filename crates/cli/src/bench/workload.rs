@@ -3,7 +3,6 @@
 //! It reports confirmed and end-to-end throughput, latency percentiles and resource usage, and fails if any
 //! message is missing or left over.
 
-use std::collections::VecDeque;
 use std::io::IsTerminal as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -254,18 +253,10 @@ async fn publish_awaited(mut producer: Producer, client: Client) -> Result<()> {
 }
 
 async fn publish_pipelined(mut producer: Producer, client: Client, options: PublisherOptions) -> Result<()> {
-    let mut unconfirmed = VecDeque::new();
-    let window = usize::try_from(options.unconfirmed_max)?;
     let publisher = client.publisher_with(&producer.run.queue, options);
     while let Some(message) = producer.next().await {
-        unconfirmed.push_back(publisher.publish(message).await);
-        // The publisher already enforces the window. Confirmations are awaited here only so that the run
-        // stops at the first error.
-        if unconfirmed.len() > window
-            && let Some(oldest) = unconfirmed.pop_front()
-        {
-            oldest.await?;
-        }
+        // The next `publish`, or the flush, returns a failure.
+        drop(publisher.publish(message).await?);
     }
     Ok(publisher.flush().await?)
 }

@@ -3,13 +3,12 @@
 //! An error counts as a definite failure only if the call was unprocessed or aborted. Any other error leaves
 //! the operation indeterminate.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bbq_client::proto::publish_request::Target;
 use bbq_client::{
-    Client, Delivery, Error, Message, Nack, PageRequest, Profile, Publisher, Subscription, Transport, proto,
+    Client, Delivery, Error, Message, Nack, PageRequest, Profile, Subscription, Transport, proto,
 };
 use bbq_types::QueueSettings;
 use rand::rngs::SmallRng;
@@ -23,7 +22,6 @@ use crate::TIMEOUT;
 pub struct Remote {
     profile: Arc<Profile>,
     client: Client,
-    publishers: Arc<Mutex<HashMap<String, Publisher>>>,
     rng: Arc<Mutex<SmallRng>>,
     prefix: Arc<str>,
     /// The first error that a healthy server would not have caused.
@@ -35,14 +33,7 @@ impl Remote {
         let profile = Arc::new(Profile { transport, ..profile.clone() });
         let client = connect(&profile);
         let rng = Arc::new(Mutex::new(SmallRng::seed_from_u64(seed)));
-        Self {
-            profile,
-            client,
-            publishers: Arc::default(),
-            rng,
-            prefix: "".into(),
-            unexpected: Arc::default(),
-        }
+        Self { profile, client, rng, prefix: "".into(), unexpected: Arc::default() }
     }
 
     /// Prefixes all names, so that several workloads can share a server.
@@ -229,16 +220,23 @@ impl Link for Remote {
                 Err(failure) => vec![Err(failure); count],
             };
         }
-        let new = |name: &String| self.client.publisher(name);
-        let publisher = self.publishers.lock().unwrap().entry(name).or_insert_with_key(new).clone();
+        let publisher = self.client.publisher(name);
         let mut confirmations = Vec::new();
-        let mut results = Vec::new();
         for message in messages {
-            confirmations.push(publisher.publish(message).await);
+            let Ok(confirmation) = publisher.publish(message).await else { break };
+            confirmations.push(confirmation);
         }
+        let mut results = Vec::new();
         for confirmation in confirmations {
-            results.push(self.classify(confirmation.await).map(|it| it.sequence));
+            results.push(match confirmation.await {
+                // The error of the earlier message has been classified.
+                Err(error) if error.reason() == Some("EARLIER_MESSAGE_REFUSED") && error.is_unprocessed() => {
+                    Err(Failure::Refused(error.to_string()))
+                }
+                outcome => self.classify(outcome).map(|it| it.sequence),
+            });
         }
+        results.resize(count, Err(Failure::Refused("the publisher had stopped".to_owned())));
         results
     }
 
