@@ -17,7 +17,7 @@ from typing import NamedTuple
 import pytest
 from bbq_client import Client
 from conftest import ROOT, blocks
-from launcher import TIMEOUT
+from launcher import TIMEOUT, eventually
 from pages import parse
 
 GUIDES = ROOT / "docs/guides"
@@ -171,6 +171,20 @@ def test_the_command_of_the_unit_and_the_pod_logs_the_record_of_the_guide(shell)
     shell.run("""bbq queue create tasks; bbq publish tasks --kind welcome --id w-7 '{"args": [7]}'""")
     worker = shell.start(f"exec {command}", until=RECORDS.partition("duration_ms")[0])
     assert worker.stop(signal.SIGTERM) == 0
+
+
+def test_the_probe_of_the_pod_passes_without_a_server_and_fails_for_an_old_file(shell):
+    probe = re.search(r"command: \[sh, -c, '(.*)'\]", POD)[1]
+    variable = re.search(r"name: (BBQ_\w+), value", POD)[1]
+    alive = shell.directory / "alive"
+    shell.environment |= {variable: str(alive), "BBQ_URL": "http://127.0.0.1:1"}
+    (shell.directory / "mails.py").write_text(MAILS_PY)
+    shell.run(f"! {probe} 2>&1")
+    worker = shell.start("exec bbq-worker mails")
+    eventually("the liveness file", alive.exists)
+    shell.run(probe)
+    worker.stop()
+    shell.run(f"touch -d '70 seconds ago' alive; ! {probe}")
 
 
 # Replaces only the transport of Sentry's SDK, and lets a task read the histogram.

@@ -135,15 +135,28 @@ async fn the_readme_examples_work() {
     }
 }
 
-/// Runs an example that gets `hello` from the queue `jobs`.
+/// Adds each client to a host project that already pins the oldest supported dependencies.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_client_works_in_a_host_with_its_oldest_dependencies() {
+    for language in super::chosen() {
+        language.prepare().await;
+        run_hello(language, "oldest", &[]).await;
+    }
+}
+
+/// Like [`run_hello`], with a file that holds `example` as the last argument.
 async fn run_example(language: &Language, script: &str, args: &[&Path], example: &str) {
-    let server = Server::start().await;
-    server.run(&["queue", "create", "jobs"]).await.ok();
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("example");
     std::fs::write(&file, example).unwrap();
-    let args = [args, &[&file]].concat();
-    let (code, printed) = language.script(script, &args, Some(&server.profile_path()), STEP_TIMEOUT).await;
+    run_hello(language, script, &[args, &[&file]].concat()).await;
+}
+
+/// Runs a script that gets `hello` from the queue `jobs`.
+async fn run_hello(language: &Language, script: &str, args: &[&Path]) {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "jobs"]).await.ok();
+    let (code, printed) = language.script(script, args, Some(&server.profile_path()), STEP_TIMEOUT).await;
     assert_eq!(code, Some(0), "{}: {printed}", language.name);
     assert!(printed.contains("hello"), "{}: {printed}", language.name);
     server.until_counts("jobs", 0, 0).await;

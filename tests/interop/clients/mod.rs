@@ -9,6 +9,7 @@
 
 mod all_languages;
 pub mod collector;
+mod command_line;
 mod credentials;
 mod environment;
 pub mod error_server;
@@ -81,8 +82,11 @@ static RUBY: Language = Language::new("ruby", &["h2"]);
 static EXEC: Language = Language::new("exec", &["h3", "h2"]);
 
 /// The scenarios of `scenarios.md`. `true` marks one that disrupts the server and so must run alone.
-pub const SCENARIOS: [(&str, bool); 26] = [
+pub const SCENARIOS: [(&str, bool); 29] = [
     ("publish-consume", false),
+    ("publisher-refusal", false),
+    ("publisher-full", false),
+    ("publisher-outage", true),
     ("cancel", false),
     ("restart", true),
     ("kill", true),
