@@ -7,13 +7,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import (
-    ClassVar as _ClassVar,
-    Iterable as _Iterable,
-    Mapping as _Mapping,
-    Optional as _Optional,
-    Union as _Union,
-)
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -81,7 +75,6 @@ class Permission(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     PERMISSION_CONSUME: _ClassVar[Permission]
     PERMISSION_MANAGE: _ClassVar[Permission]
     PERMISSION_ADMIN: _ClassVar[Permission]
-
 MESSAGE_STATE_UNSPECIFIED: MessageState
 MESSAGE_STATE_READY: MessageState
 MESSAGE_STATE_SCHEDULED: MessageState
@@ -147,13 +140,7 @@ class GetServerResponse(_message.Message):
     limits: ServerLimits
     token_name: str
     grants: _containers.RepeatedCompositeFieldContainer[Grant]
-    def __init__(
-        self,
-        version: _Optional[str] = ...,
-        limits: _Optional[_Union[ServerLimits, _Mapping]] = ...,
-        token_name: _Optional[str] = ...,
-        grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ...,
-    ) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., limits: _Optional[_Union[ServerLimits, _Mapping]] = ..., token_name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ...) -> None: ...
 
 class ServerLimits(_message.Message):
     __slots__ = ("message_bytes", "request_bytes", "batch_items", "in_flight_messages", "in_flight_bytes")
@@ -167,14 +154,7 @@ class ServerLimits(_message.Message):
     batch_items: int
     in_flight_messages: int
     in_flight_bytes: int
-    def __init__(
-        self,
-        message_bytes: _Optional[int] = ...,
-        request_bytes: _Optional[int] = ...,
-        batch_items: _Optional[int] = ...,
-        in_flight_messages: _Optional[int] = ...,
-        in_flight_bytes: _Optional[int] = ...,
-    ) -> None: ...
+    def __init__(self, message_bytes: _Optional[int] = ..., request_bytes: _Optional[int] = ..., batch_items: _Optional[int] = ..., in_flight_messages: _Optional[int] = ..., in_flight_bytes: _Optional[int] = ...) -> None: ...
 
 class CreateQueueRequest(_message.Message):
     __slots__ = ("name", "settings", "validate_only", "labels")
@@ -185,7 +165,6 @@ class CreateQueueRequest(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-
     NAME_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
@@ -194,13 +173,7 @@ class CreateQueueRequest(_message.Message):
     settings: _queue_pb2.QueueSettings
     validate_only: bool
     labels: _containers.ScalarMap[str, str]
-    def __init__(
-        self,
-        name: _Optional[str] = ...,
-        settings: _Optional[_Union[_queue_pb2.QueueSettings, _Mapping]] = ...,
-        validate_only: bool = ...,
-        labels: _Optional[_Mapping[str, str]] = ...,
-    ) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., settings: _Optional[_Union[_queue_pb2.QueueSettings, _Mapping]] = ..., validate_only: bool = ..., labels: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class CreateQueueResponse(_message.Message):
     __slots__ = ("queue",)
@@ -228,9 +201,7 @@ class ListQueuesRequest(_message.Message):
     page_size: int
     page_token: str
     prefix: str
-    def __init__(
-        self, page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., prefix: _Optional[str] = ...
-    ) -> None: ...
+    def __init__(self, page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., prefix: _Optional[str] = ...) -> None: ...
 
 class ListQueuesResponse(_message.Message):
     __slots__ = ("queues", "next_page_token")
@@ -238,22 +209,10 @@ class ListQueuesResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     queues: _containers.RepeatedCompositeFieldContainer[_queue_pb2.Queue]
     next_page_token: str
-    def __init__(
-        self,
-        queues: _Optional[_Iterable[_Union[_queue_pb2.Queue, _Mapping]]] = ...,
-        next_page_token: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, queues: _Optional[_Iterable[_Union[_queue_pb2.Queue, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class UpdateQueueRequest(_message.Message):
-    __slots__ = (
-        "name",
-        "settings",
-        "update_mask",
-        "validate_only",
-        "labels",
-        "remove_labels",
-        "expected_labels",
-    )
+    __slots__ = ("name", "settings", "update_mask", "validate_only", "labels", "remove_labels", "expected_labels")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -261,7 +220,6 @@ class UpdateQueueRequest(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-
     class ExpectedLabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -269,7 +227,6 @@ class UpdateQueueRequest(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-
     NAME_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     UPDATE_MASK_FIELD_NUMBER: _ClassVar[int]
@@ -284,16 +241,7 @@ class UpdateQueueRequest(_message.Message):
     labels: _containers.ScalarMap[str, str]
     remove_labels: _containers.RepeatedScalarFieldContainer[str]
     expected_labels: _containers.ScalarMap[str, str]
-    def __init__(
-        self,
-        name: _Optional[str] = ...,
-        settings: _Optional[_Union[_queue_pb2.QueueSettings, _Mapping]] = ...,
-        update_mask: _Optional[_Union[_field_mask_pb2.FieldMask, _Mapping]] = ...,
-        validate_only: bool = ...,
-        labels: _Optional[_Mapping[str, str]] = ...,
-        remove_labels: _Optional[_Iterable[str]] = ...,
-        expected_labels: _Optional[_Mapping[str, str]] = ...,
-    ) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., settings: _Optional[_Union[_queue_pb2.QueueSettings, _Mapping]] = ..., update_mask: _Optional[_Union[_field_mask_pb2.FieldMask, _Mapping]] = ..., validate_only: bool = ..., labels: _Optional[_Mapping[str, str]] = ..., remove_labels: _Optional[_Iterable[str]] = ..., expected_labels: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class UpdateQueueResponse(_message.Message):
     __slots__ = ("queue",)
@@ -332,7 +280,6 @@ class MessageSelector(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-
     SEQUENCES_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
@@ -349,17 +296,7 @@ class MessageSelector(_message.Message):
     search: str
     source_queue: str
     failed: bool
-    def __init__(
-        self,
-        sequences: _Optional[_Iterable[int]] = ...,
-        state: _Optional[_Union[MessageState, str]] = ...,
-        attributes: _Optional[_Mapping[str, str]] = ...,
-        kind: _Optional[str] = ...,
-        group_id: _Optional[str] = ...,
-        search: _Optional[str] = ...,
-        source_queue: _Optional[str] = ...,
-        failed: bool = ...,
-    ) -> None: ...
+    def __init__(self, sequences: _Optional[_Iterable[int]] = ..., state: _Optional[_Union[MessageState, str]] = ..., attributes: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., group_id: _Optional[str] = ..., search: _Optional[str] = ..., source_queue: _Optional[str] = ..., failed: bool = ...) -> None: ...
 
 class PeekMessagesRequest(_message.Message):
     __slots__ = ("queue", "selector", "page_size", "page_token")
@@ -371,13 +308,7 @@ class PeekMessagesRequest(_message.Message):
     selector: MessageSelector
     page_size: int
     page_token: str
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        selector: _Optional[_Union[MessageSelector, _Mapping]] = ...,
-        page_size: _Optional[int] = ...,
-        page_token: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class PeekMessagesResponse(_message.Message):
     __slots__ = ("messages", "next_page_token", "queue")
@@ -387,24 +318,10 @@ class PeekMessagesResponse(_message.Message):
     messages: _containers.RepeatedCompositeFieldContainer[PeekedMessage]
     next_page_token: str
     queue: str
-    def __init__(
-        self,
-        messages: _Optional[_Iterable[_Union[PeekedMessage, _Mapping]]] = ...,
-        next_page_token: _Optional[str] = ...,
-        queue: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, messages: _Optional[_Iterable[_Union[PeekedMessage, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., queue: _Optional[str] = ...) -> None: ...
 
 class PeekedMessage(_message.Message):
-    __slots__ = (
-        "sequence",
-        "state",
-        "attempts",
-        "published_at",
-        "message",
-        "last_failure",
-        "dead_letter",
-        "ready_at",
-    )
+    __slots__ = ("sequence", "state", "attempts", "published_at", "message", "last_failure", "dead_letter", "ready_at")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
@@ -421,17 +338,7 @@ class PeekedMessage(_message.Message):
     last_failure: Failure
     dead_letter: DeadLetter
     ready_at: _timestamp_pb2.Timestamp
-    def __init__(
-        self,
-        sequence: _Optional[int] = ...,
-        state: _Optional[_Union[MessageState, str]] = ...,
-        attempts: _Optional[int] = ...,
-        published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ...,
-        last_failure: _Optional[_Union[Failure, _Mapping]] = ...,
-        dead_letter: _Optional[_Union[DeadLetter, _Mapping]] = ...,
-        ready_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., state: _Optional[_Union[MessageState, str]] = ..., attempts: _Optional[int] = ..., published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., last_failure: _Optional[_Union[Failure, _Mapping]] = ..., dead_letter: _Optional[_Union[DeadLetter, _Mapping]] = ..., ready_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class DeadLetter(_message.Message):
     __slots__ = ("source_queue", "source_sequence", "reason", "attempts")
@@ -443,13 +350,7 @@ class DeadLetter(_message.Message):
     source_sequence: int
     reason: str
     attempts: int
-    def __init__(
-        self,
-        source_queue: _Optional[str] = ...,
-        source_sequence: _Optional[int] = ...,
-        reason: _Optional[str] = ...,
-        attempts: _Optional[int] = ...,
-    ) -> None: ...
+    def __init__(self, source_queue: _Optional[str] = ..., source_sequence: _Optional[int] = ..., reason: _Optional[str] = ..., attempts: _Optional[int] = ...) -> None: ...
 
 class Failure(_message.Message):
     __slots__ = ("error", "consumer_name", "peer", "failed_at")
@@ -461,13 +362,7 @@ class Failure(_message.Message):
     consumer_name: str
     peer: str
     failed_at: _timestamp_pb2.Timestamp
-    def __init__(
-        self,
-        error: _Optional[str] = ...,
-        consumer_name: _Optional[str] = ...,
-        peer: _Optional[str] = ...,
-        failed_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, error: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., failed_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class ListOutcomesRequest(_message.Message):
     __slots__ = ("queue", "page_size", "page_token")
@@ -477,9 +372,7 @@ class ListOutcomesRequest(_message.Message):
     queue: str
     page_size: int
     page_token: str
-    def __init__(
-        self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListOutcomesResponse(_message.Message):
     __slots__ = ("outcomes", "next_page_token")
@@ -487,11 +380,7 @@ class ListOutcomesResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     outcomes: _containers.RepeatedCompositeFieldContainer[_message_pb2.MessageStatus]
     next_page_token: str
-    def __init__(
-        self,
-        outcomes: _Optional[_Iterable[_Union[_message_pb2.MessageStatus, _Mapping]]] = ...,
-        next_page_token: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, outcomes: _Optional[_Iterable[_Union[_message_pb2.MessageStatus, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class ListLeasesRequest(_message.Message):
     __slots__ = ("queue", "page_size", "page_token")
@@ -501,9 +390,7 @@ class ListLeasesRequest(_message.Message):
     queue: str
     page_size: int
     page_token: str
-    def __init__(
-        self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListLeasesResponse(_message.Message):
     __slots__ = ("leases", "next_page_token")
@@ -511,25 +398,10 @@ class ListLeasesResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     leases: _containers.RepeatedCompositeFieldContainer[Lease]
     next_page_token: str
-    def __init__(
-        self,
-        leases: _Optional[_Iterable[_Union[Lease, _Mapping]]] = ...,
-        next_page_token: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, leases: _Optional[_Iterable[_Union[Lease, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class Lease(_message.Message):
-    __slots__ = (
-        "sequence",
-        "attempt",
-        "consumer_name",
-        "peer",
-        "transport",
-        "leased_at",
-        "expires_at",
-        "via_receive",
-        "id",
-        "kind",
-    )
+    __slots__ = ("sequence", "attempt", "consumer_name", "peer", "transport", "leased_at", "expires_at", "via_receive", "id", "kind")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_NAME_FIELD_NUMBER: _ClassVar[int]
@@ -550,19 +422,7 @@ class Lease(_message.Message):
     via_receive: bool
     id: str
     kind: str
-    def __init__(
-        self,
-        sequence: _Optional[int] = ...,
-        attempt: _Optional[int] = ...,
-        consumer_name: _Optional[str] = ...,
-        peer: _Optional[str] = ...,
-        transport: _Optional[str] = ...,
-        leased_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        via_receive: bool = ...,
-        id: _Optional[str] = ...,
-        kind: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., leased_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: bool = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class ListConsumersRequest(_message.Message):
     __slots__ = ("queue", "page_size", "page_token")
@@ -572,9 +432,7 @@ class ListConsumersRequest(_message.Message):
     queue: str
     page_size: int
     page_token: str
-    def __init__(
-        self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListConsumersResponse(_message.Message):
     __slots__ = ("consumers", "next_page_token")
@@ -582,26 +440,10 @@ class ListConsumersResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     consumers: _containers.RepeatedCompositeFieldContainer[Consumer]
     next_page_token: str
-    def __init__(
-        self,
-        consumers: _Optional[_Iterable[_Union[Consumer, _Mapping]]] = ...,
-        next_page_token: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, consumers: _Optional[_Iterable[_Union[Consumer, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class Consumer(_message.Message):
-    __slots__ = (
-        "queue",
-        "consumer_name",
-        "peer",
-        "transport",
-        "connected_at",
-        "via_receive",
-        "max_in_flight",
-        "leased",
-        "leased_bytes",
-        "sequences",
-        "throttled",
-    )
+    __slots__ = ("queue", "consumer_name", "peer", "transport", "connected_at", "via_receive", "max_in_flight", "leased", "leased_bytes", "sequences", "throttled")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_NAME_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
@@ -624,20 +466,7 @@ class Consumer(_message.Message):
     leased_bytes: int
     sequences: _containers.RepeatedScalarFieldContainer[int]
     throttled: bool
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        consumer_name: _Optional[str] = ...,
-        peer: _Optional[str] = ...,
-        transport: _Optional[str] = ...,
-        connected_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        via_receive: bool = ...,
-        max_in_flight: _Optional[int] = ...,
-        leased: _Optional[int] = ...,
-        leased_bytes: _Optional[int] = ...,
-        sequences: _Optional[_Iterable[int]] = ...,
-        throttled: bool = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., connected_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: bool = ..., max_in_flight: _Optional[int] = ..., leased: _Optional[int] = ..., leased_bytes: _Optional[int] = ..., sequences: _Optional[_Iterable[int]] = ..., throttled: bool = ...) -> None: ...
 
 class ListFailuresRequest(_message.Message):
     __slots__ = ("queue", "selector", "page_token")
@@ -647,12 +476,7 @@ class ListFailuresRequest(_message.Message):
     queue: str
     selector: MessageSelector
     page_token: str
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        selector: _Optional[_Union[MessageSelector, _Mapping]] = ...,
-        page_token: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListFailuresResponse(_message.Message):
     __slots__ = ("groups", "next_page_token", "dead_letter_queue")
@@ -662,12 +486,7 @@ class ListFailuresResponse(_message.Message):
     groups: _containers.RepeatedCompositeFieldContainer[FailureGroup]
     next_page_token: str
     dead_letter_queue: str
-    def __init__(
-        self,
-        groups: _Optional[_Iterable[_Union[FailureGroup, _Mapping]]] = ...,
-        next_page_token: _Optional[str] = ...,
-        dead_letter_queue: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, groups: _Optional[_Iterable[_Union[FailureGroup, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., dead_letter_queue: _Optional[str] = ...) -> None: ...
 
 class FailureGroup(_message.Message):
     __slots__ = ("id", "summary", "retrying", "dead", "examples")
@@ -681,14 +500,7 @@ class FailureGroup(_message.Message):
     retrying: int
     dead: int
     examples: _containers.RepeatedCompositeFieldContainer[FailedMessage]
-    def __init__(
-        self,
-        id: _Optional[str] = ...,
-        summary: _Optional[str] = ...,
-        retrying: _Optional[int] = ...,
-        dead: _Optional[int] = ...,
-        examples: _Optional[_Iterable[_Union[FailedMessage, _Mapping]]] = ...,
-    ) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., summary: _Optional[str] = ..., retrying: _Optional[int] = ..., dead: _Optional[int] = ..., examples: _Optional[_Iterable[_Union[FailedMessage, _Mapping]]] = ...) -> None: ...
 
 class FailedMessage(_message.Message):
     __slots__ = ("queue", "sequence", "dead", "attempts", "failure", "retry_at", "body_prefix", "id", "kind")
@@ -710,18 +522,7 @@ class FailedMessage(_message.Message):
     body_prefix: bytes
     id: str
     kind: str
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        sequence: _Optional[int] = ...,
-        dead: bool = ...,
-        attempts: _Optional[int] = ...,
-        failure: _Optional[_Union[Failure, _Mapping]] = ...,
-        retry_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        body_prefix: _Optional[bytes] = ...,
-        id: _Optional[str] = ...,
-        kind: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ..., dead: bool = ..., attempts: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., retry_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., body_prefix: _Optional[bytes] = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class ExplainDeliveryRequest(_message.Message):
     __slots__ = ("queue", "topic", "sequence", "routing_key", "attributes")
@@ -732,7 +533,6 @@ class ExplainDeliveryRequest(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -743,14 +543,7 @@ class ExplainDeliveryRequest(_message.Message):
     sequence: int
     routing_key: str
     attributes: _containers.ScalarMap[str, str]
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        topic: _Optional[str] = ...,
-        sequence: _Optional[int] = ...,
-        routing_key: _Optional[str] = ...,
-        attributes: _Optional[_Mapping[str, str]] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., topic: _Optional[str] = ..., sequence: _Optional[int] = ..., routing_key: _Optional[str] = ..., attributes: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ExplainDeliveryResponse(_message.Message):
     __slots__ = ("blocked_reason", "explanation", "advice")
@@ -760,12 +553,7 @@ class ExplainDeliveryResponse(_message.Message):
     blocked_reason: BlockedReason
     explanation: str
     advice: str
-    def __init__(
-        self,
-        blocked_reason: _Optional[_Union[BlockedReason, str]] = ...,
-        explanation: _Optional[str] = ...,
-        advice: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, blocked_reason: _Optional[_Union[BlockedReason, str]] = ..., explanation: _Optional[str] = ..., advice: _Optional[str] = ...) -> None: ...
 
 class DeleteMessagesRequest(_message.Message):
     __slots__ = ("queue", "selector", "page_token")
@@ -775,12 +563,7 @@ class DeleteMessagesRequest(_message.Message):
     queue: str
     selector: MessageSelector
     page_token: str
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        selector: _Optional[_Union[MessageSelector, _Mapping]] = ...,
-        page_token: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class DeleteMessagesResponse(_message.Message):
     __slots__ = ("deleted", "next_page_token", "missing")
@@ -790,12 +573,7 @@ class DeleteMessagesResponse(_message.Message):
     deleted: int
     next_page_token: str
     missing: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(
-        self,
-        deleted: _Optional[int] = ...,
-        next_page_token: _Optional[str] = ...,
-        missing: _Optional[_Iterable[int]] = ...,
-    ) -> None: ...
+    def __init__(self, deleted: _Optional[int] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PromoteMessagesRequest(_message.Message):
     __slots__ = ("queue", "selector", "page_token")
@@ -805,12 +583,7 @@ class PromoteMessagesRequest(_message.Message):
     queue: str
     selector: MessageSelector
     page_token: str
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        selector: _Optional[_Union[MessageSelector, _Mapping]] = ...,
-        page_token: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class PromoteMessagesResponse(_message.Message):
     __slots__ = ("promoted", "next_page_token", "missing", "skipped")
@@ -822,13 +595,7 @@ class PromoteMessagesResponse(_message.Message):
     next_page_token: str
     missing: _containers.RepeatedScalarFieldContainer[int]
     skipped: _containers.RepeatedCompositeFieldContainer[SkippedMessages]
-    def __init__(
-        self,
-        promoted: _Optional[int] = ...,
-        next_page_token: _Optional[str] = ...,
-        missing: _Optional[_Iterable[int]] = ...,
-        skipped: _Optional[_Iterable[_Union[SkippedMessages, _Mapping]]] = ...,
-    ) -> None: ...
+    def __init__(self, promoted: _Optional[int] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ..., skipped: _Optional[_Iterable[_Union[SkippedMessages, _Mapping]]] = ...) -> None: ...
 
 class RedriveMessagesRequest(_message.Message):
     __slots__ = ("queue", "selector", "page_token", "target_queue", "max_messages")
@@ -842,14 +609,7 @@ class RedriveMessagesRequest(_message.Message):
     page_token: str
     target_queue: str
     max_messages: int
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        selector: _Optional[_Union[MessageSelector, _Mapping]] = ...,
-        page_token: _Optional[str] = ...,
-        target_queue: _Optional[str] = ...,
-        max_messages: _Optional[int] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ..., target_queue: _Optional[str] = ..., max_messages: _Optional[int] = ...) -> None: ...
 
 class RedriveMessagesResponse(_message.Message):
     __slots__ = ("moved", "next_page_token", "missing", "skipped", "promoted", "queue", "advice")
@@ -867,16 +627,7 @@ class RedriveMessagesResponse(_message.Message):
     promoted: int
     queue: str
     advice: str
-    def __init__(
-        self,
-        moved: _Optional[int] = ...,
-        next_page_token: _Optional[str] = ...,
-        missing: _Optional[_Iterable[int]] = ...,
-        skipped: _Optional[_Iterable[_Union[SkippedMessages, _Mapping]]] = ...,
-        promoted: _Optional[int] = ...,
-        queue: _Optional[str] = ...,
-        advice: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, moved: _Optional[int] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[_Iterable[int]] = ..., skipped: _Optional[_Iterable[_Union[SkippedMessages, _Mapping]]] = ..., promoted: _Optional[int] = ..., queue: _Optional[str] = ..., advice: _Optional[str] = ...) -> None: ...
 
 class SkippedMessages(_message.Message):
     __slots__ = ("reason", "count")
@@ -884,9 +635,7 @@ class SkippedMessages(_message.Message):
     COUNT_FIELD_NUMBER: _ClassVar[int]
     reason: SkipReason
     count: int
-    def __init__(
-        self, reason: _Optional[_Union[SkipReason, str]] = ..., count: _Optional[int] = ...
-    ) -> None: ...
+    def __init__(self, reason: _Optional[_Union[SkipReason, str]] = ..., count: _Optional[int] = ...) -> None: ...
 
 class Topic(_message.Message):
     __slots__ = ("name", "bindings", "created_at")
@@ -896,12 +645,7 @@ class Topic(_message.Message):
     name: str
     bindings: _containers.RepeatedCompositeFieldContainer[Binding]
     created_at: _timestamp_pb2.Timestamp
-    def __init__(
-        self,
-        name: _Optional[str] = ...,
-        bindings: _Optional[_Iterable[_Union[Binding, _Mapping]]] = ...,
-        created_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., bindings: _Optional[_Iterable[_Union[Binding, _Mapping]]] = ..., created_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class Binding(_message.Message):
     __slots__ = ("queue", "pattern", "attributes")
@@ -912,19 +656,13 @@ class Binding(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     PATTERN_FIELD_NUMBER: _ClassVar[int]
     ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
     queue: str
     pattern: str
     attributes: _containers.ScalarMap[str, str]
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        pattern: _Optional[str] = ...,
-        attributes: _Optional[_Mapping[str, str]] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., pattern: _Optional[str] = ..., attributes: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class CreateTopicRequest(_message.Message):
     __slots__ = ("name",)
@@ -952,11 +690,7 @@ class ListTopicsResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     topics: _containers.RepeatedCompositeFieldContainer[Topic]
     next_page_token: str
-    def __init__(
-        self,
-        topics: _Optional[_Iterable[_Union[Topic, _Mapping]]] = ...,
-        next_page_token: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, topics: _Optional[_Iterable[_Union[Topic, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class DeleteTopicRequest(_message.Message):
     __slots__ = ("name",)
@@ -974,9 +708,7 @@ class CreateBindingRequest(_message.Message):
     BINDING_FIELD_NUMBER: _ClassVar[int]
     topic: str
     binding: Binding
-    def __init__(
-        self, topic: _Optional[str] = ..., binding: _Optional[_Union[Binding, _Mapping]] = ...
-    ) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., binding: _Optional[_Union[Binding, _Mapping]] = ...) -> None: ...
 
 class CreateBindingResponse(_message.Message):
     __slots__ = ()
@@ -988,9 +720,7 @@ class DeleteBindingRequest(_message.Message):
     BINDING_FIELD_NUMBER: _ClassVar[int]
     topic: str
     binding: Binding
-    def __init__(
-        self, topic: _Optional[str] = ..., binding: _Optional[_Union[Binding, _Mapping]] = ...
-    ) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., binding: _Optional[_Union[Binding, _Mapping]] = ...) -> None: ...
 
 class DeleteBindingResponse(_message.Message):
     __slots__ = ()
@@ -1012,30 +742,10 @@ class ScheduleSpec(_message.Message):
     missed: MissedPolicy
     missed_after: _duration_pb2.Duration
     paused: bool
-    def __init__(
-        self,
-        cron: _Optional[str] = ...,
-        time_zone: _Optional[str] = ...,
-        queue: _Optional[str] = ...,
-        message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ...,
-        missed: _Optional[_Union[MissedPolicy, str]] = ...,
-        missed_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        paused: bool = ...,
-    ) -> None: ...
+    def __init__(self, cron: _Optional[str] = ..., time_zone: _Optional[str] = ..., queue: _Optional[str] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., missed: _Optional[_Union[MissedPolicy, str]] = ..., missed_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., paused: bool = ...) -> None: ...
 
 class Schedule(_message.Message):
-    __slots__ = (
-        "name",
-        "spec",
-        "created_at",
-        "next_runs",
-        "next_runs_local",
-        "last_fired_at",
-        "fired",
-        "skipped",
-        "last_skipped_at",
-        "problem",
-    )
+    __slots__ = ("name", "spec", "created_at", "next_runs", "next_runs_local", "last_fired_at", "fired", "skipped", "last_skipped_at", "problem")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SPEC_FIELD_NUMBER: _ClassVar[int]
     CREATED_AT_FIELD_NUMBER: _ClassVar[int]
@@ -1056,19 +766,7 @@ class Schedule(_message.Message):
     skipped: int
     last_skipped_at: _timestamp_pb2.Timestamp
     problem: str
-    def __init__(
-        self,
-        name: _Optional[str] = ...,
-        spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ...,
-        created_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        next_runs: _Optional[_Iterable[_Union[_timestamp_pb2.Timestamp, _Mapping]]] = ...,
-        next_runs_local: _Optional[_Iterable[str]] = ...,
-        last_fired_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        fired: _Optional[int] = ...,
-        skipped: _Optional[int] = ...,
-        last_skipped_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        problem: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ..., created_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., next_runs: _Optional[_Iterable[_Union[_timestamp_pb2.Timestamp, _Mapping]]] = ..., next_runs_local: _Optional[_Iterable[str]] = ..., last_fired_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., fired: _Optional[int] = ..., skipped: _Optional[int] = ..., last_skipped_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class CreateScheduleRequest(_message.Message):
     __slots__ = ("name", "spec", "validate_only")
@@ -1078,12 +776,7 @@ class CreateScheduleRequest(_message.Message):
     name: str
     spec: ScheduleSpec
     validate_only: bool
-    def __init__(
-        self,
-        name: _Optional[str] = ...,
-        spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ...,
-        validate_only: bool = ...,
-    ) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ..., validate_only: bool = ...) -> None: ...
 
 class CreateScheduleResponse(_message.Message):
     __slots__ = ("schedule",)
@@ -1111,9 +804,7 @@ class ListSchedulesRequest(_message.Message):
     page_size: int
     page_token: str
     queue: str
-    def __init__(
-        self, page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., queue: _Optional[str] = ...
-    ) -> None: ...
+    def __init__(self, page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., queue: _Optional[str] = ...) -> None: ...
 
 class ListSchedulesResponse(_message.Message):
     __slots__ = ("schedules", "next_page_token")
@@ -1121,11 +812,7 @@ class ListSchedulesResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     schedules: _containers.RepeatedCompositeFieldContainer[Schedule]
     next_page_token: str
-    def __init__(
-        self,
-        schedules: _Optional[_Iterable[_Union[Schedule, _Mapping]]] = ...,
-        next_page_token: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, schedules: _Optional[_Iterable[_Union[Schedule, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class UpdateScheduleRequest(_message.Message):
     __slots__ = ("name", "spec", "update_mask", "validate_only")
@@ -1137,13 +824,7 @@ class UpdateScheduleRequest(_message.Message):
     spec: ScheduleSpec
     update_mask: _field_mask_pb2.FieldMask
     validate_only: bool
-    def __init__(
-        self,
-        name: _Optional[str] = ...,
-        spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ...,
-        update_mask: _Optional[_Union[_field_mask_pb2.FieldMask, _Mapping]] = ...,
-        validate_only: bool = ...,
-    ) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ..., update_mask: _Optional[_Union[_field_mask_pb2.FieldMask, _Mapping]] = ..., validate_only: bool = ...) -> None: ...
 
 class UpdateScheduleResponse(_message.Message):
     __slots__ = ("schedule",)
@@ -1189,12 +870,7 @@ class GetStatsHistoryResponse(_message.Message):
     intervals: _containers.RepeatedCompositeFieldContainer[StatsInterval]
     interval: _duration_pb2.Duration
     incomplete: bool
-    def __init__(
-        self,
-        intervals: _Optional[_Iterable[_Union[StatsInterval, _Mapping]]] = ...,
-        interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        incomplete: bool = ...,
-    ) -> None: ...
+    def __init__(self, intervals: _Optional[_Iterable[_Union[StatsInterval, _Mapping]]] = ..., interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., incomplete: bool = ...) -> None: ...
 
 class StatsInterval(_message.Message):
     __slots__ = ("started_at", "published", "acked", "failed", "depth")
@@ -1208,14 +884,7 @@ class StatsInterval(_message.Message):
     acked: int
     failed: int
     depth: int
-    def __init__(
-        self,
-        started_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        published: _Optional[int] = ...,
-        acked: _Optional[int] = ...,
-        failed: _Optional[int] = ...,
-        depth: _Optional[int] = ...,
-    ) -> None: ...
+    def __init__(self, started_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., published: _Optional[int] = ..., acked: _Optional[int] = ..., failed: _Optional[int] = ..., depth: _Optional[int] = ...) -> None: ...
 
 class WatchStatsRequest(_message.Message):
     __slots__ = ("queue", "interval", "prefix")
@@ -1225,12 +894,7 @@ class WatchStatsRequest(_message.Message):
     queue: str
     interval: _duration_pb2.Duration
     prefix: str
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        prefix: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., prefix: _Optional[str] = ...) -> None: ...
 
 class WatchStatsResponse(_message.Message):
     __slots__ = ("sampled_at", "queues", "truncated")
@@ -1240,22 +904,10 @@ class WatchStatsResponse(_message.Message):
     sampled_at: _timestamp_pb2.Timestamp
     queues: _containers.RepeatedCompositeFieldContainer[QueueReport]
     truncated: bool
-    def __init__(
-        self,
-        sampled_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        queues: _Optional[_Iterable[_Union[QueueReport, _Mapping]]] = ...,
-        truncated: bool = ...,
-    ) -> None: ...
+    def __init__(self, sampled_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueReport, _Mapping]]] = ..., truncated: bool = ...) -> None: ...
 
 class QueueReport(_message.Message):
-    __slots__ = (
-        "queue",
-        "stats",
-        "published_per_second",
-        "delivered_per_second",
-        "acked_per_second",
-        "redelivered_per_second",
-    )
+    __slots__ = ("queue", "stats", "published_per_second", "delivered_per_second", "acked_per_second", "redelivered_per_second")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     STATS_FIELD_NUMBER: _ClassVar[int]
     PUBLISHED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
@@ -1268,15 +920,7 @@ class QueueReport(_message.Message):
     delivered_per_second: float
     acked_per_second: float
     redelivered_per_second: float
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        stats: _Optional[_Union[_queue_pb2.QueueStats, _Mapping]] = ...,
-        published_per_second: _Optional[float] = ...,
-        delivered_per_second: _Optional[float] = ...,
-        acked_per_second: _Optional[float] = ...,
-        redelivered_per_second: _Optional[float] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., stats: _Optional[_Union[_queue_pb2.QueueStats, _Mapping]] = ..., published_per_second: _Optional[float] = ..., delivered_per_second: _Optional[float] = ..., acked_per_second: _Optional[float] = ..., redelivered_per_second: _Optional[float] = ...) -> None: ...
 
 class Grant(_message.Message):
     __slots__ = ("permission", "queue_pattern")
@@ -1284,21 +928,10 @@ class Grant(_message.Message):
     QUEUE_PATTERN_FIELD_NUMBER: _ClassVar[int]
     permission: Permission
     queue_pattern: str
-    def __init__(
-        self, permission: _Optional[_Union[Permission, str]] = ..., queue_pattern: _Optional[str] = ...
-    ) -> None: ...
+    def __init__(self, permission: _Optional[_Union[Permission, str]] = ..., queue_pattern: _Optional[str] = ...) -> None: ...
 
 class Token(_message.Message):
-    __slots__ = (
-        "id",
-        "name",
-        "grants",
-        "created_at",
-        "expires_at",
-        "certificate_name",
-        "last_used_at",
-        "sqs",
-    )
+    __slots__ = ("id", "name", "grants", "created_at", "expires_at", "certificate_name", "last_used_at", "sqs")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     GRANTS_FIELD_NUMBER: _ClassVar[int]
@@ -1315,17 +948,7 @@ class Token(_message.Message):
     certificate_name: str
     last_used_at: _timestamp_pb2.Timestamp
     sqs: SqsAccess
-    def __init__(
-        self,
-        id: _Optional[str] = ...,
-        name: _Optional[str] = ...,
-        grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ...,
-        created_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        certificate_name: _Optional[str] = ...,
-        last_used_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        sqs: _Optional[_Union[SqsAccess, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., created_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., certificate_name: _Optional[str] = ..., last_used_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., sqs: _Optional[_Union[SqsAccess, _Mapping]] = ...) -> None: ...
 
 class SqsAccess(_message.Message):
     __slots__ = ("namespace",)
@@ -1345,14 +968,7 @@ class CreateTokenRequest(_message.Message):
     time_to_live: _duration_pb2.Duration
     certificate_name: str
     sqs: SqsAccess
-    def __init__(
-        self,
-        name: _Optional[str] = ...,
-        grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ...,
-        time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        certificate_name: _Optional[str] = ...,
-        sqs: _Optional[_Union[SqsAccess, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., certificate_name: _Optional[str] = ..., sqs: _Optional[_Union[SqsAccess, _Mapping]] = ...) -> None: ...
 
 class CreateTokenResponse(_message.Message):
     __slots__ = ("token", "secret", "access_key_id")
@@ -1362,12 +978,7 @@ class CreateTokenResponse(_message.Message):
     token: Token
     secret: str
     access_key_id: str
-    def __init__(
-        self,
-        token: _Optional[_Union[Token, _Mapping]] = ...,
-        secret: _Optional[str] = ...,
-        access_key_id: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, token: _Optional[_Union[Token, _Mapping]] = ..., secret: _Optional[str] = ..., access_key_id: _Optional[str] = ...) -> None: ...
 
 class ListTokensRequest(_message.Message):
     __slots__ = ("page_size", "page_token")
@@ -1383,11 +994,7 @@ class ListTokensResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     tokens: _containers.RepeatedCompositeFieldContainer[Token]
     next_page_token: str
-    def __init__(
-        self,
-        tokens: _Optional[_Iterable[_Union[Token, _Mapping]]] = ...,
-        next_page_token: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, tokens: _Optional[_Iterable[_Union[Token, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class RotateTokenRequest(_message.Message):
     __slots__ = ("id", "overlap")
@@ -1395,9 +1002,7 @@ class RotateTokenRequest(_message.Message):
     OVERLAP_FIELD_NUMBER: _ClassVar[int]
     id: str
     overlap: _duration_pb2.Duration
-    def __init__(
-        self, id: _Optional[str] = ..., overlap: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...
-    ) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., overlap: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class RotateTokenResponse(_message.Message):
     __slots__ = ("token", "secret", "access_key_id")
@@ -1407,12 +1012,7 @@ class RotateTokenResponse(_message.Message):
     token: Token
     secret: str
     access_key_id: str
-    def __init__(
-        self,
-        token: _Optional[_Union[Token, _Mapping]] = ...,
-        secret: _Optional[str] = ...,
-        access_key_id: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, token: _Optional[_Union[Token, _Mapping]] = ..., secret: _Optional[str] = ..., access_key_id: _Optional[str] = ...) -> None: ...
 
 class RevokeTokenRequest(_message.Message):
     __slots__ = ("id",)
@@ -1440,13 +1040,7 @@ class CreateWebLoginResponse(_message.Message):
     code: str
     needs_tunnel: bool
     token_name: str
-    def __init__(
-        self,
-        url: _Optional[str] = ...,
-        code: _Optional[str] = ...,
-        needs_tunnel: bool = ...,
-        token_name: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, url: _Optional[str] = ..., code: _Optional[str] = ..., needs_tunnel: bool = ..., token_name: _Optional[str] = ...) -> None: ...
 
 class BackupRequest(_message.Message):
     __slots__ = ()

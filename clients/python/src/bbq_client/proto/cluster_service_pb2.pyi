@@ -3,13 +3,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import (
-    ClassVar as _ClassVar,
-    Iterable as _Iterable,
-    Mapping as _Mapping,
-    Optional as _Optional,
-    Union as _Union,
-)
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -19,7 +13,6 @@ class NodeRole(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     NODE_ROLE_LEADER: _ClassVar[NodeRole]
     NODE_ROLE_FOLLOWER: _ClassVar[NodeRole]
     NODE_ROLE_LEARNER: _ClassVar[NodeRole]
-
 NODE_ROLE_UNSPECIFIED: NodeRole
 NODE_ROLE_LEADER: NodeRole
 NODE_ROLE_FOLLOWER: NodeRole
@@ -30,17 +23,7 @@ class GetClusterRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class GetClusterResponse(_message.Message):
-    __slots__ = (
-        "nodes",
-        "commit_index",
-        "disk_stalled",
-        "ca_rotation_in_progress",
-        "cluster_version",
-        "max_cluster_version",
-        "pending_upgrade",
-        "rollback_window",
-        "inconsistency",
-    )
+    __slots__ = ("nodes", "commit_index", "disk_stalled", "ca_rotation_in_progress", "cluster_version", "max_cluster_version", "pending_upgrade", "rollback_window", "inconsistency")
     NODES_FIELD_NUMBER: _ClassVar[int]
     COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
     DISK_STALLED_FIELD_NUMBER: _ClassVar[int]
@@ -59,39 +42,10 @@ class GetClusterResponse(_message.Message):
     pending_upgrade: str
     rollback_window: _duration_pb2.Duration
     inconsistency: str
-    def __init__(
-        self,
-        nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ...,
-        commit_index: _Optional[int] = ...,
-        disk_stalled: bool = ...,
-        ca_rotation_in_progress: bool = ...,
-        cluster_version: _Optional[int] = ...,
-        max_cluster_version: _Optional[int] = ...,
-        pending_upgrade: _Optional[str] = ...,
-        rollback_window: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        inconsistency: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., commit_index: _Optional[int] = ..., disk_stalled: bool = ..., ca_rotation_in_progress: bool = ..., cluster_version: _Optional[int] = ..., max_cluster_version: _Optional[int] = ..., pending_upgrade: _Optional[str] = ..., rollback_window: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., inconsistency: _Optional[str] = ...) -> None: ...
 
 class ClusterNode(_message.Message):
-    __slots__ = (
-        "id",
-        "address",
-        "role",
-        "reachable",
-        "match_index",
-        "disk_free_bytes",
-        "disk_low",
-        "disk_stalled",
-        "catching_up",
-        "version",
-        "clock_offset",
-        "memory_low",
-        "peers_unset",
-        "max_cluster_version",
-        "verified_index",
-        "inconsistent",
-        "unverified",
-    )
+    __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version", "clock_offset", "memory_low", "peers_unset", "max_cluster_version", "verified_index", "inconsistent", "unverified")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
@@ -126,26 +80,7 @@ class ClusterNode(_message.Message):
     verified_index: int
     inconsistent: bool
     unverified: bool
-    def __init__(
-        self,
-        id: _Optional[int] = ...,
-        address: _Optional[str] = ...,
-        role: _Optional[_Union[NodeRole, str]] = ...,
-        reachable: bool = ...,
-        match_index: _Optional[int] = ...,
-        disk_free_bytes: _Optional[int] = ...,
-        disk_low: bool = ...,
-        disk_stalled: bool = ...,
-        catching_up: bool = ...,
-        version: _Optional[str] = ...,
-        clock_offset: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        memory_low: bool = ...,
-        peers_unset: bool = ...,
-        max_cluster_version: _Optional[int] = ...,
-        verified_index: _Optional[int] = ...,
-        inconsistent: bool = ...,
-        unverified: bool = ...,
-    ) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: bool = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: bool = ..., disk_stalled: bool = ..., catching_up: bool = ..., version: _Optional[str] = ..., clock_offset: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., memory_low: bool = ..., peers_unset: bool = ..., max_cluster_version: _Optional[int] = ..., verified_index: _Optional[int] = ..., inconsistent: bool = ..., unverified: bool = ...) -> None: ...
 
 class TransferLeaderRequest(_message.Message):
     __slots__ = ("node_id",)

@@ -4,15 +4,18 @@
 # source: bbq_client/proto/error_details.proto
 # Protobuf Python Version: 5.29.0
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 5, 29, 0, "", "bbq_client/proto/error_details.proto"
+    _runtime_version.Domain.PUBLIC,
+    5,
+    29,
+    0,
+    '',
+    'bbq_client/proto/error_details.proto'
 )
 # @@protoc_insertion_point(imports)
 
@@ -22,21 +25,19 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n$bbq_client/proto/error_details.proto\x12\x10\x62\x62q_client.proto\x1a\x1egoogle/protobuf/duration.proto"\xbf\x01\n\tErrorInfo\x12\x16\n\x06reason\x18\x01 \x01(\tR\x06reason\x12\x16\n\x06\x64omain\x18\x02 \x01(\tR\x06\x64omain\x12\x45\n\x08metadata\x18\x03 \x03(\x0b\x32).bbq_client.proto.ErrorInfo.MetadataEntryR\x08metadata\x1a;\n\rMetadataEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01"G\n\tRetryInfo\x12:\n\x0bretry_delay\x18\x01 \x01(\x0b\x32\x19.google.protobuf.DurationR\nretryDelayb\x06proto3'
-)
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$bbq_client/proto/error_details.proto\x12\x10\x62\x62q_client.proto\x1a\x1egoogle/protobuf/duration.proto\"\xbf\x01\n\tErrorInfo\x12\x16\n\x06reason\x18\x01 \x01(\tR\x06reason\x12\x16\n\x06\x64omain\x18\x02 \x01(\tR\x06\x64omain\x12\x45\n\x08metadata\x18\x03 \x03(\x0b\x32).bbq_client.proto.ErrorInfo.MetadataEntryR\x08metadata\x1a;\n\rMetadataEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"G\n\tRetryInfo\x12:\n\x0bretry_delay\x18\x01 \x01(\x0b\x32\x19.google.protobuf.DurationR\nretryDelayb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "bbq_client.proto.error_details_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'bbq_client.proto.error_details_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    DESCRIPTOR._loaded_options = None
-    _globals["_ERRORINFO_METADATAENTRY"]._loaded_options = None
-    _globals["_ERRORINFO_METADATAENTRY"]._serialized_options = b"8\001"
-    _globals["_ERRORINFO"]._serialized_start = 91
-    _globals["_ERRORINFO"]._serialized_end = 282
-    _globals["_ERRORINFO_METADATAENTRY"]._serialized_start = 223
-    _globals["_ERRORINFO_METADATAENTRY"]._serialized_end = 282
-    _globals["_RETRYINFO"]._serialized_start = 284
-    _globals["_RETRYINFO"]._serialized_end = 355
+  DESCRIPTOR._loaded_options = None
+  _globals['_ERRORINFO_METADATAENTRY']._loaded_options = None
+  _globals['_ERRORINFO_METADATAENTRY']._serialized_options = b'8\001'
+  _globals['_ERRORINFO']._serialized_start=91
+  _globals['_ERRORINFO']._serialized_end=282
+  _globals['_ERRORINFO_METADATAENTRY']._serialized_start=223
+  _globals['_ERRORINFO_METADATAENTRY']._serialized_end=282
+  _globals['_RETRYINFO']._serialized_start=284
+  _globals['_RETRYINFO']._serialized_end=355
 # @@protoc_insertion_point(module_scope)

@@ -15,19 +15,13 @@ class ErrorInfo(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-
     REASON_FIELD_NUMBER: _ClassVar[int]
     DOMAIN_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
     reason: str
     domain: str
     metadata: _containers.ScalarMap[str, str]
-    def __init__(
-        self,
-        reason: _Optional[str] = ...,
-        domain: _Optional[str] = ...,
-        metadata: _Optional[_Mapping[str, str]] = ...,
-    ) -> None: ...
+    def __init__(self, reason: _Optional[str] = ..., domain: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class RetryInfo(_message.Message):
     __slots__ = ("retry_delay",)

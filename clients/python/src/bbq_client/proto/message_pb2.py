@@ -4,15 +4,18 @@
 # source: bbq_client/proto/message.proto
 # Protobuf Python Version: 5.29.0
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 5, 29, 0, "", "bbq_client/proto/message.proto"
+    _runtime_version.Domain.PUBLIC,
+    5,
+    29,
+    0,
+    '',
+    'bbq_client/proto/message.proto'
 )
 # @@protoc_insertion_point(imports)
 
@@ -23,36 +26,32 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x1e\x62\x62q_client/proto/message.proto\x12\x10\x62\x62q_client.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto"\xba\x04\n\x07Message\x12\x12\n\x04\x62ody\x18\x01 \x01(\x0cR\x04\x62ody\x12I\n\nattributes\x18\x02 \x03(\x0b\x32).bbq_client.proto.Message.AttributesEntryR\nattributes\x12!\n\x0cordering_key\x18\x03 \x01(\tR\x0borderingKey\x12\x1a\n\x08priority\x18\x04 \x01(\rR\x08priority\x12/\n\x05\x64\x65lay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.DurationR\x05\x64\x65lay\x12;\n\x0ctime_to_live\x18\x06 \x01(\x0b\x32\x19.google.protobuf.DurationR\ntimeToLive\x12)\n\x10\x64\x65\x64uplication_id\x18\x07 \x01(\tR\x0f\x64\x65\x64uplicationId\x12!\n\x0c\x66\x61irness_key\x18\x08 \x01(\tR\x0b\x66\x61irnessKey\x12\x0e\n\x02id\x18\t \x01(\tR\x02id\x12\x37\n\tif_exists\x18\n \x01(\x0e\x32\x1a.bbq_client.proto.IfExistsR\x08ifExists\x12\x39\n\ndeliver_at\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.TimestampR\tdeliverAt\x12\x12\n\x04kind\x18\x0c \x01(\tR\x04kind\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01"\x89\x05\n\rMessageStatus\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x30\n\x05state\x18\x02 \x01(\x0e\x32\x1a.bbq_client.proto.JobStateR\x05state\x12\x1a\n\x08sequence\x18\x03 \x01(\x04R\x08sequence\x12=\n\x0cpublished_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x0bpublishedAt\x12\x35\n\x08ready_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x07readyAt\x12\x39\n\nstarted_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\tstartedAt\x12;\n\x0b\x66inished_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\nfinishedAt\x12\x1a\n\x08\x61ttempts\x18\x08 \x01(\rR\x08\x61ttempts\x12\x1d\n\nlast_error\x18\t \x01(\tR\tlastError\x12\x1a\n\x08progress\x18\n \x01(\x0cR\x08progress\x12\x16\n\x06result\x18\x0b \x01(\x0cR\x06result\x12%\n\x0eresult_dropped\x18\x0c \x01(\x08R\rresultDropped\x12)\n\x10\x63\x61ncel_requested\x18\r \x01(\x08R\x0f\x63\x61ncelRequested\x12=\n\x0b\x64rop_reason\x18\x0e \x01(\x0e\x32\x1c.bbq_client.proto.DropReasonR\ndropReason\x12\x18\n\x07version\x18\x0f \x01(\x06R\x07version\x12\x12\n\x04kind\x18\x10 \x01(\tR\x04kind"\xda\x03\n\x08\x44\x65livery\x12\x18\n\x07receipt\x18\x01 \x01(\tR\x07receipt\x12\x1a\n\x08sequence\x18\x02 \x01(\x04R\x08sequence\x12\x18\n\x07\x61ttempt\x18\x03 \x01(\rR\x07\x61ttempt\x12=\n\x0cpublished_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x0bpublishedAt\x12\x44\n\x10lease_expires_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x0eleaseExpiresAt\x12\x33\n\x07message\x18\x06 \x01(\x0b\x32\x19.bbq_client.proto.MessageR\x07message\x12\x42\n\x0flease_remaining\x18\x07 \x01(\x0b\x32\x19.google.protobuf.DurationR\x0eleaseRemaining\x12!\n\x0clast_attempt\x18\x08 \x01(\x08R\x0blastAttempt\x12@\n\x0elease_duration\x18\t \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\x12\x1b\n\tack_first\x18\n \x01(\x08R\x08\x61\x63kFirst"j\n\x0eReceiptFailure\x12\x18\n\x07receipt\x18\x01 \x01(\tR\x07receipt\x12>\n\x06reason\x18\x02 \x01(\x0e\x32&.bbq_client.proto.ReceiptFailureReasonR\x06reason*P\n\x08IfExists\x12\x19\n\x15IF_EXISTS_UNSPECIFIED\x10\x00\x12\x12\n\x0eIF_EXISTS_KEEP\x10\x01\x12\x15\n\x11IF_EXISTS_REPLACE\x10\x02*\x8e\x02\n\x08JobState\x12\x19\n\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13JOB_STATE_SCHEDULED\x10\x01\x12\x13\n\x0fJOB_STATE_READY\x10\x02\x12\x15\n\x11JOB_STATE_RUNNING\x10\x03\x12\x16\n\x12JOB_STATE_RETRYING\x10\x04\x12\x17\n\x13JOB_STATE_SUCCEEDED\x10\x05\x12\x12\n\x0eJOB_STATE_DEAD\x10\x06\x12\x17\n\x13JOB_STATE_CANCELLED\x10\x07\x12\x15\n\x11JOB_STATE_EXPIRED\x10\x08\x12\x15\n\x11JOB_STATE_DROPPED\x10\t\x12\x16\n\x12JOB_STATE_REPLACED\x10\n*\x8b\x01\n\nDropReason\x12\x1b\n\x17\x44ROP_REASON_UNSPECIFIED\x10\x00\x12\x16\n\x12\x44ROP_REASON_PURGED\x10\x01\x12\x17\n\x13\x44ROP_REASON_DELETED\x10\x02\x12\x15\n\x11\x44ROP_REASON_MOVED\x10\x03\x12\x18\n\x14\x44ROP_REASON_OVERFLOW\x10\x04*\x9e\x02\n\x14ReceiptFailureReason\x12&\n"RECEIPT_FAILURE_REASON_UNSPECIFIED\x10\x00\x12%\n!RECEIPT_FAILURE_REASON_SUPERSEDED\x10\x01\x12"\n\x1eRECEIPT_FAILURE_REASON_EXPIRED\x10\x02\x12\x1f\n\x1bRECEIPT_FAILURE_REASON_GONE\x10\x03\x12"\n\x1eRECEIPT_FAILURE_REASON_INVALID\x10\x04\x12(\n$RECEIPT_FAILURE_REASON_DEAD_LETTERED\x10\x05\x12$\n RECEIPT_FAILURE_REASON_TIMED_OUT\x10\x06\x42`\n\x06\x62\x62q.v1B\x0cMessageProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03\x42\x42Q\xaa\x02\x06\x42\x62q.V1\xca\x02\x06\x42\x62q\\V1\xea\x02\x07\x42\x62q::V1b\x06proto3'
-)
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x62\x62q_client/proto/message.proto\x12\x10\x62\x62q_client.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xba\x04\n\x07Message\x12\x12\n\x04\x62ody\x18\x01 \x01(\x0cR\x04\x62ody\x12I\n\nattributes\x18\x02 \x03(\x0b\x32).bbq_client.proto.Message.AttributesEntryR\nattributes\x12!\n\x0cordering_key\x18\x03 \x01(\tR\x0borderingKey\x12\x1a\n\x08priority\x18\x04 \x01(\rR\x08priority\x12/\n\x05\x64\x65lay\x18\x05 \x01(\x0b\x32\x19.google.protobuf.DurationR\x05\x64\x65lay\x12;\n\x0ctime_to_live\x18\x06 \x01(\x0b\x32\x19.google.protobuf.DurationR\ntimeToLive\x12)\n\x10\x64\x65\x64uplication_id\x18\x07 \x01(\tR\x0f\x64\x65\x64uplicationId\x12!\n\x0c\x66\x61irness_key\x18\x08 \x01(\tR\x0b\x66\x61irnessKey\x12\x0e\n\x02id\x18\t \x01(\tR\x02id\x12\x37\n\tif_exists\x18\n \x01(\x0e\x32\x1a.bbq_client.proto.IfExistsR\x08ifExists\x12\x39\n\ndeliver_at\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.TimestampR\tdeliverAt\x12\x12\n\x04kind\x18\x0c \x01(\tR\x04kind\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"\x89\x05\n\rMessageStatus\x12\x0e\n\x02id\x18\x01 \x01(\tR\x02id\x12\x30\n\x05state\x18\x02 \x01(\x0e\x32\x1a.bbq_client.proto.JobStateR\x05state\x12\x1a\n\x08sequence\x18\x03 \x01(\x04R\x08sequence\x12=\n\x0cpublished_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x0bpublishedAt\x12\x35\n\x08ready_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x07readyAt\x12\x39\n\nstarted_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\tstartedAt\x12;\n\x0b\x66inished_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\nfinishedAt\x12\x1a\n\x08\x61ttempts\x18\x08 \x01(\rR\x08\x61ttempts\x12\x1d\n\nlast_error\x18\t \x01(\tR\tlastError\x12\x1a\n\x08progress\x18\n \x01(\x0cR\x08progress\x12\x16\n\x06result\x18\x0b \x01(\x0cR\x06result\x12%\n\x0eresult_dropped\x18\x0c \x01(\x08R\rresultDropped\x12)\n\x10\x63\x61ncel_requested\x18\r \x01(\x08R\x0f\x63\x61ncelRequested\x12=\n\x0b\x64rop_reason\x18\x0e \x01(\x0e\x32\x1c.bbq_client.proto.DropReasonR\ndropReason\x12\x18\n\x07version\x18\x0f \x01(\x06R\x07version\x12\x12\n\x04kind\x18\x10 \x01(\tR\x04kind\"\xda\x03\n\x08\x44\x65livery\x12\x18\n\x07receipt\x18\x01 \x01(\tR\x07receipt\x12\x1a\n\x08sequence\x18\x02 \x01(\x04R\x08sequence\x12\x18\n\x07\x61ttempt\x18\x03 \x01(\rR\x07\x61ttempt\x12=\n\x0cpublished_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x0bpublishedAt\x12\x44\n\x10lease_expires_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x0eleaseExpiresAt\x12\x33\n\x07message\x18\x06 \x01(\x0b\x32\x19.bbq_client.proto.MessageR\x07message\x12\x42\n\x0flease_remaining\x18\x07 \x01(\x0b\x32\x19.google.protobuf.DurationR\x0eleaseRemaining\x12!\n\x0clast_attempt\x18\x08 \x01(\x08R\x0blastAttempt\x12@\n\x0elease_duration\x18\t \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\x12\x1b\n\tack_first\x18\n \x01(\x08R\x08\x61\x63kFirst\"j\n\x0eReceiptFailure\x12\x18\n\x07receipt\x18\x01 \x01(\tR\x07receipt\x12>\n\x06reason\x18\x02 \x01(\x0e\x32&.bbq_client.proto.ReceiptFailureReasonR\x06reason*P\n\x08IfExists\x12\x19\n\x15IF_EXISTS_UNSPECIFIED\x10\x00\x12\x12\n\x0eIF_EXISTS_KEEP\x10\x01\x12\x15\n\x11IF_EXISTS_REPLACE\x10\x02*\x8e\x02\n\x08JobState\x12\x19\n\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x17\n\x13JOB_STATE_SCHEDULED\x10\x01\x12\x13\n\x0fJOB_STATE_READY\x10\x02\x12\x15\n\x11JOB_STATE_RUNNING\x10\x03\x12\x16\n\x12JOB_STATE_RETRYING\x10\x04\x12\x17\n\x13JOB_STATE_SUCCEEDED\x10\x05\x12\x12\n\x0eJOB_STATE_DEAD\x10\x06\x12\x17\n\x13JOB_STATE_CANCELLED\x10\x07\x12\x15\n\x11JOB_STATE_EXPIRED\x10\x08\x12\x15\n\x11JOB_STATE_DROPPED\x10\t\x12\x16\n\x12JOB_STATE_REPLACED\x10\n*\x8b\x01\n\nDropReason\x12\x1b\n\x17\x44ROP_REASON_UNSPECIFIED\x10\x00\x12\x16\n\x12\x44ROP_REASON_PURGED\x10\x01\x12\x17\n\x13\x44ROP_REASON_DELETED\x10\x02\x12\x15\n\x11\x44ROP_REASON_MOVED\x10\x03\x12\x18\n\x14\x44ROP_REASON_OVERFLOW\x10\x04*\x9e\x02\n\x14ReceiptFailureReason\x12&\n\"RECEIPT_FAILURE_REASON_UNSPECIFIED\x10\x00\x12%\n!RECEIPT_FAILURE_REASON_SUPERSEDED\x10\x01\x12\"\n\x1eRECEIPT_FAILURE_REASON_EXPIRED\x10\x02\x12\x1f\n\x1bRECEIPT_FAILURE_REASON_GONE\x10\x03\x12\"\n\x1eRECEIPT_FAILURE_REASON_INVALID\x10\x04\x12(\n$RECEIPT_FAILURE_REASON_DEAD_LETTERED\x10\x05\x12$\n RECEIPT_FAILURE_REASON_TIMED_OUT\x10\x06\x42`\n\x06\x62\x62q.v1B\x0cMessageProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03\x42\x42Q\xaa\x02\x06\x42\x62q.V1\xca\x02\x06\x42\x62q\\V1\xea\x02\x07\x42\x62q::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "bbq_client.proto.message_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'bbq_client.proto.message_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    _globals["DESCRIPTOR"]._loaded_options = None
-    _globals[
-        "DESCRIPTOR"
-    ]._serialized_options = b"\n\006bbq.v1B\014MessageProtoP\001Z$bbq.internal/client/gen/bbq/v1;bbqv1\242\002\003BBQ\252\002\006Bbq.V1\312\002\006Bbq\\V1\352\002\007Bbq::V1"
-    _globals["_MESSAGE_ATTRIBUTESENTRY"]._loaded_options = None
-    _globals["_MESSAGE_ATTRIBUTESENTRY"]._serialized_options = b"8\001"
-    _globals["_IFEXISTS"]._serialized_start = 1927
-    _globals["_IFEXISTS"]._serialized_end = 2007
-    _globals["_JOBSTATE"]._serialized_start = 2010
-    _globals["_JOBSTATE"]._serialized_end = 2280
-    _globals["_DROPREASON"]._serialized_start = 2283
-    _globals["_DROPREASON"]._serialized_end = 2422
-    _globals["_RECEIPTFAILUREREASON"]._serialized_start = 2425
-    _globals["_RECEIPTFAILUREREASON"]._serialized_end = 2711
-    _globals["_MESSAGE"]._serialized_start = 118
-    _globals["_MESSAGE"]._serialized_end = 688
-    _globals["_MESSAGE_ATTRIBUTESENTRY"]._serialized_start = 627
-    _globals["_MESSAGE_ATTRIBUTESENTRY"]._serialized_end = 688
-    _globals["_MESSAGESTATUS"]._serialized_start = 691
-    _globals["_MESSAGESTATUS"]._serialized_end = 1340
-    _globals["_DELIVERY"]._serialized_start = 1343
-    _globals["_DELIVERY"]._serialized_end = 1817
-    _globals["_RECEIPTFAILURE"]._serialized_start = 1819
-    _globals["_RECEIPTFAILURE"]._serialized_end = 1925
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\006bbq.v1B\014MessageProtoP\001Z$bbq.internal/client/gen/bbq/v1;bbqv1\242\002\003BBQ\252\002\006Bbq.V1\312\002\006Bbq\\V1\352\002\007Bbq::V1'
+  _globals['_MESSAGE_ATTRIBUTESENTRY']._loaded_options = None
+  _globals['_MESSAGE_ATTRIBUTESENTRY']._serialized_options = b'8\001'
+  _globals['_IFEXISTS']._serialized_start=1927
+  _globals['_IFEXISTS']._serialized_end=2007
+  _globals['_JOBSTATE']._serialized_start=2010
+  _globals['_JOBSTATE']._serialized_end=2280
+  _globals['_DROPREASON']._serialized_start=2283
+  _globals['_DROPREASON']._serialized_end=2422
+  _globals['_RECEIPTFAILUREREASON']._serialized_start=2425
+  _globals['_RECEIPTFAILUREREASON']._serialized_end=2711
+  _globals['_MESSAGE']._serialized_start=118
+  _globals['_MESSAGE']._serialized_end=688
+  _globals['_MESSAGE_ATTRIBUTESENTRY']._serialized_start=627
+  _globals['_MESSAGE_ATTRIBUTESENTRY']._serialized_end=688
+  _globals['_MESSAGESTATUS']._serialized_start=691
+  _globals['_MESSAGESTATUS']._serialized_end=1340
+  _globals['_DELIVERY']._serialized_start=1343
+  _globals['_DELIVERY']._serialized_end=1817
+  _globals['_RECEIPTFAILURE']._serialized_start=1819
+  _globals['_RECEIPTFAILURE']._serialized_end=1925
 # @@protoc_insertion_point(module_scope)

@@ -45,7 +45,6 @@ class ReceiptFailureReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RECEIPT_FAILURE_REASON_INVALID: _ClassVar[ReceiptFailureReason]
     RECEIPT_FAILURE_REASON_DEAD_LETTERED: _ClassVar[ReceiptFailureReason]
     RECEIPT_FAILURE_REASON_TIMED_OUT: _ClassVar[ReceiptFailureReason]
-
 IF_EXISTS_UNSPECIFIED: IfExists
 IF_EXISTS_KEEP: IfExists
 IF_EXISTS_REPLACE: IfExists
@@ -74,20 +73,7 @@ RECEIPT_FAILURE_REASON_DEAD_LETTERED: ReceiptFailureReason
 RECEIPT_FAILURE_REASON_TIMED_OUT: ReceiptFailureReason
 
 class Message(_message.Message):
-    __slots__ = (
-        "body",
-        "attributes",
-        "ordering_key",
-        "priority",
-        "delay",
-        "time_to_live",
-        "deduplication_id",
-        "fairness_key",
-        "id",
-        "if_exists",
-        "deliver_at",
-        "kind",
-    )
+    __slots__ = ("body", "attributes", "ordering_key", "priority", "delay", "time_to_live", "deduplication_id", "fairness_key", "id", "if_exists", "deliver_at", "kind")
     class AttributesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -95,7 +81,6 @@ class Message(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-
     BODY_FIELD_NUMBER: _ClassVar[int]
     ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
     ORDERING_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -120,41 +105,10 @@ class Message(_message.Message):
     if_exists: IfExists
     deliver_at: _timestamp_pb2.Timestamp
     kind: str
-    def __init__(
-        self,
-        body: _Optional[bytes] = ...,
-        attributes: _Optional[_Mapping[str, str]] = ...,
-        ordering_key: _Optional[str] = ...,
-        priority: _Optional[int] = ...,
-        delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        deduplication_id: _Optional[str] = ...,
-        fairness_key: _Optional[str] = ...,
-        id: _Optional[str] = ...,
-        if_exists: _Optional[_Union[IfExists, str]] = ...,
-        deliver_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        kind: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, body: _Optional[bytes] = ..., attributes: _Optional[_Mapping[str, str]] = ..., ordering_key: _Optional[str] = ..., priority: _Optional[int] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., deduplication_id: _Optional[str] = ..., fairness_key: _Optional[str] = ..., id: _Optional[str] = ..., if_exists: _Optional[_Union[IfExists, str]] = ..., deliver_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class MessageStatus(_message.Message):
-    __slots__ = (
-        "id",
-        "state",
-        "sequence",
-        "published_at",
-        "ready_at",
-        "started_at",
-        "finished_at",
-        "attempts",
-        "last_error",
-        "progress",
-        "result",
-        "result_dropped",
-        "cancel_requested",
-        "drop_reason",
-        "version",
-        "kind",
-    )
+    __slots__ = ("id", "state", "sequence", "published_at", "ready_at", "started_at", "finished_at", "attempts", "last_error", "progress", "result", "result_dropped", "cancel_requested", "drop_reason", "version", "kind")
     ID_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -187,39 +141,10 @@ class MessageStatus(_message.Message):
     drop_reason: DropReason
     version: int
     kind: str
-    def __init__(
-        self,
-        id: _Optional[str] = ...,
-        state: _Optional[_Union[JobState, str]] = ...,
-        sequence: _Optional[int] = ...,
-        published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        ready_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        started_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        finished_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        attempts: _Optional[int] = ...,
-        last_error: _Optional[str] = ...,
-        progress: _Optional[bytes] = ...,
-        result: _Optional[bytes] = ...,
-        result_dropped: bool = ...,
-        cancel_requested: bool = ...,
-        drop_reason: _Optional[_Union[DropReason, str]] = ...,
-        version: _Optional[int] = ...,
-        kind: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., sequence: _Optional[int] = ..., published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., ready_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., started_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., finished_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., attempts: _Optional[int] = ..., last_error: _Optional[str] = ..., progress: _Optional[bytes] = ..., result: _Optional[bytes] = ..., result_dropped: bool = ..., cancel_requested: bool = ..., drop_reason: _Optional[_Union[DropReason, str]] = ..., version: _Optional[int] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class Delivery(_message.Message):
-    __slots__ = (
-        "receipt",
-        "sequence",
-        "attempt",
-        "published_at",
-        "lease_expires_at",
-        "message",
-        "lease_remaining",
-        "last_attempt",
-        "lease_duration",
-        "ack_first",
-    )
+    __slots__ = ("receipt", "sequence", "attempt", "published_at", "lease_expires_at", "message", "lease_remaining", "last_attempt", "lease_duration", "ack_first")
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -240,19 +165,7 @@ class Delivery(_message.Message):
     last_attempt: bool
     lease_duration: _duration_pb2.Duration
     ack_first: bool
-    def __init__(
-        self,
-        receipt: _Optional[str] = ...,
-        sequence: _Optional[int] = ...,
-        attempt: _Optional[int] = ...,
-        published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        lease_expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...,
-        message: _Optional[_Union[Message, _Mapping]] = ...,
-        lease_remaining: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        last_attempt: bool = ...,
-        lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        ack_first: bool = ...,
-    ) -> None: ...
+    def __init__(self, receipt: _Optional[str] = ..., sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., lease_expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[Message, _Mapping]] = ..., lease_remaining: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., last_attempt: bool = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., ack_first: bool = ...) -> None: ...
 
 class ReceiptFailure(_message.Message):
     __slots__ = ("receipt", "reason")
@@ -260,6 +173,4 @@ class ReceiptFailure(_message.Message):
     REASON_FIELD_NUMBER: _ClassVar[int]
     receipt: str
     reason: ReceiptFailureReason
-    def __init__(
-        self, receipt: _Optional[str] = ..., reason: _Optional[_Union[ReceiptFailureReason, str]] = ...
-    ) -> None: ...
+    def __init__(self, receipt: _Optional[str] = ..., reason: _Optional[_Union[ReceiptFailureReason, str]] = ...) -> None: ...

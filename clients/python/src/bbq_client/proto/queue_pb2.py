@@ -4,15 +4,18 @@
 # source: bbq_client/proto/queue.proto
 # Protobuf Python Version: 5.29.0
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 5, 29, 0, "", "bbq_client/proto/queue.proto"
+    _runtime_version.Domain.PUBLIC,
+    5,
+    29,
+    0,
+    '',
+    'bbq_client/proto/queue.proto'
 )
 # @@protoc_insertion_point(imports)
 
@@ -23,42 +26,38 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x1c\x62\x62q_client/proto/queue.proto\x12\x10\x62\x62q_client.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto"\x90\x01\n\x0cRetryBackoff\x12\x33\n\x07initial\x18\x01 \x01(\x0b\x32\x19.google.protobuf.DurationR\x07initial\x12\x1e\n\nmultiplier\x18\x02 \x01(\x01R\nmultiplier\x12+\n\x03max\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x03max"p\n\tRateLimit\x12\x1a\n\x08messages\x18\x01 \x01(\rR\x08messages\x12\x31\n\x06period\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\x06period\x12\x14\n\x05\x62urst\x18\x03 \x01(\rR\x05\x62urst"\xab\x01\n\x0e\x43ircuitBreaker\x12\x1a\n\x08\x66\x61ilures\x18\x01 \x01(\rR\x08\x66\x61ilures\x12G\n\x12max_probe_interval\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\x10maxProbeInterval\x12\x34\n\x08max_open\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x07maxOpen"\xa2\n\n\rQueueSettings\x12\x36\n\x08ordering\x18\x01 \x01(\x0e\x32\x1a.bbq_client.proto.OrderingR\x08ordering\x12:\n\x08\x64\x65livery\x18\x02 \x01(\x0e\x32\x1e.bbq_client.proto.DeliveryModeR\x08\x64\x65livery\x12<\n\ndurability\x18\x03 \x01(\x0e\x32\x1c.bbq_client.proto.DurabilityR\ndurability\x12@\n\x0elease_duration\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\x12&\n\x0cmax_attempts\x18\x05 \x01(\rH\x00R\x0bmaxAttempts\x88\x01\x01\x12\x43\n\rretry_backoff\x18\x06 \x01(\x0b\x32\x1e.bbq_client.proto.RetryBackoffR\x0cretryBackoff\x12*\n\x11\x64\x65\x61\x64_letter_queue\x18\x07 \x01(\tR\x0f\x64\x65\x61\x64LetterQueue\x12;\n\x0ctime_to_live\x18\x08 \x01(\x0b\x32\x19.google.protobuf.DurationR\ntimeToLive\x12!\n\x0cmax_messages\x18\t \x01(\x04R\x0bmaxMessages\x12\x1b\n\tmax_bytes\x18\n \x01(\x04R\x08maxBytes\x12\x36\n\x08overflow\x18\x0b \x01(\x0e\x32\x1a.bbq_client.proto.OverflowR\x08overflow\x12L\n\x14\x64\x65\x64uplication_window\x18\x0c \x01(\x0b\x32\x19.google.protobuf.DurationR\x13\x64\x65\x64uplicationWindow\x12\x34\n\x16single_active_consumer\x18\r \x01(\x08R\x14singleActiveConsumer\x12\x16\n\x06paused\x18\x0e \x01(\x08R\x06paused\x12 \n\x0b\x64\x65scription\x18\x0f \x01(\tR\x0b\x64\x65scription\x12H\n\x12processing_timeout\x18\x10 \x01(\x0b\x32\x19.google.protobuf.DurationR\x11processingTimeout\x12/\n\x05\x64\x65lay\x18\x11 \x01(\x0b\x32\x19.google.protobuf.DurationR\x05\x64\x65lay\x12\x30\n\x14\x64iscard_dead_letters\x18\x12 \x01(\x08R\x12\x64iscardDeadLetters\x12.\n\x13\x64\x65\x61\x64_letter_expired\x18\x13 \x01(\x08R\x11\x64\x65\x61\x64LetterExpired\x12:\n\nrate_limit\x18\x14 \x01(\x0b\x32\x1b.bbq_client.proto.RateLimitR\trateLimit\x12\x30\n\x15max_in_flight_per_key\x18\x15 \x01(\rR\x11maxInFlightPerKey\x12I\n\x0f\x63ircuit_breaker\x18\x16 \x01(\x0b\x32 .bbq_client.proto.CircuitBreakerR\x0e\x63ircuitBreaker\x12\x46\n\x11outcome_retention\x18\x17 \x01(\x0b\x32\x19.google.protobuf.DurationR\x10outcomeRetention\x12"\n\rmax_in_flight\x18\x18 \x01(\rR\x0bmaxInFlightB\x0f\n\r_max_attempts"\xf0\x02\n\x05Queue\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12;\n\x08settings\x18\x02 \x01(\x0b\x32\x1f.bbq_client.proto.QueueSettingsR\x08settings\x12\x39\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\tcreatedAt\x12\x32\n\x05stats\x18\x04 \x01(\x0b\x32\x1c.bbq_client.proto.QueueStatsR\x05stats\x12;\n\x06labels\x18\x05 \x03(\x0b\x32#.bbq_client.proto.Queue.LabelsEntryR\x06labels\x12/\n\x14is_dead_letter_queue\x18\x06 \x01(\x08R\x11isDeadLetterQueue\x1a\x39\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01"\xee\x03\n\nQueueStats\x12\x14\n\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x1c\n\tscheduled\x18\x02 \x01(\x04R\tscheduled\x12\x1a\n\x08retrying\x18\x03 \x01(\x04R\x08retrying\x12\x16\n\x06leased\x18\x04 \x01(\x04R\x06leased\x12\x14\n\x05\x62ytes\x18\x05 \x01(\x04R\x05\x62ytes\x12\x1c\n\tconsumers\x18\x06 \x01(\x04R\tconsumers\x12J\n\x13oldest_published_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x11oldestPublishedAt\x12.\n\x13\x64\x65\x61\x64_letter_pending\x18\x08 \x01(\x04R\x11\x64\x65\x61\x64LetterPending\x12\x18\n\x07\x62locked\x18\t \x01(\x04R\x07\x62locked\x12\x43\n\rcircuit_state\x18\n \x01(\x0e\x32\x1e.bbq_client.proto.CircuitStateR\x0c\x63ircuitState\x12\x46\n\x11\x63ircuit_opened_at\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x0f\x63ircuitOpenedAt\x12!\n\x0cwaiting_keys\x18\x0c \x01(\x04R\x0bwaitingKeys*d\n\x08Ordering\x12\x18\n\x14ORDERING_UNSPECIFIED\x10\x00\x12\x16\n\x12ORDERING_UNORDERED\x10\x01\x12\x11\n\rORDERING_FIFO\x10\x02\x12\x13\n\x0fORDERING_BY_KEY\x10\x03*n\n\x0c\x44\x65liveryMode\x12\x1d\n\x19\x44\x45LIVERY_MODE_UNSPECIFIED\x10\x00\x12\x1f\n\x1b\x44\x45LIVERY_MODE_AT_LEAST_ONCE\x10\x01\x12\x1e\n\x1a\x44\x45LIVERY_MODE_AT_MOST_ONCE\x10\x02*X\n\nDurability\x12\x1a\n\x16\x44URABILITY_UNSPECIFIED\x10\x00\x12\x15\n\x11\x44URABILITY_SYNCED\x10\x01\x12\x17\n\x13\x44URABILITY_BUFFERED\x10\x02*S\n\x08Overflow\x12\x18\n\x14OVERFLOW_UNSPECIFIED\x10\x00\x12\x13\n\x0fOVERFLOW_REJECT\x10\x01\x12\x18\n\x14OVERFLOW_DROP_OLDEST\x10\x02*\x99\x01\n\x0c\x43ircuitState\x12\x1d\n\x19\x43IRCUIT_STATE_UNSPECIFIED\x10\x00\x12\x18\n\x14\x43IRCUIT_STATE_CLOSED\x10\x01\x12\x16\n\x12\x43IRCUIT_STATE_OPEN\x10\x02\x12\x1b\n\x17\x43IRCUIT_STATE_TIMED_OUT\x10\x03\x12\x1b\n\x17\x43IRCUIT_STATE_HALF_OPEN\x10\x04\x42^\n\x06\x62\x62q.v1B\nQueueProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03\x42\x42Q\xaa\x02\x06\x42\x62q.V1\xca\x02\x06\x42\x62q\\V1\xea\x02\x07\x42\x62q::V1b\x06proto3'
-)
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x62\x62q_client/proto/queue.proto\x12\x10\x62\x62q_client.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x90\x01\n\x0cRetryBackoff\x12\x33\n\x07initial\x18\x01 \x01(\x0b\x32\x19.google.protobuf.DurationR\x07initial\x12\x1e\n\nmultiplier\x18\x02 \x01(\x01R\nmultiplier\x12+\n\x03max\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x03max\"p\n\tRateLimit\x12\x1a\n\x08messages\x18\x01 \x01(\rR\x08messages\x12\x31\n\x06period\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\x06period\x12\x14\n\x05\x62urst\x18\x03 \x01(\rR\x05\x62urst\"\xab\x01\n\x0e\x43ircuitBreaker\x12\x1a\n\x08\x66\x61ilures\x18\x01 \x01(\rR\x08\x66\x61ilures\x12G\n\x12max_probe_interval\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\x10maxProbeInterval\x12\x34\n\x08max_open\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x07maxOpen\"\xa2\n\n\rQueueSettings\x12\x36\n\x08ordering\x18\x01 \x01(\x0e\x32\x1a.bbq_client.proto.OrderingR\x08ordering\x12:\n\x08\x64\x65livery\x18\x02 \x01(\x0e\x32\x1e.bbq_client.proto.DeliveryModeR\x08\x64\x65livery\x12<\n\ndurability\x18\x03 \x01(\x0e\x32\x1c.bbq_client.proto.DurabilityR\ndurability\x12@\n\x0elease_duration\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\x12&\n\x0cmax_attempts\x18\x05 \x01(\rH\x00R\x0bmaxAttempts\x88\x01\x01\x12\x43\n\rretry_backoff\x18\x06 \x01(\x0b\x32\x1e.bbq_client.proto.RetryBackoffR\x0cretryBackoff\x12*\n\x11\x64\x65\x61\x64_letter_queue\x18\x07 \x01(\tR\x0f\x64\x65\x61\x64LetterQueue\x12;\n\x0ctime_to_live\x18\x08 \x01(\x0b\x32\x19.google.protobuf.DurationR\ntimeToLive\x12!\n\x0cmax_messages\x18\t \x01(\x04R\x0bmaxMessages\x12\x1b\n\tmax_bytes\x18\n \x01(\x04R\x08maxBytes\x12\x36\n\x08overflow\x18\x0b \x01(\x0e\x32\x1a.bbq_client.proto.OverflowR\x08overflow\x12L\n\x14\x64\x65\x64uplication_window\x18\x0c \x01(\x0b\x32\x19.google.protobuf.DurationR\x13\x64\x65\x64uplicationWindow\x12\x34\n\x16single_active_consumer\x18\r \x01(\x08R\x14singleActiveConsumer\x12\x16\n\x06paused\x18\x0e \x01(\x08R\x06paused\x12 \n\x0b\x64\x65scription\x18\x0f \x01(\tR\x0b\x64\x65scription\x12H\n\x12processing_timeout\x18\x10 \x01(\x0b\x32\x19.google.protobuf.DurationR\x11processingTimeout\x12/\n\x05\x64\x65lay\x18\x11 \x01(\x0b\x32\x19.google.protobuf.DurationR\x05\x64\x65lay\x12\x30\n\x14\x64iscard_dead_letters\x18\x12 \x01(\x08R\x12\x64iscardDeadLetters\x12.\n\x13\x64\x65\x61\x64_letter_expired\x18\x13 \x01(\x08R\x11\x64\x65\x61\x64LetterExpired\x12:\n\nrate_limit\x18\x14 \x01(\x0b\x32\x1b.bbq_client.proto.RateLimitR\trateLimit\x12\x30\n\x15max_in_flight_per_key\x18\x15 \x01(\rR\x11maxInFlightPerKey\x12I\n\x0f\x63ircuit_breaker\x18\x16 \x01(\x0b\x32 .bbq_client.proto.CircuitBreakerR\x0e\x63ircuitBreaker\x12\x46\n\x11outcome_retention\x18\x17 \x01(\x0b\x32\x19.google.protobuf.DurationR\x10outcomeRetention\x12\"\n\rmax_in_flight\x18\x18 \x01(\rR\x0bmaxInFlightB\x0f\n\r_max_attempts\"\xf0\x02\n\x05Queue\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12;\n\x08settings\x18\x02 \x01(\x0b\x32\x1f.bbq_client.proto.QueueSettingsR\x08settings\x12\x39\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\tcreatedAt\x12\x32\n\x05stats\x18\x04 \x01(\x0b\x32\x1c.bbq_client.proto.QueueStatsR\x05stats\x12;\n\x06labels\x18\x05 \x03(\x0b\x32#.bbq_client.proto.Queue.LabelsEntryR\x06labels\x12/\n\x14is_dead_letter_queue\x18\x06 \x01(\x08R\x11isDeadLetterQueue\x1a\x39\n\x0bLabelsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"\xee\x03\n\nQueueStats\x12\x14\n\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x1c\n\tscheduled\x18\x02 \x01(\x04R\tscheduled\x12\x1a\n\x08retrying\x18\x03 \x01(\x04R\x08retrying\x12\x16\n\x06leased\x18\x04 \x01(\x04R\x06leased\x12\x14\n\x05\x62ytes\x18\x05 \x01(\x04R\x05\x62ytes\x12\x1c\n\tconsumers\x18\x06 \x01(\x04R\tconsumers\x12J\n\x13oldest_published_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x11oldestPublishedAt\x12.\n\x13\x64\x65\x61\x64_letter_pending\x18\x08 \x01(\x04R\x11\x64\x65\x61\x64LetterPending\x12\x18\n\x07\x62locked\x18\t \x01(\x04R\x07\x62locked\x12\x43\n\rcircuit_state\x18\n \x01(\x0e\x32\x1e.bbq_client.proto.CircuitStateR\x0c\x63ircuitState\x12\x46\n\x11\x63ircuit_opened_at\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x0f\x63ircuitOpenedAt\x12!\n\x0cwaiting_keys\x18\x0c \x01(\x04R\x0bwaitingKeys*d\n\x08Ordering\x12\x18\n\x14ORDERING_UNSPECIFIED\x10\x00\x12\x16\n\x12ORDERING_UNORDERED\x10\x01\x12\x11\n\rORDERING_FIFO\x10\x02\x12\x13\n\x0fORDERING_BY_KEY\x10\x03*n\n\x0c\x44\x65liveryMode\x12\x1d\n\x19\x44\x45LIVERY_MODE_UNSPECIFIED\x10\x00\x12\x1f\n\x1b\x44\x45LIVERY_MODE_AT_LEAST_ONCE\x10\x01\x12\x1e\n\x1a\x44\x45LIVERY_MODE_AT_MOST_ONCE\x10\x02*X\n\nDurability\x12\x1a\n\x16\x44URABILITY_UNSPECIFIED\x10\x00\x12\x15\n\x11\x44URABILITY_SYNCED\x10\x01\x12\x17\n\x13\x44URABILITY_BUFFERED\x10\x02*S\n\x08Overflow\x12\x18\n\x14OVERFLOW_UNSPECIFIED\x10\x00\x12\x13\n\x0fOVERFLOW_REJECT\x10\x01\x12\x18\n\x14OVERFLOW_DROP_OLDEST\x10\x02*\x99\x01\n\x0c\x43ircuitState\x12\x1d\n\x19\x43IRCUIT_STATE_UNSPECIFIED\x10\x00\x12\x18\n\x14\x43IRCUIT_STATE_CLOSED\x10\x01\x12\x16\n\x12\x43IRCUIT_STATE_OPEN\x10\x02\x12\x1b\n\x17\x43IRCUIT_STATE_TIMED_OUT\x10\x03\x12\x1b\n\x17\x43IRCUIT_STATE_HALF_OPEN\x10\x04\x42^\n\x06\x62\x62q.v1B\nQueueProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03\x42\x42Q\xaa\x02\x06\x42\x62q.V1\xca\x02\x06\x42\x62q\\V1\xea\x02\x07\x42\x62q::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "bbq_client.proto.queue_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'bbq_client.proto.queue_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    _globals["DESCRIPTOR"]._loaded_options = None
-    _globals[
-        "DESCRIPTOR"
-    ]._serialized_options = b"\n\006bbq.v1B\nQueueProtoP\001Z$bbq.internal/client/gen/bbq/v1;bbqv1\242\002\003BBQ\252\002\006Bbq.V1\312\002\006Bbq\\V1\352\002\007Bbq::V1"
-    _globals["_QUEUE_LABELSENTRY"]._loaded_options = None
-    _globals["_QUEUE_LABELSENTRY"]._serialized_options = b"8\001"
-    _globals["_ORDERING"]._serialized_start = 2735
-    _globals["_ORDERING"]._serialized_end = 2835
-    _globals["_DELIVERYMODE"]._serialized_start = 2837
-    _globals["_DELIVERYMODE"]._serialized_end = 2947
-    _globals["_DURABILITY"]._serialized_start = 2949
-    _globals["_DURABILITY"]._serialized_end = 3037
-    _globals["_OVERFLOW"]._serialized_start = 3039
-    _globals["_OVERFLOW"]._serialized_end = 3122
-    _globals["_CIRCUITSTATE"]._serialized_start = 3125
-    _globals["_CIRCUITSTATE"]._serialized_end = 3278
-    _globals["_RETRYBACKOFF"]._serialized_start = 116
-    _globals["_RETRYBACKOFF"]._serialized_end = 260
-    _globals["_RATELIMIT"]._serialized_start = 262
-    _globals["_RATELIMIT"]._serialized_end = 374
-    _globals["_CIRCUITBREAKER"]._serialized_start = 377
-    _globals["_CIRCUITBREAKER"]._serialized_end = 548
-    _globals["_QUEUESETTINGS"]._serialized_start = 551
-    _globals["_QUEUESETTINGS"]._serialized_end = 1865
-    _globals["_QUEUE"]._serialized_start = 1868
-    _globals["_QUEUE"]._serialized_end = 2236
-    _globals["_QUEUE_LABELSENTRY"]._serialized_start = 2179
-    _globals["_QUEUE_LABELSENTRY"]._serialized_end = 2236
-    _globals["_QUEUESTATS"]._serialized_start = 2239
-    _globals["_QUEUESTATS"]._serialized_end = 2733
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\006bbq.v1B\nQueueProtoP\001Z$bbq.internal/client/gen/bbq/v1;bbqv1\242\002\003BBQ\252\002\006Bbq.V1\312\002\006Bbq\\V1\352\002\007Bbq::V1'
+  _globals['_QUEUE_LABELSENTRY']._loaded_options = None
+  _globals['_QUEUE_LABELSENTRY']._serialized_options = b'8\001'
+  _globals['_ORDERING']._serialized_start=2735
+  _globals['_ORDERING']._serialized_end=2835
+  _globals['_DELIVERYMODE']._serialized_start=2837
+  _globals['_DELIVERYMODE']._serialized_end=2947
+  _globals['_DURABILITY']._serialized_start=2949
+  _globals['_DURABILITY']._serialized_end=3037
+  _globals['_OVERFLOW']._serialized_start=3039
+  _globals['_OVERFLOW']._serialized_end=3122
+  _globals['_CIRCUITSTATE']._serialized_start=3125
+  _globals['_CIRCUITSTATE']._serialized_end=3278
+  _globals['_RETRYBACKOFF']._serialized_start=116
+  _globals['_RETRYBACKOFF']._serialized_end=260
+  _globals['_RATELIMIT']._serialized_start=262
+  _globals['_RATELIMIT']._serialized_end=374
+  _globals['_CIRCUITBREAKER']._serialized_start=377
+  _globals['_CIRCUITBREAKER']._serialized_end=548
+  _globals['_QUEUESETTINGS']._serialized_start=551
+  _globals['_QUEUESETTINGS']._serialized_end=1865
+  _globals['_QUEUE']._serialized_start=1868
+  _globals['_QUEUE']._serialized_end=2236
+  _globals['_QUEUE_LABELSENTRY']._serialized_start=2179
+  _globals['_QUEUE_LABELSENTRY']._serialized_end=2236
+  _globals['_QUEUESTATS']._serialized_start=2239
+  _globals['_QUEUESTATS']._serialized_end=2733
 # @@protoc_insertion_point(module_scope)

@@ -4,15 +4,18 @@
 # source: bbq_client/proto/queue_service.proto
 # Protobuf Python Version: 5.29.0
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 5, 29, 0, "", "bbq_client/proto/queue_service.proto"
+    _runtime_version.Domain.PUBLIC,
+    5,
+    29,
+    0,
+    '',
+    'bbq_client/proto/queue_service.proto'
 )
 # @@protoc_insertion_point(imports)
 
@@ -23,106 +26,102 @@ from bbq_client.proto import message_pb2 as bbq__client_dot_proto_dot_message__p
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n$bbq_client/proto/queue_service.proto\x12\x10\x62\x62q_client.proto\x1a\x1e\x62\x62q_client/proto/message.proto\x1a\x1egoogle/protobuf/duration.proto"\xf6\x02\n\x0ePublishRequest\x12\x16\n\x05queue\x18\x01 \x01(\tH\x00R\x05queue\x12\x16\n\x05topic\x18\x02 \x01(\tH\x00R\x05topic\x12\x1f\n\x0brouting_key\x18\x03 \x01(\tR\nroutingKey\x12\x35\n\x08messages\x18\x04 \x03(\x0b\x32\x19.bbq_client.proto.MessageR\x08messages\x12\x1f\n\x0bproducer_id\x18\x05 \x01(\tR\nproducerId\x12)\n\x10request_sequence\x18\x06 \x01(\x04R\x0frequestSequence\x12<\n\x1a\x66irst_unconfirmed_sequence\x18\x07 \x01(\x04R\x18\x66irstUnconfirmedSequence\x12 \n\x0bindependent\x18\x08 \x01(\x08R\x0bindependent\x12&\n\x0fstop_at_refusal\x18\t \x01(\x08R\rstopAtRefusalB\x08\n\x06target"L\n\x0fPublishResponse\x12\x39\n\x07results\x18\x01 \x03(\x0b\x32\x1f.bbq_client.proto.PublishResultR\x07results"\xb8\x01\n\rPublishResult\x12\x1a\n\x08sequence\x18\x01 \x01(\x04R\x08sequence\x12\x1c\n\tduplicate\x18\x02 \x01(\x08R\tduplicate\x12\x37\n\x06routed\x18\x03 \x03(\x0b\x32\x1f.bbq_client.proto.RoutedMessageR\x06routed\x12\x34\n\x05\x65rror\x18\x04 \x01(\x0b\x32\x1e.bbq_client.proto.PublishErrorR\x05\x65rror"\xdb\x01\n\x0cPublishError\x12\x12\n\x04\x63ode\x18\x01 \x01(\x05R\x04\x63ode\x12\x18\n\x07message\x18\x02 \x01(\tR\x07message\x12\x16\n\x06reason\x18\x03 \x01(\tR\x06reason\x12H\n\x08metadata\x18\x04 \x03(\x0b\x32,.bbq_client.proto.PublishError.MetadataEntryR\x08metadata\x1a;\n\rMetadataEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01"A\n\rRoutedMessage\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n\x08sequence\x18\x02 \x01(\x04R\x08sequence"\x95\x03\n\x10SubscribeRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12"\n\rmax_in_flight\x18\x02 \x01(\rR\x0bmaxInFlight\x12-\n\x13max_in_flight_bytes\x18\x03 \x01(\x04R\x10maxInFlightBytes\x12@\n\x0elease_duration\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\x12#\n\rconsumer_name\x18\x05 \x01(\tR\x0c\x63onsumerName\x12 \n\x0b\x63oncurrency\x18\x06 \x01(\rR\x0b\x63oncurrency\x12\x18\n\x07session\x18\x07 \x01(\tR\x07session\x12\x1a\n\x08receipts\x18\x08 \x03(\tR\x08receipts\x12!\n\x0cmax_prefetch\x18\t \x01(\rR\x0bmaxPrefetch\x12\x36\n\x06status\x18\n \x01(\x0b\x32\x1e.bbq_client.proto.WorkerStatusR\x06status"b\n\x0cWorkerStatus\x12\x33\n\x05state\x18\x01 \x01(\x0e\x32\x1d.bbq_client.proto.WorkerStateR\x05state\x12\x1d\n\nbusy_slots\x18\x02 \x01(\rR\tbusySlots"\xd3\x01\n\x11SubscribeResponse\x12:\n\ndeliveries\x18\x01 \x03(\x0b\x32\x1a.bbq_client.proto.DeliveryR\ndeliveries\x12\x34\n\x04lost\x18\x02 \x03(\x0b\x32 .bbq_client.proto.ReceiptFailureR\x04lost\x12\x16\n\x06number\x18\x03 \x01(\x04R\x06number\x12\x16\n\x06recall\x18\x04 \x01(\x08R\x06recall\x12\x1c\n\tcancelled\x18\x05 \x03(\tR\tcancelled"\xc7\x04\n\x10HeartbeatRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x18\n\x07session\x18\x02 \x01(\tR\x07session\x12\x16\n\x06number\x18\x03 \x01(\x04R\x06number\x12\x36\n\x06status\x18\x04 \x01(\x0b\x32\x1e.bbq_client.proto.WorkerStatusR\x06status\x12#\n\rlast_response\x18\x05 \x01(\x04R\x0clastResponse\x12\x12\n\x04\x61\x63ks\x18\x06 \x03(\tR\x04\x61\x63ks\x12\x33\n\x05nacks\x18\x07 \x03(\x0b\x32\x1d.bbq_client.proto.NackRequestR\x05nacks\x12\x33\n\x07renewal\x18\x08 \x01(\x0b\x32\x19.bbq_client.proto.RenewalR\x07renewal\x12I\n\x07results\x18\t \x03(\x0b\x32/.bbq_client.proto.HeartbeatRequest.ResultsEntryR\x07results\x12L\n\x08progress\x18\n \x03(\x0b\x32\x30.bbq_client.proto.HeartbeatRequest.ProgressEntryR\x08progress\x1a:\n\x0cResultsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x0cR\x05value:\x02\x38\x01\x1a;\n\rProgressEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x0cR\x05value:\x02\x38\x01"g\n\x07Renewal\x12\x1a\n\x08receipts\x18\x01 \x03(\tR\x08receipts\x12@\n\x0elease_duration\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration"\xed\x01\n\x11HeartbeatResponse\x12<\n\x08\x66\x61ilures\x18\x01 \x03(\x0b\x32 .bbq_client.proto.ReceiptFailureR\x08\x66\x61ilures\x12@\n\x0elease_duration\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\x12:\n\x0brenew_after\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\nrenewAfter\x12\x1c\n\tcancelled\x18\x04 \x03(\tR\tcancelled"\xdf\x01\n\x0eReceiveRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12!\n\x0cmax_messages\x18\x02 \x01(\rR\x0bmaxMessages\x12-\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x04wait\x12@\n\x0elease_duration\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\x12#\n\rconsumer_name\x18\x05 \x01(\tR\x0c\x63onsumerName"M\n\x0fReceiveResponse\x12:\n\ndeliveries\x18\x01 \x03(\x0b\x32\x1a.bbq_client.proto.DeliveryR\ndeliveries"\xf6\x01\n\nAckRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n\x08receipts\x18\x02 \x03(\tR\x08receipts\x12\x43\n\x07results\x18\x03 \x03(\x0b\x32).bbq_client.proto.AckRequest.ResultsEntryR\x07results\x12\x1f\n\x0b\x61ny_attempt\x18\x04 \x01(\x08R\nanyAttempt\x12\x14\n\x05leave\x18\x05 \x01(\x08R\x05leave\x1a:\n\x0cResultsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x0cR\x05value:\x02\x38\x01"K\n\x0b\x41\x63kResponse\x12<\n\x08\x66\x61ilures\x18\x01 \x03(\x0b\x32 .bbq_client.proto.ReceiptFailureR\x08\x66\x61ilures"\xd4\x01\n\x0bNackRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n\x08receipts\x18\x02 \x03(\tR\x08receipts\x12/\n\x05\x64\x65lay\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x05\x64\x65lay\x12\x34\n\x06\x61\x63tion\x18\x04 \x01(\x0e\x32\x1c.bbq_client.proto.NackActionR\x06\x61\x63tion\x12\x16\n\x06reason\x18\x05 \x01(\tR\x06reason\x12\x14\n\x05leave\x18\x06 \x01(\x08R\x05leave"L\n\x0cNackResponse\x12<\n\x08\x66\x61ilures\x18\x01 \x03(\x0b\x32 .bbq_client.proto.ReceiptFailureR\x08\x66\x61ilures"\x8b\x02\n\rExtendRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n\x08receipts\x18\x02 \x03(\tR\x08receipts\x12@\n\x0elease_duration\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\x12I\n\x08progress\x18\x04 \x03(\x0b\x32-.bbq_client.proto.ExtendRequest.ProgressEntryR\x08progress\x1a;\n\rProgressEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x0cR\x05value:\x02\x38\x01"l\n\x0e\x45xtendResponse\x12<\n\x08\x66\x61ilures\x18\x01 \x03(\x0b\x32 .bbq_client.proto.ReceiptFailureR\x08\x66\x61ilures\x12\x1c\n\tcancelled\x18\x02 \x03(\tR\tcancelled"\x8d\x02\n\x0fTransactRequest\x12\x30\n\x04\x61\x63ks\x18\x01 \x03(\x0b\x32\x1c.bbq_client.proto.AckRequestR\x04\x61\x63ks\x12>\n\tpublishes\x18\x02 \x03(\x0b\x32 .bbq_client.proto.PublishRequestR\tpublishes\x12\x1f\n\x0bproducer_id\x18\x03 \x01(\tR\nproducerId\x12)\n\x10request_sequence\x18\x04 \x01(\x04R\x0frequestSequence\x12<\n\x1a\x66irst_unconfirmed_sequence\x18\x05 \x01(\x04R\x18\x66irstUnconfirmedSequence"S\n\x10TransactResponse\x12?\n\tpublishes\x18\x01 \x03(\x0b\x32!.bbq_client.proto.PublishResponseR\tpublishes"\xab\x01\n\x11GetMessageRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\x12-\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x04wait\x12\x18\n\x07version\x18\x04 \x01(\x06R\x07version\x12\'\n\x0finclude_message\x18\x05 \x01(\x08R\x0eincludeMessage"\x9c\x02\n\x12GetMessageResponse\x12\x37\n\x06status\x18\x01 \x01(\x0b\x32\x1f.bbq_client.proto.MessageStatusR\x06status\x12:\n\x0bretry_after\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\nretryAfter\x12\x33\n\x07message\x18\x03 \x01(\x0b\x32\x19.bbq_client.proto.MessageR\x07message\x12*\n\x11\x64\x65\x61\x64_letter_queue\x18\x04 \x01(\tR\x0f\x64\x65\x61\x64LetterQueue\x12\x30\n\x14\x64\x65\x61\x64_letter_sequence\x18\x05 \x01(\x04R\x12\x64\x65\x61\x64LetterSequence"<\n\x14\x43\x61ncelMessageRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id"\x88\x01\n\x15\x43\x61ncelMessageResponse\x12\x36\n\x06result\x18\x01 \x01(\x0e\x32\x1e.bbq_client.proto.CancelResultR\x06result\x12\x37\n\x06status\x18\x02 \x01(\x0b\x32\x1f.bbq_client.proto.MessageStatusR\x06status*z\n\x0bWorkerState\x12\x1c\n\x18WORKER_STATE_UNSPECIFIED\x10\x00\x12\x18\n\x14WORKER_STATE_WORKING\x10\x01\x12\x19\n\x15WORKER_STATE_DRAINING\x10\x02\x12\x18\n\x14WORKER_STATE_LEAVING\x10\x03*\x90\x01\n\nNackAction\x12\x1b\n\x17NACK_ACTION_UNSPECIFIED\x10\x00\x12\x15\n\x11NACK_ACTION_RETRY\x10\x01\x12\x1b\n\x17NACK_ACTION_DEAD_LETTER\x10\x02\x12\x16\n\x12NACK_ACTION_SNOOZE\x10\x03\x12\x19\n\x15NACK_ACTION_UNSTARTED\x10\x04*\x83\x01\n\x0c\x43\x61ncelResult\x12\x1d\n\x19\x43\x41NCEL_RESULT_UNSPECIFIED\x10\x00\x12\x1b\n\x17\x43\x41NCEL_RESULT_CANCELLED\x10\x01\x12\x1b\n\x17\x43\x41NCEL_RESULT_REQUESTED\x10\x02\x12\x1a\n\x16\x43\x41NCEL_RESULT_TOO_LATE\x10\x03\x32\xe0\x06\n\x0cQueueService\x12N\n\x07Publish\x12 .bbq_client.proto.PublishRequest\x1a!.bbq_client.proto.PublishResponse\x12V\n\tSubscribe\x12".bbq_client.proto.SubscribeRequest\x1a#.bbq_client.proto.SubscribeResponse0\x01\x12N\n\x07Receive\x12 .bbq_client.proto.ReceiveRequest\x1a!.bbq_client.proto.ReceiveResponse\x12G\n\x03\x41\x63k\x12\x1c.bbq_client.proto.AckRequest\x1a\x1d.bbq_client.proto.AckResponse"\x03\x90\x02\x02\x12J\n\x04Nack\x12\x1d.bbq_client.proto.NackRequest\x1a\x1e.bbq_client.proto.NackResponse"\x03\x90\x02\x02\x12P\n\x06\x45xtend\x12\x1f.bbq_client.proto.ExtendRequest\x1a .bbq_client.proto.ExtendResponse"\x03\x90\x02\x02\x12Y\n\tHeartbeat\x12".bbq_client.proto.HeartbeatRequest\x1a#.bbq_client.proto.HeartbeatResponse"\x03\x90\x02\x02\x12Q\n\x08Transact\x12!.bbq_client.proto.TransactRequest\x1a".bbq_client.proto.TransactResponse\x12\\\n\nGetMessage\x12#.bbq_client.proto.GetMessageRequest\x1a$.bbq_client.proto.GetMessageResponse"\x03\x90\x02\x01\x12\x65\n\rCancelMessage\x12&.bbq_client.proto.CancelMessageRequest\x1a\'.bbq_client.proto.CancelMessageResponse"\x03\x90\x02\x02\x42\x65\n\x06\x62\x62q.v1B\x11QueueServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03\x42\x42Q\xaa\x02\x06\x42\x62q.V1\xca\x02\x06\x42\x62q\\V1\xea\x02\x07\x42\x62q::V1b\x06proto3'
-)
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$bbq_client/proto/queue_service.proto\x12\x10\x62\x62q_client.proto\x1a\x1e\x62\x62q_client/proto/message.proto\x1a\x1egoogle/protobuf/duration.proto\"\xf6\x02\n\x0ePublishRequest\x12\x16\n\x05queue\x18\x01 \x01(\tH\x00R\x05queue\x12\x16\n\x05topic\x18\x02 \x01(\tH\x00R\x05topic\x12\x1f\n\x0brouting_key\x18\x03 \x01(\tR\nroutingKey\x12\x35\n\x08messages\x18\x04 \x03(\x0b\x32\x19.bbq_client.proto.MessageR\x08messages\x12\x1f\n\x0bproducer_id\x18\x05 \x01(\tR\nproducerId\x12)\n\x10request_sequence\x18\x06 \x01(\x04R\x0frequestSequence\x12<\n\x1a\x66irst_unconfirmed_sequence\x18\x07 \x01(\x04R\x18\x66irstUnconfirmedSequence\x12 \n\x0bindependent\x18\x08 \x01(\x08R\x0bindependent\x12&\n\x0fstop_at_refusal\x18\t \x01(\x08R\rstopAtRefusalB\x08\n\x06target\"L\n\x0fPublishResponse\x12\x39\n\x07results\x18\x01 \x03(\x0b\x32\x1f.bbq_client.proto.PublishResultR\x07results\"\xb8\x01\n\rPublishResult\x12\x1a\n\x08sequence\x18\x01 \x01(\x04R\x08sequence\x12\x1c\n\tduplicate\x18\x02 \x01(\x08R\tduplicate\x12\x37\n\x06routed\x18\x03 \x03(\x0b\x32\x1f.bbq_client.proto.RoutedMessageR\x06routed\x12\x34\n\x05\x65rror\x18\x04 \x01(\x0b\x32\x1e.bbq_client.proto.PublishErrorR\x05\x65rror\"\xdb\x01\n\x0cPublishError\x12\x12\n\x04\x63ode\x18\x01 \x01(\x05R\x04\x63ode\x12\x18\n\x07message\x18\x02 \x01(\tR\x07message\x12\x16\n\x06reason\x18\x03 \x01(\tR\x06reason\x12H\n\x08metadata\x18\x04 \x03(\x0b\x32,.bbq_client.proto.PublishError.MetadataEntryR\x08metadata\x1a;\n\rMetadataEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"A\n\rRoutedMessage\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n\x08sequence\x18\x02 \x01(\x04R\x08sequence\"\x95\x03\n\x10SubscribeRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\"\n\rmax_in_flight\x18\x02 \x01(\rR\x0bmaxInFlight\x12-\n\x13max_in_flight_bytes\x18\x03 \x01(\x04R\x10maxInFlightBytes\x12@\n\x0elease_duration\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\x12#\n\rconsumer_name\x18\x05 \x01(\tR\x0c\x63onsumerName\x12 \n\x0b\x63oncurrency\x18\x06 \x01(\rR\x0b\x63oncurrency\x12\x18\n\x07session\x18\x07 \x01(\tR\x07session\x12\x1a\n\x08receipts\x18\x08 \x03(\tR\x08receipts\x12!\n\x0cmax_prefetch\x18\t \x01(\rR\x0bmaxPrefetch\x12\x36\n\x06status\x18\n \x01(\x0b\x32\x1e.bbq_client.proto.WorkerStatusR\x06status\"b\n\x0cWorkerStatus\x12\x33\n\x05state\x18\x01 \x01(\x0e\x32\x1d.bbq_client.proto.WorkerStateR\x05state\x12\x1d\n\nbusy_slots\x18\x02 \x01(\rR\tbusySlots\"\xd3\x01\n\x11SubscribeResponse\x12:\n\ndeliveries\x18\x01 \x03(\x0b\x32\x1a.bbq_client.proto.DeliveryR\ndeliveries\x12\x34\n\x04lost\x18\x02 \x03(\x0b\x32 .bbq_client.proto.ReceiptFailureR\x04lost\x12\x16\n\x06number\x18\x03 \x01(\x04R\x06number\x12\x16\n\x06recall\x18\x04 \x01(\x08R\x06recall\x12\x1c\n\tcancelled\x18\x05 \x03(\tR\tcancelled\"\xc7\x04\n\x10HeartbeatRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x18\n\x07session\x18\x02 \x01(\tR\x07session\x12\x16\n\x06number\x18\x03 \x01(\x04R\x06number\x12\x36\n\x06status\x18\x04 \x01(\x0b\x32\x1e.bbq_client.proto.WorkerStatusR\x06status\x12#\n\rlast_response\x18\x05 \x01(\x04R\x0clastResponse\x12\x12\n\x04\x61\x63ks\x18\x06 \x03(\tR\x04\x61\x63ks\x12\x33\n\x05nacks\x18\x07 \x03(\x0b\x32\x1d.bbq_client.proto.NackRequestR\x05nacks\x12\x33\n\x07renewal\x18\x08 \x01(\x0b\x32\x19.bbq_client.proto.RenewalR\x07renewal\x12I\n\x07results\x18\t \x03(\x0b\x32/.bbq_client.proto.HeartbeatRequest.ResultsEntryR\x07results\x12L\n\x08progress\x18\n \x03(\x0b\x32\x30.bbq_client.proto.HeartbeatRequest.ProgressEntryR\x08progress\x1a:\n\x0cResultsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x0cR\x05value:\x02\x38\x01\x1a;\n\rProgressEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x0cR\x05value:\x02\x38\x01\"g\n\x07Renewal\x12\x1a\n\x08receipts\x18\x01 \x03(\tR\x08receipts\x12@\n\x0elease_duration\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\"\xed\x01\n\x11HeartbeatResponse\x12<\n\x08\x66\x61ilures\x18\x01 \x03(\x0b\x32 .bbq_client.proto.ReceiptFailureR\x08\x66\x61ilures\x12@\n\x0elease_duration\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\x12:\n\x0brenew_after\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\nrenewAfter\x12\x1c\n\tcancelled\x18\x04 \x03(\tR\tcancelled\"\xdf\x01\n\x0eReceiveRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12!\n\x0cmax_messages\x18\x02 \x01(\rR\x0bmaxMessages\x12-\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x04wait\x12@\n\x0elease_duration\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\x12#\n\rconsumer_name\x18\x05 \x01(\tR\x0c\x63onsumerName\"M\n\x0fReceiveResponse\x12:\n\ndeliveries\x18\x01 \x03(\x0b\x32\x1a.bbq_client.proto.DeliveryR\ndeliveries\"\xf6\x01\n\nAckRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n\x08receipts\x18\x02 \x03(\tR\x08receipts\x12\x43\n\x07results\x18\x03 \x03(\x0b\x32).bbq_client.proto.AckRequest.ResultsEntryR\x07results\x12\x1f\n\x0b\x61ny_attempt\x18\x04 \x01(\x08R\nanyAttempt\x12\x14\n\x05leave\x18\x05 \x01(\x08R\x05leave\x1a:\n\x0cResultsEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x0cR\x05value:\x02\x38\x01\"K\n\x0b\x41\x63kResponse\x12<\n\x08\x66\x61ilures\x18\x01 \x03(\x0b\x32 .bbq_client.proto.ReceiptFailureR\x08\x66\x61ilures\"\xd4\x01\n\x0bNackRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n\x08receipts\x18\x02 \x03(\tR\x08receipts\x12/\n\x05\x64\x65lay\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x05\x64\x65lay\x12\x34\n\x06\x61\x63tion\x18\x04 \x01(\x0e\x32\x1c.bbq_client.proto.NackActionR\x06\x61\x63tion\x12\x16\n\x06reason\x18\x05 \x01(\tR\x06reason\x12\x14\n\x05leave\x18\x06 \x01(\x08R\x05leave\"L\n\x0cNackResponse\x12<\n\x08\x66\x61ilures\x18\x01 \x03(\x0b\x32 .bbq_client.proto.ReceiptFailureR\x08\x66\x61ilures\"\x8b\x02\n\rExtendRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n\x08receipts\x18\x02 \x03(\tR\x08receipts\x12@\n\x0elease_duration\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\rleaseDuration\x12I\n\x08progress\x18\x04 \x03(\x0b\x32-.bbq_client.proto.ExtendRequest.ProgressEntryR\x08progress\x1a;\n\rProgressEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x0cR\x05value:\x02\x38\x01\"l\n\x0e\x45xtendResponse\x12<\n\x08\x66\x61ilures\x18\x01 \x03(\x0b\x32 .bbq_client.proto.ReceiptFailureR\x08\x66\x61ilures\x12\x1c\n\tcancelled\x18\x02 \x03(\tR\tcancelled\"\x8d\x02\n\x0fTransactRequest\x12\x30\n\x04\x61\x63ks\x18\x01 \x03(\x0b\x32\x1c.bbq_client.proto.AckRequestR\x04\x61\x63ks\x12>\n\tpublishes\x18\x02 \x03(\x0b\x32 .bbq_client.proto.PublishRequestR\tpublishes\x12\x1f\n\x0bproducer_id\x18\x03 \x01(\tR\nproducerId\x12)\n\x10request_sequence\x18\x04 \x01(\x04R\x0frequestSequence\x12<\n\x1a\x66irst_unconfirmed_sequence\x18\x05 \x01(\x04R\x18\x66irstUnconfirmedSequence\"S\n\x10TransactResponse\x12?\n\tpublishes\x18\x01 \x03(\x0b\x32!.bbq_client.proto.PublishResponseR\tpublishes\"\xab\x01\n\x11GetMessageRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\x12-\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x04wait\x12\x18\n\x07version\x18\x04 \x01(\x06R\x07version\x12\'\n\x0finclude_message\x18\x05 \x01(\x08R\x0eincludeMessage\"\x9c\x02\n\x12GetMessageResponse\x12\x37\n\x06status\x18\x01 \x01(\x0b\x32\x1f.bbq_client.proto.MessageStatusR\x06status\x12:\n\x0bretry_after\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\nretryAfter\x12\x33\n\x07message\x18\x03 \x01(\x0b\x32\x19.bbq_client.proto.MessageR\x07message\x12*\n\x11\x64\x65\x61\x64_letter_queue\x18\x04 \x01(\tR\x0f\x64\x65\x61\x64LetterQueue\x12\x30\n\x14\x64\x65\x61\x64_letter_sequence\x18\x05 \x01(\x04R\x12\x64\x65\x61\x64LetterSequence\"<\n\x14\x43\x61ncelMessageRequest\x12\x14\n\x05queue\x18\x01 \x01(\tR\x05queue\x12\x0e\n\x02id\x18\x02 \x01(\tR\x02id\"\x88\x01\n\x15\x43\x61ncelMessageResponse\x12\x36\n\x06result\x18\x01 \x01(\x0e\x32\x1e.bbq_client.proto.CancelResultR\x06result\x12\x37\n\x06status\x18\x02 \x01(\x0b\x32\x1f.bbq_client.proto.MessageStatusR\x06status*z\n\x0bWorkerState\x12\x1c\n\x18WORKER_STATE_UNSPECIFIED\x10\x00\x12\x18\n\x14WORKER_STATE_WORKING\x10\x01\x12\x19\n\x15WORKER_STATE_DRAINING\x10\x02\x12\x18\n\x14WORKER_STATE_LEAVING\x10\x03*\x90\x01\n\nNackAction\x12\x1b\n\x17NACK_ACTION_UNSPECIFIED\x10\x00\x12\x15\n\x11NACK_ACTION_RETRY\x10\x01\x12\x1b\n\x17NACK_ACTION_DEAD_LETTER\x10\x02\x12\x16\n\x12NACK_ACTION_SNOOZE\x10\x03\x12\x19\n\x15NACK_ACTION_UNSTARTED\x10\x04*\x83\x01\n\x0c\x43\x61ncelResult\x12\x1d\n\x19\x43\x41NCEL_RESULT_UNSPECIFIED\x10\x00\x12\x1b\n\x17\x43\x41NCEL_RESULT_CANCELLED\x10\x01\x12\x1b\n\x17\x43\x41NCEL_RESULT_REQUESTED\x10\x02\x12\x1a\n\x16\x43\x41NCEL_RESULT_TOO_LATE\x10\x03\x32\xe0\x06\n\x0cQueueService\x12N\n\x07Publish\x12 .bbq_client.proto.PublishRequest\x1a!.bbq_client.proto.PublishResponse\x12V\n\tSubscribe\x12\".bbq_client.proto.SubscribeRequest\x1a#.bbq_client.proto.SubscribeResponse0\x01\x12N\n\x07Receive\x12 .bbq_client.proto.ReceiveRequest\x1a!.bbq_client.proto.ReceiveResponse\x12G\n\x03\x41\x63k\x12\x1c.bbq_client.proto.AckRequest\x1a\x1d.bbq_client.proto.AckResponse\"\x03\x90\x02\x02\x12J\n\x04Nack\x12\x1d.bbq_client.proto.NackRequest\x1a\x1e.bbq_client.proto.NackResponse\"\x03\x90\x02\x02\x12P\n\x06\x45xtend\x12\x1f.bbq_client.proto.ExtendRequest\x1a .bbq_client.proto.ExtendResponse\"\x03\x90\x02\x02\x12Y\n\tHeartbeat\x12\".bbq_client.proto.HeartbeatRequest\x1a#.bbq_client.proto.HeartbeatResponse\"\x03\x90\x02\x02\x12Q\n\x08Transact\x12!.bbq_client.proto.TransactRequest\x1a\".bbq_client.proto.TransactResponse\x12\\\n\nGetMessage\x12#.bbq_client.proto.GetMessageRequest\x1a$.bbq_client.proto.GetMessageResponse\"\x03\x90\x02\x01\x12\x65\n\rCancelMessage\x12&.bbq_client.proto.CancelMessageRequest\x1a\'.bbq_client.proto.CancelMessageResponse\"\x03\x90\x02\x02\x42\x65\n\x06\x62\x62q.v1B\x11QueueServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03\x42\x42Q\xaa\x02\x06\x42\x62q.V1\xca\x02\x06\x42\x62q\\V1\xea\x02\x07\x42\x62q::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "bbq_client.proto.queue_service_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'bbq_client.proto.queue_service_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    _globals["DESCRIPTOR"]._loaded_options = None
-    _globals[
-        "DESCRIPTOR"
-    ]._serialized_options = b"\n\006bbq.v1B\021QueueServiceProtoP\001Z$bbq.internal/client/gen/bbq/v1;bbqv1\242\002\003BBQ\252\002\006Bbq.V1\312\002\006Bbq\\V1\352\002\007Bbq::V1"
-    _globals["_PUBLISHERROR_METADATAENTRY"]._loaded_options = None
-    _globals["_PUBLISHERROR_METADATAENTRY"]._serialized_options = b"8\001"
-    _globals["_HEARTBEATREQUEST_RESULTSENTRY"]._loaded_options = None
-    _globals["_HEARTBEATREQUEST_RESULTSENTRY"]._serialized_options = b"8\001"
-    _globals["_HEARTBEATREQUEST_PROGRESSENTRY"]._loaded_options = None
-    _globals["_HEARTBEATREQUEST_PROGRESSENTRY"]._serialized_options = b"8\001"
-    _globals["_ACKREQUEST_RESULTSENTRY"]._loaded_options = None
-    _globals["_ACKREQUEST_RESULTSENTRY"]._serialized_options = b"8\001"
-    _globals["_EXTENDREQUEST_PROGRESSENTRY"]._loaded_options = None
-    _globals["_EXTENDREQUEST_PROGRESSENTRY"]._serialized_options = b"8\001"
-    _globals["_QUEUESERVICE"].methods_by_name["Ack"]._loaded_options = None
-    _globals["_QUEUESERVICE"].methods_by_name["Ack"]._serialized_options = b"\220\002\002"
-    _globals["_QUEUESERVICE"].methods_by_name["Nack"]._loaded_options = None
-    _globals["_QUEUESERVICE"].methods_by_name["Nack"]._serialized_options = b"\220\002\002"
-    _globals["_QUEUESERVICE"].methods_by_name["Extend"]._loaded_options = None
-    _globals["_QUEUESERVICE"].methods_by_name["Extend"]._serialized_options = b"\220\002\002"
-    _globals["_QUEUESERVICE"].methods_by_name["Heartbeat"]._loaded_options = None
-    _globals["_QUEUESERVICE"].methods_by_name["Heartbeat"]._serialized_options = b"\220\002\002"
-    _globals["_QUEUESERVICE"].methods_by_name["GetMessage"]._loaded_options = None
-    _globals["_QUEUESERVICE"].methods_by_name["GetMessage"]._serialized_options = b"\220\002\001"
-    _globals["_QUEUESERVICE"].methods_by_name["CancelMessage"]._loaded_options = None
-    _globals["_QUEUESERVICE"].methods_by_name["CancelMessage"]._serialized_options = b"\220\002\002"
-    _globals["_WORKERSTATE"]._serialized_start = 5029
-    _globals["_WORKERSTATE"]._serialized_end = 5151
-    _globals["_NACKACTION"]._serialized_start = 5154
-    _globals["_NACKACTION"]._serialized_end = 5298
-    _globals["_CANCELRESULT"]._serialized_start = 5301
-    _globals["_CANCELRESULT"]._serialized_end = 5432
-    _globals["_PUBLISHREQUEST"]._serialized_start = 123
-    _globals["_PUBLISHREQUEST"]._serialized_end = 497
-    _globals["_PUBLISHRESPONSE"]._serialized_start = 499
-    _globals["_PUBLISHRESPONSE"]._serialized_end = 575
-    _globals["_PUBLISHRESULT"]._serialized_start = 578
-    _globals["_PUBLISHRESULT"]._serialized_end = 762
-    _globals["_PUBLISHERROR"]._serialized_start = 765
-    _globals["_PUBLISHERROR"]._serialized_end = 984
-    _globals["_PUBLISHERROR_METADATAENTRY"]._serialized_start = 925
-    _globals["_PUBLISHERROR_METADATAENTRY"]._serialized_end = 984
-    _globals["_ROUTEDMESSAGE"]._serialized_start = 986
-    _globals["_ROUTEDMESSAGE"]._serialized_end = 1051
-    _globals["_SUBSCRIBEREQUEST"]._serialized_start = 1054
-    _globals["_SUBSCRIBEREQUEST"]._serialized_end = 1459
-    _globals["_WORKERSTATUS"]._serialized_start = 1461
-    _globals["_WORKERSTATUS"]._serialized_end = 1559
-    _globals["_SUBSCRIBERESPONSE"]._serialized_start = 1562
-    _globals["_SUBSCRIBERESPONSE"]._serialized_end = 1773
-    _globals["_HEARTBEATREQUEST"]._serialized_start = 1776
-    _globals["_HEARTBEATREQUEST"]._serialized_end = 2359
-    _globals["_HEARTBEATREQUEST_RESULTSENTRY"]._serialized_start = 2240
-    _globals["_HEARTBEATREQUEST_RESULTSENTRY"]._serialized_end = 2298
-    _globals["_HEARTBEATREQUEST_PROGRESSENTRY"]._serialized_start = 2300
-    _globals["_HEARTBEATREQUEST_PROGRESSENTRY"]._serialized_end = 2359
-    _globals["_RENEWAL"]._serialized_start = 2361
-    _globals["_RENEWAL"]._serialized_end = 2464
-    _globals["_HEARTBEATRESPONSE"]._serialized_start = 2467
-    _globals["_HEARTBEATRESPONSE"]._serialized_end = 2704
-    _globals["_RECEIVEREQUEST"]._serialized_start = 2707
-    _globals["_RECEIVEREQUEST"]._serialized_end = 2930
-    _globals["_RECEIVERESPONSE"]._serialized_start = 2932
-    _globals["_RECEIVERESPONSE"]._serialized_end = 3009
-    _globals["_ACKREQUEST"]._serialized_start = 3012
-    _globals["_ACKREQUEST"]._serialized_end = 3258
-    _globals["_ACKREQUEST_RESULTSENTRY"]._serialized_start = 2240
-    _globals["_ACKREQUEST_RESULTSENTRY"]._serialized_end = 2298
-    _globals["_ACKRESPONSE"]._serialized_start = 3260
-    _globals["_ACKRESPONSE"]._serialized_end = 3335
-    _globals["_NACKREQUEST"]._serialized_start = 3338
-    _globals["_NACKREQUEST"]._serialized_end = 3550
-    _globals["_NACKRESPONSE"]._serialized_start = 3552
-    _globals["_NACKRESPONSE"]._serialized_end = 3628
-    _globals["_EXTENDREQUEST"]._serialized_start = 3631
-    _globals["_EXTENDREQUEST"]._serialized_end = 3898
-    _globals["_EXTENDREQUEST_PROGRESSENTRY"]._serialized_start = 2300
-    _globals["_EXTENDREQUEST_PROGRESSENTRY"]._serialized_end = 2359
-    _globals["_EXTENDRESPONSE"]._serialized_start = 3900
-    _globals["_EXTENDRESPONSE"]._serialized_end = 4008
-    _globals["_TRANSACTREQUEST"]._serialized_start = 4011
-    _globals["_TRANSACTREQUEST"]._serialized_end = 4280
-    _globals["_TRANSACTRESPONSE"]._serialized_start = 4282
-    _globals["_TRANSACTRESPONSE"]._serialized_end = 4365
-    _globals["_GETMESSAGEREQUEST"]._serialized_start = 4368
-    _globals["_GETMESSAGEREQUEST"]._serialized_end = 4539
-    _globals["_GETMESSAGERESPONSE"]._serialized_start = 4542
-    _globals["_GETMESSAGERESPONSE"]._serialized_end = 4826
-    _globals["_CANCELMESSAGEREQUEST"]._serialized_start = 4828
-    _globals["_CANCELMESSAGEREQUEST"]._serialized_end = 4888
-    _globals["_CANCELMESSAGERESPONSE"]._serialized_start = 4891
-    _globals["_CANCELMESSAGERESPONSE"]._serialized_end = 5027
-    _globals["_QUEUESERVICE"]._serialized_start = 5435
-    _globals["_QUEUESERVICE"]._serialized_end = 6299
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\006bbq.v1B\021QueueServiceProtoP\001Z$bbq.internal/client/gen/bbq/v1;bbqv1\242\002\003BBQ\252\002\006Bbq.V1\312\002\006Bbq\\V1\352\002\007Bbq::V1'
+  _globals['_PUBLISHERROR_METADATAENTRY']._loaded_options = None
+  _globals['_PUBLISHERROR_METADATAENTRY']._serialized_options = b'8\001'
+  _globals['_HEARTBEATREQUEST_RESULTSENTRY']._loaded_options = None
+  _globals['_HEARTBEATREQUEST_RESULTSENTRY']._serialized_options = b'8\001'
+  _globals['_HEARTBEATREQUEST_PROGRESSENTRY']._loaded_options = None
+  _globals['_HEARTBEATREQUEST_PROGRESSENTRY']._serialized_options = b'8\001'
+  _globals['_ACKREQUEST_RESULTSENTRY']._loaded_options = None
+  _globals['_ACKREQUEST_RESULTSENTRY']._serialized_options = b'8\001'
+  _globals['_EXTENDREQUEST_PROGRESSENTRY']._loaded_options = None
+  _globals['_EXTENDREQUEST_PROGRESSENTRY']._serialized_options = b'8\001'
+  _globals['_QUEUESERVICE'].methods_by_name['Ack']._loaded_options = None
+  _globals['_QUEUESERVICE'].methods_by_name['Ack']._serialized_options = b'\220\002\002'
+  _globals['_QUEUESERVICE'].methods_by_name['Nack']._loaded_options = None
+  _globals['_QUEUESERVICE'].methods_by_name['Nack']._serialized_options = b'\220\002\002'
+  _globals['_QUEUESERVICE'].methods_by_name['Extend']._loaded_options = None
+  _globals['_QUEUESERVICE'].methods_by_name['Extend']._serialized_options = b'\220\002\002'
+  _globals['_QUEUESERVICE'].methods_by_name['Heartbeat']._loaded_options = None
+  _globals['_QUEUESERVICE'].methods_by_name['Heartbeat']._serialized_options = b'\220\002\002'
+  _globals['_QUEUESERVICE'].methods_by_name['GetMessage']._loaded_options = None
+  _globals['_QUEUESERVICE'].methods_by_name['GetMessage']._serialized_options = b'\220\002\001'
+  _globals['_QUEUESERVICE'].methods_by_name['CancelMessage']._loaded_options = None
+  _globals['_QUEUESERVICE'].methods_by_name['CancelMessage']._serialized_options = b'\220\002\002'
+  _globals['_WORKERSTATE']._serialized_start=5029
+  _globals['_WORKERSTATE']._serialized_end=5151
+  _globals['_NACKACTION']._serialized_start=5154
+  _globals['_NACKACTION']._serialized_end=5298
+  _globals['_CANCELRESULT']._serialized_start=5301
+  _globals['_CANCELRESULT']._serialized_end=5432
+  _globals['_PUBLISHREQUEST']._serialized_start=123
+  _globals['_PUBLISHREQUEST']._serialized_end=497
+  _globals['_PUBLISHRESPONSE']._serialized_start=499
+  _globals['_PUBLISHRESPONSE']._serialized_end=575
+  _globals['_PUBLISHRESULT']._serialized_start=578
+  _globals['_PUBLISHRESULT']._serialized_end=762
+  _globals['_PUBLISHERROR']._serialized_start=765
+  _globals['_PUBLISHERROR']._serialized_end=984
+  _globals['_PUBLISHERROR_METADATAENTRY']._serialized_start=925
+  _globals['_PUBLISHERROR_METADATAENTRY']._serialized_end=984
+  _globals['_ROUTEDMESSAGE']._serialized_start=986
+  _globals['_ROUTEDMESSAGE']._serialized_end=1051
+  _globals['_SUBSCRIBEREQUEST']._serialized_start=1054
+  _globals['_SUBSCRIBEREQUEST']._serialized_end=1459
+  _globals['_WORKERSTATUS']._serialized_start=1461
+  _globals['_WORKERSTATUS']._serialized_end=1559
+  _globals['_SUBSCRIBERESPONSE']._serialized_start=1562
+  _globals['_SUBSCRIBERESPONSE']._serialized_end=1773
+  _globals['_HEARTBEATREQUEST']._serialized_start=1776
+  _globals['_HEARTBEATREQUEST']._serialized_end=2359
+  _globals['_HEARTBEATREQUEST_RESULTSENTRY']._serialized_start=2240
+  _globals['_HEARTBEATREQUEST_RESULTSENTRY']._serialized_end=2298
+  _globals['_HEARTBEATREQUEST_PROGRESSENTRY']._serialized_start=2300
+  _globals['_HEARTBEATREQUEST_PROGRESSENTRY']._serialized_end=2359
+  _globals['_RENEWAL']._serialized_start=2361
+  _globals['_RENEWAL']._serialized_end=2464
+  _globals['_HEARTBEATRESPONSE']._serialized_start=2467
+  _globals['_HEARTBEATRESPONSE']._serialized_end=2704
+  _globals['_RECEIVEREQUEST']._serialized_start=2707
+  _globals['_RECEIVEREQUEST']._serialized_end=2930
+  _globals['_RECEIVERESPONSE']._serialized_start=2932
+  _globals['_RECEIVERESPONSE']._serialized_end=3009
+  _globals['_ACKREQUEST']._serialized_start=3012
+  _globals['_ACKREQUEST']._serialized_end=3258
+  _globals['_ACKREQUEST_RESULTSENTRY']._serialized_start=2240
+  _globals['_ACKREQUEST_RESULTSENTRY']._serialized_end=2298
+  _globals['_ACKRESPONSE']._serialized_start=3260
+  _globals['_ACKRESPONSE']._serialized_end=3335
+  _globals['_NACKREQUEST']._serialized_start=3338
+  _globals['_NACKREQUEST']._serialized_end=3550
+  _globals['_NACKRESPONSE']._serialized_start=3552
+  _globals['_NACKRESPONSE']._serialized_end=3628
+  _globals['_EXTENDREQUEST']._serialized_start=3631
+  _globals['_EXTENDREQUEST']._serialized_end=3898
+  _globals['_EXTENDREQUEST_PROGRESSENTRY']._serialized_start=2300
+  _globals['_EXTENDREQUEST_PROGRESSENTRY']._serialized_end=2359
+  _globals['_EXTENDRESPONSE']._serialized_start=3900
+  _globals['_EXTENDRESPONSE']._serialized_end=4008
+  _globals['_TRANSACTREQUEST']._serialized_start=4011
+  _globals['_TRANSACTREQUEST']._serialized_end=4280
+  _globals['_TRANSACTRESPONSE']._serialized_start=4282
+  _globals['_TRANSACTRESPONSE']._serialized_end=4365
+  _globals['_GETMESSAGEREQUEST']._serialized_start=4368
+  _globals['_GETMESSAGEREQUEST']._serialized_end=4539
+  _globals['_GETMESSAGERESPONSE']._serialized_start=4542
+  _globals['_GETMESSAGERESPONSE']._serialized_end=4826
+  _globals['_CANCELMESSAGEREQUEST']._serialized_start=4828
+  _globals['_CANCELMESSAGEREQUEST']._serialized_end=4888
+  _globals['_CANCELMESSAGERESPONSE']._serialized_start=4891
+  _globals['_CANCELMESSAGERESPONSE']._serialized_end=5027
+  _globals['_QUEUESERVICE']._serialized_start=5435
+  _globals['_QUEUESERVICE']._serialized_end=6299
 # @@protoc_insertion_point(module_scope)

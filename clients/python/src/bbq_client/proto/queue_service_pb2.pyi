@@ -4,13 +4,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import (
-    ClassVar as _ClassVar,
-    Iterable as _Iterable,
-    Mapping as _Mapping,
-    Optional as _Optional,
-    Union as _Union,
-)
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -35,7 +29,6 @@ class CancelResult(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CANCEL_RESULT_CANCELLED: _ClassVar[CancelResult]
     CANCEL_RESULT_REQUESTED: _ClassVar[CancelResult]
     CANCEL_RESULT_TOO_LATE: _ClassVar[CancelResult]
-
 WORKER_STATE_UNSPECIFIED: WorkerState
 WORKER_STATE_WORKING: WorkerState
 WORKER_STATE_DRAINING: WorkerState
@@ -51,17 +44,7 @@ CANCEL_RESULT_REQUESTED: CancelResult
 CANCEL_RESULT_TOO_LATE: CancelResult
 
 class PublishRequest(_message.Message):
-    __slots__ = (
-        "queue",
-        "topic",
-        "routing_key",
-        "messages",
-        "producer_id",
-        "request_sequence",
-        "first_unconfirmed_sequence",
-        "independent",
-        "stop_at_refusal",
-    )
+    __slots__ = ("queue", "topic", "routing_key", "messages", "producer_id", "request_sequence", "first_unconfirmed_sequence", "independent", "stop_at_refusal")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     ROUTING_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -80,18 +63,7 @@ class PublishRequest(_message.Message):
     first_unconfirmed_sequence: int
     independent: bool
     stop_at_refusal: bool
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        topic: _Optional[str] = ...,
-        routing_key: _Optional[str] = ...,
-        messages: _Optional[_Iterable[_Union[_message_pb2.Message, _Mapping]]] = ...,
-        producer_id: _Optional[str] = ...,
-        request_sequence: _Optional[int] = ...,
-        first_unconfirmed_sequence: _Optional[int] = ...,
-        independent: bool = ...,
-        stop_at_refusal: bool = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., topic: _Optional[str] = ..., routing_key: _Optional[str] = ..., messages: _Optional[_Iterable[_Union[_message_pb2.Message, _Mapping]]] = ..., producer_id: _Optional[str] = ..., request_sequence: _Optional[int] = ..., first_unconfirmed_sequence: _Optional[int] = ..., independent: bool = ..., stop_at_refusal: bool = ...) -> None: ...
 
 class PublishResponse(_message.Message):
     __slots__ = ("results",)
@@ -109,13 +81,7 @@ class PublishResult(_message.Message):
     duplicate: bool
     routed: _containers.RepeatedCompositeFieldContainer[RoutedMessage]
     error: PublishError
-    def __init__(
-        self,
-        sequence: _Optional[int] = ...,
-        duplicate: bool = ...,
-        routed: _Optional[_Iterable[_Union[RoutedMessage, _Mapping]]] = ...,
-        error: _Optional[_Union[PublishError, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., duplicate: bool = ..., routed: _Optional[_Iterable[_Union[RoutedMessage, _Mapping]]] = ..., error: _Optional[_Union[PublishError, _Mapping]] = ...) -> None: ...
 
 class PublishError(_message.Message):
     __slots__ = ("code", "message", "reason", "metadata")
@@ -126,7 +92,6 @@ class PublishError(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-
     CODE_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -135,13 +100,7 @@ class PublishError(_message.Message):
     message: str
     reason: str
     metadata: _containers.ScalarMap[str, str]
-    def __init__(
-        self,
-        code: _Optional[int] = ...,
-        message: _Optional[str] = ...,
-        reason: _Optional[str] = ...,
-        metadata: _Optional[_Mapping[str, str]] = ...,
-    ) -> None: ...
+    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., reason: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class RoutedMessage(_message.Message):
     __slots__ = ("queue", "sequence")
@@ -152,18 +111,7 @@ class RoutedMessage(_message.Message):
     def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class SubscribeRequest(_message.Message):
-    __slots__ = (
-        "queue",
-        "max_in_flight",
-        "max_in_flight_bytes",
-        "lease_duration",
-        "consumer_name",
-        "concurrency",
-        "session",
-        "receipts",
-        "max_prefetch",
-        "status",
-    )
+    __slots__ = ("queue", "max_in_flight", "max_in_flight_bytes", "lease_duration", "consumer_name", "concurrency", "session", "receipts", "max_prefetch", "status")
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     MAX_IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
     MAX_IN_FLIGHT_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -184,19 +132,7 @@ class SubscribeRequest(_message.Message):
     receipts: _containers.RepeatedScalarFieldContainer[str]
     max_prefetch: int
     status: WorkerStatus
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        max_in_flight: _Optional[int] = ...,
-        max_in_flight_bytes: _Optional[int] = ...,
-        lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        consumer_name: _Optional[str] = ...,
-        concurrency: _Optional[int] = ...,
-        session: _Optional[str] = ...,
-        receipts: _Optional[_Iterable[str]] = ...,
-        max_prefetch: _Optional[int] = ...,
-        status: _Optional[_Union[WorkerStatus, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., max_in_flight: _Optional[int] = ..., max_in_flight_bytes: _Optional[int] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., consumer_name: _Optional[str] = ..., concurrency: _Optional[int] = ..., session: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., max_prefetch: _Optional[int] = ..., status: _Optional[_Union[WorkerStatus, _Mapping]] = ...) -> None: ...
 
 class WorkerStatus(_message.Message):
     __slots__ = ("state", "busy_slots")
@@ -204,9 +140,7 @@ class WorkerStatus(_message.Message):
     BUSY_SLOTS_FIELD_NUMBER: _ClassVar[int]
     state: WorkerState
     busy_slots: int
-    def __init__(
-        self, state: _Optional[_Union[WorkerState, str]] = ..., busy_slots: _Optional[int] = ...
-    ) -> None: ...
+    def __init__(self, state: _Optional[_Union[WorkerState, str]] = ..., busy_slots: _Optional[int] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
     __slots__ = ("deliveries", "lost", "number", "recall", "cancelled")
@@ -220,28 +154,10 @@ class SubscribeResponse(_message.Message):
     number: int
     recall: bool
     cancelled: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(
-        self,
-        deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ...,
-        lost: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ...,
-        number: _Optional[int] = ...,
-        recall: bool = ...,
-        cancelled: _Optional[_Iterable[str]] = ...,
-    ) -> None: ...
+    def __init__(self, deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ..., lost: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., number: _Optional[int] = ..., recall: bool = ..., cancelled: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = (
-        "queue",
-        "session",
-        "number",
-        "status",
-        "last_response",
-        "acks",
-        "nacks",
-        "renewal",
-        "results",
-        "progress",
-    )
+    __slots__ = ("queue", "session", "number", "status", "last_response", "acks", "nacks", "renewal", "results", "progress")
     class ResultsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -249,7 +165,6 @@ class HeartbeatRequest(_message.Message):
         key: str
         value: bytes
         def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
-
     class ProgressEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -257,7 +172,6 @@ class HeartbeatRequest(_message.Message):
         key: str
         value: bytes
         def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
-
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -278,19 +192,7 @@ class HeartbeatRequest(_message.Message):
     renewal: Renewal
     results: _containers.ScalarMap[str, bytes]
     progress: _containers.ScalarMap[str, bytes]
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        session: _Optional[str] = ...,
-        number: _Optional[int] = ...,
-        status: _Optional[_Union[WorkerStatus, _Mapping]] = ...,
-        last_response: _Optional[int] = ...,
-        acks: _Optional[_Iterable[str]] = ...,
-        nacks: _Optional[_Iterable[_Union[NackRequest, _Mapping]]] = ...,
-        renewal: _Optional[_Union[Renewal, _Mapping]] = ...,
-        results: _Optional[_Mapping[str, bytes]] = ...,
-        progress: _Optional[_Mapping[str, bytes]] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., session: _Optional[str] = ..., number: _Optional[int] = ..., status: _Optional[_Union[WorkerStatus, _Mapping]] = ..., last_response: _Optional[int] = ..., acks: _Optional[_Iterable[str]] = ..., nacks: _Optional[_Iterable[_Union[NackRequest, _Mapping]]] = ..., renewal: _Optional[_Union[Renewal, _Mapping]] = ..., results: _Optional[_Mapping[str, bytes]] = ..., progress: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class Renewal(_message.Message):
     __slots__ = ("receipts", "lease_duration")
@@ -298,11 +200,7 @@ class Renewal(_message.Message):
     LEASE_DURATION_FIELD_NUMBER: _ClassVar[int]
     receipts: _containers.RepeatedScalarFieldContainer[str]
     lease_duration: _duration_pb2.Duration
-    def __init__(
-        self,
-        receipts: _Optional[_Iterable[str]] = ...,
-        lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, receipts: _Optional[_Iterable[str]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
     __slots__ = ("failures", "lease_duration", "renew_after", "cancelled")
@@ -314,13 +212,7 @@ class HeartbeatResponse(_message.Message):
     lease_duration: _duration_pb2.Duration
     renew_after: _duration_pb2.Duration
     cancelled: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(
-        self,
-        failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ...,
-        lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        renew_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        cancelled: _Optional[_Iterable[str]] = ...,
-    ) -> None: ...
+    def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., renew_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., cancelled: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReceiveRequest(_message.Message):
     __slots__ = ("queue", "max_messages", "wait", "lease_duration", "consumer_name")
@@ -334,22 +226,13 @@ class ReceiveRequest(_message.Message):
     wait: _duration_pb2.Duration
     lease_duration: _duration_pb2.Duration
     consumer_name: str
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        max_messages: _Optional[int] = ...,
-        wait: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        consumer_name: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., max_messages: _Optional[int] = ..., wait: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., consumer_name: _Optional[str] = ...) -> None: ...
 
 class ReceiveResponse(_message.Message):
     __slots__ = ("deliveries",)
     DELIVERIES_FIELD_NUMBER: _ClassVar[int]
     deliveries: _containers.RepeatedCompositeFieldContainer[_message_pb2.Delivery]
-    def __init__(
-        self, deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ...
-    ) -> None: ...
+    def __init__(self, deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ...) -> None: ...
 
 class AckRequest(_message.Message):
     __slots__ = ("queue", "receipts", "results", "any_attempt", "leave")
@@ -360,7 +243,6 @@ class AckRequest(_message.Message):
         key: str
         value: bytes
         def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
-
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
@@ -371,22 +253,13 @@ class AckRequest(_message.Message):
     results: _containers.ScalarMap[str, bytes]
     any_attempt: bool
     leave: bool
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        receipts: _Optional[_Iterable[str]] = ...,
-        results: _Optional[_Mapping[str, bytes]] = ...,
-        any_attempt: bool = ...,
-        leave: bool = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., results: _Optional[_Mapping[str, bytes]] = ..., any_attempt: bool = ..., leave: bool = ...) -> None: ...
 
 class AckResponse(_message.Message):
     __slots__ = ("failures",)
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     failures: _containers.RepeatedCompositeFieldContainer[_message_pb2.ReceiptFailure]
-    def __init__(
-        self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ...
-    ) -> None: ...
+    def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ...) -> None: ...
 
 class NackRequest(_message.Message):
     __slots__ = ("queue", "receipts", "delay", "action", "reason", "leave")
@@ -402,23 +275,13 @@ class NackRequest(_message.Message):
     action: NackAction
     reason: str
     leave: bool
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        receipts: _Optional[_Iterable[str]] = ...,
-        delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        action: _Optional[_Union[NackAction, str]] = ...,
-        reason: _Optional[str] = ...,
-        leave: bool = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., action: _Optional[_Union[NackAction, str]] = ..., reason: _Optional[str] = ..., leave: bool = ...) -> None: ...
 
 class NackResponse(_message.Message):
     __slots__ = ("failures",)
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     failures: _containers.RepeatedCompositeFieldContainer[_message_pb2.ReceiptFailure]
-    def __init__(
-        self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ...
-    ) -> None: ...
+    def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ...) -> None: ...
 
 class ExtendRequest(_message.Message):
     __slots__ = ("queue", "receipts", "lease_duration", "progress")
@@ -429,7 +292,6 @@ class ExtendRequest(_message.Message):
         key: str
         value: bytes
         def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
-
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     LEASE_DURATION_FIELD_NUMBER: _ClassVar[int]
@@ -438,13 +300,7 @@ class ExtendRequest(_message.Message):
     receipts: _containers.RepeatedScalarFieldContainer[str]
     lease_duration: _duration_pb2.Duration
     progress: _containers.ScalarMap[str, bytes]
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        receipts: _Optional[_Iterable[str]] = ...,
-        lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        progress: _Optional[_Mapping[str, bytes]] = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., progress: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class ExtendResponse(_message.Message):
     __slots__ = ("failures", "cancelled")
@@ -452,11 +308,7 @@ class ExtendResponse(_message.Message):
     CANCELLED_FIELD_NUMBER: _ClassVar[int]
     failures: _containers.RepeatedCompositeFieldContainer[_message_pb2.ReceiptFailure]
     cancelled: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(
-        self,
-        failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ...,
-        cancelled: _Optional[_Iterable[str]] = ...,
-    ) -> None: ...
+    def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., cancelled: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TransactRequest(_message.Message):
     __slots__ = ("acks", "publishes", "producer_id", "request_sequence", "first_unconfirmed_sequence")
@@ -470,14 +322,7 @@ class TransactRequest(_message.Message):
     producer_id: str
     request_sequence: int
     first_unconfirmed_sequence: int
-    def __init__(
-        self,
-        acks: _Optional[_Iterable[_Union[AckRequest, _Mapping]]] = ...,
-        publishes: _Optional[_Iterable[_Union[PublishRequest, _Mapping]]] = ...,
-        producer_id: _Optional[str] = ...,
-        request_sequence: _Optional[int] = ...,
-        first_unconfirmed_sequence: _Optional[int] = ...,
-    ) -> None: ...
+    def __init__(self, acks: _Optional[_Iterable[_Union[AckRequest, _Mapping]]] = ..., publishes: _Optional[_Iterable[_Union[PublishRequest, _Mapping]]] = ..., producer_id: _Optional[str] = ..., request_sequence: _Optional[int] = ..., first_unconfirmed_sequence: _Optional[int] = ...) -> None: ...
 
 class TransactResponse(_message.Message):
     __slots__ = ("publishes",)
@@ -497,14 +342,7 @@ class GetMessageRequest(_message.Message):
     wait: _duration_pb2.Duration
     version: int
     include_message: bool
-    def __init__(
-        self,
-        queue: _Optional[str] = ...,
-        id: _Optional[str] = ...,
-        wait: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        version: _Optional[int] = ...,
-        include_message: bool = ...,
-    ) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., id: _Optional[str] = ..., wait: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., version: _Optional[int] = ..., include_message: bool = ...) -> None: ...
 
 class GetMessageResponse(_message.Message):
     __slots__ = ("status", "retry_after", "message", "dead_letter_queue", "dead_letter_sequence")
@@ -518,14 +356,7 @@ class GetMessageResponse(_message.Message):
     message: _message_pb2.Message
     dead_letter_queue: str
     dead_letter_sequence: int
-    def __init__(
-        self,
-        status: _Optional[_Union[_message_pb2.MessageStatus, _Mapping]] = ...,
-        retry_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...,
-        message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ...,
-        dead_letter_queue: _Optional[str] = ...,
-        dead_letter_sequence: _Optional[int] = ...,
-    ) -> None: ...
+    def __init__(self, status: _Optional[_Union[_message_pb2.MessageStatus, _Mapping]] = ..., retry_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., dead_letter_sequence: _Optional[int] = ...) -> None: ...
 
 class CancelMessageRequest(_message.Message):
     __slots__ = ("queue", "id")
@@ -541,8 +372,4 @@ class CancelMessageResponse(_message.Message):
     STATUS_FIELD_NUMBER: _ClassVar[int]
     result: CancelResult
     status: _message_pb2.MessageStatus
-    def __init__(
-        self,
-        result: _Optional[_Union[CancelResult, str]] = ...,
-        status: _Optional[_Union[_message_pb2.MessageStatus, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, result: _Optional[_Union[CancelResult, str]] = ..., status: _Optional[_Union[_message_pb2.MessageStatus, _Mapping]] = ...) -> None: ...
