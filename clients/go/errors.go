@@ -105,7 +105,8 @@ var (
 func (e *Error) Error() string {
 	switch {
 	case e.Counts != nil:
-		return fmt.Sprintf("%s; the publisher has stopped: %v; resume after the stored messages",
+		return fmt.Sprintf("%s; the publisher has stopped: %v; resume after the stored messages, "+
+			"unless several calls were in flight",
 			e.Message, *e.Counts)
 	case !e.stores:
 		return e.Message

@@ -184,7 +184,7 @@ func TestAPublisherStopsAtARefusalUntilItHasReturnedTheError(t *testing.T) {
 	}
 	err := errorOf(publisher.Publish(t.Context(), text("e")))
 	is(t, "the error", reasonOf(err), "failed_precondition DEDUPLICATION_DISABLED false")
-	says(t, err, "; the publisher has stopped: 2 stored, 4 not stored, 0 unknown; resume after the stored messages")
+	says(t, err, "; the publisher has stopped: 2 stored, 4 not stored, 0 unknown; resume after the stored messages, unless several calls were in flight")
 	is(t, "the next flush", publisher.Flush(t.Context()), nil)
 	same(t, "the calls", proxy.batches(), []string{"a", "bxc"})
 	counts(t, client, queue, 2, 0)
@@ -194,6 +194,19 @@ func TestAPublisherStopsAtARefusalUntilItHasReturnedTheError(t *testing.T) {
 	err = client.Close()
 	is(t, "the error of Close", reasonOf(err), "failed_precondition DEDUPLICATION_DISABLED true")
 	says(t, err, "0 stored, 1 not stored, 0 unknown")
+}
+
+func TestAnInvalidMessageStopsAPublisherWithTheCountsSinceTheLastFlush(t *testing.T) {
+	_, client := proxied(t)
+	queue := newQueue(t, client)
+	publisher := client.Publisher(queue)
+	must(publisher.Publish(t.Context(), text("flushed")))
+	is(t, "the first flush", publisher.Flush(t.Context()), nil)
+	must(publisher.Publish(t.Context(), text("a")))
+	err := errorOf(publisher.Publish(t.Context(), Message{Kind: "\xff"}))
+	says(t, err, "1 stored, 1 not stored, 0 unknown")
+	is(t, "the next flush", publisher.Flush(t.Context()), nil)
+	counts(t, client, queue, 2, 0)
 }
 
 func TestAPublisherCountsAnUnansweredCallAsUnknown(t *testing.T) {

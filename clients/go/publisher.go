@@ -7,6 +7,7 @@ package bbq
 //   - That error is returned once, and only when no message is unconfirmed, so its counts are final.
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"runtime"
@@ -76,12 +77,14 @@ type Publisher struct {
 	closed  bool
 	// failed is the error with which the publisher has stopped, or nil.
 	failed *Error
-	// counts has each accepted message as stored until it fails, so that a confirmation needs no lock.
+	// received counts all messages so far, and reported those up to the last flush or error.
+	received, reported int
+	// counts has the failures since then. Stored is derived, so that a confirmation needs no lock.
 	counts PublishCounts
 }
 
-// PublishCounts says what became of the messages that a [Publisher] got since it was created, or since it last
-// returned an error with counts. With one call in flight, the stored messages come first, and the unknown
+// PublishCounts says what became of the messages that a [Publisher] got since its last flush or
+// error. With one call in flight, the stored messages come first, and the unknown
 // messages follow them.
 type PublishCounts struct {
 	// Stored counts the messages that the server has confirmed, including duplicates.
@@ -134,8 +137,8 @@ func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher 
 // Body and Attributes are copied, so the caller may reuse them as soon as Publish returns.
 func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation, error) {
 	protos, err := toProtos(message)
-	if err != nil {
-		return nil, err
+	if invalid, ok := asType[*Error](err); ok {
+		return nil, p.reject(ctx, invalid)
 	}
 	select {
 	case p.window <- struct{}{}:
@@ -155,7 +158,7 @@ func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation
 		span.end(err)
 		return nil, err
 	}
-	p.counts.Stored++
+	p.received++
 	unconfirmed := p.unconfirmed.begin()
 	queued.finish = func(result *bbqv1.PublishResult, err error) {
 		if err == nil {
@@ -174,6 +177,18 @@ func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation
 	return confirmation, nil
 }
 
+// reject stops the publisher at an invalid message, after the earlier messages, and returns the publisher's error.
+func (p *Publisher) reject(ctx context.Context, invalid *Error) error {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	if !p.awaitUnconfirmed(ctx) || p.closed {
+		return invalid
+	}
+	p.failed = cmp.Or(p.failed, invalid)
+	// admit returns nil if another goroutine has got the error with the counts.
+	return cmp.Or[error](p.admit(ctx), invalid)
+}
+
 // admit returns nil if the publisher takes another message. The caller holds the mutex.
 func (p *Publisher) admit(ctx context.Context) error {
 	for p.failed != nil && !p.closed {
@@ -183,6 +198,7 @@ func (p *Publisher) admit(ctx context.Context) error {
 		}
 		// Another goroutine may have got the error meanwhile.
 		if p.failed == failed {
+			p.received++
 			p.counts.NotStored++
 			return p.resume()
 		}
@@ -225,11 +241,12 @@ func (p *Publisher) Flush(ctx context.Context) error {
 	defer p.mutex.Unlock()
 	for {
 		// After a failure during the wait, later messages of other goroutines may still be in flight.
-		failed := p.failed
+		failed, received := p.failed, p.received
 		if !p.awaitUnconfirmed(ctx) {
 			return contextError(ctx).after(p.batcher.lastObstacle())
 		}
 		if p.failed == nil {
+			p.reported = max(p.reported, received)
 			return nil
 		}
 		if p.failed == failed {
@@ -256,7 +273,6 @@ func (p *Publisher) markClosed() {
 // fail counts a failed message. The first failure stops the publisher, and fails the messages that are in no call.
 func (p *Publisher) fail(failure *Error) {
 	p.mutex.Lock()
-	p.counts.Stored--
 	if failure.unprocessed {
 		p.counts.NotStored++
 	} else {
@@ -285,6 +301,8 @@ func (p *Publisher) fail(failure *Error) {
 // holds the mutex, and no message is unconfirmed.
 func (p *Publisher) resume() *Error {
 	failure, counts := p.failed.clone(), p.counts
+	counts.Stored = p.received - p.reported - counts.NotStored - counts.Unknown
+	p.reported = p.received
 	failure.Counts, failure.unprocessed = &counts, counts.Stored == 0 && counts.Unknown == 0
 	p.failed, p.counts = nil, PublishCounts{}
 	return failure

@@ -121,7 +121,7 @@ func publisherOutage(w *fixture) {
 
 	_, err = publisher.Publish(w.ctx, text("3"))
 	counts := countsOf(err)
-	same("the counts", [2]int{counts.Stored, counts.NotStored + counts.Unknown}, [2]int{2, 2})
+	same("the counts", [2]int{counts.Stored, counts.NotStored + counts.Unknown}, [2]int{0, 2})
 	get(w.handOver(publisher, text("2"), text("3")))
 	w.hasBodies("0", "1", "separate", "2", "3")
 }

@@ -95,7 +95,7 @@ async def publisher_outage(harness: Harness) -> None:
         await publisher.publish("3")
     except BbqError as error:
         stored, not_stored, unknown = counts_of(error)
-        expect_equal("the counts", (stored, not_stored + unknown), (2, 2))
+        expect_equal("the counts", (stored, not_stored + unknown), (0, 2))
     else:
         raise AssertionError("the publisher has not stopped")
     expect_equal("the last error", await hand_over(publisher, ["2", "3"]), None)

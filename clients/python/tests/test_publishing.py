@@ -4,7 +4,16 @@ from __future__ import annotations
 
 import asyncio
 
-from bbq_client import Client, Closed, DeadlineExceeded, FailedPrecondition, Message, NotFound, Published
+from bbq_client import (
+    Client,
+    Closed,
+    DeadlineExceeded,
+    FailedPrecondition,
+    InvalidArgument,
+    Message,
+    NotFound,
+    Published,
+)
 from servers import ServerTest
 
 
@@ -115,6 +124,20 @@ class Publishing(ServerTest):
             await publisher.flush()
         await publisher.flush()
 
+    async def test_a_message_that_cannot_be_encoded_stops_with_the_counts_since_the_last_flush(self) -> None:
+        queue = await self.new_queue(ordering="fifo")
+        publisher = self.client.publisher(queue)
+        await publisher.publish("flushed")
+        await publisher.flush()
+        await publisher.publish("a")
+        with self.assertRaises(InvalidArgument) as raised:
+            await publisher.publish("\ud800")
+        error = raised.exception
+        self.assertEqual((error.stored, error.not_stored, error.unknown), (1, 1, 0))
+        self.assertNotIn("nothing was stored", str(error))
+        await publisher.close()
+        self.assertEqual([each.message.body for each in await self.stored(queue)], [b"flushed", b"a"])
+
     async def test_a_publisher_stores_nothing_after_a_failure_until_it_has_raised_the_error(self) -> None:
         queue = await self.new_queue(ordering="fifo")
         publisher = self.client.publisher(queue, call_messages_max=3)
@@ -123,6 +146,7 @@ class Publishing(ServerTest):
             confirmations = [await publisher.publish(message) for message in messages]
             outcomes = await asyncio.gather(*confirmations, return_exceptions=True)
         self.assertEqual(len(logs.records), 1)
+        self.assertNotIn("nothing was stored", logs.output[0])
         for outcome in outcomes[2:]:
             assert isinstance(outcome, FailedPrecondition)
             self.assertEqual((outcome.reason, outcome.is_unprocessed), ("EARLIER_MESSAGE_REFUSED", True))
@@ -131,7 +155,8 @@ class Publishing(ServerTest):
         error = raised.exception
         self.assertEqual((error.reason, error.is_unprocessed), ("PRIORITY_NOT_SUPPORTED", False))
         self.assertRegex(
-            str(error), "stopped: 1 stored, 4 not stored, 0 unknown; resume after the stored messages$"
+            str(error),
+            "stopped: 1 stored, 4 not stored, 0 unknown; resume after the stored messages, unless several calls were in flight$",
         )
         self.assertNotIn("nothing was stored", str(error))
         await publisher.publish("last")

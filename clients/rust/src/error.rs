@@ -39,8 +39,8 @@ pub struct CallError {
     pub(crate) publish_counts: Option<Box<PublishCounts>>,
 }
 
-/// What became of the messages that a [`Publisher`](crate::Publisher) got since it was created, or since it last
-/// reported an error. With one call in flight, the stored messages come first, and the unknown ones follow them.
+/// What became of the messages that a [`Publisher`](crate::Publisher) got since its last flush or
+/// error. With one call in flight, the stored messages come first, and the unknown ones follow them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PublishCounts {
     /// The messages that the server has confirmed, including duplicates.
@@ -242,17 +242,25 @@ impl Error {
         self.details()?.publish_counts.as_deref().copied()
     }
 
+    /// The text without its note on storage, which is about one call and not about a whole publisher.
+    pub(crate) fn without_storage_note(&self) -> String {
+        self.to_string()
+            .trim_end_matches(NOTHING_STORED_NOTE)
+            .trim_end_matches(STORAGE_UNKNOWN_NOTE)
+            .to_owned()
+    }
+
     /// Turns the error of a bulk import's first failed call into the error of the whole import.
     #[must_use]
     pub fn with_publish_counts(mut self, counts: PublishCounts) -> Self {
+        let cause = self.without_storage_note();
         let Some(details) = self.details_mut() else {
-            return Self::unprocessed(self.to_string()).with_publish_counts(counts);
+            return Self::unprocessed(cause).with_publish_counts(counts);
         };
-        // The note is about one call, and would contradict the counts.
-        let cause =
-            details.message.trim_end_matches(NOTHING_STORED_NOTE).trim_end_matches(STORAGE_UNKNOWN_NOTE);
-        details.message =
-            format!("{cause}; the publisher has stopped: {counts}; resume after the stored messages");
+        details.message = format!(
+            "{cause}; the publisher has stopped: {counts}; resume after the stored messages, unless several \
+             calls were in flight"
+        );
         details.unprocessed = counts.stored == 0 && counts.unknown == 0;
         details.publish_counts = Some(Box::new(counts));
         self

@@ -64,7 +64,7 @@ struct Shared {
     unsent: Unsent,
 }
 
-/// The outcomes since the publisher was created, or last returned an error.
+/// The outcomes since the publisher's last flush or error.
 #[derive(Default)]
 struct Progress {
     counts: PublishCounts,
@@ -143,8 +143,9 @@ impl Caller for Unconfirmed {
         let Err(Err(error)) = self.result_sender.send(result) else { return };
         if is_first_failure {
             let queue = &self.publisher.queue;
+            let cause = error.without_storage_note();
             warnings::warn(&format!(
-                "the publisher for queue {queue} stops, because a message has failed: {error}"
+                "the publisher for queue {queue} stops, because a message has failed: {cause}"
             ));
         }
     }
@@ -257,7 +258,10 @@ impl Publisher {
     /// If a message has failed, its error with the [`publish_counts`](Error::publish_counts).
     pub async fn flush(&self) -> Result<(), Error> {
         let _all_permits = self.unconfirmed_permits.acquire_many(self.unconfirmed_max).await;
-        self.shared.progress().take_error().map_or(Ok(()), Err)
+        let mut progress = self.shared.progress();
+        let error = progress.take_error();
+        progress.counts = PublishCounts::default();
+        error.map_or(Ok(()), Err)
     }
 }
 

@@ -97,7 +97,7 @@ async function outage(task: Task): Promise<void> {
 
   const stop = await handOver(publisher, ["3"]);
   assert(stop, "the publisher has not stopped");
-  assert.deepEqual([stop.counts.stored, stop.counts.notStored + stop.counts.unknown], [2, 2]);
+  assert.deepEqual([stop.counts.stored, stop.counts.notStored + stop.counts.unknown], [0, 2]);
   assert.equal(await handOver(publisher, ["2", "3"]), undefined);
   assert.deepEqual(await bodies(task), ["0", "1", "separate", "2", "3"]);
 }

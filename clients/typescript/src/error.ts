@@ -32,7 +32,7 @@ export type ErrorCode =
 export type TransportFailure = "down" | "misconfigured";
 
 /**
- * What became of the messages that a `Publisher` got since it was created, or since it last threw an error. With
+ * What became of the messages that a `Publisher` got since its last flush or error. With
  * one call in flight, the stored messages come first, and the unknown ones follow them.
  */
 export interface PublishCounts {
@@ -102,15 +102,19 @@ export class BbqError extends Error {
     return this.with({}, `${this.message}; ${effect}`);
   }
 
+  /** @internal The message without its note on storage, which is about one call and not about a whole publisher. */
+  withoutStorageNote(): string {
+    return this.message.replace(STORAGE_NOTE, "");
+  }
+
   /** @internal Turns the error of a publisher's first failed message into the error of the publisher. */
   withPublishCounts(publishCounts: PublishCounts): BbqError {
     const { stored, notStored, unknown } = publishCounts;
-    // The note is about one call, and would contradict the counts.
-    const cause = this.message.replace(STORAGE_NOTE, "");
+    const cause = this.withoutStorageNote();
     const counts = `${stored} stored, ${notStored} not stored, ${unknown} unknown`;
     return this.with(
       { publishCounts, unprocessed: stored === 0 && unknown === 0 },
-      `${cause}; the publisher has stopped: ${counts}; resume after the stored messages`,
+      `${cause}; the publisher has stopped: ${counts}; resume after the stored messages, unless several calls were in flight`,
     );
   }
 

@@ -196,7 +196,7 @@ export class Publisher implements AsyncDisposable {
     // `Client.close` throws the errors that it waits for.
     if (writes.isClosing) writes.takeFailure ??= () => this.#takeError();
     if (this.#flushes > 0) return;
-    const cause = this.#firstError!.message;
+    const cause = this.#firstError!.withoutStorageNote();
     connection.telemetry.logger.warn(
       `the publisher for ${this.#target} stops, because a message has failed: ${cause}`,
     );
@@ -210,6 +210,7 @@ export class Publisher implements AsyncDisposable {
     this.#flushes -= 1;
     const error = this.#takeError();
     if (error !== undefined) throw error;
+    this.#counts.stored = 0;
   }
 
   /** Returns the error with which the publisher has stopped, and lets the publisher continue. */

@@ -129,7 +129,7 @@ test("a publisher has one call in flight, and stores nothing after a refusal", T
     unprocessed: false,
     publishCounts: { stored: 2, notStored: 3, unknown: 0 },
     message:
-      /(?<!was stored); the publisher has stopped: 2 stored, 3 not stored, 0 unknown; resume after the stored messages$/,
+      /(?<!was stored); the publisher has stopped: 2 stored, 3 not stored, 0 unknown; resume after the stored messages, unless several calls were in flight$/,
   });
   assert.deepEqual(await results, ["1", "2", "DEDUPLICATION_DISABLED", EARLIER, EARLIER]);
   assert.deepEqual(calls(proxy), [["a", "b"], ["other"], ["c", "d"]]);

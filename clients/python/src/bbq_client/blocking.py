@@ -29,7 +29,7 @@ from ._telemetry import TelemetryOptions
 from ._threads import LoopThread, inherited_error, shared_loop
 from .client import BYTES_MAX, DEADLINE, AsyncClient
 from .delivery import Delivery
-from .errors import Closed, LoopStopped, ReceiptError
+from .errors import Closed, InvalidArgument, LoopStopped, ReceiptError
 from .jobs import Cancellation, MessageDetails, MessageStatus
 from .message import Message, Nack, Published, Routes, Seconds, routes, to_wire
 from .profile import Profile
@@ -427,8 +427,11 @@ class Publisher:
 
         If an earlier message has failed, this raises the publisher's error instead.
         """
-        wire = to_wire(message)
         thread, pipeline = self._pipeline()
+        try:
+            wire = to_wire(message)
+        except InvalidArgument as error:
+            thread.run(pipeline.reject(error))
         while pipeline.must_wait:
             thread.run(pipeline.wait_until_ready())
         if self._publisher._is_closed:

@@ -45,8 +45,8 @@ class BbqError(Exception):
         reason: The server's machine-readable reason, such as QUEUE_NOT_FOUND, or None.
         retry_after: The seconds that the server asks the client to wait before a retry, or None.
         is_unprocessed: True if the call certainly had no effect; False if it may have had one.
-        stored: If a publisher has stopped with this error, how many messages it has stored since it was
-            created or last raised one. Otherwise None. With one call in flight, they are its first messages.
+        stored: If a publisher has stopped with this error, how many messages it has stored since its
+            last flush or error. Otherwise None. With one call in flight, they are its first messages.
         not_stored: Likewise, the messages that were refused or never sent, including the one whose `publish`
             raised this error.
         unknown: Likewise, the messages whose call got no answer. Publishing them again may store them twice.
@@ -85,15 +85,19 @@ class BbqError(Exception):
         self._append(_NOTHING_STORED if self.is_unprocessed else _STORAGE_UNKNOWN)
         return self
 
+    @property
+    def _cause_text(self) -> str:
+        """The message without its note on storage, which is about one call and not about a whole publisher."""
+        return self.message.removesuffix(f"; {_NOTHING_STORED}").removesuffix(f"; {_STORAGE_UNKNOWN}")
+
     def _with_counts(self, *, stored: int, not_stored: int, unknown: int) -> Self:
         """Turns the error of a publisher's first failed message into the error of the publisher."""
         self.stored, self.not_stored, self.unknown = stored, not_stored, unknown
         self.is_unprocessed = stored == 0 and unknown == 0
-        # The note is about one call, and would contradict the counts.
-        for note in (_NOTHING_STORED, _STORAGE_UNKNOWN):
-            self.message = self.message.removesuffix(f"; {note}")
+        self.message = self._cause_text
         counts = f"{stored} stored, {not_stored} not stored, {unknown} unknown"
-        self._append(f"the publisher has stopped: {counts}; resume after the stored messages")
+        remedy = "resume after the stored messages, unless several calls were in flight"
+        self._append(f"the publisher has stopped: {counts}; {remedy}")
         return self
 
     def _after(self, previous: BbqError | None) -> Self:

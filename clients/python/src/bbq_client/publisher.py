@@ -15,12 +15,13 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import NoReturn
 
 from . import proto
 from ._background import Condition
 from ._batcher import Batcher, Limits
 from ._stub import QueueStub
-from .errors import BbqError, Closed
+from .errors import BbqError, Closed, InvalidArgument
 from .message import Message, Published, to_wire
 
 OnDone = Callable[[Published | BbqError], object]
@@ -60,7 +61,11 @@ class AsyncPublisher:
         The message is published whether or not the returned future is awaited. If an earlier message has
         failed, this raises the publisher's error instead, and the message is not stored.
         """
-        wire, pipeline = to_wire(message), self._pipeline()
+        pipeline = self._pipeline()
+        try:
+            wire = to_wire(message)
+        except InvalidArgument as error:
+            await pipeline.reject(error)
         if pipeline.must_wait:
             await pipeline.wait_until_ready()
         if self._is_closed or pipeline.is_closed:
@@ -107,7 +112,7 @@ class Pipeline:
         # The number of messages so far, and the numbers of those without an outcome, oldest first.
         self._count = 0
         self._unconfirmed: dict[int, None] = {}
-        # `_count` when the last error was raised. The next error counts the messages since then.
+        # `_count` at the last flush or error. The next error counts the messages since then.
         self._reported_count = 0
         self._not_stored = self._unknown = 0
         # Set while the pipeline is stopped.
@@ -181,6 +186,18 @@ class Pipeline:
         await self._changed.until(lambda: next(iter(self._unconfirmed), math.inf) > last)
         await self._changed.until(lambda: self._first_error is None or self._is_error_ready)
         self._raise_error()
+        self._reported_count = max(self._reported_count, last)
+
+    async def reject(self, error: BbqError) -> NoReturn:
+        """Stops at a message that cannot be encoded, after the earlier messages. Raises the pipeline's error."""
+        await self._changed.until(lambda: not self._unconfirmed and not self._inbox)
+        self._count += 1
+        self._not_stored += 1
+        self._first_error = self._first_error or error
+        self._batcher.is_stopped = True
+        await self.flush()
+        # Another caller has got the error with the counts.
+        raise error
 
     def _raise_error(self) -> None:
         if (error := self.take_error()) is not None:
@@ -238,7 +255,7 @@ class Pipeline:
         # The caller may never use the publisher again. Closing reports the error by itself.
         if not self.is_closed:
             self.telemetry.log.warning(
-                "%s: the publisher stops, because a message has failed: %s", self.queue, error
+                "%s: the publisher stops, because a message has failed: %s", self.queue, error._cause_text
             )
 
 

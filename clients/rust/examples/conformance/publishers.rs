@@ -106,7 +106,7 @@ pub async fn outage(context: &Context) -> Outcome {
 
     let error = publisher.publish("3").await.err().ok_or("the publisher has not stopped")?;
     let counts = counts_of(&error)?;
-    expect_eq("the counts", (counts.stored, counts.not_stored + counts.unknown), (2, 2))?;
+    expect_eq("the counts", (counts.stored, counts.not_stored + counts.unknown), (0, 2))?;
     hand_over(&publisher, ["2".into(), "3".into()]).await.map_err(|(error, _)| error)?;
     expect_bodies(context, &["0", "1", "separate", "2", "3"]).await
 }

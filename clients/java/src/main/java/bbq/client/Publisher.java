@@ -77,7 +77,7 @@ public final class Publisher implements AutoCloseable {
   /** Null unless the publisher has stopped. */
   private CallException firstFailure;
 
-  /** The results since the publisher was created, or last threw its error. */
+  /** The results since the publisher's last flush or error. */
   private long stored;
 
   private int notStored;
@@ -163,6 +163,7 @@ public final class Publisher implements AutoCloseable {
       if (firstFailure != null) {
         throw takeError(0);
       }
+      stored = 0;
     }
   }
 

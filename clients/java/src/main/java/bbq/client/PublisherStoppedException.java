@@ -4,9 +4,9 @@ package bbq.client;
  * A {@link Publisher} has stopped, because a message has failed. The code and the reason are those
  * of that message.
  *
- * <p>The counts cover the messages since the publisher was created, or last threw this exception.
- * With one call in flight, the stored messages come first, and the unknown ones follow them. {@link
- * #isUnprocessed} is true only if no message is stored or unknown.
+ * <p>The counts cover the messages since the publisher's last flush or error. With one call in
+ * flight, the stored messages come first, and the unknown ones follow them. {@link #isUnprocessed}
+ * is true only if no message is stored or unknown.
  */
 public final class PublisherStoppedException extends CallException {
   private static final long serialVersionUID = 1L;
@@ -21,7 +21,7 @@ public final class PublisherStoppedException extends CallException {
             .withNote(
                 "the publisher has stopped: "
                     + (stored + " stored, " + notStored + " not stored, " + unknown + " unknown")
-                    + "; resume after the stored messages"));
+                    + "; resume after the stored messages, unless several calls were in flight"));
     this.stored = stored;
     this.notStored = notStored;
     this.unknown = unknown;

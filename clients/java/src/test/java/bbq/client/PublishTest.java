@@ -129,7 +129,7 @@ class PublishTest {
     assertEquals(
         failureOf(refused).getMessage().replace("nothing was stored", "")
             + "the publisher has stopped: 2 stored, 4 not stored, 0 unknown; resume after the"
-            + " stored messages",
+            + " stored messages, unless several calls were in flight",
         error.getMessage());
     assertFalse(error.isUnprocessed());
     assertEquals(List.of(List.of("1"), List.of("2", "bad", "3")), sentBodies());

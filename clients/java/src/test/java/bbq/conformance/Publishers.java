@@ -111,7 +111,7 @@ record Publishers(Host host, Client client, String queue) {
 
     PublisherStoppedException error = handOver(publisher, messages("3")).orElseThrow().error();
     same(
-        List.of(2L, 2L),
+        List.of(0L, 2L),
         List.of(error.stored(), error.notStored() + error.unknown()),
         "the counts");
     same(Optional.empty(), handOver(publisher, messages("2", "3")), "the error");
