@@ -45,9 +45,11 @@ class Validation(ServerTest):
             lambda message: asyncio.to_thread(blocking.publish, self.queue, message),
             lambda message: asyncio.to_thread(blocking.publisher(self.queue).publish, message),
         ]
+        # A publisher gives counts instead of the note.
+        outcome = "(nothing was stored|0 stored, 1 not stored, 0 unknown)"
         for publish in ways:
             for message, error in INVALID_MESSAGES:
-                with self.assertRaisesRegex(InvalidArgument, f"{error}.*nothing was stored"):
+                with self.assertRaisesRegex(InvalidArgument, f"{error}.*{outcome}"):
                     await publish(message)
         self.assertEqual((len(await self.stored(self.queue)), job.is_settled), (1, False))
 

@@ -152,7 +152,8 @@ impl Environment<'_> {
             Target::all(&Profile { ca: ca.clone(), allow_plaintext, ..Profile::new(url) }).map(drop)
         };
         let uses_tls = self.text(URL).as_ref().unwrap_or(&profile.url).contains("https://");
-        if let Some(file) = self.get(CA_FILE).filter(|_| uses_tls) {
+        let ca_file = if uses_tls { self.get(CA_FILE) } else { None };
+        if let Some(file) = ca_file {
             if file.to_string_lossy().contains("-----BEGIN") {
                 return Err(Error::Profile(format!(
                     "{CA_FILE} holds PEM text; set it to the path of a file"

@@ -39,7 +39,7 @@ pub struct CallError {
     pub(crate) publish_counts: Option<Box<PublishCounts>>,
 }
 
-/// What became of the messages that a [`Publisher`](crate::Publisher) got since its last flush or
+/// The outcomes of the messages that a [`Publisher`](crate::Publisher) got since its last flush or
 /// error. With one call in flight, the stored messages come first, and the unknown ones follow them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PublishCounts {

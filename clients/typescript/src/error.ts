@@ -32,7 +32,7 @@ export type ErrorCode =
 export type TransportFailure = "down" | "misconfigured";
 
 /**
- * What became of the messages that a `Publisher` got since its last flush or error. With
+ * The outcomes of the messages that a `Publisher` got since its last flush or error. With
  * one call in flight, the stored messages come first, and the unknown ones follow them.
  */
 export interface PublishCounts {

@@ -430,8 +430,8 @@ class Publisher:
         thread, pipeline = self._pipeline()
         try:
             wire = to_wire(message)
-        except InvalidArgument as error:
-            thread.run(pipeline.reject(error))
+        except InvalidArgument as invalid:
+            thread.run(pipeline.reject(invalid))
         while pipeline.must_wait:
             thread.run(pipeline.wait_until_ready())
         if self._publisher._is_closed:
