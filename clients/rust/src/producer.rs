@@ -93,10 +93,12 @@ impl Producers {
             Some(producer) if producer.has_room() => Arc::clone(producer),
             _ => {
                 // The server remembers each id for a while, so many namespaces take over idle producers.
-                let is_crowded = producers.len() >= NAMESPACES_MAX;
-                let idle =
-                    producers.extract_if(|_, producer| is_crowded && Arc::strong_count(producer) == 1).next();
-                let producer = idle.map_or_else(Producer::new, |(_, idle)| idle);
+                let mut idle = None;
+                if producers.len() >= NAMESPACES_MAX {
+                    let found = producers.iter().find(|(_, producer)| Arc::strong_count(producer) == 1);
+                    idle = found.map(|(namespace, _)| namespace.clone());
+                }
+                let producer = idle.and_then(|idle| producers.remove(&idle)).unwrap_or_else(Producer::new);
                 producers.insert(namespace.to_owned(), Arc::clone(&producer));
                 producer
             }

@@ -431,11 +431,15 @@ impl State {
     fn take_progress(&mut self, now: Instant) -> HashMap<String, Bytes> {
         self.progress.retain(|receipt, _| matches!(self.leases.get(receipt), Some(Lease::Started(_))));
         let mut bytes = 0;
-        let fitting = self.progress.extract_if(|receipt, progress| {
+        let mut taken = HashMap::new();
+        for (receipt, progress) in std::mem::take(&mut self.progress) {
             bytes += receipt.len() + progress.len();
-            bytes <= HEARTBEAT_PROGRESS_BYTES
-        });
-        let taken = fitting.collect();
+            if bytes <= HEARTBEAT_PROGRESS_BYTES {
+                taken.insert(receipt, progress);
+            } else {
+                self.progress.insert(receipt, progress);
+            }
+        }
         self.progress_at = (!self.progress.is_empty()).then_some(now);
         taken
     }

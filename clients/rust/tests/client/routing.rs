@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 use bbq_client::testing::{Outcome, TestDelivery};
 use bbq_client::{Delivery, Message, Permanent, Router};
 
-const MINUTE: Duration = Duration::from_mins(1);
-const HOUR: Duration = Duration::from_hours(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
 
 fn of_kind(kind: &str) -> Message {
     Message::new("").id("job-1").kind(kind)
