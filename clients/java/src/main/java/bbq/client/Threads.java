@@ -1,7 +1,6 @@
 package bbq.client;
 
 import java.time.Duration;
-import java.util.concurrent.Executor;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
@@ -91,15 +90,11 @@ final class Threads {
     return TIMER.schedule(reporting, delay.toNanos(), TimeUnit.NANOSECONDS);
   }
 
-  /**
-   * Returns an executor for a worker's handlers. Each task gets a new thread, because nothing else
-   * clears thread-local values. The threads have the caller's context class loader.
-   */
-  static Executor forHandlers() {
+  /** Returns a pool for a worker's handlers. Its threads have the caller's context class loader. */
+  static ExecutorService forHandlers() {
     boolean hasVirtualThreads = Runtime.version().feature() >= VIRTUAL_SINCE;
-    ThreadFactory factory =
-        named("bbq-handler", hasVirtualThreads ? virtualThreads() : Threads::platformThread);
-    return task -> factory.newThread(task).start();
+    return pool(
+        named("bbq-handler", hasVirtualThreads ? virtualThreads() : Threads::platformThread));
   }
 
   /** The JVM reveals its shutdown only by refusing to change the hooks. This thread is not one. */

@@ -13,6 +13,7 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
+import java.util.concurrent.ExecutorService;
 import java.util.function.BooleanSupplier;
 import java.util.function.Function;
 import java.util.stream.Collectors;
@@ -22,8 +23,8 @@ import java.util.stream.Collectors;
  * has its own slots.
  *
  * <p>Invariants: a handler owns its slot until it returns, even if it was cancelled. The worker
- * does not settle a message whose lease is lost. Each attempt has a new thread, so no interrupt or
- * thread-local value reaches the next. Every way to stop gives the handlers the same grace period.
+ * does not settle a message whose lease is lost. An interrupt meant for one message never reaches
+ * the handler of the next. Every way to stop gives the handlers the same grace period.
  */
 final class Worker {
   /** How long cancelled handlers get to return before their messages are requeued anyway. */
@@ -43,6 +44,7 @@ final class Worker {
   private final Log log;
   private final Tracing tracing;
   private final LivenessFile liveness;
+  private final ExecutorService pool = Threads.forHandlers();
   private final Executor threads;
   private final CompletableFuture<Void> stopped = new CompletableFuture<>();
 
@@ -68,7 +70,7 @@ final class Worker {
     log = connection.log();
     tracing = connection.tracing();
     liveness = new LivenessFile(options.livenessFile(), log);
-    threads = tracing.withCurrentContext(Threads.forHandlers());
+    threads = tracing.withCurrentContext(pool);
     byName
         .byQueue()
         .forEach(
@@ -115,6 +117,7 @@ final class Worker {
     try {
       Session.leaveAll(sessions());
     } finally {
+      pool.shutdown();
       stopped.complete(null);
     }
   }
@@ -228,9 +231,7 @@ final class Worker {
         isStopping = true;
       }
       for (Attempt attempt = nextAttempt(); attempt != null; attempt = nextAttempt()) {
-        // Starting a thread waits until that thread runs, which is too long to hold the lock.
-        Attempt first = attempt;
-        Threads.run(() -> start(first));
+        start(attempt);
       }
       if (isStopping) {
         lock.notifyAll();
@@ -286,30 +287,25 @@ final class Worker {
       return attempt;
     }
 
-    /** The caller must not hold the lock. */
     private void start(Attempt attempt) {
       try {
-        threads.execute(() -> runInSlot(attempt));
+        threads.execute(() -> runSlot(attempt));
       } catch (Error noThread) {
         Threads.reportFatal(noThread);
-        synchronized (lock) {
-          isStopping = true;
-          running.remove(attempt);
-          lock.notifyAll();
-        }
+        isStopping = true;
+        running.remove(attempt);
       }
     }
 
-    /** Runs one handler, and passes its slot on if a message waits. */
-    private void runInSlot(Attempt attempt) {
-      try {
-        attempt.run();
-      } catch (RuntimeException unexpected) {
-        Endings.log(attempt.delivery, "was not settled, and may be redelivered", unexpected);
-      } finally {
-        Attempt next = free(attempt);
-        if (next != null) {
-          start(next);
+    /** Runs one handler after another on this thread, for as long as messages wait. */
+    private void runSlot(Attempt first) {
+      for (Attempt attempt = first; attempt != null; attempt = free(attempt)) {
+        try {
+          attempt.run();
+        } catch (RuntimeException unexpected) {
+          Endings.log(attempt.delivery, "was not settled, and may be redelivered", unexpected);
+        } catch (Error fatal) {
+          Threads.reportFatal(fatal);
         }
       }
     }
@@ -391,7 +387,7 @@ final class Worker {
           });
     }
 
-    /** Also clears an interrupt, which must not reach the settlement. */
+    /** Also clears an interrupt that was meant for an earlier handler. */
     private synchronized void setThread(Thread current) {
       thread = current;
       Thread.interrupted();

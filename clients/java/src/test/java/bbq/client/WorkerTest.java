@@ -188,20 +188,6 @@ class WorkerTest {
   }
 
   @Test
-  void aJobSeesNoThreadLocalOfThePreviousJob() throws Exception {
-    admin().publishAll(queue, List.of(Message.of("a"), Message.of("b"), Message.of("c")));
-    ThreadLocal<String> tenant = new InheritableThreadLocal<>();
-    BlockingQueue<String> seen = new LinkedBlockingQueue<>();
-    Handler handler =
-        job -> {
-          seen.add(String.valueOf(tenant.get()));
-          tenant.set(job.text());
-        };
-    Threads.run(() -> client.work(queue, handler, new WorkOptions().concurrency(1)));
-    assertEquals(List.of("null", "null", "null"), List.of(next(seen), next(seen), next(seen)));
-  }
-
-  @Test
   void aFatalErrorInAThreadOfTheClientEndsTheWorker() {
     Error fatal = new OutOfMemoryError("pretended");
     Runnable dying =
