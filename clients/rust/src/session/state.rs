@@ -393,16 +393,12 @@ impl State {
                 Some(nack) => nacks.entry(nack).or_default().push(queued.receipt().to_owned()),
                 None => acks.push(queued.receipt().to_owned()),
             }
-            if let Queued::Result(Pending { receipt, disposition: Disposition::Ack, ack_result, .. }, _) =
-                queued
-                && !ack_result.is_empty()
-            {
-                result_bytes += receipt.len() + ack_result.len();
-                results.insert(receipt.clone(), ack_result.clone());
+            let Queued::Result(pending, _) = queued else { continue };
+            if matches!(pending.disposition, Disposition::Ack) && !pending.ack_result.is_empty() {
+                result_bytes += pending.receipt.len() + pending.ack_result.len();
+                results.insert(pending.receipt.clone(), pending.ack_result.clone());
             }
-            if let (None, Queued::Result(pending, _)) = (&span, queued) {
-                span = Some(pending.span.clone());
-            }
+            span.get_or_insert_with(|| pending.span.clone());
         }
         let nacks = nacks.into_iter().map(|(nack, receipts)| nack.request("", receipts)).collect();
         // LEAVING would requeue the messages whose settlements are not in this heartbeat.
