@@ -296,8 +296,8 @@ fn usage_error(kind: ErrorKind, message: impl fmt::Display) -> clap::Error {
 }
 
 /// Runs `send`, which publishes messages, together with `confirm`, which awaits their confirmations. If
-/// `send` ends first, even with an error, `confirm` still runs to its end, and the error of `send` wins. If `confirm` fails, this function
-/// returns immediately.
+/// `send` ends first, even with an error, `confirm` still runs to its end, and the error of `send` wins. If
+/// `confirm` fails, this function returns immediately.
 async fn send_and_confirm(
     send: impl Future<Output = Result<()>>,
     confirm: impl Future<Output = Result<()>>,

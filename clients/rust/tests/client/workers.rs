@@ -1,4 +1,4 @@
-//! What a worker shows of its health: its liveness file, its log, and its result.
+//! Tests of a worker's health signals: the liveness file, the log, and the result of `work`.
 
 use std::fs::File;
 use std::path::Path;
