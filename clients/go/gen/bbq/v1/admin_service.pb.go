@@ -3989,7 +3989,9 @@ type ScheduleSpec struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Five fields: minute, hour, day of month, month and day of week (0 or 7 is Sunday). A sixth field in front
 	// gives the second. Aliases such as `@daily` work too. If both kinds of day are restricted, the day of week
-	// must start with `+`, and both must match. At most 256 bytes. Required.
+	// must start with `+`, and both must match. `@every 1h30m` is an interval of 1 s to 365 days, in the units `d`,
+	// `h`, `m` and `s`. It fires at the multiples of the interval since the Unix epoch, whatever the `time_zone`.
+	// At most 256 bytes. Required.
 	Cron string `protobuf:"bytes,1,opt,name=cron,proto3" json:"cron,omitempty"`
 	// An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field matches every hour, the
 	// schedule follows the clock through a change to or from summer time. Otherwise a time that the change
@@ -4540,12 +4542,15 @@ type UpdateScheduleRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The schedule name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The new values of the fields in `update_mask`.
+	// The new configuration; see `update_mask`.
 	Spec *ScheduleSpec `protobuf:"bytes,2,opt,name=spec,proto3" json:"spec,omitempty"`
-	// The fields of `spec` to change, such as `paused`. Must not be empty.
+	// The fields of `spec` to change, such as `paused`. Required, unless `allow_missing` is true: an empty mask
+	// then replaces the whole configuration with `spec`, except that a paused schedule stays paused.
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,3,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	// Dry run: returns the response or error that the call would produce now, and changes nothing.
-	ValidateOnly  bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// If true, a schedule that does not exist is created from all of `spec`, whatever `update_mask` names.
+	AllowMissing  bool `protobuf:"varint,5,opt,name=allow_missing,json=allowMissing,proto3" json:"allow_missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4604,6 +4609,13 @@ func (x *UpdateScheduleRequest) GetUpdateMask() *fieldmaskpb.FieldMask {
 func (x *UpdateScheduleRequest) GetValidateOnly() bool {
 	if x != nil {
 		return x.ValidateOnly
+	}
+	return false
+}
+
+func (x *UpdateScheduleRequest) GetAllowMissing() bool {
+	if x != nil {
+		return x.AllowMissing
 	}
 	return false
 }
@@ -6433,13 +6445,14 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x05queue\x18\x03 \x01(\tR\x05queue\"o\n" +
 	"\x15ListSchedulesResponse\x12.\n" +
 	"\tschedules\x18\x01 \x03(\v2\x10.bbq.v1.ScheduleR\tschedules\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb7\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xdc\x01\n" +
 	"\x15UpdateScheduleRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
 	"\x04spec\x18\x02 \x01(\v2\x14.bbq.v1.ScheduleSpecR\x04spec\x12;\n" +
 	"\vupdate_mask\x18\x03 \x01(\v2\x1a.google.protobuf.FieldMaskR\n" +
 	"updateMask\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"F\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\x12#\n" +
+	"\rallow_missing\x18\x05 \x01(\bR\fallowMissing\"F\n" +
 	"\x16UpdateScheduleResponse\x12,\n" +
 	"\bschedule\x18\x01 \x01(\v2\x10.bbq.v1.ScheduleR\bschedule\"+\n" +
 	"\x15DeleteScheduleRequest\x12\x12\n" +

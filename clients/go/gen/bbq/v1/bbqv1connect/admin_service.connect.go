@@ -136,7 +136,8 @@ type AdminServiceClient interface {
 	// Returns the server's version and limits, and the caller's identity.
 	GetServer(context.Context, *v1.GetServerRequest) (*v1.GetServerResponse, error)
 	// Creates a queue. Succeeds if it already exists with the same settings, and fails with ALREADY_EXISTS
-	// (QUEUE_EXISTS) if they differ.
+	// (QUEUE_EXISTS) if they differ. Needs the MANAGE permission only if the queue does not exist; otherwise any
+	// permission on the queue is enough.
 	CreateQueue(context.Context, *v1.CreateQueueRequest) (*v1.CreateQueueResponse, error)
 	// Returns a queue's settings and statistics.
 	GetQueue(context.Context, *v1.GetQueueRequest) (*v1.GetQueueResponse, error)
@@ -186,15 +187,16 @@ type AdminServiceClient interface {
 	CreateBinding(context.Context, *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error)
 	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical one exists.
 	DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error)
-	// Creates a schedule. Succeeds if it already exists with the same `spec`, and fails with ALREADY_EXISTS
-	// (SCHEDULE_EXISTS) if that differs. Every call on a schedule needs the MANAGE permission on its queue.
+	// Creates a schedule. Succeeds if the schedule already exists with the same `spec`, even if it has been paused
+	// since, and fails with ALREADY_EXISTS (SCHEDULE_EXISTS) otherwise. Every call on a schedule needs the MANAGE
+	// permission on the schedule's queue.
 	CreateSchedule(context.Context, *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error)
 	// Returns a schedule. Fails with NOT_FOUND (SCHEDULE_NOT_FOUND).
 	GetSchedule(context.Context, *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error)
 	// Lists the schedules that the caller may manage, ordered by name.
 	ListSchedules(context.Context, *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error)
 	// Changes a schedule. If its `cron` or `time_zone` changes, or it is resumed, it continues with its next
-	// time from now.
+	// time from now. To declare a schedule at a program's start, set `allow_missing` and no `update_mask`.
 	UpdateSchedule(context.Context, *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error)
 	// Deletes a schedule. The messages that it has published stay.
 	DeleteSchedule(context.Context, *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error)
@@ -821,7 +823,8 @@ type AdminServiceHandler interface {
 	// Returns the server's version and limits, and the caller's identity.
 	GetServer(context.Context, *v1.GetServerRequest) (*v1.GetServerResponse, error)
 	// Creates a queue. Succeeds if it already exists with the same settings, and fails with ALREADY_EXISTS
-	// (QUEUE_EXISTS) if they differ.
+	// (QUEUE_EXISTS) if they differ. Needs the MANAGE permission only if the queue does not exist; otherwise any
+	// permission on the queue is enough.
 	CreateQueue(context.Context, *v1.CreateQueueRequest) (*v1.CreateQueueResponse, error)
 	// Returns a queue's settings and statistics.
 	GetQueue(context.Context, *v1.GetQueueRequest) (*v1.GetQueueResponse, error)
@@ -871,15 +874,16 @@ type AdminServiceHandler interface {
 	CreateBinding(context.Context, *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error)
 	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical one exists.
 	DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error)
-	// Creates a schedule. Succeeds if it already exists with the same `spec`, and fails with ALREADY_EXISTS
-	// (SCHEDULE_EXISTS) if that differs. Every call on a schedule needs the MANAGE permission on its queue.
+	// Creates a schedule. Succeeds if the schedule already exists with the same `spec`, even if it has been paused
+	// since, and fails with ALREADY_EXISTS (SCHEDULE_EXISTS) otherwise. Every call on a schedule needs the MANAGE
+	// permission on the schedule's queue.
 	CreateSchedule(context.Context, *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error)
 	// Returns a schedule. Fails with NOT_FOUND (SCHEDULE_NOT_FOUND).
 	GetSchedule(context.Context, *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error)
 	// Lists the schedules that the caller may manage, ordered by name.
 	ListSchedules(context.Context, *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error)
 	// Changes a schedule. If its `cron` or `time_zone` changes, or it is resumed, it continues with its next
-	// time from now.
+	// time from now. To declare a schedule at a program's start, set `allow_missing` and no `update_mask`.
 	UpdateSchedule(context.Context, *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error)
 	// Deletes a schedule. The messages that it has published stay.
 	DeleteSchedule(context.Context, *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error)
