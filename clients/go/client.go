@@ -2,7 +2,7 @@
 // HTTP/2 where UDP is blocked.
 //
 // Start with [Connect]. [Client.Publish] sends a message, and [Client.Work] calls a function for each message
-// of a queue.
+// of a queue. For many types of job, each with a typed argument, see [Kind] and [Client.WorkRouter].
 package bbq
 
 import (

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.opentelemetry.io/otel/trace"
@@ -29,7 +30,8 @@ type Delivery struct {
 	Sequence uint64
 	// Attempt starts at 1. Snoozed deliveries, and those that were returned unstarted, do not count.
 	Attempt uint32
-	// LastAttempt is true if the queue's [MaxAttempts] allows no further attempt. A circuit breaker can repeat it.
+	// LastAttempt is true if the queue's [MaxAttempts] or the kind's [Attempts] allows no further attempt. A circuit
+	// breaker can repeat it.
 	LastAttempt bool
 	// Receipt identifies this delivery, and lets any client settle it.
 	Receipt string
@@ -48,6 +50,10 @@ type Delivery struct {
 	hasCredit bool
 	// needsAckFirst is set if the message must go through ackBeforeStart.
 	needsAckFirst bool
+	// runner is nil unless the message belongs to a registered [Kind].
+	runner atomic.Pointer[runner]
+	// overdue is set if the attempt has timed out while its handler runs on. The channel gets the handler's result.
+	overdue atomic.Pointer[<-chan error]
 
 	// mutex may be taken while the session's lock is held, but not the other way round.
 	mutex   sync.Mutex
@@ -438,7 +444,19 @@ func (d *Delivery) cancelIfDue() {
 	}
 }
 
-// wasCancelled reports whether the handler was cancelled because the lease is lost.
+// waitForOverdueHandler waits for a handler that has outlasted its attempt. The handler counts as cancelled.
+func (d *Delivery) waitForOverdueHandler() {
+	result := d.overdue.Load()
+	if result == nil {
+		return
+	}
+	d.mutex.Lock()
+	d.isCancelled = true
+	d.mutex.Unlock()
+	<-*result
+}
+
+// wasCancelled reports whether the handler was cancelled because the lease is lost, or is overdue.
 func (d *Delivery) wasCancelled() bool {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()

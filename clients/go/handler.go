@@ -107,7 +107,10 @@ func fitFrames(frames []string, room int) []string {
 }
 
 // guard calls do on a goroutine of its own, which is the only way to survive runtime.Goexit.
-func guard(do func() error) error {
+func guard(do func() error) error { return <-goGuarded(do) }
+
+// goGuarded is guard without the wait. The channel gets one value.
+func goGuarded(do func() error) <-chan error {
 	result := make(chan error, 1)
 	go func() {
 		hasReturned := false
@@ -119,7 +122,7 @@ func guard(do func() error) error {
 		result <- do()
 		hasReturned = true
 	}()
-	return <-result
+	return result
 }
 
 // wrap returns a handler that runs the middleware around handler, and that always returns.

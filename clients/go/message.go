@@ -51,7 +51,7 @@ type Message struct {
 	// logs and spans. At most 128 bytes, without control characters.
 	Kind string
 
-	// invalid is why [JSON] could not encode the body, or nil.
+	// invalid is why [JSON] or a [Kind] could not build the message, or nil.
 	invalid error
 }
 
@@ -60,6 +60,9 @@ type Message struct {
 // fails with InvalidArgument.
 func JSON(value any) Message {
 	body, err := json.Marshal(value)
+	if err != nil {
+		err = fmt.Errorf("cannot encode a message as JSON: %w", err)
+	}
 	return Message{Body: body, Attributes: map[string]string{"content-type": "application/json"},
 		invalid: err}
 }
@@ -147,7 +150,7 @@ func fromWire(wire *bbqv1.Message) Message {
 // check finds what cannot be encoded, which would fail the other messages of a call too.
 func (m Message) check() error {
 	if m.invalid != nil {
-		return fmt.Errorf("cannot encode a message as JSON: %w", m.invalid)
+		return m.invalid
 	}
 	isValid := utf8.ValidString(m.OrderingKey) && utf8.ValidString(m.FairnessKey) &&
 		utf8.ValidString(m.DeduplicationID) && utf8.ValidString(m.ID) && utf8.ValidString(m.Kind)

@@ -65,7 +65,7 @@ const (
 
 // RetryBackoff is the delay before the next attempt, with jitter. It starts at Initial and grows by
 // Multiplier (0 means 2) up to Max (0 means 1 h). An Initial of zero means no backoff. A queue without this
-// setting starts at 1 s.
+// setting starts at 1 s, and a [Kind] without this option has its queue's backoff.
 type RetryBackoff struct {
 	Initial    time.Duration
 	Multiplier float64

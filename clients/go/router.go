@@ -1,16 +1,22 @@
 package bbq
 
-// The router chooses a handler by the message's kind.
+// The router chooses a handler by the message's kind, and prepares the queues of its kinds for a worker.
 //
 // A message of an unknown kind is snoozed, because during a deployment a newer worker may know it. Its wait
 // counts from when it was due, so a delayed message gets as long as any other.
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
+	"slices"
 	"sync"
 	"time"
+
+	"connectrpc.com/connect"
+
+	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
 
 const (
@@ -20,10 +26,13 @@ const (
 	unknownKindLogInterval = time.Minute
 )
 
-// Router has a handler for each kind of message on a queue. Call [Router.On] for every kind, and then pass
-// [Router.Handle] to [Client.Work]. The zero value is ready to use.
+// Router has a handler for each kind of message. Add typed handlers with [Kind.Register] and plain ones with
+// [Router.On]. Then call [Client.WorkRouter], or pass [Router.Handle] to [Client.Work]. The zero value is ready to
+// use.
 type Router struct {
 	handlers map[string]Handler
+	// runners has the kinds from [Kind.Register], which are in handlers too.
+	runners map[string]*runner
 
 	// mutex guards loggedAt.
 	mutex    sync.Mutex
@@ -48,18 +57,25 @@ func (r *Router) On(kind string, handler Handler) {
 // Handle is a [Handler] that runs the one for the message's kind. A message of an unknown kind is snoozed for
 // 5 s to 5 min, and its kind is logged as an error once a minute. An hour after it was due, it fails like any
 // other message.
+//
+// A kind's attempts, backoff and hook are applied by the caller, if that is a worker or package bbqtest.
 func (r *Router) Handle(ctx context.Context, job *Delivery) error {
 	if handler := r.handlers[job.Kind]; handler != nil {
 		return handler(ctx, job)
 	}
+	return r.waitForOtherWorker(ctx, job,
+		"bbq: a kind has no handler, so its messages wait up to an hour for another worker",
+		fmt.Errorf("this worker has no handler for the kind %q; add one with Kind.Register or Router.On", job.Kind))
+}
+
+// waitForOtherWorker returns a snooze, or the problem once the job has waited long enough.
+func (r *Router) waitForOtherWorker(ctx context.Context, job *Delivery, logLine string, problem error) error {
 	waited := min(time.Since(job.PublishedAt.Add(max(job.publishedDelay, 0))), time.Since(job.publishedDeliverAt))
 	if waited > unknownKindWait {
-		return fmt.Errorf("this worker has no handler for the kind %q; add one with Router.On", job.Kind)
+		return problem
 	}
 	if r.shouldLog(job.Kind) {
-		job.logger().ErrorContext(ctx,
-			"bbq: a kind has no handler, so its messages wait up to an hour for another worker",
-			"queue", job.Queue, "task", job.Kind)
+		job.logger().ErrorContext(ctx, logLine, "queue", job.Queue, "task", job.Kind, "error", problem)
 	}
 	return Snooze(min(max(waited/10, unknownKindSnoozeMin), unknownKindSnoozeMax))
 }
@@ -76,4 +92,97 @@ func (r *Router) shouldLog(kind string) bool {
 	}
 	r.loggedAt[kind] = time.Now()
 	return true
+}
+
+// WorkRouter is [Client.WorkQueues] for every queue that a registered [Kind] declares. Each of these queues can
+// call any handler of the router.
+//
+// It first waits for the server, and creates missing queues with default settings. If the queues exist, the token
+// needs only the permission consume. It fails with FailedPrecondition if a kind's queue is [AtMostOnce], allows
+// fewer attempts or less time than the kind, or has a [CircuitBreaker] while the kind has [Attempts].
+func (c *Client) WorkRouter(ctx context.Context, router *Router, options ...WorkOption) error {
+	if router == nil || len(router.runners) == 0 {
+		return errors.New("the router has no Kind, so it names no queue; call Kind.Register, " +
+			"or pass Router.Handle to Client.Work")
+	}
+	handlers := map[string]Handler{}
+	for _, runner := range router.runners {
+		handlers[runner.queue] = router.Handle
+	}
+	return c.work(ctx, handlers, router, options)
+}
+
+// adopting applies a kind's options also to a job that fails in a middleware before it reaches the router.
+func (r *Router) adopting(handler Handler) Handler {
+	return func(ctx context.Context, job *Delivery) error {
+		if runner := r.runners[job.Kind]; runner != nil {
+			runner.adopt(job)
+		}
+		return handler(ctx, job)
+	}
+}
+
+// prepareQueues checks each kind against its queue. It returns nil if the worker is stopped meanwhile.
+func (c *Client) prepareQueues(ctx context.Context, router *Router) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(c.closing, cancel)()
+	settings := map[string]*bbqv1.QueueSettings{}
+	for _, name := range slices.Sorted(maps.Keys(router.runners)) {
+		runner := router.runners[name]
+		if settings[runner.queue] == nil {
+			found, err := c.waitForQueue(ctx, runner.queue)
+			if ctx.Err() != nil {
+				return nil
+			}
+			if err != nil {
+				return err
+			}
+			settings[runner.queue] = found
+		}
+		if err := runner.checkQueue(settings[runner.queue]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// waitForQueue repeats getOrCreateQueue for as long as an outage lasts.
+func (c *Client) waitForQueue(ctx context.Context, queue string) (*bbqv1.QueueSettings, error) {
+	var retries backoff
+	for hasWarned := false; ; hasWarned = true {
+		started := time.Now()
+		settings, err := c.getOrCreateQueue(ctx, queue)
+		failure, hasFailed := asType[*Error](err)
+		if !hasFailed {
+			if hasWarned {
+				// A warning, so that every log that shows the outage also shows its end.
+				c.telemetry.logger().Warn("bbq: the server is back", "queue", queue)
+			}
+			return settings, err
+		}
+		mayPass := failure.kind == transient || failure.kind == serverDown ||
+			failure.Code == connect.CodeDeadlineExceeded || c.connection.credentials.awaitsRenewal(failure)
+		if ctx.Err() != nil || !mayPass {
+			return nil, err
+		}
+		if !hasWarned {
+			c.telemetry.logger().Warn("bbq: the worker is waiting for the server", "queue", queue, "error", err)
+		}
+		c.connection.pause(ctx, retries.next(failure, started))
+	}
+}
+
+func (c *Client) getOrCreateQueue(ctx context.Context, queue string) (*bbqv1.QueueSettings, error) {
+	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
+	defer cancel()
+	request := &bbqv1.GetQueueRequest{Name: queue}
+	response, err := c.Admin.GetQueue(ctx, request)
+	if isQueueMissing(err) {
+		if err := c.createMissingQueue(ctx, queue); err != nil {
+			return nil, err
+		}
+		response, err = c.Admin.GetQueue(ctx, request)
+	}
+	return response.GetQueue().GetSettings(), err
 }

@@ -50,7 +50,7 @@ func TestAKindWithoutAHandlerIsSnoozedForAnHourAndLoggedOnceAMinute(t *testing.T
 		_ = handle("new", 0)
 		is(t, "the errors", logs.lines(`ERROR msg="bbq: a kind has no handler`), 3)
 		is(t, "the failure", fmt.Sprint(handle("new", time.Hour+time.Second)),
-			`this worker has no handler for the kind "new"; add one with Router.On`)
+			`this worker has no handler for the kind "new"; add one with Kind.Register or Router.On`)
 	})
 }
 

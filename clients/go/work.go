@@ -75,6 +75,11 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 // [Concurrency] slots, or those that [QueueConcurrency] gives it. If one queue fails for good, the whole
 // worker stops and returns that error.
 func (c *Client) WorkQueues(ctx context.Context, handlers map[string]Handler, options ...WorkOption) error {
+	return c.work(ctx, handlers, nil, options)
+}
+
+// work runs a worker. The router is nil unless the call is [Client.WorkRouter].
+func (c *Client) work(ctx context.Context, handlers map[string]Handler, router *Router, options []WorkOption) error {
 	opts := consumerOptions{concurrency: concurrencyDefault, grace: graceDefault,
 		queueConcurrency: QueueConcurrency{}, sessionID: randomID(),
 		livenessFile: strings.TrimSpace(os.Getenv(livenessVariable))}
@@ -95,6 +100,9 @@ func (c *Client) WorkQueues(ctx context.Context, handlers map[string]Handler, op
 		if err != nil {
 			return err
 		}
+		if router != nil {
+			wrapped = router.adopting(wrapped)
+		}
 		w.queues = append(w.queues,
 			&workerQueue{worker: w, name: queue, handler: wrapped, running: map[*Delivery]struct{}{}})
 	}
@@ -108,6 +116,14 @@ func (c *Client) WorkQueues(ctx context.Context, handlers map[string]Handler, op
 			return err
 		}
 		defer stopTouching()
+	}
+	if router != nil {
+		if err := c.prepareQueues(ctx, router); err != nil {
+			return err
+		}
+		if ctx.Err() != nil || c.closing.Err() != nil {
+			return nil
+		}
 	}
 
 	// Handlers keep the values of ctx but must outlive it by the grace period.
@@ -226,10 +242,12 @@ func (q *workerQueue) handle(job *Delivery) {
 		process(q.ctx, job, q.handler)
 	} else if acked, err := job.ackBeforeStart(q.ctx); acked != nil {
 		process(q.ctx, acked, q.handler)
+		job.overdue.Store(acked.overdue.Load())
 	} else if err != nil {
 		what := "bbq: an at-most-once message was being acked and has not started, so it may be lost"
 		log(q.ctx, slog.LevelWarn, what, job, errGraceOver)
 	}
+	job.waitForOverdueHandler()
 	q.Lock()
 	defer q.Unlock()
 	delete(q.running, job)
@@ -309,7 +327,8 @@ func process(ctx context.Context, job *Delivery, handler Handler) {
 	job.onStop(onLoss, interrupt)
 	var failure *report
 	started := time.Now()
-	if err := handler(handlerCtx, job); err != nil {
+	err := handler(handlerCtx, job)
+	if err != nil {
 		failure = newReport(err)
 		if !job.CancelRequested() {
 			span.setError(failure.spanType, failure.message)
@@ -317,8 +336,11 @@ func process(ctx context.Context, job *Delivery, handler Handler) {
 	}
 	span.End()
 	result := dispositionFor(failure)
-	isLost := ctx.Err() != nil
 	record := attemptRecord{job: job, duration: time.Since(started), failure: failure}
+	if runner := job.runner.Load(); runner != nil && err != nil {
+		result = runner.fail(ctx, job, err, result)
+	}
+	isLost := ctx.Err() != nil
 	switch own := job.settlement(); {
 	case own != nil:
 		record.outcome = outcomeAfter(job, own.disposition)

@@ -71,6 +71,9 @@ func NewDelivery(message bbq.Message) *Delivery {
 
 // Run processes the delivery exactly as [bbq.Client.Work] does, and returns the outcome. It panics if the
 // handler or a middleware is nil.
+//
+// With the message of a [bbq.Kind] and [bbq.Router.Handle], the kind's attempts, backoff, timeout and hook apply.
+// Set Attempt to test the last attempt, and call Run inside testing/synctest to reach a timeout without waiting.
 func (d *Delivery) Run(ctx context.Context, handler bbq.Handler, middleware ...bbq.Middleware) Outcome {
 	if err := testhook.Process(ctx, d.Delivery, handler, middleware); err != nil {
 		panic(err)

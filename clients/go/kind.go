@@ -1,0 +1,220 @@
+package bbq
+
+// Kinds: the declaration of a job type, and how its jobs are enqueued. runner.go runs them.
+//
+// Invariants:
+//   - A Kind is immutable and holds no client, so it can be a package variable.
+//   - An invalid option fails at the declaration or, if it depends on the queue, at the worker's start.
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"math/rand/v2"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"connectrpc.com/connect"
+
+	bbqv1 "bbq.internal/client/gen/bbq/v1"
+)
+
+const (
+	kindQueueDefault = "tasks"
+	// These are the server's limits and defaults.
+	kindBytesMax             = 128
+	backoffMultiplierDefault = 2
+	backoffMultiplierMax     = 1000
+	backoffLimitDefault      = time.Hour
+)
+
+// Kind is a type of job with an argument of type T. Declare it once with [NewKind], and share it between the code
+// that enqueues and the worker. It is safe for concurrent use.
+//
+// The argument travels as JSON, in the format of Python's and TypeScript's tasks. Use a struct, so that fields can
+// be added later, or struct{} for no argument.
+type Kind[T any] struct {
+	config kindConfig
+	// options has the fields that [Kind.With] has set.
+	options Message
+}
+
+type kindConfig struct {
+	name, queue string
+	// attempts and timeout are 0, and backoff is nil, if they are not set.
+	attempts uint32
+	backoff  *RetryBackoff
+	timeout  time.Duration
+}
+
+// KindOption is an option of [NewKind]: [Queue], [Attempts], [RetryBackoff] or [Timeout]. The worker applies the
+// last three, so a change also affects the jobs that already wait.
+type KindOption interface {
+	configure(config *kindConfig)
+}
+
+// Queue is the queue of a kind's jobs. The default, also for "", is "tasks".
+type Queue string
+
+// Attempts is how many attempts a kind's job gets, including the first and the crashes that the server counts.
+// The default, 0, means the queue's [MaxAttempts], which is also the upper limit.
+type Attempts uint32
+
+// Timeout is the time from the start of a kind's handler to the deadline of its context. The default, 0, means
+// none.
+//
+// After the deadline, the job keeps its lease until the handler returns, for at most 30 s. The attempt then fails
+// with a *[TimeoutError], even if the handler has returned nil. A handler that runs on keeps its slot like any
+// cancelled handler, and its worker snoozes the job's retry meanwhile.
+type Timeout time.Duration
+
+func (q Queue) configure(config *kindConfig)        { config.queue = string(q) }
+func (a Attempts) configure(config *kindConfig)     { config.attempts = uint32(a) }
+func (t Timeout) configure(config *kindConfig)      { config.timeout = time.Duration(t) }
+func (r RetryBackoff) configure(config *kindConfig) { config.backoff = &r }
+
+// NewKind declares a kind. The name is the [Message.Kind] of its jobs: 1 to 128 bytes without control characters.
+// NewKind panics if the name or an option is invalid.
+func NewKind[T any](name string, options ...KindOption) Kind[T] {
+	config := kindConfig{name: name}
+	for _, option := range options {
+		option.configure(&config)
+	}
+	config.queue = cmp.Or(config.queue, kindQueueDefault)
+	if err := config.check(); err != nil {
+		panic(fmt.Sprintf("bbq: the kind %q is invalid: %v", name, err))
+	}
+	return Kind[T]{config: config}
+}
+
+// Name returns the [Message.Kind] of the kind's jobs.
+func (k Kind[T]) Name() string { return k.config.name }
+
+// Queue returns the name of the kind's queue.
+func (k Kind[T]) Queue() string { return k.config.queue }
+
+// With returns a copy of the kind whose jobs get the non-zero fields of options, such as ID, Delay or Priority.
+// Attributes are merged. If options has a Body or a Kind, publishing fails with InvalidArgument.
+//
+//	welcome.With(bbq.Message{ID: "welcome-7", Delay: time.Minute}).Enqueue(ctx, client, Welcome{UserID: 7})
+func (k Kind[T]) With(options Message) Kind[T] {
+	earlier := k.options
+	k.options = Message{
+		Attributes:      map[string]string{},
+		OrderingKey:     cmp.Or(options.OrderingKey, earlier.OrderingKey),
+		FairnessKey:     cmp.Or(options.FairnessKey, earlier.FairnessKey),
+		Priority:        cmp.Or(options.Priority, earlier.Priority),
+		Delay:           cmp.Or(options.Delay, earlier.Delay),
+		DeliverAt:       cmp.Or(options.DeliverAt, earlier.DeliverAt),
+		TimeToLive:      cmp.Or(options.TimeToLive, earlier.TimeToLive),
+		DeduplicationID: cmp.Or(options.DeduplicationID, earlier.DeduplicationID),
+		ID:              cmp.Or(options.ID, earlier.ID),
+		Replace:         options.Replace || earlier.Replace,
+		invalid:         earlier.invalid,
+	}
+	maps.Copy(k.options.Attributes, earlier.Attributes)
+	maps.Copy(k.options.Attributes, options.Attributes)
+	if options.Body != nil || options.Kind != "" {
+		k.options.invalid = errors.New("Kind.With got a Body or a Kind; leave both empty, because the kind sets them")
+	}
+	return k
+}
+
+// Message returns a job without publishing it, for a [Publisher], a [ScheduleSpec] or a test. It has no ID unless
+// [Kind.With] has set one. If the argument has no JSON form, publishing the message fails with InvalidArgument.
+func (k Kind[T]) Message(arg T) Message {
+	message := k.options
+	message.Kind = k.config.name
+	message.Attributes = map[string]string{"content-type": "application/json"}
+	maps.Copy(message.Attributes, k.options.Attributes)
+	body, err := encodeCall(arg)
+	message.Body, message.invalid = body, cmp.Or(message.invalid, err)
+	return message
+}
+
+// Enqueue publishes [Kind.Message] to the kind's queue, with the result and the errors of [Client.Publish]. It
+// creates a missing queue with default settings, or fails with PermissionDenied if the token may not do that.
+func (k Kind[T]) Enqueue(ctx context.Context, client *Client, arg T) (Published, error) {
+	message := k.Message(arg)
+	published, err := client.Publish(ctx, k.config.queue, message)
+	if !isQueueMissing(err) {
+		return published, err
+	}
+	if err := client.createMissingQueue(ctx, k.config.queue); err != nil {
+		return Published{}, err
+	}
+	return client.Publish(ctx, k.config.queue, message)
+}
+
+func isQueueMissing(err error) bool {
+	failure, ok := asType[*Error](err)
+	return ok && failure.Reason == "QUEUE_NOT_FOUND"
+}
+
+// createMissingQueue creates a queue with default settings, unless another client has just created it.
+func (c *Client) createMissingQueue(ctx context.Context, name string) error {
+	err := c.EnsureQueue(ctx, name)
+	if failure, ok := asType[*Error](err); ok && failure.Code == connect.CodePermissionDenied {
+		failure.Message = fmt.Sprintf("the queue %s does not exist, and this token may not create it; "+
+			"run `bbq queue create %s`, or use a token with the permission manage", name, name)
+	}
+	return err
+}
+
+func (k kindConfig) check() error {
+	if k.name == "" || len(k.name) > kindBytesMax || !utf8.ValidString(k.name) ||
+		strings.ContainsFunc(k.name, unicode.IsControl) {
+		return fmt.Errorf("its name must be 1 to %d bytes of UTF-8 without control characters", kindBytesMax)
+	}
+	if k.timeout < 0 {
+		return fmt.Errorf("its Timeout is %v; pass a positive duration, or 0 for none", k.timeout)
+	}
+	if k.backoff == nil {
+		return nil
+	}
+	initial, multiplier, limit := k.backoff.Initial, k.backoff.Multiplier, k.backoff.Max
+	switch {
+	case initial < 0 || initial > delayMax:
+		return fmt.Errorf("its RetryBackoff.Initial is %v; it may be 0 to 30 days", initial)
+	case multiplier != 0 && !(multiplier >= 1 && multiplier <= backoffMultiplierMax):
+		return fmt.Errorf("its RetryBackoff.Multiplier is %v; it may be 1 to %d", multiplier, backoffMultiplierMax)
+	case limit != 0 && (limit < initial || limit > delayMax):
+		return fmt.Errorf("its RetryBackoff.Max is %v; it may be from Initial (%v) to 30 days", limit, initial)
+	}
+	return nil
+}
+
+// checkQueue fails if the queue would overrule one of the kind's options.
+func (k kindConfig) checkQueue(settings *bbqv1.QueueSettings) error {
+	attemptsMax, timeoutMax := settings.GetMaxAttempts(), settings.GetProcessingTimeout().AsDuration()
+	var conflict string
+	switch {
+	case settings.GetDelivery() == bbqv1.DeliveryMode_DELIVERY_MODE_AT_MOST_ONCE:
+		conflict = "an at-most-once queue, which has no attempts, results or hooks"
+	case attemptsMax > 0 && k.attempts > attemptsMax:
+		conflict = fmt.Sprintf("%d attempts, but its queue's MaxAttempts is %d", k.attempts, attemptsMax)
+	case k.attempts > 0 && settings.GetCircuitBreaker() != nil:
+		conflict = "its own attempts, which an outage would use up despite its queue's circuit breaker"
+	case timeoutMax > 0 && k.timeout > timeoutMax:
+		conflict = fmt.Sprintf("a timeout of %v, but its queue's ProcessingTimeout is %v", k.timeout, timeoutMax)
+	default:
+		return nil
+	}
+	return &Error{Code: connect.CodeFailedPrecondition, unprocessed: true,
+		Message: fmt.Sprintf("the kind %q has %s; change the kind, or the queue %s", k.name, conflict, k.queue)}
+}
+
+// delayAfter returns the wait after a failed attempt, with the server's defaults. Jitter adds up to half.
+func (r RetryBackoff) delayAfter(attempt uint32) time.Duration {
+	if r.Initial == 0 {
+		return 0
+	}
+	growth := math.Pow(cmp.Or(r.Multiplier, backoffMultiplierDefault), float64(max(attempt, 1)-1))
+	limit := cmp.Or(r.Max, max(r.Initial, backoffLimitDefault))
+	return time.Duration(min(float64(r.Initial)*growth*(1+rand.Float64()/2), float64(limit)))
+}

@@ -1,0 +1,310 @@
+package bbq
+
+// Kinds with a real server. bbqtest/kind_test.go has the rules for a single delivery.
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"net/http"
+	"path/filepath"
+	"reflect"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"connectrpc.com/connect"
+
+	bbqv1 "bbq.internal/client/gen/bbq/v1"
+)
+
+type welcome struct {
+	UserID   int64  `json:"user_id"`
+	Language string `json:"language,omitempty"`
+	Address  *struct {
+		City string `json:"city"`
+	} `json:"address,omitempty"`
+}
+
+func ignore[T any](context.Context, *Delivery, T) error { return nil }
+
+// unusedQueue returns the name of a queue that does not exist.
+func unusedQueue() Queue { return Queue(fmt.Sprint("q", queues.Add(1))) }
+
+// permitted returns a client whose token has only this permission.
+func permitted(t *testing.T, permission bbqv1.Permission) *Client {
+	profile := serverProfile
+	profile.Token = must(direct(t).Admin.CreateToken(t.Context(), &bbqv1.CreateTokenRequest{Name: randomID(),
+		Grants: []*bbqv1.Grant{{Permission: permission}}})).GetSecret()
+	return connected(t, &profile)
+}
+
+// beginRouter is begin for [Client.WorkRouter].
+func beginRouter(t *testing.T, client *Client, router *Router, options ...WorkOption) (end func()) {
+	ctx, stop := context.WithCancel(t.Context())
+	wait := background(t, func() error { return client.WorkRouter(ctx, router, options...) })
+	return func() {
+		stop()
+		check(wait())
+	}
+}
+
+// bounded returns a context that ends a call that should have returned.
+func bounded(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), bound)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+func TestAnInvalidKindFailsAtItsDeclaration(t *testing.T) {
+	panicOf := func(name string, option KindOption) error {
+		return guard(func() error { NewKind[int](name, option); return nil })
+	}
+	for _, name := range []string{"", strings.Repeat("x", 129), "a\n", "\xff"} {
+		says(t, panicOf(name, Attempts(1)), "1 to 128 bytes")
+	}
+	says(t, panicOf("a", Timeout(-1)), `"a"`, "Timeout")
+	says(t, panicOf("a", RetryBackoff{Initial: -1}), "Initial")
+	says(t, panicOf("a", RetryBackoff{Initial: 1, Multiplier: math.NaN()}), "Multiplier")
+	says(t, panicOf("a", RetryBackoff{Initial: 2, Max: 1}), "Max")
+	is(t, "the longest name", panicOf(strings.Repeat("x", 128), RetryBackoff{}), nil)
+	says(t, guard(func() error { Kind[int]{}.Register(new(Router), ignore); return nil }), "NewKind")
+}
+
+func TestAKindsMessageIsACallWithoutAnID(t *testing.T) {
+	kind := NewKind[welcome]("welcome")
+	is(t, "the queue", kind.Queue(), "tasks")
+	expected := Message{Kind: "welcome", Body: []byte(`{"args":[{"user_id":7}]}`),
+		Attributes: map[string]string{"content-type": "application/json"}}
+	if message := kind.Message(welcome{UserID: 7}); !reflect.DeepEqual(message, expected) {
+		t.Fatal(message)
+	}
+	is(t, "no argument", string(NewKind[struct{}]("a").Message(struct{}{}).Body), `{"args":[]}`)
+}
+
+func TestWithAddsEveryOptionToACopy(t *testing.T) {
+	options := Message{Attributes: map[string]string{"a": "1"}, OrderingKey: "o", FairnessKey: "f", Priority: 1,
+		Delay: 1, DeliverAt: time.Unix(1, 0), TimeToLive: 2, DeduplicationID: "d", ID: "i", Replace: true}
+	base := NewKind[int]("a").With(options)
+	message := reflect.ValueOf(base.With(Message{Attributes: map[string]string{"b": "2"}}).Message(1))
+	for i := range message.NumField() {
+		field := message.Type().Field(i)
+		is(t, field.Name+" is set", !message.Field(i).IsZero(), field.IsExported())
+	}
+	is(t, "the merged attributes", message.FieldByName("Attributes").Len(), 3)
+	is(t, "the later ID", base.With(Message{ID: "j"}).Message(1).ID, "j")
+	is(t, "the original's attributes", len(base.Message(1).Attributes), 2)
+	says(t, base.With(text("x")).Message(1).check(), "Body")
+}
+
+func TestACallIsDecodedWholeOrNotAtAll(t *testing.T) {
+	for body, expected := range map[string]welcome{
+		``: {}, `{}`: {}, `{"args":[]}`: {}, `{"args":null,"other":1}`: {},
+		`{"args":[{"user_id":9007199254740993}]}`:                     {UserID: 9007199254740993},
+		`{"args": [ {"user_id":7} ], "kwargs": {}, "names": 1}`:       {UserID: 7},
+		`{"args":[],"kwargs":{"user_id":9007199254740993}}`:           {UserID: 9007199254740993},
+		`{"args":[{"user_id":7}],"names":["mail"]}`:                   {UserID: 7},
+		`{"args":[7],"names":["user_id","language"]}`:                 {UserID: 7},
+		`{"args":["de",7],"names":["language","user_id"]}`:            {UserID: 7, Language: "de"},
+		`{"args":[7],"kwargs":{"language":"de"},"names":["user_id"]}`: {UserID: 7, Language: "de"},
+	} {
+		arg, err := decodeCall[welcome]([]byte(body))
+		is(t, body, err, nil)
+		is(t, body, arg, expected)
+	}
+	for _, body := range []string{
+		`{"args":[{},{}]}`, `{"args":[{}],"kwargs":{"user_id":7}}`, `{"args":[7]}`, `{"args":[null]}`,
+		`{"args":[{"user_id":"7"}]}`, `{"args":[{"new":1}]}`, `{"args":[{"address":{"new":1}}]}`,
+		`{"kwargs":{"new":1}}`, `{"args":[7],"names":["new"]}`, `{"args":[7,8],"names":["user_id"]}`,
+		`{"args":[7],"kwargs":{"user_id":8},"names":["user_id"]}`,
+	} {
+		if _, err := decodeCall[welcome]([]byte(body)); err == nil || err == errNotACall {
+			t.Errorf("%s: %v", body, err)
+		}
+	}
+	for _, body := range []string{
+		`x`, `null`, `[7]`, `{"user_id":7}`, `{"ARGS":[]}`, `{"args":7}`, `{"kwargs":[]}`, `{"args":[{}]]}`,
+	} {
+		is(t, body, errorOf(decodeCall[welcome]([]byte(body))), errNotACall)
+	}
+	is(t, "a number", must(decodeCall[int]([]byte(`{"args":[7],"names":["n"]}`))), 7)
+	is(t, "a number in an interface", fmt.Sprint(must(decodeCall[any]([]byte(`{"args":[9007199254740993]}`)))),
+		"9007199254740993")
+	says(t, errorOf(decodeCall[struct{}]([]byte(`{"args":[{"new":1}]}`))), "new")
+	type search struct{ Filter, Limit any }
+	says(t, errorOf(decodeCall[search]([]byte(`{"args":[{"limit":3}],"names":["filter"]}`))), "fits both")
+}
+
+func TestEnqueueCreatesAMissingQueueIfTheTokenMay(t *testing.T) {
+	ctx, client, publisher := t.Context(), direct(t), permitted(t, bbqv1.Permission_PERMISSION_PUBLISH)
+	kind := NewKind[float64]("a", unusedQueue()).With(Message{ID: "unique"})
+	_, err := kind.Enqueue(ctx, publisher, 1)
+	is(t, "the code", CodeOf(err), connect.CodePermissionDenied)
+	says(t, err, kind.Queue()+" does not exist", "may not create", "manage")
+	is(t, "not JSON", CodeOf(errorOf(kind.Enqueue(ctx, client, math.NaN()))), connect.CodeInvalidArgument)
+	is(t, "the first job", must(kind.Enqueue(ctx, client, 1)), Published{1, false})
+	is(t, "the second job", must(kind.Enqueue(ctx, client, 2)), Published{1, true})
+}
+
+func TestARoutersWorkerServesAndCreatesTheQueuesOfItsKinds(t *testing.T) {
+	ctx, client := bounded(t), direct(t)
+	echo := NewKind[welcome]("echo", Queue(newQueue(t, client, MaxAttempts(3)))).With(Message{ID: "a"})
+	report := NewKind[struct{}]("report", unusedQueue())
+	var router Router
+	says(t, client.WorkRouter(ctx, &router), "no Kind")
+	echo.Register(&router, func(_ context.Context, job *Delivery, arg welcome) error { job.SetResult(arg); return nil })
+	report.Register(&router, ignore)
+	router.On("plain", succeed)
+	consumer := permitted(t, bbqv1.Permission_PERMISSION_CONSUME)
+	says(t, consumer.WorkRouter(ctx, &router), report.Queue()+" does not exist")
+
+	for _, worker := range []*Client{client, consumer} {
+		end := beginRouter(t, worker, &router)
+		must(echo.Enqueue(ctx, client, welcome{UserID: math.MaxInt64}))
+		is(t, "the result", string(must(client.WaitForMessage(ctx, echo.Queue(), "a")).Result),
+			`{"user_id":9223372036854775807}`)
+		must(client.PublishAll(ctx, report.Queue(), report.Message(struct{}{}), Message{Kind: "plain"}))
+		counts(t, client, report.Queue(), 0, 0)
+		end()
+	}
+	found := must(client.Admin.GetQueue(ctx, &bbqv1.GetQueueRequest{Name: echo.Queue()}))
+	is(t, "the existing queue's attempts", found.GetQueue().GetSettings().GetMaxAttempts(), 3)
+}
+
+func TestAWorkerRefusesAQueueThatOverrulesItsKind(t *testing.T) {
+	client := direct(t)
+	for _, of := range []struct {
+		setting  QueueSetting
+		option   KindOption
+		conflict string
+	}{
+		{MaxAttempts(2), Attempts(3), "MaxAttempts is 2"},
+		{CircuitBreaker{Failures: 1}, Attempts(1), "circuit breaker"},
+		{ProcessingTimeout(time.Second), Timeout(time.Minute), "ProcessingTimeout is 1s"},
+		{AtMostOnce, Attempts(0), "at-most-once"},
+		{MaxAttempts(2), Attempts(2), ""},
+		{MaxAttempts(0), Attempts(99), ""},
+		{CircuitBreaker{Failures: 1}, Timeout(time.Minute), ""},
+		{ProcessingTimeout(time.Second), Timeout(time.Second), ""},
+	} {
+		var router Router
+		NewKind[int]("a", Queue(newQueue(t, client, of.setting)), of.option).Register(&router, ignore)
+		if of.conflict == "" {
+			is(t, "the error", client.prepareQueues(t.Context(), &router), nil)
+			continue
+		}
+		err := client.WorkRouter(bounded(t), &router)
+		says(t, err, `"a"`, of.conflict)
+		is(t, "the code", CodeOf(err), connect.CodeFailedPrecondition)
+	}
+}
+
+func TestARoutersWorkerWaitsOutAnOutageThatOutlastsACall(t *testing.T) {
+	logs := logged(t)
+	proxy, client := proxied(t)
+	kind := NewKind[int]("a", unusedQueue())
+	must(kind.Enqueue(t.Context(), client, 1))
+	var router Router
+	kind.Register(&router, ignore)
+	proxy.on("GetQueue", answer(http.StatusBadGateway))
+	defer beginRouter(t, client, &router)()
+	until(t, "the wait is logged", func() bool { return logs.lines("waiting for the server") == 1 })
+	proxy.on("GetQueue", nil)
+	counts(t, client, kind.Queue(), 0, 0)
+}
+
+func TestARoutersWorkerIsAliveAndCanBeStoppedWithoutAServer(t *testing.T) {
+	logged(t)
+	var router Router
+	NewKind[int]("a").Register(&router, ignore)
+	client := connected(t, &Profile{URL: nowhere}, Lazy())
+	for _, closesClient := range []bool{false, true} {
+		path := filepath.Join(t.TempDir(), "alive")
+		end := beginRouter(t, client, &router, LivenessFile(path))
+		until(t, "the file exists", func() bool { return len(must(filepath.Glob(path))) == 1 })
+		if closesClient {
+			check(background(t, client.Close)())
+		}
+		end()
+	}
+}
+
+func TestTheHookRunsBeforeTheDeadLetterAtTheLastAttemptOfTheKindOrTheQueue(t *testing.T) {
+	for _, attempts := range [][2]uint32{{2, 5}, {0, 2}} {
+		ctx, logs, client := bounded(t), logged(t), direct(t)
+		// The test would time out with the queue's backoff.
+		queue := newQueue(t, client, MaxAttempts(attempts[1]), RetryBackoff{Initial: time.Hour})
+		kind := NewKind[int]("a", Queue(queue), Attempts(attempts[0]), RetryBackoff{})
+		var router Router
+		hooked := make(chan string, 9)
+		kind.Register(&router, func(context.Context, *Delivery, int) error { panic("boom") }).
+			OnFailure(func(ctx context.Context, job *Delivery, arg *int, err error) error {
+				hooked <- fmt.Sprint(*arg, job.Attempt, job.LastAttempt, err, must(client.GetMessage(ctx, queue, "a")).State)
+				panic("in the hook")
+			})
+		must(kind.With(Message{ID: "a"}).Enqueue(ctx, client, 7))
+		end := begin(t, client, queue, router.Handle)
+		status := must(client.WaitForMessage(ctx, queue, "a"))
+		end()
+		is(t, "the end", fmt.Sprint(status.State, status.Attempts), "dead 2")
+		is(t, "the hook's calls", len(hooked), 1)
+		is(t, "the hook's view", <-hooked, "7 2 true panic: boom running")
+		is(t, "the final record", logs.lines(`outcome=dead error="panic: boom" stack=`), 1)
+		is(t, "the hook's record", logs.lines(`error="panic: in the hook"`), 1)
+	}
+}
+
+func TestAMiddlewaresFailureCountsAsTheKinds(t *testing.T) {
+	logged(t)
+	client, hooked := direct(t), make(chan error, 1)
+	kind := NewKind[int]("a", unusedQueue(), Attempts(1))
+	var router Router
+	kind.Register(&router, ignore).
+		OnFailure(func(_ context.Context, _ *Delivery, _ *int, err error) error { hooked <- err; return nil })
+	must(kind.Enqueue(t.Context(), client, 1))
+	refusal := errors.New("no tenant")
+	defer beginRouter(t, client, &router, Middleware(func(context.Context, *Delivery, Handler) error { return refusal }))()
+	is(t, "the hook's error", receive(t, hooked), refusal)
+}
+
+func TestAHandlerThatIgnoresItsTimeoutKeepsItsSlotAndItsRetryWaits(t *testing.T) {
+	ctx, logs, client := bounded(t), logged(t), direct(t)
+	kind := NewKind[int]("a", unusedQueue(), Timeout(time.Millisecond), RetryBackoff{})
+	var router Router
+	var calls atomic.Int32
+	release := make(chan struct{})
+	defer close(release)
+	kind.Register(&router, func(context.Context, *Delivery, int) error {
+		calls.Add(1)
+		<-release
+		return nil
+	}).runner.grace = time.Millisecond
+	must(kind.Enqueue(ctx, client, 1))
+	wait := background(t, func() error { return client.WorkRouter(ctx, &router, Concurrency(2), GraceTime(0)) })
+	until(t, "the retry waits", func() bool { return logs.lines("waits for an earlier attempt") == 1 })
+	is(t, "the calls", calls.Load(), 1)
+	is(t, "the records", logs.lines(`outcome=retrying error="*bbq.TimeoutError`), 1)
+	must(kind.Enqueue(ctx, client, 2))
+	says(t, wait(), "all slots", "message 1 [a]", "message 2 [a]")
+}
+
+func TestAJobThatHasSettledItselfDoesNotHoldUpItsSuccessor(t *testing.T) {
+	client := direct(t)
+	kind := NewKind[int]("a", unusedQueue()).With(Message{ID: "chain"})
+	var router Router
+	succeeded := make(chan struct{})
+	kind.Register(&router, func(ctx context.Context, job *Delivery, step int) error {
+		if step == 2 {
+			close(succeeded)
+			return nil
+		}
+		check(job.AckAndPublish(ctx, kind.Queue(), kind.Message(2)))
+		<-succeeded
+		return nil
+	})
+	must(kind.Enqueue(t.Context(), client, 1))
+	defer beginRouter(t, client, &router)()
+	receive(t, succeeded)
+}
