@@ -28,7 +28,7 @@ record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Na
     Outcome outcome = outcome();
     // An error after the handler's own ack is reported nowhere else. One after a cancel request is
     // expected.
-    boolean hasError = nack != null && !nack.snooze() && !delivery.isCancelRequested();
+    boolean hasError = nack != null && !nack.snooze() && !delivery.isCancelledByCaller();
     if (outcome == Outcome.DEAD) {
       delivery.log().error(line(outcome), printableFailure());
     } else if (outcome == Outcome.RETRYING || outcome == Outcome.LOST || hasError) {
@@ -42,7 +42,7 @@ record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Na
       return Outcome.LOST;
     } else if (effective == null) {
       return Outcome.SUCCEEDED;
-    } else if (delivery.isCancelRequested()) {
+    } else if (delivery.isCancelledByCaller()) {
       return Outcome.CANCELLED;
     } else if (delivery.receipt().isEmpty()) {
       // An at-most-once message does not come back, even after a snooze.
@@ -50,7 +50,9 @@ record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Na
     } else if (effective.snooze() || effective.unstarted()) {
       return Outcome.SNOOZED;
     }
-    return effective.deadLetter() || delivery.isLastAttempt() ? Outcome.DEAD : Outcome.RETRYING;
+    return effective.deadLetter() || delivery.isLastAttemptOfQueue()
+        ? Outcome.DEAD
+        : Outcome.RETRYING;
   }
 
   private String line(Outcome outcome) {

@@ -189,6 +189,23 @@ public final class Client implements AutoCloseable {
     ensureQueue(name, new QueueSettings());
   }
 
+  /** Creates the queue of a {@link Kind} after a call has not found the queue. */
+  void createMissingQueue(String name) {
+    try {
+      ensureQueue(name);
+    } catch (CallException error) {
+      if (error.code() != Status.Code.PERMISSION_DENIED) {
+        throw error;
+      }
+      throw error.withNote(
+          "the queue "
+              + name
+              + " does not exist, and this token may not create it; run `bbq queue create "
+              + name
+              + "`");
+    }
+  }
+
   /** Creates a topic unless it exists. */
   public void createTopic(String name) {
     CreateTopicRequest request = CreateTopicRequest.newBuilder().setName(name).build();
@@ -521,6 +538,26 @@ public final class Client implements AutoCloseable {
     work(new QueueHandlers().on(queue, handler), options);
   }
 
+  /** Like {@link #work(Router, WorkOptions)}, with default options. */
+  public void work(Router router) {
+    work(router, new WorkOptions());
+  }
+
+  /**
+   * Like {@link #work(QueueHandlers, WorkOptions)}, for every queue that the router's {@link Kind}s
+   * declare. The worker first waits for the server, creates the missing queues with default
+   * settings, and checks each kind against its queue. The other {@code work} methods do that too,
+   * for a router that serves the queue of one of its kinds.
+   *
+   * @throws CallException with {@code FAILED_PRECONDITION} if a kind's queue is at-most-once,
+   *     allows fewer attempts or less time than the kind, or has a circuit breaker while the kind
+   *     has attempts; with {@code PERMISSION_DENIED} if the token may not create a missing queue
+   * @throws IllegalArgumentException if the router has no {@code Kind}
+   */
+  public void work(Router router, WorkOptions options) {
+    work(new QueueHandlers().on(router), options);
+  }
+
   /** Like {@link #work(QueueHandlers, WorkOptions)}, with default options. */
   public void work(QueueHandlers handlers) {
     work(handlers, new WorkOptions());
@@ -535,7 +572,13 @@ public final class Client implements AutoCloseable {
       throw new IllegalArgumentException(
           "a worker needs at least one queue; add it with QueueHandlers.on");
     }
-    Worker worker = new Worker(connection, this::plainCalls, handlers, options);
+    Worker worker =
+        new Worker(
+            connection,
+            this::plainCalls,
+            handlers,
+            options,
+            new StartChecks(this, connection, handlers));
     outstanding.workers.add(worker);
     try {
       worker.run();

@@ -46,6 +46,12 @@ public final class Delivery {
   /** Interrupts the handler; null outside a worker, and once it has run. */
   private Runnable onCancelRequested;
 
+  /** Whether the handler is running beyond its kind's timeout. */
+  private volatile boolean isTimedOut;
+
+  /** Null unless a router has found a {@link Kind} for the message. */
+  private volatile KindAttempt<?> kindAttempt;
+
   private volatile ByteString result = ByteString.EMPTY;
   private volatile ByteString progress = ByteString.EMPTY;
 
@@ -134,9 +140,15 @@ public final class Delivery {
   }
 
   /**
-   * Whether {@code max_attempts} allows no attempt after this one. A circuit breaker can repeat it.
+   * Whether {@link Kind#attempts} or the queue's {@code max_attempts} allows no attempt after this
+   * one. A circuit breaker can repeat the queue's last attempt.
    */
   public boolean isLastAttempt() {
+    return isLastAttemptOfQueue() || (kindAttempt != null && kindAttempt.isLast());
+  }
+
+  /** Whether the server itself makes a dead letter if this attempt fails. */
+  boolean isLastAttemptOfQueue() {
     return wire.getLastAttempt();
   }
 
@@ -339,6 +351,9 @@ public final class Delivery {
    * Whether the lease was lost, or given up at the end of a worker's grace period, before the
    * message was settled. Another consumer may then have it. A handler that ignores interrupts can
    * poll this. Always false for messages from {@code receive}.
+   *
+   * <p>It is also true once the worker has failed the attempt of a handler that ignores its kind's
+   * timeout.
    */
   public synchronized boolean isLost() {
     return isLost;
@@ -349,9 +364,28 @@ public final class Delivery {
    * to the server's {@code broker.cancel_grace_ms}, which is 30 s by default. During that time, an
    * ack still counts, and any nack ends the message as cancelled. A worker also interrupts the
    * handler, once. A message from {@code receive} learns of the request in {@link #extend}.
+   *
+   * <p>It is also true while a handler runs beyond its {@link Kind#timeout(Duration)}.
    */
-  public synchronized boolean isCancelRequested() {
+  public boolean isCancelRequested() {
+    return isTimedOut || isCancelledByCaller();
+  }
+
+  /** Like {@link #isCancelRequested}, but false after a mere timeout. */
+  synchronized boolean isCancelledByCaller() {
     return isCancelRequested;
+  }
+
+  void setTimedOut(boolean timedOut) {
+    isTimedOut = timedOut;
+  }
+
+  KindAttempt<?> kindAttempt() {
+    return kindAttempt;
+  }
+
+  void setKindAttempt(KindAttempt<?> attempt) {
+    kindAttempt = attempt;
   }
 
   /** Records a request to cancel, which the server repeats at each renewal. */
@@ -375,6 +409,10 @@ public final class Delivery {
     return origin.log();
   }
 
+  Origin origin() {
+    return origin;
+  }
+
   Nack sentNack() {
     return sentNack;
   }
@@ -391,6 +429,17 @@ public final class Delivery {
   synchronized void markLost(String why) {
     leaseEnd = leaseEnd == null ? why : leaseEnd;
     cancelIfLost();
+  }
+
+  /** Like {@link #markLost}, for a handler that must stop although its message is settled. */
+  synchronized void abandon(String why) {
+    if (!isLost) {
+      isLost = true;
+      leaseEnd = why;
+      if (onLost != null) {
+        onLost.accept(why);
+      }
+    }
   }
 
   /**

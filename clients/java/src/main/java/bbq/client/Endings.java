@@ -198,9 +198,26 @@ final class Endings {
     throw failure instanceof Exception exception ? exception : new ExecutionException(failure);
   }
 
-  /** Settles a message whose handler has ended; {@code failure} is null on success. */
-  static void settle(Delivery delivery, Throwable failure, Duration duration) {
-    Nack nack = failure == null ? null : Nack.forFailure(failure);
+  /**
+   * Settles a message whose handler has ended; {@code failure} is null on success. It blocks while
+   * a kind's failure hook runs.
+   */
+  static void finish(Delivery delivery, Throwable failure, Duration duration) {
+    KindAttempt<?> attempt = delivery.kindAttempt();
+    if (attempt != null && attempt.isAbandoned()) {
+      return;
+    }
+    Nack nack = null;
+    if (failure != null) {
+      nack = attempt == null ? Nack.forFailure(failure) : attempt.nackFor(failure);
+    }
+    settle(delivery, failure, nack, duration);
+  }
+
+  /**
+   * Logs an attempt and settles its message. {@code failure} and {@code nack} are null for an ack.
+   */
+  static void settle(Delivery delivery, Throwable failure, Nack nack, Duration duration) {
     new AttemptRecord(delivery, duration, failure, nack).log();
     if (delivery.isLost()) {
       // The server has taken the message back, or will when the lease expires or the session ends.

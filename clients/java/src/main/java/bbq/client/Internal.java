@@ -45,7 +45,7 @@ public final class Internal {
     long startedAtNanos = System.nanoTime();
     Throwable failure = Endings.run(Endings.wrap(handler, options.middleware()), delivery);
     Thread.interrupted();
-    Endings.settle(delivery, failure, Duration.ofNanos(System.nanoTime() - startedAtNanos));
+    Endings.finish(delivery, failure, Duration.ofNanos(System.nanoTime() - startedAtNanos));
     return failure;
   }
 

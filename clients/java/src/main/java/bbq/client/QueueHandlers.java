@@ -48,6 +48,25 @@ public final class QueueHandlers {
   }
 
   /**
+   * Returns a copy in which the router serves every queue that its {@link Kind}s declare.
+   *
+   * @throws IllegalArgumentException if the router has no {@code Kind}, or one of those queues has
+   *     a handler already
+   */
+  public QueueHandlers on(Router router) {
+    if (router.kindsByQueue().isEmpty()) {
+      throw new IllegalArgumentException(
+          "the router has no Kind, so it names no queue; add a Kind, or pass a queue with the"
+              + " router");
+    }
+    QueueHandlers all = this;
+    for (String queue : router.kindsByQueue().keySet()) {
+      all = all.on(queue, router);
+    }
+    return all;
+  }
+
+  /**
    * Returns a copy in which {@code queue} has this concurrency instead of {@link
    * WorkOptions#concurrency()}.
    *

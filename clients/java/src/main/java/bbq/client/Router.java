@@ -1,50 +1,107 @@
 package bbq.client;
 
+import bbq.client.KindAttempt.Limits;
+import bbq.client.KindAttempt.Route;
+import bbq.client.KindCodec.IncompatibleCall;
+import bbq.client.KindHandler.FailureHook;
 import java.time.Duration;
 import java.time.Instant;
+import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.LinkedHashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Set;
+import java.util.TreeMap;
+import java.util.concurrent.ConcurrentHashMap;
 
 /**
- * A handler that chooses another by the message's {@link Delivery#kind() kind}: {@code new
- * Router().on("welcome", this::welcome).on("invoice", this::invoice)}. Immutable.
+ * A handler that chooses another by the message's {@link Delivery#kind() kind}: {@code
+ * client.work(new Router().on(WELCOME, this::welcome).on(INVOICE, this::invoice))}. Immutable.
  *
- * <p>A message of an unknown kind is snoozed for 5 s to 5 min, because during a deployment a newer
+ * <p>A job of another version is snoozed for 5 s to 5 min, because during a deployment another
  * worker may know it, and its kind is logged as an error once a minute. An hour after it was due,
- * it fails like any other message.
+ * it fails like any other job. Such a job has an unknown kind, or a call that does not fit its
+ * {@link Kind}: several arguments, a value of another type, or an unknown field at any depth. A
+ * missing field is null, 0 or false.
  */
 @SuppressWarnings("overloads") // See Handler.Async.
 public final class Router implements Handler {
-  private static final Duration UNKNOWN_KIND_WAIT = Duration.ofHours(1);
+  private static final Duration OTHER_VERSION_WAIT = Duration.ofHours(1);
   private static final Duration LOG_INTERVAL = Duration.ofMinutes(1);
   private static final long SNOOZE_SECONDS_MIN = 5;
   private static final long SNOOZE_SECONDS_MAX = 300;
 
-  private final Map<String, Handler> byKind;
+  /** The snooze of a job whose earlier attempt still runs in the same worker. */
+  private static final Duration PREDECESSOR_SNOOZE = Duration.ofSeconds(1);
+
+  /** A job of one worker and queue. {@code sequence} is 0 if the job has an id. */
+  private record JobKey(Origin session, String id, long sequence) {
+    static JobKey of(Delivery job) {
+      return new JobKey(job.origin(), job.id(), job.id().isEmpty() ? job.sequence() : 0);
+    }
+  }
+
+  /** A name is in at most one of these two maps. */
+  private final Map<String, Handler> handlers;
+
+  private final Map<String, Route<?>> routes;
+  private final Limits limits;
+  private final Set<JobKey> running = ConcurrentHashMap.newKeySet();
   private final Map<String, Long> loggedAtNanos = new HashMap<>();
 
   /** Starts without a handler. */
   public Router() {
-    this(Map.of());
+    this(Limits.DEFAULT);
   }
 
-  private Router(Map<String, Handler> byKind) {
-    this.byKind = byKind;
+  Router(Limits limits) {
+    this(Map.of(), Map.of(), limits);
+  }
+
+  private Router(Map<String, Handler> handlers, Map<String, Route<?>> routes, Limits limits) {
+    this.handlers = handlers;
+    this.routes = routes;
+    this.limits = limits;
   }
 
   /**
-   * Returns a copy with one more kind. The empty kind matches messages that have none.
+   * Returns a copy with one more kind. The kind's attempts, backoff and hook apply when a worker or
+   * a {@code TestDelivery} runs the router.
+   *
+   * @throws IllegalArgumentException if the kind has a handler already
+   */
+  public <T> Router on(Kind<T> kind, KindHandler<T> handler) {
+    return with(new Route<>(kind, handler, null));
+  }
+
+  /** Like {@link #on(Kind, KindHandler)}, for a handler that returns a result or a future. */
+  public <T> Router on(Kind<T> kind, KindHandler.Async<T> handler) {
+    return on(kind, (KindHandler<T>) handler);
+  }
+
+  /** Like {@link #on(Kind, KindHandler)}, with a hook for the final failure of a job. */
+  public <T> Router on(Kind<T> kind, KindHandler<T> handler, FailureHook<T> hook) {
+    return with(new Route<>(kind, handler, Objects.requireNonNull(hook, "hook")));
+  }
+
+  /** Like {@link #on(Kind, KindHandler.Async)}, with a hook for the final failure of a job. */
+  public <T> Router on(Kind<T> kind, KindHandler.Async<T> handler, FailureHook<T> hook) {
+    return on(kind, (KindHandler<T>) handler, hook);
+  }
+
+  /**
+   * Returns a copy with one more kind, whose messages may have any body. The empty kind matches
+   * messages that have none.
    *
    * @throws IllegalArgumentException if the kind has a handler already
    */
   public Router on(String kind, Handler handler) {
-    Map<String, Handler> all = new HashMap<>(byKind);
-    if (all.put(Objects.requireNonNull(kind, "kind"), Objects.requireNonNull(handler, "handler"))
-        != null) {
-      throw new IllegalArgumentException("the kind \"" + kind + "\" has two handlers; remove one");
-    }
-    return new Router(all);
+    requireUnused(Objects.requireNonNull(kind, "kind"));
+    Map<String, Handler> all = new HashMap<>(handlers);
+    all.put(kind, Objects.requireNonNull(handler, "handler"));
+    return new Router(all, routes, limits);
   }
 
   /** Like {@link #on(String, Handler)}, for a handler that returns a result or a future. */
@@ -52,33 +109,99 @@ public final class Router implements Handler {
     return on(kind, (Handler) handler);
   }
 
-  @Override
-  public void handle(Delivery job) throws Exception {
-    Handler handler = byKind.get(job.kind());
-    if (handler == null) {
-      throw unknownKind(job);
-    }
-    handler.handle(job);
+  private Router with(Route<?> route) {
+    Objects.requireNonNull(route.handler(), "handler");
+    requireUnused(route.kind().name());
+    Map<String, Route<?>> all = new LinkedHashMap<>(routes);
+    all.put(route.kind().name(), route);
+    return new Router(handlers, all, limits);
   }
 
-  private RuntimeException unknownKind(Delivery job) {
-    String problem = "this worker has no handler for the kind \"" + job.kind() + "\"";
+  private void requireUnused(String kind) {
+    if (handlers.containsKey(kind) || routes.containsKey(kind)) {
+      throw new IllegalArgumentException("the kind \"" + kind + "\" has two handlers; remove one");
+    }
+  }
+
+  Map<String, List<Kind<?>>> kindsByQueue() {
+    Map<String, List<Kind<?>>> byQueue = new TreeMap<>();
+    for (Route<?> route : routes.values()) {
+      byQueue.computeIfAbsent(route.kind().queue(), queue -> new ArrayList<>()).add(route.kind());
+    }
+    return byQueue;
+  }
+
+  @Override
+  public void handle(Delivery job) throws Exception {
+    Handler handler = handlers.get(job.kind());
+    if (handler != null) {
+      handler.handle(job);
+      return;
+    }
+    Route<?> route = routes.get(job.kind());
+    if (route == null) {
+      throw otherVersion(
+          job,
+          "this worker has no handler for the kind \"" + job.kind() + "\"",
+          "add one with Router.on");
+    }
+    run(route, job);
+  }
+
+  private <T> void run(Route<T> route, Delivery job) throws Exception {
+    Kind<T> kind = route.kind();
+    KindAttempt<T> attempt = new KindAttempt<>(route, job, limits);
+    job.setKindAttempt(attempt);
+    T argument;
+    try {
+      argument = kind.codec().decode(job.body());
+    } catch (IncompatibleCall incompatible) {
+      throw otherVersion(
+          job,
+          kind + " of this worker cannot take the call: " + incompatible.getMessage(),
+          "deploy a worker whose kind takes it");
+    }
+    if (job.attempt() > kind.attemptsMax()) {
+      throw new JobCrashedException(kind);
+    }
+    JobKey key = JobKey.of(job);
+    if (!running.add(key)) {
+      // Otherwise the retries of one hanging job would take every slot.
+      logWaiting(
+          job,
+          job.label()
+              + " waits for an earlier attempt that still runs; restart the worker if that hangs");
+      throw new Snooze(PREDECESSOR_SNOOZE);
+    }
+    try {
+      attempt.run(argument);
+    } finally {
+      running.remove(key);
+    }
+  }
+
+  /** Returns a snooze, or an ordinary failure once the job has waited long enough. */
+  private RuntimeException otherVersion(Delivery job, String problem, String remedy) {
     Duration waited = Duration.between(dueAt(job), Instant.now());
-    if (waited.compareTo(UNKNOWN_KIND_WAIT) > 0) {
-      return new IllegalStateException(problem + "; add one with Router.on");
+    if (waited.compareTo(OTHER_VERSION_WAIT) > 0) {
+      return new IllegalStateException(problem + "; " + remedy);
     }
-    if (shouldLog(job.kind())) {
-      job.log()
-          .error(
-              job.queue()
-                  + ": "
-                  + problem
-                  + "; its messages wait up to an hour for a worker that has one",
-              null);
-    }
+    logWaiting(
+        job,
+        job.queue()
+            + ": "
+            + problem
+            + "; such jobs wait up to an hour for a worker that can run them");
     long seconds =
         Math.min(Math.max(waited.toSeconds() / 10, SNOOZE_SECONDS_MIN), SNOOZE_SECONDS_MAX);
     return new Snooze(Duration.ofSeconds(seconds));
+  }
+
+  /** Logs at most once a minute for each kind. */
+  private void logWaiting(Delivery job, String line) {
+    if (shouldLog(job.kind())) {
+      job.log().error(line, null);
+    }
   }
 
   private static Instant dueAt(Delivery job) {

@@ -1,5 +1,6 @@
 package bbq.client;
 
+import io.grpc.Context;
 import io.grpc.Deadline;
 import io.grpc.Status;
 import java.time.Duration;
@@ -41,6 +42,11 @@ final class Worker {
   /** The same for all queues, so that the server sees a crash of the worker as one event. */
   private final String sessionId = RandomId.generate();
 
+  private final StartChecks checks;
+
+  /** The context of the checks' calls. It is cancelled when the worker has stopped. */
+  private final Context.CancellableContext checkCalls = Context.ROOT.withCancellation();
+
   private final Log log;
   private final Tracing tracing;
   private final LivenessFile liveness;
@@ -58,15 +64,17 @@ final class Worker {
   private boolean isGraceOver;
   private Deadline nextTickAt = Waits.deadline(Session.CHECK_INTERVAL);
 
-  /** Set if cancelled handlers hold all slots of a queue. */
-  private CallException stuckError;
+  /** Set if the checks have failed, or if cancelled handlers hold all slots of a queue. */
+  private CallException error;
 
   Worker(
       Connection connection,
       Function<String, PlainCalls> plain,
       QueueHandlers byName,
-      WorkOptions options) {
+      WorkOptions options,
+      StartChecks checks) {
     this.options = options;
+    this.checks = checks;
     log = connection.log();
     tracing = connection.tracing();
     liveness = new LivenessFile(options.livenessFile(), log);
@@ -90,8 +98,8 @@ final class Worker {
     } finally {
       leave();
     }
-    if (stuckError != null) {
-      throw stuckError;
+    if (error != null) {
+      throw error;
     }
     sessions().forEach(Session::throwIfFailed);
   }
@@ -101,8 +109,11 @@ final class Worker {
       try {
         // The shutdown hook does not know a worker that starts after it.
         isStopping |= options.stopsOnSignals() && Threads.isJvmExiting();
-        if (!isStopping) {
-          sessions().forEach(Session::open);
+        if (checks.isEmpty()) {
+          open();
+        } else if (!isStopping) {
+          // In the background, so that a worker that waits for the server can be stopped.
+          Threads.run(checkCalls.wrap(this::checkAndOpen));
         }
         superviseUntilStop();
       } finally {
@@ -113,8 +124,32 @@ final class Worker {
     }
   }
 
+  private void open() {
+    if (!isStopping) {
+      sessions().forEach(Session::open);
+    }
+  }
+
+  private void checkAndOpen() {
+    try {
+      checks.run();
+      synchronized (lock) {
+        open();
+      }
+    } catch (CallException refusal) {
+      synchronized (lock) {
+        if (!isStopping) {
+          isStopping = true;
+          error = refusal;
+          lock.notifyAll();
+        }
+      }
+    }
+  }
+
   private void leave() {
     try {
+      checkCalls.cancel(null);
       Session.leaveAll(sessions());
     } finally {
       pool.shutdown();
@@ -256,7 +291,7 @@ final class Worker {
         stuckAt = Waits.deadline(Collections.max(List.of(options.grace(), CLEANUP_TIMEOUT)));
       } else if (stuckAt.isExpired()) {
         isStopping = true;
-        stuckError =
+        error =
             new CallException(
                 Status.Code.ABORTED,
                 "all slots of a queue are held by cancelled handlers that do not return: "
@@ -382,7 +417,7 @@ final class Worker {
             delivery.onLost(null);
             setThread(null);
             span.end(failure);
-            Endings.settle(delivery, failure, Duration.ofNanos(System.nanoTime() - startedAtNanos));
+            Endings.finish(delivery, failure, Duration.ofNanos(System.nanoTime() - startedAtNanos));
             return null;
           });
     }
@@ -420,7 +455,12 @@ final class Worker {
       if (fromExit.length > 0) {
         Throwable failure = new IllegalStateException("the handler called System.exit");
         failure.setStackTrace(fromExit);
-        Endings.settle(delivery, failure, Duration.ofNanos(System.nanoTime() - startedAtNanos));
+        // Without a kind's hook, which must not run under the worker's lock.
+        Endings.settle(
+            delivery,
+            failure,
+            Nack.forFailure(failure),
+            Duration.ofNanos(System.nanoTime() - startedAtNanos));
       }
       return fromExit.length > 0;
     }

@@ -5,9 +5,12 @@ import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import bbq.client.testing.TestServer;
+import bbq.v1.CreateTokenRequest;
 import bbq.v1.GetQueueRequest;
+import bbq.v1.Grant;
 import bbq.v1.PeekMessagesRequest;
 import bbq.v1.PeekedMessage;
+import bbq.v1.Permission;
 import bbq.v1.QueueStats;
 import com.google.protobuf.Any;
 import com.google.rpc.ErrorInfo;
@@ -58,6 +61,18 @@ final class Fixtures {
     String name = "q-" + UUID.randomUUID();
     admin().ensureQueue(name, settings);
     return name;
+  }
+
+  /** Returns the profile of a new token that has only this permission on a queue. */
+  static Profile profileWith(Permission permission, String queue) {
+    CreateTokenRequest request =
+        CreateTokenRequest.newBuilder()
+            .setName("t-" + UUID.randomUUID())
+            .addGrants(Grant.newBuilder().setPermission(permission).setQueuePattern(queue))
+            .build();
+    return server()
+        .profile()
+        .withToken(admin().admin(calls -> calls.createToken(request)).getSecret());
   }
 
   static QueueStats stats(String queue) {

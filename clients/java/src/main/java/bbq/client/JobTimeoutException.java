@@ -1,0 +1,13 @@
+package bbq.client;
+
+/**
+ * The failure of an attempt that has exceeded {@link Kind#timeout(java.time.Duration)}. The stack
+ * trace is the handler's at the timeout. What the handler throws later is a suppressed exception.
+ */
+public final class JobTimeoutException extends BbqException {
+  private static final long serialVersionUID = 1L;
+
+  JobTimeoutException(Kind<?> kind) {
+    super(kind + " exceeded its timeout of " + kind.timeout().toMillis() + " ms", null);
+  }
+}

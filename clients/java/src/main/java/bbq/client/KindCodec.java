@@ -1,0 +1,199 @@
+package bbq.client;
+
+import com.fasterxml.jackson.core.JsonParser;
+import com.fasterxml.jackson.core.JsonProcessingException;
+import com.fasterxml.jackson.core.JsonToken;
+import com.fasterxml.jackson.databind.ObjectReader;
+import com.fasterxml.jackson.databind.util.TokenBuffer;
+import com.google.protobuf.ByteString;
+import java.io.IOException;
+import java.util.ArrayList;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+
+/**
+ * Converts between a kind's argument and a message's body; see "Wire format" in
+ * docs/reference/tasks.md.
+ *
+ * <p>Invariants: a worker takes the whole call or none of it. A body that the same version of the
+ * kind cannot read fails the enqueue. Values wait as tokens, which keep every digit of a number.
+ */
+final class KindCodec<T> {
+  private static final ByteString NO_ARGUMENTS = ByteString.copyFromUtf8("{\"args\":[]}");
+  private static final ByteString BEFORE_ARGUMENT = ByteString.copyFromUtf8("{\"args\":[");
+  private static final ByteString AFTER_ARGUMENT = ByteString.copyFromUtf8("]}");
+
+  /** A well-formed call that only another version of the kind can take. */
+  static final class IncompatibleCall extends Exception {
+    private static final long serialVersionUID = 1L;
+
+    IncompatibleCall(String problem) {
+      super(problem);
+    }
+  }
+
+  /** {@code names} are the positional parameters of a caller in Python. */
+  private record Call(
+      List<TokenBuffer> args, Map<String, TokenBuffer> kwargs, List<String> names) {}
+
+  /** What the call of a {@code Void} kind must fit. */
+  private record NoArgument() {}
+
+  private final Class<T> type;
+  private final boolean hasArgument;
+  private final ObjectReader reader;
+
+  KindCodec(Class<T> type) {
+    this.type = type;
+    boolean isEmptyRecord = type.isRecord() && type.getRecordComponents().length == 0;
+    hasArgument = type != Void.class && !isEmptyRecord;
+    reader = Json.strictReader(type == Void.class ? NoArgument.class : type);
+  }
+
+  ByteString encode(T argument) {
+    if (!hasArgument) {
+      return NO_ARGUMENTS;
+    }
+    if (argument == null) {
+      throw new IllegalArgumentException("the argument is null; pass a " + type.getName());
+    }
+    ByteString json = Json.encode(argument);
+    try {
+      reader.readValue(json.newInput());
+    } catch (IOException unreadable) {
+      // For example, Jackson writes a field for a method such as isValid(), and cannot read it.
+      throw new IllegalArgumentException(
+          "a worker could not read this "
+              + type.getName()
+              + " from its JSON: "
+              + describe(unreadable)
+              + "; give the class a constructor for its fields, and put @JsonIgnore on other"
+              + " getters",
+          unreadable);
+    }
+    return BEFORE_ARGUMENT.concat(json).concat(AFTER_ARGUMENT);
+  }
+
+  /** Returns null only for {@code Void}. Throws {@link Permanent} if the body is not a call. */
+  T decode(byte[] body) throws IncompatibleCall {
+    Call call = parse(body);
+    try {
+      T argument = bind(call);
+      if (argument == null && hasArgument) {
+        throw new IncompatibleCall("the argument is null, not a " + type.getName());
+      }
+      return type == Void.class ? null : argument;
+    } catch (IOException mismatch) {
+      throw new IncompatibleCall(describe(mismatch));
+    }
+  }
+
+  private T bind(Call call) throws IOException, IncompatibleCall {
+    if (call.args().size() == 1 && call.kwargs().isEmpty()) {
+      TokenBuffer only = call.args().get(0);
+      // An object is never tried as a field: a newer version's argument could fit there by chance.
+      boolean mayBeField = !call.names().isEmpty() && only.firstToken() != JsonToken.START_OBJECT;
+      if (!mayBeField) {
+        return reader.readValue(only.asParser(reader));
+      }
+      try {
+        T argument = reader.readValue(only.asParser(reader));
+        if (argument != null) {
+          return argument;
+        }
+      } catch (JsonProcessingException notTheArgument) {
+        // Python's welcome.enqueue(7) means {"user_id": 7}.
+      }
+    }
+    return reader.readValue(asObject(call).asParser(reader));
+  }
+
+  /** Returns one object with a field for each argument. */
+  private static TokenBuffer asObject(Call call) throws IOException, IncompatibleCall {
+    if (call.args().size() > call.names().size()) {
+      int count = call.args().size() + (call.kwargs().isEmpty() ? 0 : 1);
+      throw new IncompatibleCall("the call has " + count + " arguments, and a kind takes one");
+    }
+    Map<String, TokenBuffer> fields = new LinkedHashMap<>(call.kwargs());
+    for (int i = 0; i < call.args().size(); i++) {
+      if (fields.put(call.names().get(i), call.args().get(i)) != null) {
+        throw new IncompatibleCall("the call has two values for " + call.names().get(i));
+      }
+    }
+    TokenBuffer object = new TokenBuffer(null, false);
+    object.writeStartObject();
+    for (Map.Entry<String, TokenBuffer> field : fields.entrySet()) {
+      object.writeFieldName(field.getKey());
+      object.append(field.getValue());
+    }
+    object.writeEndObject();
+    return object;
+  }
+
+  private Call parse(byte[] body) {
+    Call call = new Call(new ArrayList<>(), new LinkedHashMap<>(), new ArrayList<>());
+    if (body.length == 0) {
+      return call;
+    }
+    try (JsonParser parser = reader.createParser(body)) {
+      requireCall(parser.nextToken() == JsonToken.START_OBJECT);
+      boolean hasArguments = false;
+      boolean hasOtherKeys = false;
+      for (String key = parser.nextFieldName(); key != null; key = parser.nextFieldName()) {
+        boolean isArguments = key.equals("args") || key.equals("kwargs");
+        hasArguments |= isArguments;
+        hasOtherKeys |= !isArguments;
+        parseValue(key, parser, call);
+      }
+      requireCall((hasArguments || !hasOtherKeys) && parser.nextToken() == null);
+      return call;
+    } catch (IOException malformed) {
+      throw new Permanent("the body of a job is not JSON: " + describe(malformed));
+    }
+  }
+
+  /** Reads the value of one of the body's keys into {@code call}. */
+  private static void parseValue(String key, JsonParser parser, Call call) throws IOException {
+    JsonToken start = parser.nextToken();
+    if (key.equals("args") && start != JsonToken.VALUE_NULL) {
+      requireCall(start == JsonToken.START_ARRAY);
+      while (parser.nextToken() != JsonToken.END_ARRAY) {
+        call.args().add(copyValue(parser));
+      }
+    } else if (key.equals("kwargs") && start != JsonToken.VALUE_NULL) {
+      requireCall(start == JsonToken.START_OBJECT);
+      for (String name = parser.nextFieldName(); name != null; name = parser.nextFieldName()) {
+        parser.nextToken();
+        call.kwargs().put(name, copyValue(parser));
+      }
+    } else if (key.equals("names") && start == JsonToken.START_ARRAY) {
+      while (parser.nextToken() != JsonToken.END_ARRAY) {
+        call.names().add(parser.getText());
+        parser.skipChildren();
+      }
+    } else {
+      parser.skipChildren();
+    }
+  }
+
+  private static TokenBuffer copyValue(JsonParser parser) throws IOException {
+    TokenBuffer value = new TokenBuffer(parser);
+    value.copyCurrentStructure(parser);
+    return value;
+  }
+
+  private static void requireCall(boolean isCall) {
+    if (!isCall) {
+      throw new Permanent(
+          "the body of a job must be empty, or like {\"args\": [{\"id\": 7}]}; build it with"
+              + " Kind.message");
+    }
+  }
+
+  private static String describe(IOException error) {
+    return error instanceof JsonProcessingException known
+        ? known.getOriginalMessage()
+        : error.toString();
+  }
+}

@@ -1,0 +1,93 @@
+package bbq.client;
+
+import bbq.v1.GetQueueRequest;
+import io.grpc.Context;
+import io.grpc.Status;
+import java.time.Duration;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+
+/**
+ * What a worker does before it takes jobs of a {@link Kind}: it creates the kinds' missing queues,
+ * and checks their options against the queues' settings.
+ *
+ * <p>Invariants: an existing queue is never changed, and needs only the permission {@code consume}.
+ * A kind is checked only against the queue that it declares.
+ */
+final class StartChecks {
+  /** Shorter than a call's usual deadline, so that an outage is logged early. */
+  private static final Duration CALL_TIMEOUT = Duration.ofSeconds(5);
+
+  private final Client client;
+  private final Connection connection;
+  private final Map<String, List<Kind<?>>> kindsByQueue = new LinkedHashMap<>();
+
+  StartChecks(Client client, Connection connection, QueueHandlers handlers) {
+    this.client = client.withDeadline(CALL_TIMEOUT);
+    this.connection = connection;
+    for (Map.Entry<String, Handler> served : handlers.byQueue().entrySet()) {
+      if (served.getValue() instanceof Router router) {
+        List<Kind<?>> kinds = router.kindsByQueue().get(served.getKey());
+        if (kinds != null) {
+          kindsByQueue.put(served.getKey(), kinds);
+        }
+      }
+    }
+  }
+
+  boolean isEmpty() {
+    return kindsByQueue.isEmpty();
+  }
+
+  /**
+   * Waits for the server until the current gRPC context is cancelled. Throws {@link CallException}
+   * if the worker must not start.
+   */
+  void run() {
+    Backoff backoff = new Backoff();
+    boolean isOutageLogged = false;
+    while (true) {
+      try {
+        kindsByQueue.forEach(this::check);
+        break;
+      } catch (CallException error) {
+        boolean isOutage =
+            error.code() == Status.Code.DEADLINE_EXCEEDED
+                || (error.isTransient() && !error.needsPerson());
+        if (!isOutage || Context.current().isCancelled()) {
+          throw error;
+        }
+        if (!isOutageLogged) {
+          isOutageLogged = true;
+          connection.log().warn("the worker is waiting for the server: " + error.getMessage());
+        }
+        connection.pause(backoff.next(error));
+      }
+    }
+    if (isOutageLogged) {
+      connection.log().warn("the server is back");
+    }
+  }
+
+  private void check(String queue, List<Kind<?>> kinds) {
+    bbq.v1.QueueSettings settings;
+    try {
+      settings = settingsOf(queue);
+    } catch (CallException error) {
+      if (!error.hasReason("QUEUE_NOT_FOUND")) {
+        throw error;
+      }
+      client.createMissingQueue(queue);
+      settings = settingsOf(queue);
+    }
+    for (Kind<?> kind : kinds) {
+      kind.checkAgainst(settings);
+    }
+  }
+
+  private bbq.v1.QueueSettings settingsOf(String queue) {
+    GetQueueRequest request = GetQueueRequest.newBuilder().setName(queue).build();
+    return client.admin(calls -> calls.getQueue(request)).getQueue().getSettings();
+  }
+}

@@ -1,0 +1,280 @@
+package bbq.client;
+
+import static bbq.client.Fixtures.admin;
+import static bbq.client.Fixtures.failureOf;
+import static bbq.client.Fixtures.newQueue;
+import static bbq.client.Fixtures.next;
+import static bbq.client.Fixtures.peek;
+import static bbq.client.Fixtures.profileWith;
+import static bbq.client.Fixtures.until;
+import static bbq.v1.Permission.PERMISSION_CONSUME;
+import static bbq.v1.Permission.PERMISSION_PUBLISH;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import bbq.client.MessageStatus.State;
+import io.grpc.Status;
+import java.io.IOException;
+import java.time.Duration;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.UUID;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicInteger;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+
+/** Tests kinds with a real worker and server. */
+@Timeout(120)
+class KindWorkerTest {
+  record Welcome(long userId) {}
+
+  private static final Welcome SEVEN = new Welcome(7);
+  private static final Duration BRIEF = Duration.ofMillis(50);
+  private static final Duration HOUR = Duration.ofHours(1);
+
+  /** The queue does not exist yet. */
+  private final String queue = "q-" + UUID.randomUUID();
+
+  private final Kind<Welcome> welcome = Kind.of("welcome", Welcome.class).queue(queue);
+  private final RecordingLogger logger = new RecordingLogger();
+  private final ClientOptions logged = new ClientOptions().logger(logger);
+  private final Client client = Client.connect(Fixtures.server().profile(), logged);
+  private final BlockingQueue<Throwable> finalErrors = new LinkedBlockingQueue<>();
+  private final KindHandler.FailureHook<Welcome> hook =
+      (job, argument, error) -> finalErrors.add(error);
+
+  /** Joining it ignores interrupts. */
+  private final CompletableFuture<Void> mayReturn = new CompletableFuture<>();
+
+  @AfterEach
+  void close() {
+    mayReturn.complete(null);
+    client.close();
+  }
+
+  @Test
+  void anEnqueueCreatesItsQueueAndTakesOptions() {
+    assertFalse(welcome.enqueue(client, SEVEN, job -> job.id("a").delay(HOUR)).duplicate());
+    assertTrue(welcome.enqueue(client, SEVEN, job -> job.id("a")).duplicate());
+    assertEquals(State.SCHEDULED, client.getMessage(queue, "a").state());
+  }
+
+  @Test
+  void aTokenThatMayNotCreateTheQueueIsToldSo() {
+    try (Client producer = Client.connect(profileWith(PERMISSION_PUBLISH, queue));
+        Client consumer = Client.connect(profileWith(PERMISSION_CONSUME, queue))) {
+      for (CallException error :
+          List.of(
+              assertThrows(CallException.class, () -> welcome.enqueue(producer, SEVEN)),
+              assertThrows(CallException.class, () -> consumer.work(succeeding(welcome))))) {
+        assertEquals(Status.Code.PERMISSION_DENIED, error.code());
+        assertTrue(error.getMessage().contains("may not create it"), error.getMessage());
+      }
+    }
+  }
+
+  @Test
+  void oneWorkerCreatesAndServesTheQueuesOfAllKinds() throws Exception {
+    Kind<Void> tick = Kind.of("tick", Void.class).queue(queue + "-ticks");
+    BlockingQueue<String> served = new LinkedBlockingQueue<>();
+    work(
+        client,
+        new Router()
+            .on(welcome, (job, argument) -> served.add(argument.toString()))
+            .on(tick, (job, none) -> served.add(job.queue())),
+        new WorkOptions());
+    until("both queues exist", () -> exists(queue) && exists(tick.queue()));
+    welcome.enqueue(client, SEVEN);
+    tick.enqueue(client, null);
+    assertEquals(Set.of(SEVEN.toString(), tick.queue()), Set.of(next(served), next(served)));
+  }
+
+  @Test
+  void aWorkerNeedsOnlyConsumeOnAnExistingQueue() throws Exception {
+    admin().ensureQueue(queue, new QueueSettings().maxAttempts(3).processingTimeout(HOUR));
+    welcome.enqueue(client, SEVEN, job -> job.id("a"));
+    try (Client consumer = Client.connect(profileWith(PERMISSION_CONSUME, queue))) {
+      work(consumer, succeeding(welcome.attempts(3).timeout(HOUR)), new WorkOptions());
+      assertEquals("\"hello 7\"", outcome().resultText());
+    }
+  }
+
+  @Test
+  void aWorkerRefusesAQueueThatWouldOverruleAKind() {
+    Map<String, QueueSettings> conflicts =
+        Map.of(
+            "maxAttempts is 2", new QueueSettings().maxAttempts(2),
+            "circuit breaker", new QueueSettings().circuitBreaker(5),
+            "processingTimeout is 60000 ms",
+                new QueueSettings().processingTimeout(Duration.ofMinutes(1)),
+            "at-most-once", new QueueSettings().delivery(QueueSettings.DeliveryMode.AT_MOST_ONCE));
+    conflicts.forEach(
+        (problem, settings) -> {
+          String other = newQueue(settings);
+          Router router = succeeding(welcome.queue(other).attempts(3).timeout(HOUR));
+          for (CallException error :
+              List.of(
+                  assertThrows(CallException.class, () -> client.work(router)),
+                  assertThrows(CallException.class, () -> client.work(other, router)))) {
+            assertEquals(Status.Code.FAILED_PRECONDITION, error.code());
+            assertTrue(error.getMessage().contains(problem), error.getMessage());
+          }
+        });
+  }
+
+  @Test
+  void aWorkerWaitsForTheServerAndCanBeStoppedMeanwhile() throws Exception {
+    welcome.enqueue(client, SEVEN, job -> job.id("a"));
+    try (Relay relay = new Relay();
+        Client patient = relay.client(logged)) {
+      var held = relay.hold("GetQueue");
+      Client stopped = relay.client();
+      var worked = work(stopped, succeeding(welcome), new WorkOptions());
+      next(held);
+      stopped.close();
+      worked.get();
+
+      work(patient, succeeding(welcome), new WorkOptions());
+      assertTrue(next(logger.lines).contains("waiting for the server"));
+      assertEquals(List.of(), relay.calls("Subscribe"));
+      relay.pass("GetQueue");
+      assertEquals(State.SUCCEEDED, outcome().state());
+    }
+  }
+
+  @Test
+  void aJobFailsForGoodAtItsKindsLastAttempt() throws Exception {
+    IOException refusal = new IOException("refused");
+    welcome.enqueue(client, SEVEN, job -> job.id("a"));
+    work(
+        client,
+        new Router().on(welcome.attempts(2).backoff(Duration.ZERO), (job, seven) -> refusal, hook),
+        new WorkOptions());
+    assertEquals(List.of(State.DEAD, 2), List.of(outcome().state(), outcome().attempts()));
+    assertEquals(List.of(refusal), List.copyOf(finalErrors));
+    assertTrue(next(logger.lines).matches("WARNING .* outcome=retrying .*"));
+    assertTrue(
+        next(logger.lines).matches("ERROR .* outcome=dead error=\"java.io.IOException: refused\""));
+  }
+
+  @Test
+  void jobsOfAnotherVersionAreLoggedOnceAMinute() throws Exception {
+    admin().ensureQueue(queue);
+    Message newer = Message.of("{\"args\":[{\"new\":1}]}").kind("welcome");
+    client.publishAll(queue, List.of(newer, newer));
+    work(client, succeeding(welcome), new WorkOptions());
+    until("both are snoozed", () -> Fixtures.stats(queue).getScheduled() == 2);
+    assertTrue(next(logger.lines).matches("ERROR .*\"new\".*wait up to an hour.*"));
+    assertEquals(List.of(), List.copyOf(logger.lines));
+  }
+
+  @Test
+  void theEndOfTheGracePeriodIsNotAFailure() throws Exception {
+    CountDownLatch started = new CountDownLatch(1);
+    welcome.enqueue(client, SEVEN, job -> job.id("a"));
+    KindHandler<Welcome> waiting =
+        (job, seven) -> {
+          started.countDown();
+          new CountDownLatch(1).await();
+        };
+    work(
+        client,
+        new Router().on(welcome.attempts(1), waiting, hook),
+        new WorkOptions().grace(Duration.ZERO));
+    started.await();
+    client.close();
+    Fixtures.untilCounts(queue, 1, 0);
+    assertEquals(List.of(), List.copyOf(finalErrors));
+  }
+
+  @Test
+  void aTimedOutJobKeepsItsLeaseUntilItsHandlerReturns() throws Exception {
+    BlockingQueue<Delivery> started = new LinkedBlockingQueue<>();
+    welcome.enqueue(client, SEVEN, job -> job.id("a"));
+    KindHandler<Welcome> slow =
+        (job, seven) -> {
+          started.add(job);
+          mayReturn.join();
+        };
+    work(
+        client,
+        new Router(new KindAttempt.Limits(HOUR, HOUR))
+            .on(welcome.attempts(1).timeout(BRIEF), slow, hook),
+        new WorkOptions());
+    until("the timeout", next(started)::isCancelRequested);
+    assertEquals(State.RUNNING, client.getMessage(queue, "a").state());
+    mayReturn.complete(null);
+    assertEquals(State.DEAD, outcome().state());
+    assertInstanceOf(JobTimeoutException.class, next(finalErrors));
+  }
+
+  @Test
+  void theRetryOfAStuckHandlerWaitsForIt() throws Exception {
+    AtomicInteger runs = new AtomicInteger();
+    welcome.enqueue(client, SEVEN, job -> job.id("a"));
+    KindHandler<Welcome> stuck =
+        (job, seven) -> {
+          runs.incrementAndGet();
+          mayReturn.join();
+        };
+    work(
+        client,
+        impatient().on(welcome.backoff(Duration.ZERO).timeout(BRIEF), stuck),
+        new WorkOptions());
+    until(
+        "the retry is put back",
+        () -> logger.lines.stream().anyMatch(line -> line.contains("an earlier attempt")));
+    assertEquals(1, runs.get());
+    mayReturn.complete(null);
+    assertEquals(State.SUCCEEDED, outcome().state());
+    assertEquals(1, logger.lines.stream().filter(line -> line.contains(" attempt=1 ")).count());
+  }
+
+  @Test
+  void aWorkerWhoseSlotsAreAllStuckFailsTheirJobsAndExits() throws Exception {
+    welcome.enqueue(client, SEVEN, job -> job.id("a"));
+    Router router =
+        impatient().on(welcome.attempts(1).timeout(BRIEF), (job, seven) -> mayReturn.join(), hook);
+    var worked = work(client, router, new WorkOptions().concurrency(1).grace(Duration.ZERO));
+    assertEquals(Status.Code.ABORTED, failureOf(worked).code());
+    assertEquals(State.DEAD, outcome().state());
+    assertInstanceOf(JobTimeoutException.class, next(finalErrors));
+    assertTrue(next(logger.lines).matches("ERROR .* outcome=dead .*JobTimeoutException.*"));
+  }
+
+  /** Gives up on a handler soon after its timeout. */
+  private static Router impatient() {
+    return new Router(new KindAttempt.Limits(BRIEF, HOUR));
+  }
+
+  private static Router succeeding(Kind<Welcome> kind) {
+    return new Router().on(kind, (job, argument) -> "hello " + argument.userId());
+  }
+
+  private static CompletableFuture<Void> work(Client worker, Router router, WorkOptions options) {
+    return CompletableFuture.runAsync(() -> worker.work(router, options), Threads::run);
+  }
+
+  private MessageStatus outcome() throws TimeoutException {
+    return admin().waitForMessage(queue, "a", Duration.ofSeconds(90));
+  }
+
+  private static boolean exists(String name) {
+    try {
+      peek(name);
+      return true;
+    } catch (CallException missing) {
+      return false;
+    }
+  }
+}
