@@ -332,11 +332,11 @@ func TestAScheduleWithAnIDRunsOnRequestButNotBesideItsLastRun(t *testing.T) {
 	ctx, client := t.Context(), direct(t)
 	queue := newQueue(t, client)
 	spec := ScheduleSpec{Cron: "@daily", Queue: queue, Paused: true, Message: Message{ID: "run"}}
-	must(client.CreateSchedule(ctx, queue, spec))
+	must(client.EnsureSchedule(ctx, queue, spec))
 	is(t, "the first run", must(client.RunSchedule(ctx, queue)), Published{1, false})
 	is(t, "the second run", must(client.RunSchedule(ctx, queue)), Published{1, true})
 	spec.Message.Replace = true
-	updated := must(client.UpdateSchedule(ctx, queue, spec)).Spec.Message
+	updated := must(client.EnsureSchedule(ctx, queue, spec)).Spec.Message
 	is(t, "the message", updated.ID == "run" && updated.Replace, true)
 	is(t, "a replacing run", must(client.RunSchedule(ctx, queue)), Published{2, false})
 }

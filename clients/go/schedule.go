@@ -14,7 +14,8 @@ import (
 // ScheduleSpec is the configuration of a schedule.
 type ScheduleSpec struct {
 	// Cron has five fields: minute, hour, day of month, month and day of week. A sixth in front gives the
-	// second. Aliases such as @daily work too.
+	// second. Aliases such as @daily work too. "@every 90m" fires at the multiples of an interval since the Unix
+	// epoch; its units are d, h, m and s, so "@every " + interval.String() works for whole seconds.
 	Cron string
 	// TimeZone is an IANA name such as Europe/Berlin; empty means UTC.
 	TimeZone string
@@ -28,7 +29,8 @@ type ScheduleSpec struct {
 	SkipMissed bool
 	// MissedAfter is how late a time must be to count as missed: 1 s to 30 days; 0 means 10 s.
 	MissedAfter time.Duration
-	// Paused stops the schedule, without its times counting as missed.
+	// Paused stops the schedule, without its times counting as missed. False does not resume a schedule;
+	// [Client.ResumeSchedule] does.
 	Paused bool
 }
 
@@ -46,22 +48,6 @@ type Schedule struct {
 	LastFiredAt, LastSkippedAt time.Time
 	// Problem says why the schedule cannot publish, and what to do. It is empty if nothing is wrong.
 	Problem string
-}
-
-// lastBaselineField is the highest field number of a ScheduleSpec that every server knows. It never changes.
-const lastBaselineField = 7
-
-// specMask names the fields that an update replaces. An older server refuses a path that it does not know, so a
-// field above lastBaselineField is named only if it is set.
-func specMask(spec *bbqv1.ScheduleSpec) *fieldmaskpb.FieldMask {
-	mask := &fieldmaskpb.FieldMask{}
-	fields := spec.ProtoReflect().Descriptor().Fields()
-	for i := 0; i < fields.Len(); i++ {
-		if field := fields.Get(i); field.Number() <= lastBaselineField || spec.ProtoReflect().Has(field) {
-			mask.Paths = append(mask.Paths, string(field.Name()))
-		}
-	}
-	return mask
 }
 
 func (s ScheduleSpec) wire() (*bbqv1.ScheduleSpec, error) {
@@ -97,25 +83,35 @@ func toSchedule(wire *bbqv1.Schedule) Schedule {
 	return schedule
 }
 
-// CreateSchedule creates a schedule. It succeeds if one exists with the same spec, and fails with
-// SCHEDULE_EXISTS if that differs, or with TOO_MANY_SCHEDULES. A bad cron line or zone is InvalidArgument.
-func (c *Client) CreateSchedule(ctx context.Context, name string, spec ScheduleSpec) (Schedule, error) {
+// EnsureSchedule creates a schedule or replaces its whole spec, so a program can call it at every start. A field
+// that the spec omits returns to its default, but a paused schedule stays paused.
+//
+// It needs the permission manage, and fails with QUEUE_NOT_FOUND or TOO_MANY_SCHEDULES. A bad cron line or zone is
+// InvalidArgument.
+func (c *Client) EnsureSchedule(ctx context.Context, name string, spec ScheduleSpec) (Schedule, error) {
 	wire, err := spec.wire()
 	if err != nil {
 		return Schedule{}, err
 	}
-	response, err := c.Admin.CreateSchedule(ctx, &bbqv1.CreateScheduleRequest{Name: name, Spec: wire})
+	response, err := c.Admin.UpdateSchedule(ctx,
+		&bbqv1.UpdateScheduleRequest{Name: name, Spec: wire, AllowMissing: true})
 	return toSchedule(response.GetSchedule()), err
 }
 
-// UpdateSchedule replaces a schedule's whole spec. It fails with SCHEDULE_NOT_FOUND if there is none.
-func (c *Client) UpdateSchedule(ctx context.Context, name string, spec ScheduleSpec) (Schedule, error) {
-	wire, err := spec.wire()
-	if err != nil {
-		return Schedule{}, err
-	}
-	response, err := c.Admin.UpdateSchedule(ctx, &bbqv1.UpdateScheduleRequest{Name: name, Spec: wire,
-		UpdateMask: specMask(wire)})
+// PauseSchedule stops a schedule until [Client.ResumeSchedule]. It fails with SCHEDULE_NOT_FOUND if there is none.
+func (c *Client) PauseSchedule(ctx context.Context, name string) (Schedule, error) {
+	return c.updatePaused(ctx, name, &bbqv1.ScheduleSpec{Paused: true})
+}
+
+// ResumeSchedule continues a paused schedule with its next time from now. It fails with SCHEDULE_NOT_FOUND if
+// there is none.
+func (c *Client) ResumeSchedule(ctx context.Context, name string) (Schedule, error) {
+	return c.updatePaused(ctx, name, &bbqv1.ScheduleSpec{Paused: false})
+}
+
+func (c *Client) updatePaused(ctx context.Context, name string, spec *bbqv1.ScheduleSpec) (Schedule, error) {
+	response, err := c.Admin.UpdateSchedule(ctx, &bbqv1.UpdateScheduleRequest{Name: name, Spec: spec,
+		UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"paused"}}})
 	return toSchedule(response.GetSchedule()), err
 }
 

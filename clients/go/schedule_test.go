@@ -34,8 +34,22 @@ func TestEveryFieldOfASpecAndItsMessageIsSentAndRead(t *testing.T) {
 	if read := toSchedule(&bbqv1.Schedule{Spec: wire}).Spec; !reflect.DeepEqual(read, spec) {
 		t.Fatal(read)
 	}
-	is(t, "the fields of an update", len(specMask(wire).Paths), wire.ProtoReflect().Descriptor().Fields().Len())
-	is(t, "the unset fields of an update", len(specMask(must(ScheduleSpec{}.wire())).Paths), 7)
 	delivery := new(Client).delivery("q", &bbqv1.Delivery{Message: wire.GetMessage()}, nil)
 	is(t, "the key of a delivery", delivery.FairnessKey, "f")
+}
+
+func TestEnsureScheduleReplacesTheSpecButKeepsAPause(t *testing.T) {
+	ctx, client := t.Context(), direct(t)
+	name := newQueue(t, client)
+	first := ScheduleSpec{Cron: "0 3 * * *", Queue: name, SkipMissed: true}
+	is(t, "the first spec skips", must(client.EnsureSchedule(ctx, name, first)).Spec.SkipMissed, true)
+	is(t, "paused", must(client.PauseSchedule(ctx, name)).Spec.Paused, true)
+	second := ScheduleSpec{Cron: "@every " + (90 * time.Minute).String(), Queue: name}
+	replaced := must(client.EnsureSchedule(ctx, name, second)).Spec
+	is(t, "still paused", replaced.Paused, true)
+	is(t, "the second spec skips", replaced.SkipMissed, false)
+	runs := must(client.ResumeSchedule(ctx, name)).NextRuns
+	is(t, "the interval", runs[1].Sub(runs[0]), 90*time.Minute)
+	second.Paused = true
+	is(t, "paused by its spec", must(client.EnsureSchedule(ctx, name, second)).Spec.Paused, true)
 }

@@ -40,17 +40,17 @@ func flowControl(w *fixture) {
 
 	name := w.queue + "-tick"
 	spec := bbq.ScheduleSpec{Cron: "* * * * * *", Queue: w.queue, Message: bbq.Message{Body: []byte("tick")}}
-	same("the number of next runs", len(get(w.client.CreateSchedule(w.ctx, name, spec)).NextRuns), 3)
+	same("the number of next runs", len(get(w.client.EnsureSchedule(w.ctx, name, spec)).NextRuns), 3)
 	tick := w.next(w.subscribe(1))
 	same("the message", fmt.Sprintf("%s of %s", tick.Body, tick.Attributes["bbq-schedule"]), "tick of "+name)
 	listed := get(w.client.ListSchedules(w.ctx, w.queue))
 	same("whether it is listed", len(listed) == 1 && listed[0].Name == name, true)
 	spec.Paused = true
-	same("the next runs while paused", len(get(w.client.UpdateSchedule(w.ctx, name, spec)).NextRuns), 0)
+	same("the next runs while paused", len(get(w.client.EnsureSchedule(w.ctx, name, spec)).NextRuns), 0)
 	must(w.client.DeleteSchedule(w.ctx, name))
 	_, err := w.client.GetSchedule(w.ctx, name)
 	refused("a deleted schedule", err, connect.CodeNotFound, "SCHEDULE_NOT_FOUND")
 
-	_, err = w.client.CreateSchedule(w.ctx, name, bbq.ScheduleSpec{Cron: "61 * * * *", Queue: w.queue})
+	_, err = w.client.EnsureSchedule(w.ctx, name, bbq.ScheduleSpec{Cron: "61 * * * *", Queue: w.queue})
 	same("the code for a bad cron line", bbq.CodeOf(err), connect.CodeInvalidArgument)
 }
