@@ -10,7 +10,7 @@ import (
 )
 
 // The README's commands install this checkout into an empty directory, and its programs compile there. The
-// last two, about jobs with an ID and about generated code, also run.
+// ones about kinds, jobs with an ID and generated code also run.
 func TestTheReadmeWorksAsPrinted(t *testing.T) {
 	page, err := os.ReadFile("README.md")
 	if err != nil {
@@ -37,7 +37,7 @@ func TestTheReadmeWorksAsPrinted(t *testing.T) {
 	}
 	run(strings.ReplaceAll(install[0], "/path/to/this/checkout/clients/go", here))
 	programs := blocks(string(page), "go")
-	if len(programs) != 5 {
+	if len(programs) != 6 {
 		t.Fatalf("%d programs", len(programs))
 	}
 	for i, program := range programs {
@@ -57,8 +57,11 @@ func TestTheReadmeWorksAsPrinted(t *testing.T) {
 	t.Setenv(tokenVariable, serverProfile.Token)
 	ca := must(serverProfile.pem("ca", serverProfile.CA))
 	t.Setenv(caVariable, writeFile(directory, "ca.pem", string(ca)))
-	run(`test "$(go run ./program3)" = "succeeded /exports/export-7.csv"`)
-	run(`test "$(go run ./program4)" = hello`)
+	run(`go build -o kinds ./program1; timeout 60 ./kinds 2>log & worker=$!
+		until grep -q 'welcome, user 7' log; do kill -0 $worker; sleep 0.05; done
+		kill $worker; wait $worker`)
+	run(`test "$(go run ./program4)" = "succeeded /exports/export-7.csv"`)
+	run(`test "$(go run ./program5)" = hello`)
 	counts(t, client, "jobs", 0, 0)
 }
 
