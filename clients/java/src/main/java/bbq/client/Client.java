@@ -7,7 +7,6 @@ import bbq.v1.AdminServiceGrpc.AdminServiceBlockingStub;
 import bbq.v1.Binding;
 import bbq.v1.CreateBindingRequest;
 import bbq.v1.CreateQueueRequest;
-import bbq.v1.CreateScheduleRequest;
 import bbq.v1.CreateTopicRequest;
 import bbq.v1.DeleteBindingRequest;
 import bbq.v1.DeleteScheduleRequest;
@@ -255,26 +254,42 @@ public final class Client implements AutoCloseable {
   }
 
   /**
-   * Creates a schedule, unless one exists with the same spec, and returns it with its next three
-   * times.
+   * Creates a schedule or replaces its whole configuration, and returns it with its next three
+   * times. A setting that {@code spec} omits goes back to its default, but a paused schedule stays
+   * paused. So a program can call this at every start. Needs the permission {@code manage}.
    *
-   * @throws CallException with the reason {@code SCHEDULE_EXISTS} if that spec differs, or {@code
-   *     TOO_MANY_SCHEDULES}; with the code {@code INVALID_ARGUMENT} for a bad cron line or zone
+   * @throws CallException with the reason {@code QUEUE_NOT_FOUND} or {@code TOO_MANY_SCHEDULES};
+   *     with the code {@code INVALID_ARGUMENT} for a bad cron line or zone
    */
-  public Schedule createSchedule(String name, ScheduleSpec spec) {
-    CreateScheduleRequest request =
-        CreateScheduleRequest.newBuilder().setName(name).setSpec(spec.wire()).build();
-    return admin(calls -> calls.createSchedule(request)).getSchedule();
-  }
-
-  /** Replaces a schedule's whole spec. Fails with {@code SCHEDULE_NOT_FOUND} if there is none. */
-  public Schedule updateSchedule(String name, ScheduleSpec spec) {
-    FieldMask mask = spec.updateMask();
+  public Schedule ensureSchedule(String name, ScheduleSpec spec) {
     UpdateScheduleRequest request =
         UpdateScheduleRequest.newBuilder()
             .setName(name)
             .setSpec(spec.wire())
-            .setUpdateMask(mask)
+            .setAllowMissing(true)
+            .build();
+    return admin(calls -> calls.updateSchedule(request)).getSchedule();
+  }
+
+  /**
+   * Stops a schedule, without its times counting as missed. Fails with {@code SCHEDULE_NOT_FOUND}
+   * if there is none.
+   */
+  public Schedule pauseSchedule(String name) {
+    return updatePaused(name, bbq.v1.ScheduleSpec.newBuilder().setPaused(true));
+  }
+
+  /** Starts a paused schedule again. Fails with {@code SCHEDULE_NOT_FOUND} if there is none. */
+  public Schedule resumeSchedule(String name) {
+    return updatePaused(name, bbq.v1.ScheduleSpec.newBuilder().setPaused(false));
+  }
+
+  private Schedule updatePaused(String name, bbq.v1.ScheduleSpec.Builder spec) {
+    UpdateScheduleRequest request =
+        UpdateScheduleRequest.newBuilder()
+            .setName(name)
+            .setSpec(spec)
+            .setUpdateMask(FieldMask.newBuilder().addPaths("paused"))
             .build();
     return admin(calls -> calls.updateSchedule(request)).getSchedule();
   }

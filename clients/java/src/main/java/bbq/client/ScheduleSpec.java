@@ -1,7 +1,6 @@
 package bbq.client;
 
 import bbq.v1.MissedPolicy;
-import com.google.protobuf.FieldMask;
 import java.time.Duration;
 
 /**
@@ -11,9 +10,6 @@ import java.time.Duration;
  * <p>Immutable: each setter returns a copy. A null argument throws {@link NullPointerException}.
  */
 public final class ScheduleSpec {
-  /** The highest field number that every server knows. It never changes. */
-  private static final int LAST_BASELINE_FIELD = 7;
-
   private final bbq.v1.ScheduleSpec wire;
 
   private ScheduleSpec(bbq.v1.ScheduleSpec.Builder wire) {
@@ -23,6 +19,8 @@ public final class ScheduleSpec {
   /**
    * Publishes to {@code queue}, which must exist in the schedule's namespace. {@code cron} has five
    * fields: minute, hour, day of month, month and day of week. A sixth in front gives the second.
+   * {@code cron} can also be an interval such as {@code @every 90m}, with the units d, h, m and s.
+   * The times are then the multiples of the interval since the Unix epoch.
    */
   public static ScheduleSpec of(String cron, String queue) {
     return new ScheduleSpec(bbq.v1.ScheduleSpec.newBuilder().setCron(cron).setQueue(queue));
@@ -54,26 +52,15 @@ public final class ScheduleSpec {
     return new ScheduleSpec(wire.toBuilder().setMissedAfter(Times.wire(time)));
   }
 
-  /** Whether the schedule is stopped, without its times counting as missed. False by default. */
+  /**
+   * Whether to stop the schedule, without its times counting as missed. False, the default, leaves
+   * a paused schedule paused; see {@link Client#resumeSchedule}.
+   */
   public ScheduleSpec paused(boolean paused) {
     return new ScheduleSpec(wire.toBuilder().setPaused(paused));
   }
 
   bbq.v1.ScheduleSpec wire() {
     return wire;
-  }
-
-  /**
-   * Names the fields to replace. A newer one is named only if it is set, or older servers would
-   * refuse.
-   */
-  FieldMask updateMask() {
-    FieldMask.Builder mask = FieldMask.newBuilder();
-    for (var field : bbq.v1.ScheduleSpec.getDescriptor().getFields()) {
-      if (field.getNumber() <= LAST_BASELINE_FIELD || wire.getAllFields().containsKey(field)) {
-        mask.addPaths(field.getName());
-      }
-    }
-    return mask.build();
   }
 }

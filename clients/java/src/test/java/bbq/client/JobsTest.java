@@ -136,7 +136,7 @@ class JobsTest {
 
   @Test
   void aScheduleWithAnIdDoesNotOverlapItself() {
-    client.createSchedule(
+    client.ensureSchedule(
         queue, ScheduleSpec.of("0 3 * * *", queue).message(job("a")).paused(true));
     Published first = client.runSchedule(queue);
     assertFalse(first.duplicate());

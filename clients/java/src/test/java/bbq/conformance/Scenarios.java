@@ -602,7 +602,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
 
     String name = queue + "-tick";
     ScheduleSpec spec = ScheduleSpec.of("* * * * * *", queue).message(Message.of("tick"));
-    same(3, client.createSchedule(name, spec).getNextRunsCount(), "the number of next runs");
+    same(3, client.ensureSchedule(name, spec).getNextRunsCount(), "the number of next runs");
     Delivery tick = take(client.subscribe(queue));
     same(
         "tick of " + name,
@@ -612,16 +612,13 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
         List.of(name),
         client.listSchedules(queue).stream().map(Schedule::getName).toList(),
         "the list");
-    same(
-        0,
-        client.updateSchedule(name, spec.paused(true)).getNextRunsCount(),
-        "the next runs while paused");
+    same(0, client.pauseSchedule(name).getNextRunsCount(), "the next runs while paused");
     client.deleteSchedule(name);
     fails("NOT_FOUND", "SCHEDULE_NOT_FOUND", () -> client.getSchedule(name));
     fails(
         "INVALID_ARGUMENT",
         "any",
-        () -> client.createSchedule(name, ScheduleSpec.of("61 * * * *", queue)));
+        () -> client.ensureSchedule(name, ScheduleSpec.of("61 * * * *", queue)));
   }
 
   /** Runs a worker until SIGTERM, and reports no result. */
