@@ -266,7 +266,8 @@ func (o OutcomeRetention) set(settings *bbqv1.QueueSettings) string {
 }
 
 // EnsureQueue creates the queue or, if it exists, updates those of the given settings that differ. Other
-// settings of an existing queue stay as they are.
+// settings of an existing queue stay as they are. If the queue exists and nothing differs, any permission on the
+// queue is enough; otherwise the token needs manage.
 func (c *Client) EnsureQueue(ctx context.Context, name string, settings ...QueueSetting) error {
 	wanted := new(bbqv1.QueueSettings)
 	var paths []string
@@ -285,13 +286,31 @@ func (c *Client) EnsureQueue(ctx context.Context, name string, settings ...Queue
 	// unchanged.
 	paths = slices.DeleteFunc(paths,
 		func(path string) bool { return fieldEqual(found.GetQueue().GetSettings(), wanted, path) })
-	if len(paths) == 0 {
+	if len(paths) == 0 || c.isUnchanged(ctx, found.GetQueue(), wanted, paths) {
 		return nil
 	}
 	request := &bbqv1.UpdateQueueRequest{Name: name, Settings: wanted,
 		UpdateMask: &fieldmaskpb.FieldMask{Paths: paths}}
 	_, err = c.Admin.UpdateQueue(ctx, request)
 	return err
+}
+
+// isUnchanged asks the server whether an update would change nothing. Only the server knows its defaults and its
+// rounding. A dry run of CreateQueue compares the settings, and unlike UpdateQueue does not need manage.
+func (c *Client) isUnchanged(ctx context.Context, queue *bbqv1.Queue, wanted *bbqv1.QueueSettings, paths []string) bool {
+	updated := new(bbqv1.QueueSettings)
+	proto.Merge(updated, queue.GetSettings())
+	from, to := wanted.ProtoReflect(), updated.ProtoReflect()
+	for _, path := range paths {
+		field := to.Descriptor().Fields().ByName(protoreflect.Name(path))
+		to.Clear(field)
+		if from.Has(field) {
+			to.Set(field, from.Get(field))
+		}
+	}
+	_, err := c.Admin.CreateQueue(ctx, &bbqv1.CreateQueueRequest{Name: queue.GetName(), Settings: updated,
+		Labels: queue.GetLabels(), ValidateOnly: true})
+	return err == nil
 }
 
 // fieldEqual compares one field of two settings.

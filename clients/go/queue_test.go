@@ -121,6 +121,22 @@ func TestEnsureQueueLeavesAnUnchangedRateLimitAndCircuitBreakerAlone(t *testing.
 	same(t, "updated", admin.updated, nil)
 }
 
+func TestEnsureQueueWithUnchangedSettingsNeedsOnlyThePermissionToConsume(t *testing.T) {
+	client, consumer := direct(t), permitted(t, bbqv1.Permission_PERMISSION_CONSUME)
+	declared := []QueueSetting{
+		RetryBackoff{Initial: time.Minute}, OutcomeRetention(0), LeaseDuration(time.Second + time.Microsecond),
+		RateLimit{Messages: 5}, CircuitBreaker{Failures: 3}, MaxAttempts(0), DeadLetterQueue(newQueue(t, client)),
+	}
+	// The second queue also has a setting from an operator.
+	for _, existing := range [][]QueueSetting{declared, append(slices.Clone(declared), Paused(true))} {
+		queue := newQueue(t, client, existing...)
+		is(t, "no settings", consumer.EnsureQueue(t.Context(), queue), nil)
+		is(t, "the same settings", consumer.EnsureQueue(t.Context(), queue, declared...), nil)
+		changed := RetryBackoff{Initial: time.Minute, Multiplier: 3}
+		is(t, "a change", CodeOf(consumer.EnsureQueue(t.Context(), queue, changed)), connect.CodePermissionDenied)
+	}
+}
+
 func TestASettingNamesItsField(t *testing.T) {
 	all := []QueueSetting{
 		FIFO, AtMostOnce, Buffered, DropOldest, LeaseDuration(1), MaxAttempts(1), RetryBackoff{Max: 1},
