@@ -213,3 +213,12 @@ func TestATokenFileMayStartWithAByteOrderMark(t *testing.T) {
 		t.Fatal(token, err)
 	}
 }
+
+func TestTheSchemesOfTheAddressesDecideWhetherTLSIsUsed(t *testing.T) {
+	for urls, expected := range map[string]bool{
+		"HTTPS://host": true, "http://127.0.0.1, https://host": true,
+		"HTTP://127.0.0.1": false, "http://127.0.0.1/?next=https://host": false,
+	} {
+		is(t, urls, (&Profile{URL: urls}).usesTLS(), expected)
+	}
+}

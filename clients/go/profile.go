@@ -9,6 +9,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -259,8 +260,12 @@ func isLoopback(host string) bool {
 	return host == "localhost" || net.ParseIP(host).IsLoopback()
 }
 
-// usesTLS reports whether any URL is https://. Otherwise the certificates are not read.
-func (p *Profile) usesTLS() bool { return strings.Contains(strings.ToLower(p.URL), "https://") }
+// usesTLS reports whether any address is https://. Otherwise the certificates are not read.
+func (p *Profile) usesTLS() bool {
+	// A profile with an invalid URL has no addresses, and Connect reports that.
+	addresses, _ := p.addresses()
+	return slices.ContainsFunc(addresses, func(address *url.URL) bool { return address.Scheme == "https" })
+}
 
 // roots returns nil for the system's roots.
 func (p *Profile) roots() (*x509.CertPool, error) {
