@@ -156,7 +156,8 @@ public final class Client implements AutoCloseable {
 
   /**
    * Creates a queue or, if it exists, updates the explicitly set settings that differ. Other
-   * settings of an existing queue stay as they are.
+   * settings of an existing queue stay as they are. If the queue exists and no setting differs, any
+   * permission on the queue is enough; otherwise the token needs {@code manage}.
    */
   public void ensureQueue(String name, QueueSettings settings) {
     try {
@@ -170,9 +171,9 @@ public final class Client implements AutoCloseable {
       }
     }
     GetQueueRequest request = GetQueueRequest.newBuilder().setName(name).build();
-    FieldMask changes =
-        settings.differencesFrom(admin(calls -> calls.getQueue(request)).getQueue().getSettings());
-    if (changes.getPathsCount() > 0) {
+    bbq.v1.QueueSettings present = admin(calls -> calls.getQueue(request)).getQueue().getSettings();
+    FieldMask changes = settings.differencesFrom(present);
+    if (changes.getPathsCount() > 0 && !hasSettings(name, settings.appliedTo(present))) {
       UpdateQueueRequest update =
           UpdateQueueRequest.newBuilder()
               .setName(name)
@@ -180,6 +181,29 @@ public final class Client implements AutoCloseable {
               .setUpdateMask(changes)
               .build();
       admin(calls -> calls.updateQueue(update));
+    }
+  }
+
+  /**
+   * Asks whether an existing queue has exactly these settings. Only the server can tell, because it
+   * fills in defaults and rounds values.
+   */
+  private boolean hasSettings(String name, bbq.v1.QueueSettings settings) {
+    CreateQueueRequest request =
+        CreateQueueRequest.newBuilder()
+            .setName(name)
+            .setSettings(settings)
+            .setValidateOnly(true)
+            .build();
+    try {
+      admin(calls -> calls.createQueue(request));
+      return true;
+    } catch (CallException error) {
+      if (error.isRetryable()) {
+        throw error;
+      }
+      // Usually QUEUE_EXISTS. The update reports any other refusal that applies to it.
+      return false;
     }
   }
 

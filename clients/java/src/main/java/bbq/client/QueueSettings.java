@@ -278,6 +278,15 @@ public final class QueueSettings {
     return mask.build();
   }
 
+  /** Returns {@code present} with the explicitly set fields replaced. */
+  bbq.v1.QueueSettings appliedTo(bbq.v1.QueueSettings present) {
+    bbq.v1.QueueSettings.Builder applied = present.toBuilder();
+    for (FieldDescriptor field : setFields) {
+      applied.clearField(field);
+    }
+    return applied.mergeFrom(wire).build();
+  }
+
   /** Returns a copy in which the protobuf field {@code name} has this value; null clears it. */
   private QueueSettings with(String name, Object value) {
     FieldDescriptor field = bbq.v1.QueueSettings.getDescriptor().findFieldByName(name);

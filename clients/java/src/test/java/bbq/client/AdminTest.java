@@ -112,7 +112,8 @@ class AdminTest extends AdminServiceImplBase {
         bbq.v1.QueueSettings.newBuilder().setMaxAttempts(5).setPaused(true).setMaxBytes(7).build();
     client.ensureQueue(
         "q", new QueueSettings().maxAttempts(5).paused(false).leaseDuration(Duration.ofMinutes(1)));
-    assertEquals(List.of("create", "get", "update lease_duration paused"), List.copyOf(made));
+    assertEquals(
+        List.of("create", "get", "create", "update lease_duration paused"), List.copyOf(made));
     made.clear();
     client.ensureQueue("q", new QueueSettings().maxAttempts(5));
     client.ensureQueue("q");
