@@ -7,6 +7,7 @@ import java.net.UnknownHostException;
 import java.nio.file.Path;
 import java.util.Arrays;
 import java.util.List;
+import java.util.Locale;
 
 /**
  * One URL of a server, parsed. It is resolved again for every new connection, and never goes
@@ -25,13 +26,7 @@ record Endpoint(Scheme scheme, String host, int port) {
 
   /** Parses a profile's URLs. Throws {@link ProfileException} if one is invalid. */
   static List<Endpoint> parseAll(Profile profile) {
-    List<String> each = Arrays.stream(profile.url().split(",", -1)).map(String::strip).toList();
-    // This comes first, because other errors quote the URL, and a password may contain a comma.
-    if (each.stream().anyMatch(url -> url.contains("@") && !url.startsWith("unix:"))) {
-      throw new ProfileException(
-          "the URL must not contain `user:password@`; put the token into BBQ_TOKEN or `token`");
-    }
-    List<Endpoint> endpoints = each.stream().map(Endpoint::parse).toList();
+    List<Endpoint> endpoints = parseList(profile.url());
     for (Endpoint endpoint : endpoints) {
       if (endpoint.isRemotePlaintext() && !profile.allowPlaintext()) {
         throw new ProfileException(
@@ -44,16 +39,36 @@ record Endpoint(Scheme scheme, String host, int port) {
     return endpoints;
   }
 
+  /** Whether one of these URLs uses TLS. Throws {@link ProfileException} if one is invalid. */
+  static boolean anyIsSecure(String urls) {
+    return parseList(urls).stream().anyMatch(Endpoint::isSecure);
+  }
+
+  private static List<Endpoint> parseList(String urls) {
+    List<String> each = Arrays.stream(urls.split(",", -1)).map(String::strip).toList();
+    // This comes first, because other errors quote the URL, and a password may contain a comma.
+    if (each.stream().anyMatch(url -> url.contains("@") && !isUnix(url))) {
+      throw new ProfileException(
+          "the URL must not contain `user:password@`; put the token into BBQ_TOKEN or `token`");
+    }
+    return each.stream().map(Endpoint::parse).toList();
+  }
+
+  private static boolean isUnix(String url) {
+    return url.toLowerCase(Locale.ROOT).startsWith("unix:");
+  }
+
+  /** Schemes are case-insensitive (RFC 3986, section 3.1). */
   static Endpoint parse(String url) {
-    if (url.startsWith("unix:")) {
+    if (isUnix(url)) {
       if (!System.getProperty("os.name").equals("Linux")) {
         throw invalid(url, "Unix sockets need Linux; use http://127.0.0.1:port");
       }
-      return new Endpoint(Scheme.UNIX, url.replaceFirst("^unix:(//)?", ""), 0);
+      return new Endpoint(Scheme.UNIX, url.replaceFirst("(?i)^unix:(//)?", ""), 0);
     }
     URI uri = httpUri(url);
     int port = uri.getPort() == -1 ? PORT : uri.getPort();
-    if (uri.getScheme().equals("https")) {
+    if (uri.getScheme().equalsIgnoreCase("https")) {
       return new Endpoint(Scheme.HTTPS, uri.getHost(), port);
     }
     return new Endpoint(Scheme.HTTP, uri.getHost(), port);
@@ -62,7 +77,8 @@ record Endpoint(Scheme scheme, String host, int port) {
   private static URI httpUri(String url) {
     try {
       URI uri = URI.create(url);
-      boolean isHttp = "https".equals(uri.getScheme()) || "http".equals(uri.getScheme());
+      boolean isHttp =
+          "https".equalsIgnoreCase(uri.getScheme()) || "http".equalsIgnoreCase(uri.getScheme());
       if (isHttp && uri.getHost() != null && uri.getPort() <= 0xffff) {
         return uri;
       }

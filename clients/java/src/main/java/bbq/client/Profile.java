@@ -233,7 +233,7 @@ public record Profile(
         variable(environment, URL_VARIABLE, base.withAllowPlaintext(allowPlaintext)::checkedUrl)
             .orElse(base.url);
     String ca = base.ca;
-    if (url.contains("https://")) {
+    if (Endpoint.anyIsSecure(url)) {
       ca = variable(environment, CA_VARIABLE, Profile::checkedCaFile).orElse(ca);
     }
     String transport =

@@ -114,6 +114,18 @@ class ProfileTest {
   }
 
   @Test
+  void theParsedSchemesDecideWhetherTheCaFileIsRead() {
+    for (String url : List.of("HTTPS://a", "Http://127.0.0.1, httpS://a")) {
+      wrong("BBQ_CA_FILE: ", () -> Profile.find(Map.of("BBQ_URL", url, "BBQ_CA_FILE", "none")));
+    }
+    String plain = "http://127.0.0.1/https://a";
+    assertEquals(
+        Profile.of(plain, null, null),
+        Profile.find(Map.of("BBQ_URL", plain, "BBQ_CA_FILE", "none")));
+    wrong("unencrypted", () -> Profile.find(Map.of("BBQ_URL", "HTTP://a")));
+  }
+
+  @Test
   void errorsNameTheVariableAndNeverTheToken() {
     wrong("BBQ_URL: ", () -> Profile.find(Map.of("BBQ_URL", "host:6789")));
     wrong("BBQ_PROFILE: ", () -> Profile.find(Map.of("BBQ_PROFILE", "/no/such/file")));
