@@ -11,6 +11,9 @@ use crate::{Client, Error, Message, Page, PageRequest, Published};
 impl ScheduleSpec {
     /// Publishes an empty message to `queue` at the times of `cron`, in UTC. The fields of `cron` are minute,
     /// hour, day of month, month and day of week; a sixth in front gives the second.
+    ///
+    /// `cron` may also be an interval, such as `@every 90m`, with the units `d`, `h`, `m` and `s`. Its times are
+    /// the multiples of the interval since the Unix epoch.
     #[must_use]
     pub fn new(cron: impl Into<String>, queue: impl Into<String>) -> Self {
         Self { cron: cron.into(), queue: queue.into(), ..Self::default() }
@@ -32,21 +35,51 @@ impl ScheduleSpec {
 }
 
 impl Client {
-    /// Creates a schedule, and returns it with its next three times. Succeeds if it already exists with the
-    /// same `spec`.
+    /// Creates a schedule or replaces its whole configuration, and returns it with its next three times. Call it
+    /// at each start of your program. A setting that `spec` omits goes back to its default, but a paused schedule
+    /// stays paused: `spec.paused` can pause it, and never resumes it.
     ///
     /// ```no_run
     /// # async fn example(client: bbq_client::Client) -> Result<(), bbq_client::Error> {
     /// let spec = bbq_client::ScheduleSpec::new("0 3 * * *", "reports").with_time_zone("Europe/Berlin");
-    /// client.create_schedule("nightly", spec.with_message("sales")).await?;
+    /// client.ensure_schedule("nightly", spec.with_message(bbq_client::Message::new("sales").id("nightly"))).await?;
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
     /// [`Error::InvalidArgument`] for a bad cron expression or time zone, [`Error::NotFound`] without the
-    /// queue, [`Error::AlreadyExists`] if the schedule exists with another `spec`,
-    /// [`Error::ResourceExhausted`] if there are too many schedules, and those of any call.
+    /// queue, [`Error::ResourceExhausted`] if there are too many schedules, and those of any call.
+    pub async fn ensure_schedule(&self, name: &str, spec: ScheduleSpec) -> Result<Schedule, Error> {
+        let request =
+            proto::UpdateScheduleRequest { allow_missing: true, ..update_request(name, spec, Vec::new()) };
+        self.send_update_schedule(request).await
+    }
+
+    /// Stops a schedule from publishing until [`Client::resume_schedule`].
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a schedule, and those of any call.
+    pub async fn pause_schedule(&self, name: &str) -> Result<Schedule, Error> {
+        let spec = ScheduleSpec { paused: true, ..ScheduleSpec::default() };
+        self.update_schedule(name, spec, vec!["paused".to_owned()]).await
+    }
+
+    /// Lets a paused schedule continue with its next time from now.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] without such a schedule, and those of any call.
+    pub async fn resume_schedule(&self, name: &str) -> Result<Schedule, Error> {
+        let spec = ScheduleSpec { paused: false, ..ScheduleSpec::default() };
+        self.update_schedule(name, spec, vec!["paused".to_owned()]).await
+    }
+
+    /// Creates a schedule, and never changes an existing one. This is for tools; a program that declares its
+    /// schedules calls [`Client::ensure_schedule`].
+    ///
+    /// # Errors
+    /// [`Error::AlreadyExists`] if the schedule exists with another `spec`, and those of
+    /// [`Client::ensure_schedule`].
     pub async fn create_schedule(&self, name: &str, spec: ScheduleSpec) -> Result<Schedule, Error> {
         self.send_create_schedule(create_request(name, spec)).await
     }
@@ -163,5 +196,6 @@ fn update_request(name: &str, spec: ScheduleSpec, mask: Vec<String>) -> proto::U
         spec: Some(spec),
         update_mask: Some(prost_types::FieldMask { paths: mask }),
         validate_only: false,
+        allow_missing: false,
     }
 }

@@ -52,7 +52,7 @@ async fn schedules(context: &Context) -> Outcome {
     let Context { client, queue, .. } = context;
     let name = format!("{queue}-tick");
     let spec = ScheduleSpec::new("* * * * * *", queue).with_message("tick");
-    expect_eq("the next runs", client.create_schedule(&name, spec).await?.next_runs.len(), 3)?;
+    expect_eq("the next runs", client.ensure_schedule(&name, spec).await?.next_runs.len(), 3)?;
     let mut subscription = context.subscribe().start().await?;
     let tick = next(&mut subscription).await?;
     expect_eq("the body", &tick.body()[..], &b"tick"[..])?;
@@ -67,6 +67,6 @@ async fn schedules(context: &Context) -> Outcome {
     let is_gone =
         matches!(&gone, Err(error @ Error::NotFound(_)) if error.reason() == Some("SCHEDULE_NOT_FOUND"));
     expect(is_gone, "the schedule is not gone", &gone)?;
-    let bad = client.create_schedule(&name, ScheduleSpec::new("61 * * * *", queue)).await;
+    let bad = client.ensure_schedule(&name, ScheduleSpec::new("61 * * * *", queue)).await;
     expect(matches!(bad, Err(Error::InvalidArgument(_))), "minute 61 is not refused", &bad)
 }
