@@ -2,6 +2,8 @@
 //!
 //! It tries CreateQueue first. If the queue exists with other settings, it falls back to UpdateQueue with a
 //! field mask that lists only the settings given by the caller, so the other settings keep their values.
+//!
+//! Invariant: a declaration that changes nothing never leads to UpdateQueue, which needs the MANAGE permission.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -20,13 +22,27 @@ pub struct EnsureQueue {
     client: Client,
     name: String,
     settings: proto::QueueSettings,
-    mask_paths: Vec<&'static str>,
+    declared: Vec<Setting>,
+}
+
+/// A field of `QueueSettings`.
+#[derive(Clone)]
+struct Setting {
+    path: &'static str,
+    /// Copies the field from the second argument to the first.
+    copy: fn(&mut proto::QueueSettings, &proto::QueueSettings),
+}
+
+macro_rules! setting {
+    ($name:ident) => {
+        Setting { path: stringify!($name), copy: |to, from| to.$name.clone_from(&from.$name) }
+    };
 }
 
 impl Client {
     /// Creates a queue, or updates an existing one to match. Settings that you do not set keep their current
     /// values, or get their defaults in a new queue. It fails as [`Client::create_queue`] and
-    /// [`Client::update_queue`] do.
+    /// [`Client::update_queue`] do. If nothing has to change, any permission on the queue is enough.
     ///
     /// ```no_run
     /// # async fn example(client: bbq_client::Client) -> Result<(), bbq_client::Error> {
@@ -36,7 +52,7 @@ impl Client {
     /// ```
     pub fn ensure_queue(&self, name: impl Into<String>) -> EnsureQueue {
         let settings = proto::QueueSettings::default();
-        EnsureQueue { client: self.clone(), name: name.into(), settings, mask_paths: Vec::new() }
+        EnsureQueue { client: self.clone(), name: name.into(), settings, declared: Vec::new() }
     }
 }
 
@@ -46,7 +62,7 @@ macro_rules! settings {
             $(#[$doc])*
             pub fn $name(mut self, $value: $type) -> Self {
                 self.settings.$name = $field_value;
-                self.mask_paths.push(stringify!($name));
+                self.declared.push(setting!($name));
                 self
             }
         )*}
@@ -154,20 +170,32 @@ impl EnsureQueue {
             max: Some(proto_duration(max)),
         };
         self.settings.retry_backoff = Some(backoff);
-        self.mask_paths.push("retry_backoff");
+        self.declared.push(setting!(retry_backoff));
         self
     }
 
     async fn run(self) -> Result<proto::Queue, Error> {
-        let Self { client, name, settings, mask_paths } = self;
-        match client.create_queue(&name, settings.clone()).await {
-            Err(Error::AlreadyExists(_)) if mask_paths.is_empty() => client.get_queue(&name).await,
-            Err(Error::AlreadyExists(_)) => {
-                let mask = mask_paths.into_iter().map(str::to_owned).collect();
-                client.update_queue(&name, settings, mask).await
-            }
-            result => result,
+        let Self { client, name, settings, declared } = &self;
+        match client.create_queue(name, settings.clone()).await {
+            Err(Error::AlreadyExists(_)) => {}
+            result => return result,
         }
+        let queue = client.get_queue(name).await?;
+        if declared.is_empty() || self.is_met_by(&queue).await {
+            return Ok(queue);
+        }
+        let mask = declared.iter().map(|setting| setting.path.to_owned()).collect();
+        client.update_queue(name, settings.clone(), mask).await
+    }
+
+    /// Whether an update would leave `queue` as it is. Only the server knows its defaults and its rounding, so a
+    /// dry run of CreateQueue compares the settings.
+    async fn is_met_by(&self, queue: &proto::Queue) -> bool {
+        let mut updated = queue.settings.clone().unwrap_or_default();
+        for setting in &self.declared {
+            (setting.copy)(&mut updated, &self.settings);
+        }
+        self.client.check_create_queue(&self.name, updated).await.is_ok()
     }
 }
 
