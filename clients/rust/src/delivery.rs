@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::message::proto_duration;
 use crate::proto::publish_request::Target;
@@ -36,6 +36,17 @@ pub struct Delivery {
     message: Message,
     /// Dropped with the delivery; see [`Delivery::dropped`].
     drop_notice: Option<oneshot::Sender<()>>,
+    /// Whether the queue or the job's kind allows no further attempt.
+    last_attempt: bool,
+    watch: Option<Watch>,
+}
+
+/// The link between a delivery and the timer of its kind's timeout.
+#[derive(Debug)]
+struct Watch {
+    /// Takes the place of the handle's `lost`, because a timeout stops the handler without ending the lease.
+    stop: CancellationToken,
+    _ended: DropGuard,
 }
 
 impl Delivery {
@@ -49,6 +60,8 @@ impl Delivery {
             lease_expires_at: delivery.lease_expires_at.and_then(to_system_time),
             message,
             drop_notice: None,
+            last_attempt: delivery.last_attempt,
+            watch: None,
         }
     }
 
@@ -108,20 +121,20 @@ impl Delivery {
         self.handle.attempt
     }
 
-    /// Whether this is the last attempt. If it fails, the message is dead-lettered, unless the queue's
-    /// circuit breaker repeats the attempt.
+    /// Whether this is the last attempt that the queue or the job's [`Kind`](crate::Kind) allows. If it fails, the
+    /// message is dead-lettered, unless the queue's circuit breaker repeats the attempt.
     #[must_use]
     pub fn last_attempt(&self) -> bool {
-        self.handle.last_attempt
+        self.last_attempt
     }
 
     /// A token that is cancelled when work on the message should stop: the server has reported the lease as
-    /// lost, the worker's grace period is over, the worker has obeyed a cancel request, or the subscription has
-    /// ended. It is never cancelled only because the server is out of reach. A worker drops its handler's future
-    /// then, so only blocking code and spawned tasks need to watch it.
+    /// lost, the worker's grace period is over, the worker has obeyed a cancel request, the kind's timeout has
+    /// passed, or the subscription has ended. It is never cancelled only because the server is out of reach. A
+    /// worker drops its handler's future then, so only blocking code and spawned tasks need to watch it.
     #[must_use]
     pub fn lost(&self) -> CancellationToken {
-        self.handle.lost.clone()
+        self.watch.as_ref().map_or(&self.handle.lost, |watch| &watch.stop).clone()
     }
 
     /// A token that is cancelled when [`Client::cancel_message`](crate::Client::cancel_message) asks for the work
@@ -328,6 +341,30 @@ impl Delivery {
 
     pub(crate) fn handle(&self) -> &Arc<AckHandle> {
         &self.handle
+    }
+
+    pub(crate) fn mark_last_attempt(&mut self) {
+        self.last_attempt = true;
+    }
+
+    /// Makes [`lost`](Self::lost) return `stop`, and drops `ended` with this delivery.
+    pub(crate) fn watch(&mut self, stop: CancellationToken, ended: DropGuard) {
+        self.watch = Some(Watch { stop, _ended: ended });
+    }
+
+    /// A function that rebuilds this delivery from its handle, after a handler has consumed the original.
+    pub(crate) fn copier(&self) -> impl Fn(&Arc<AckHandle>) -> Self + use<> {
+        let Self { published_at, lease_expires_at, last_attempt, .. } = *self;
+        let message = self.message.clone();
+        move |handle| Self {
+            handle: Arc::clone(handle),
+            published_at,
+            lease_expires_at,
+            message: message.clone(),
+            drop_notice: None,
+            last_attempt,
+            watch: None,
+        }
     }
 
     /// A future that resolves when this delivery has been dropped or consumed.

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::failure::HandlerError;
 use crate::record::{Outcome, Record};
 use crate::report::{Failure, Report};
-use crate::settlement::Disposition;
+use crate::settlement::{AckHandle, Disposition};
 use crate::{Delivery, Nack, panic};
 
 type HandlerFuture = BoxFuture<'static, Result<(), HandlerError>>;
@@ -93,10 +93,16 @@ impl Next {
         async move {
             // If this future is dropped, notify the tasks that the handler has spawned.
             let cancel_on_drop = handle.lost.clone().drop_guard();
+            let attempt = async {
+                match handler.await {
+                    Ok(()) => Ok(()),
+                    Err(error) => Err(fail(&handle, error).await),
+                }
+            };
             // The handler is polled first, so that one which watches `lost` sees it before it is dropped.
             let result = tokio::select! {
                 biased;
-                result = span.instrument(handler) => Some(result),
+                result = span.instrument(attempt) => Some(result),
                 () = handle.lost.cancelled() => None,
                 () = handle.until_cancel_requested() => None,
             };
@@ -111,8 +117,7 @@ impl Next {
                     Disposition::Nack(Nack { reason: "the handler's nack was invalid".into(), ..Nack::new() })
                 }
                 Some(Ok(())) if !handle.lost.is_cancelled() => Disposition::Ack,
-                Some(Err(error)) if !handle.lost.is_cancelled() => {
-                    let Failure { nack, report } = Failure::of(error);
+                Some(Err(Failure { nack, report })) if !handle.lost.is_cancelled() => {
                     if !nack.snooze && !handle.is_cancel_requested() {
                         span.fail("handler", &report.summary());
                         failure = Some(report);
@@ -135,13 +140,29 @@ impl Next {
             let error = failure.as_ref().map(Report::summary);
             let stack = failure.as_ref().and_then(Report::stack);
             log(Outcome::of(&handle, disposition.settled()), error.as_deref(), stack);
-            cancel_on_drop.disarm();
             span.finish();
             if !handle.is_settled() {
                 span.enter(|| handle.settle_later(disposition));
             }
+            // An abandoned handler is cancelled now, so it keeps its slot like one whose lease was lost.
+            if !handle.is_abandoned() {
+                cancel_on_drop.disarm();
+            }
         }
     }
+}
+
+/// Reads a handler's error, and applies the job's failure policy if the job has failed.
+async fn fail(handle: &Arc<AckHandle>, error: HandlerError) -> Failure {
+    let mut failure = Failure::of(&error);
+    let has_ended = handle.lost.is_cancelled() || handle.is_cancel_requested() || handle.is_settled();
+    match handle.failure_policy.get() {
+        Some(policy) if !failure.nack.snooze && !has_ended => {
+            failure.nack = policy(handle, failure.nack, error).await;
+        }
+        Some(_) | None => panic::discard(error),
+    }
+    failure
 }
 
 impl std::fmt::Debug for Next {

@@ -18,6 +18,7 @@
 //! ```
 //!
 //! [`Client::work`] runs a handler for each message; [`Client::subscribe`] returns the messages as a stream.
+//! A [`Kind`] declares a type of job with a typed argument, and a [`Router`] runs many kinds in one worker.
 //! [`Channel`] gives plain generated stubs HTTP/3.
 //!
 //! The client speaks gRPC over HTTP/3, and falls back to HTTP/2 where UDP is blocked. It reconnects
@@ -31,9 +32,11 @@
 
 mod admin;
 mod batcher;
+mod call;
 mod client;
 mod connection;
 mod delivery;
+mod enqueue;
 mod ensure;
 mod environment;
 mod error;
@@ -42,6 +45,7 @@ mod failure;
 mod handler;
 mod job;
 mod json;
+mod kind;
 mod liveness;
 mod message;
 mod namespace;
@@ -60,6 +64,7 @@ mod report;
 mod retry;
 mod router;
 mod rpc;
+mod runner;
 mod schedule;
 mod session;
 mod settlement;
@@ -77,6 +82,7 @@ pub use admin::{Page, PageRequest, Responses};
 pub use client::{Client, DEADLINE};
 pub use connection::{Channel, Protocol};
 pub use delivery::{Delivery, PROGRESS_BYTES_MAX, RESULT_BYTES_MAX};
+pub use enqueue::Enqueue;
 pub use ensure::EnsureQueue;
 pub use environment::{PROFILE_PATH, PROFILE_VARIABLE, ProfileSource};
 pub use error::{CallError, Error, PublishCounts, ReceiptFailure};
@@ -84,6 +90,7 @@ pub use failed_messages::{Failures, Retried};
 pub use failure::{HandlerError, Permanent, RetryAfter, Snooze};
 pub use handler::Next;
 pub use job::{Cancellation, MessageDetails, MessageWatch};
+pub use kind::Kind;
 pub use message::Message;
 pub use panic::Panic;
 pub use profile::{Pem, Profile, Transport};
@@ -95,6 +102,7 @@ pub use publish::Published;
 pub use publisher::{Confirmation, Publisher, PublisherOptions};
 pub use receipts::{FailedReceipt, Nack};
 pub use router::Router;
+pub use runner::{JobCrashed, JobTimeout};
 pub use settlement::Settlement;
 pub use subscription::{SubscribeBuilder, Subscription};
 pub use tokio_util::sync::CancellationToken;

@@ -26,6 +26,11 @@ pub(crate) fn catch<T>(work: impl FnOnce() -> T) -> Result<T, Panic> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|payload| Panic { message: message_of(payload) })
 }
 
+/// Drops a value of the application, whose `Drop` may panic.
+pub(crate) fn discard<T>(value: T) {
+    let _ = catch(|| drop(value));
+}
+
 /// Awaits a future, and catches its panic.
 pub(crate) async fn catch_future<T>(mut future: impl Future<Output = T> + Unpin) -> Result<T, Panic> {
     std::future::poll_fn(move |cx| match catch(|| std::pin::Pin::new(&mut future).poll(cx)) {

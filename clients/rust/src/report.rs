@@ -35,12 +35,11 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// Reads a handler's error. Its methods and its `Drop` are the application's code, so each may panic.
-    pub(crate) fn of(error: HandlerError) -> Self {
-        let action =
-            panic::catch(|| causes(&*error).find_map(<dyn StdError>::downcast_ref::<Action>).copied());
-        let report = panic::catch(|| Report::of(&*error)).unwrap_or_else(|_| Report::unprintable());
-        let _ = panic::catch(|| drop(error));
+    /// Reads a handler's error. Its methods are the application's code, so each may panic.
+    pub(crate) fn of(error: &HandlerError) -> Self {
+        let error = error.as_ref();
+        let action = panic::catch(|| causes(error).find_map(<dyn StdError>::downcast_ref::<Action>).copied());
+        let report = panic::catch(|| Report::of(error)).unwrap_or_else(|_| Report::unprintable());
         let nack = match action.ok().flatten() {
             Some(Action::DeadLetter) => Nack::dead_letter(report.reason()),
             Some(Action::RetryAfter(delay)) => Nack { reason: report.reason(), ..Nack::after(delay) },
@@ -200,7 +199,7 @@ mod tests {
     use super::*;
 
     fn nack_for(error: impl Into<HandlerError>) -> Nack {
-        let nack = Failure::of(error.into()).nack;
+        let nack = Failure::of(&error.into()).nack;
         // `anyhow` adds frames if RUST_BACKTRACE is set.
         Nack { reason: nack.reason.lines().next().unwrap_or_default().to_owned(), ..nack }
     }

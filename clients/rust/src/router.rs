@@ -1,31 +1,50 @@
-//! [`Router`]: chooses a handler by the message's kind.
+//! [`Router`]: chooses a handler by the message's kind, and starts a worker for the queues of its kinds.
 //!
-//! A message of an unknown kind is snoozed, because during a deployment a newer worker may know it. Its wait
-//! counts from when it was due, so a delayed message gets as long as any other.
+//! A message of an unknown kind is snoozed, because during a deployment a newer worker may know it.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt, ready};
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use crate::{Delivery, HandlerError, Next, Snooze, warnings};
+use crate::error::Origin;
+use crate::kind::Options;
+use crate::retry::Backoff;
+use crate::runner::{Runner, WaitingJobs};
+use crate::{CallError, Client, Delivery, Error, HandlerError, Kind, Next, Work, warnings};
 
-const UNKNOWN_KIND_WAIT: Duration = Duration::from_secs(3600);
-const SNOOZE_MIN: Duration = Duration::from_secs(5);
-const SNOOZE_MAX: Duration = Duration::from_secs(300);
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The deadline of each call of the checks at start. An outage is logged after the first.
+const CHECK_DEADLINE: Duration = Duration::from_secs(10);
 
-/// A handler for each [kind](Delivery::kind) of message on a queue.
+/// A handler for each [kind](Delivery::kind) of message.
+///
+/// ```no_run
+/// use bbq_client::{Client, Delivery, Error, Kind, Router};
+///
+/// const WELCOME: Kind<i64> = Kind::new("welcome").attempts(5);
+///
+/// async fn welcome(_: Delivery, user_id: i64) -> Result<(), Error> {
+///     println!("welcome, user {user_id}");
+///     Ok(())
+/// }
+///
+/// # async fn example(client: Client) -> Result<(), Error> {
+/// Router::new().handle(WELCOME, welcome).work(&client).concurrency(8).await
+/// # }
+/// ```
 ///
 /// A message of an unknown kind is snoozed for 5 s to 5 min, and its kind is logged as an error once a minute.
 /// An hour after it was due, it fails like any other message.
 #[derive(Debug, Default)]
-#[must_use = "pass `into_handler()` to `Client::work`"]
+#[must_use = "call `work`, or pass `into_handler()` to `Client::work`"]
 pub struct Router {
     handlers: HashMap<String, Next>,
-    logged_at: Mutex<HashMap<String, Instant>>,
+    /// The runner of each kind that `handle` has added.
+    runners: BTreeMap<&'static str, Arc<Runner>>,
+    waiting: WaitingJobs,
 }
 
 impl Router {
@@ -34,7 +53,57 @@ impl Router {
         Self::default()
     }
 
-    /// Adds the handler for `kind`. The empty kind matches messages that have none.
+    /// Adds the handler for the jobs of `kind`, with the kind's attempts, backoff and timeout. The handler's
+    /// result settles the job as in [`Client::work`].
+    ///
+    /// A job whose argument does not fit `A`, or has an unknown field at any depth, waits for a newer worker like
+    /// one of an unknown kind. serde hides the unknown fields of a type with `flatten`, `tag` or `untagged`, so
+    /// give such a type `deny_unknown_fields`. A body that is not a call becomes a dead letter at once.
+    ///
+    /// # Panics
+    /// If the kind's name has a handler already.
+    #[track_caller]
+    pub fn handle<A, F, T, E>(mut self, kind: Kind<A>, handler: F) -> Self
+    where
+        A: DeserializeOwned + Send + 'static,
+        F: Fn(Delivery, A) -> T + Send + Sync + 'static,
+        T: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<HandlerError> + 'static,
+    {
+        let runner = Arc::new(Runner::new(kind.options));
+        self.runners.insert(kind.name(), Arc::clone(&runner));
+        let handler = Arc::new(handler);
+        self.on(kind.name(), move |job| Arc::clone(&runner).run(job, Arc::clone(&handler)))
+    }
+
+    /// Adds a hook that runs before a job of `kind` becomes a dead letter: after its last attempt, or a
+    /// [`Permanent`](crate::Permanent) error. The hook gets the job, its argument if that could be parsed, and the
+    /// error, which may be a [`Panic`](crate::Panic), [`JobTimeout`](crate::JobTimeout) or
+    /// [`JobCrashed`](crate::JobCrashed).
+    ///
+    /// The hook's own error or panic is only logged, and its future is dropped after 60 s. A crash can repeat the
+    /// hook. The hook is missed if the server ends the job: at a cancel, an expiry, or a crash in the last attempt
+    /// that the queue allows.
+    ///
+    /// # Panics
+    /// If `kind` has a hook already, or was not added with [`handle`](Self::handle) before.
+    #[track_caller]
+    pub fn on_failure<A, F, T, E>(self, kind: Kind<A>, hook: F) -> Self
+    where
+        A: DeserializeOwned,
+        F: Fn(Delivery, Option<A>, HandlerError) -> T + Send + Sync + 'static,
+        T: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<HandlerError>,
+    {
+        let Some(runner) = self.runners.get(kind.name()) else {
+            panic!("the kind {:?} has a hook but no handler; call `handle` before `on_failure`", kind.name());
+        };
+        runner.set_hook(hook);
+        self
+    }
+
+    /// Adds a handler for the messages of `kind`, whatever their bodies are. The empty kind matches messages that
+    /// have none.
     ///
     /// # Panics
     /// If `kind` has a handler already.
@@ -51,7 +120,37 @@ impl Router {
         self
     }
 
-    /// Returns the handler for [`Client::work`](crate::Client::work). Clone it for several queues.
+    /// Creates a worker for every queue that the kinds declare, with the options and the shutdown of
+    /// [`Client::work`]. Middleware runs outside a kind's timeout, and the attempts, backoff and hook apply to what
+    /// the outermost middleware returns.
+    ///
+    /// At its start, the worker waits for the server, and creates each missing queue with default settings. It
+    /// never changes an existing queue, and needs only the grant `consume` for one. The worker fails with:
+    ///
+    /// - [`Error::FailedPrecondition`] if a kind has more attempts than its queue's `max_attempts`, has attempts
+    ///   despite a circuit breaker, has a timeout above `processing_timeout`, or has an at-most-once queue;
+    /// - [`Error::PermissionDenied`] if a queue is missing, and the token may not create it;
+    /// - [`Error::InvalidArgument`] if [`handle`](Self::handle) has added no kind.
+    pub fn work(self, client: &Client) -> Work {
+        let runners = self.runners.clone();
+        let kinds: Vec<_> = runners.values().map(|runner| runner.options()).collect();
+        let queues: BTreeSet<_> = kinds.iter().map(|kind| kind.queue).collect();
+        let mut work = Work::new(client).after(check_at_start(client.with_deadline(CHECK_DEADLINE), kinds));
+        let handler = self.into_handler();
+        for queue in queues {
+            work = work.queue(queue, handler.clone());
+        }
+        // The application's middleware may fail before it reaches the kind's handler.
+        work.middleware(move |mut job, next| {
+            if let Some(runner) = runners.get(job.kind()) {
+                runner.govern(&mut job);
+            }
+            next.run(job)
+        })
+    }
+
+    /// Returns a handler for [`Client::work`] or [`TestDelivery::run`](crate::testing::TestDelivery::run). Clone
+    /// it for several queues. The kinds' options and hooks apply, but no queue is created or checked.
     pub fn into_handler(self) -> impl Fn(Delivery) -> BoxFuture<'static, Result<(), HandlerError>> + Clone {
         let router = Arc::new(self);
         move |job| match router.handlers.get(job.kind()) {
@@ -62,24 +161,53 @@ impl Router {
 
     fn unknown_kind(&self, job: &Delivery) -> HandlerError {
         let problem = format!("this worker has no handler for the kind {:?}", job.kind());
-        let waited = due_at(job).and_then(|due| due.elapsed().ok()).unwrap_or_default();
-        if waited > UNKNOWN_KIND_WAIT {
-            return format!("{problem}; add one with `Router::on`").into();
-        }
-        let mut logged_at = self.logged_at.lock().unwrap_or_else(PoisonError::into_inner);
-        logged_at.retain(|_, time| time.elapsed() < LOG_INTERVAL);
-        if !logged_at.contains_key(job.kind()) {
-            logged_at.insert(job.kind().to_owned(), Instant::now());
-            warnings::error(&format!(
-                "{}: {problem}; its messages wait up to an hour for a worker that has one",
-                job.queue()
-            ));
-        }
-        Snooze::new((waited / 10).clamp(SNOOZE_MIN, SNOOZE_MAX)).into()
+        self.waiting.wait_for_newer_worker(job, &problem, "add one with `Router::handle` or `Router::on`")
     }
 }
 
-fn due_at(job: &Delivery) -> Option<SystemTime> {
-    let message = job.message();
-    job.published_at()?.checked_add(message.delay.unwrap_or_default()).max(message.deliver_at)
+/// Checks the kinds against their queues, and waits for the server for as long as that takes.
+async fn check_at_start(client: Client, kinds: Vec<Options>) -> Result<(), Error> {
+    if kinds.is_empty() {
+        return Err(Error::InvalidArgument(CallError::local(
+            "the router has no kind that declares a queue; add one with `Router::handle`, or pass \
+             `into_handler()` to `Client::work`",
+        )));
+    }
+    let mut backoff = Backoff::default();
+    let mut is_waiting = false;
+    loop {
+        let started = Instant::now();
+        let Err(error) = check_queues(&client, &kinds).await else { break };
+        let is_outage = client.rpc.should_repeat(&error) || matches!(error, Error::DeadlineExceeded(_));
+        if !is_outage || error.origin() == Origin::Misconfiguration {
+            return Err(error);
+        }
+        if !is_waiting {
+            warnings::warn(&format!("the worker waits for the server: {error}"));
+            is_waiting = true;
+        }
+        client.rpc.sleep(backoff.delay(&error, started.elapsed())).await;
+    }
+    if is_waiting {
+        warnings::warn("the worker has reached the server");
+    }
+    Ok(())
+}
+
+async fn check_queues(client: &Client, kinds: &[Options]) -> Result<(), Error> {
+    let names: BTreeSet<_> = kinds.iter().map(|kind| kind.queue).collect();
+    for name in names {
+        let queue = match client.get_queue(name).await {
+            Err(Error::NotFound(_)) => {
+                client.create_missing_queue(name).await?;
+                client.get_queue(name).await?
+            }
+            result => result?,
+        };
+        let settings = queue.settings.unwrap_or_default();
+        for kind in kinds.iter().filter(|kind| kind.queue == name) {
+            kind.check(&settings)?;
+        }
+    }
+    Ok(())
 }

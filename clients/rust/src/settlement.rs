@@ -17,7 +17,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::spans::{MessageTrace, Span, Tracing};
-use crate::{Channel, Error, Nack, proto, warnings};
+use crate::{Channel, Error, HandlerError, Nack, proto, warnings};
 
 /// Where a delivery came from, and so where its settlement goes: a session, a long poll or a test.
 pub(crate) trait Source: Send + Sync {
@@ -117,6 +117,10 @@ pub(crate) fn by_receipt(receipt: &str, value: &Bytes) -> HashMap<String, Bytes>
     (!value.is_empty()).then(|| (receipt.to_owned(), value.clone())).into_iter().collect()
 }
 
+/// Takes a handler's error with the nack that the error leads to, and returns the nack to send instead.
+pub(crate) type FailurePolicy =
+    Box<dyn Fn(&Arc<AckHandle>, Nack, HandlerError) -> BoxFuture<'static, Nack> + Send + Sync>;
+
 /// The state for settling one delivery. It is shared, so that a worker can settle after the handler has
 /// consumed the `Delivery`.
 pub(crate) struct AckHandle {
@@ -132,9 +136,12 @@ pub(crate) struct AckHandle {
     pub(crate) lost: CancellationToken,
     /// See [`Signals::cancel_requested`].
     pub(crate) cancel_requested: Option<CancellationToken>,
+    /// Set for the job of a [`Kind`](crate::Kind). It must not own this handle, which would never be dropped.
+    pub(crate) failure_policy: OnceLock<FailurePolicy>,
     reported: Mutex<Reported>,
     settled: OnceLock<Settled>,
     has_invalid_nack: AtomicBool,
+    is_abandoned: AtomicBool,
     is_released: AtomicBool,
 }
 
@@ -156,9 +163,11 @@ impl AckHandle {
             trace,
             lost,
             cancel_requested,
+            failure_policy: OnceLock::new(),
             reported: Mutex::default(),
             settled: OnceLock::new(),
             has_invalid_nack: AtomicBool::new(false),
+            is_abandoned: AtomicBool::new(false),
             is_released: AtomicBool::new(false),
         }
     }
@@ -246,6 +255,15 @@ impl AckHandle {
     /// Whether a nack was asked for, but was not sent because of its options.
     pub(crate) fn has_invalid_nack(&self) -> bool {
         self.has_invalid_nack.load(Ordering::Acquire)
+    }
+
+    /// Notes that the attempt ends although code that the handler has spawned still holds the delivery.
+    pub(crate) fn abandon(&self) {
+        self.is_abandoned.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Ordering::Acquire)
     }
 
     /// Stops renewing the lease.

@@ -25,8 +25,9 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(25);
 /// The default number of concurrent handlers of each queue.
 const DEFAULT_CONCURRENCY: u32 = 8;
 
-/// A configured worker, created by [`Client::work`]. Await it to run it. It resolves to `Ok` after it has been
-/// stopped, or to the final error of any of its queues, such as [`Error::NotFound`].
+/// A configured worker, created by [`Client::work`] or [`Router::work`](crate::Router::work). Await it to run it.
+/// It resolves to `Ok` after it has been stopped, or to the final error of any of its queues, such as
+/// [`Error::NotFound`].
 #[must_use = "the worker does not run until it is awaited"]
 pub struct Work {
     client: Client,
@@ -34,6 +35,7 @@ pub struct Work {
     middleware: Middleware,
     settings: Settings,
     liveness_file: Option<PathBuf>,
+    checks: Option<BoxFuture<'static, Result<(), Error>>>,
     until: Option<BoxFuture<'static, ()>>,
     grace_until: Option<BoxFuture<'static, ()>>,
 }
@@ -92,13 +94,20 @@ impl Client {
         T: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<HandlerError>,
     {
-        Work {
-            client: self.clone(),
-            handlers: vec![(queue.into(), Next::handler(handler))],
+        Work::new(self).queue(queue, handler)
+    }
+}
+
+impl Work {
+    /// A worker without queues.
+    pub(crate) fn new(client: &Client) -> Self {
+        Self {
+            client: client.clone(),
+            handlers: Vec::new(),
             middleware: Middleware::default(),
             settings: Settings {
                 request: proto::SubscribeRequest {
-                    consumer_name: self.consumer_name(),
+                    consumer_name: client.consumer_name(),
                     concurrency: DEFAULT_CONCURRENCY,
                     ..Default::default()
                 },
@@ -107,13 +116,18 @@ impl Client {
                 messages_max: None,
             },
             liveness_file: None,
+            checks: None,
             until: None,
             grace_until: None,
         }
     }
-}
 
-impl Work {
+    /// Takes no message until `checks` has succeeded. Meanwhile the worker can be stopped, and counts as alive.
+    pub(crate) fn after(mut self, checks: impl Future<Output = Result<(), Error>> + Send + 'static) -> Self {
+        self.checks = Some(checks.boxed());
+        self
+    }
+
     /// Also works on `queue`, with a handler and slots of its own. All queues have the worker's options and
     /// middleware, and stop together. Naming a queue again replaces its handler.
     ///
@@ -235,7 +249,7 @@ impl Work {
     }
 
     async fn run(self) -> Result<(), Error> {
-        let Self { client, handlers, middleware, settings, liveness_file, until, grace_until } = self;
+        let Self { client, handlers, middleware, settings, liveness_file, checks, until, grace_until } = self;
         if client.rpc.channel.is_closed() {
             return Err(Error::closed());
         }
@@ -251,9 +265,19 @@ impl Work {
         let stop = client.stop_workers.child_token();
         let interrupt = CancellationToken::new();
         let handlers =
-            handlers.into_iter().map(|(queue, handler)| (queue, middleware.clone().around(handler)));
-        let worker = Worker::new(&client, handlers, settings, stop.clone());
-        let working = worker.run(interrupt.clone());
+            handlers.into_iter().map(move |(queue, handler)| (queue, middleware.clone().around(handler)));
+        let working = {
+            let client = client.clone();
+            let stop = stop.clone();
+            let interrupt = interrupt.clone();
+            async move {
+                if let Some(checks) = checks {
+                    let Some(result) = stop.run_until_cancelled(checks).await else { return Ok(()) };
+                    result?;
+                }
+                Worker::new(&client, handlers, settings, stop).run(interrupt).await
+            }
+        };
         // The worker is a task of its own, so that it can stop gracefully after this future is dropped.
         let task = client.workers.spawn(keep_subscriber(async {
             tokio::select! {

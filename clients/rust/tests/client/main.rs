@@ -1,14 +1,16 @@
 //! Tests of the client against fake servers that each test controls, over real loopback sockets.
-//! Those that need the real server are in `tests/suite/client.rs` and `tests/interop/clients`.
+//! `declaring` starts the real server. Other such tests are in `tests/suite/client.rs` and `tests/interop/clients`.
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "tests")]
 
 mod batching;
 mod closing;
 mod deadlines;
+mod declaring;
 mod errors;
 mod fake;
 mod http3;
+mod kinds;
 mod modules;
 mod ports;
 mod publisher;

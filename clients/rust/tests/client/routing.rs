@@ -52,7 +52,9 @@ async fn an_unknown_kind_is_snoozed_until_an_hour_after_it_was_due() {
         outcome_after(61 * MINUTE, of_kind("new").deliver_at(SystemTime::now() + HOUR)).await,
         snoozed(5)
     );
-    let reason = "this worker has no handler for the kind \"new\"; add one with `Router::on`".into();
+    let reason =
+        "this worker has no handler for the kind \"new\"; add one with `Router::handle` or `Router::on`"
+            .into();
     assert_eq!(outcome_after(61 * MINUTE, of_kind("new")).await, Outcome::Nacked { reason, delay: None });
 }
 

@@ -1,0 +1,121 @@
+//! [`Enqueue`]: publishes a job of a [`Kind`].
+//!
+//! Invariant: a kind's queue is created with default settings if it is missing, and is never changed.
+
+use std::time::{Duration, SystemTime};
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+
+use crate::{CallError, Client, Error, Kind, Message, Published, call, proto};
+
+/// A job with its options, created by [`Kind::enqueue`]. Awaiting it publishes the job.
+#[must_use = "the job is not published until this is awaited"]
+pub struct Enqueue {
+    client: Client,
+    queue: &'static str,
+    message: Result<Message, Error>,
+}
+
+impl<A: Serialize> Kind<A> {
+    /// Publishes a job to the kind's queue, and creates that queue with default settings if it is missing.
+    ///
+    /// ```no_run
+    /// # async fn example(client: bbq_client::Client) -> Result<(), bbq_client::Error> {
+    /// const REMIND: bbq_client::Kind<i64> = bbq_client::Kind::new("remind");
+    ///
+    /// REMIND.enqueue(&client, &7).await?;
+    /// REMIND.enqueue(&client, &8).id("remind-8").delay(std::time::Duration::from_secs(60)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// Awaiting it fails like [`Kind::message`] and [`Client::publish`], and with [`Error::PermissionDenied`] if
+    /// the queue is missing and the token may not create it.
+    pub fn enqueue(&self, client: &Client, argument: &A) -> Enqueue {
+        Enqueue { client: client.clone(), queue: self.queue_name(), message: self.message(argument) }
+    }
+
+    /// Returns a job's message without publishing it, for a publisher or a schedule. The message has no id, and
+    /// its body is `{"args":[ARGUMENT]}`, or `{"args":[]}` for `()` or an empty struct.
+    ///
+    /// # Errors
+    /// Those of [`Message::json`].
+    pub fn message(&self, argument: &A) -> Result<Message, Error> {
+        Ok(call::encode(argument)?.kind(self.name()))
+    }
+}
+
+macro_rules! message_options {
+    ($($name:ident($($parameter:ident: $type:ty),*);)*) => {
+        impl Enqueue {$(
+            #[doc = concat!("See [`Message::", stringify!($name), "()`].")]
+            pub fn $name(mut self, $($parameter: $type),*) -> Self {
+                self.message = self.message.map(|message| message.$name($($parameter),*));
+                self
+            }
+        )*}
+    };
+}
+
+message_options! {
+    id(id: impl Into<String>);
+    replace();
+    delay(delay: Duration);
+    deliver_at(time: impl Into<SystemTime>);
+    priority(priority: u32);
+    time_to_live(time_to_live: Duration);
+    ordering_key(key: impl Into<String>);
+    fairness_key(key: impl Into<String>);
+    deduplication_id(id: impl Into<String>);
+    attribute(key: impl Into<String>, value: impl Into<String>);
+}
+
+impl Enqueue {
+    async fn run(self) -> Result<Published, Error> {
+        let Self { client, queue, message } = self;
+        let message = message?;
+        match client.publish(queue, message.clone()).await {
+            Err(error) if error.reason() == Some("QUEUE_NOT_FOUND") => {
+                client.create_missing_queue(queue).await?;
+                client.publish(queue, message).await
+            }
+            result => result,
+        }
+    }
+}
+
+impl Client {
+    /// Creates a kind's queue, which a call has just found missing.
+    pub(crate) async fn create_missing_queue(&self, queue: &str) -> Result<(), Error> {
+        match self.create_queue(queue, proto::QueueSettings::default()).await {
+            // Another client may have created the queue meanwhile, with other settings.
+            Ok(_) | Err(Error::AlreadyExists(_)) => Ok(()),
+            Err(Error::PermissionDenied(details)) => {
+                let message = format!(
+                    "the queue {queue} does not exist, and this token may not create it; run `bbq queue create \
+                     {queue}`, or give the token the grant `manage`"
+                );
+                Err(Error::PermissionDenied(CallError { message, ..details }))
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl IntoFuture for Enqueue {
+    type Output = Result<Published, Error>;
+    type IntoFuture = BoxFuture<'static, Result<Published, Error>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        self.run().boxed()
+    }
+}
+
+impl std::fmt::Debug for Enqueue {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { queue, message, .. } = self;
+        f.debug_struct("Enqueue").field("queue", queue).field("message", message).finish_non_exhaustive()
+    }
+}

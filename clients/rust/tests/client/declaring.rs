@@ -1,0 +1,240 @@
+//! Kinds, queues and schedules that a program declares at its start, against the real server.
+
+use std::future::pending;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bbq_client::proto::{Grant, Permission};
+use bbq_client::testing::TestServer;
+use bbq_client::{
+    CancellationToken, CircuitBreaker, Client, Delivery, DeliveryMode, Error, HandlerError, JobState, Kind,
+    Message, Next, Permanent, Profile, RateLimit, Router, ScheduleSpec,
+};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+
+use crate::{TIMEOUT, within};
+
+const SECOND: Duration = Duration::from_secs(1);
+const DOUBLE: Kind<i64> = Kind::new("double");
+
+/// Starts the binary that `BBQ_BINARY` names, or else that of this build.
+async fn server() -> TestServer {
+    let built = || std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("bbq");
+    TestServer::start_binary(std::env::var_os("BBQ_BINARY").map_or_else(built, PathBuf::from)).await.unwrap()
+}
+
+async fn client_with(server: &TestServer, permission: Permission) -> Client {
+    let grants = vec![Grant { permission: permission.into(), queue_pattern: String::new() }];
+    let (_, token) = server.client().create_token("limited", grants, None).await.unwrap();
+    Client::connect(Profile { token: Some(token), token_file: None, ..server.profile().clone() })
+        .await
+        .unwrap()
+}
+
+async fn double(job: Delivery, number: i64) -> Result<(), Permanent> {
+    job.set_json_result(&(2 * number));
+    Ok(())
+}
+
+async fn hang(_job: Delivery, _: i64) -> Result<(), Permanent> {
+    pending().await
+}
+
+async fn work_once(router: Router, client: &Client) -> Result<(), Error> {
+    within(router.work(client).until(pending()).stop_after(1).into_future()).await
+}
+
+#[tokio::test]
+async fn an_enqueue_creates_its_queue_and_applies_its_options() {
+    let server = server().await;
+    let client = server.client();
+    let enqueue =
+        || DOUBLE.enqueue(client, &7).id("d-7").delay(3600 * SECOND).priority(3).attribute("a", "b");
+    assert!(!enqueue().await.unwrap().duplicate);
+    assert!(enqueue().await.unwrap().duplicate);
+    let details = client.inspect_message("tasks", "d-7").await.unwrap();
+    assert_eq!(details.status.state(), JobState::Scheduled);
+    let Message { kind, body, priority, attributes, .. } = details.message.unwrap();
+    assert_eq!((&*kind, &body[..], priority, &*attributes["a"]), ("double", &br#"{"args":[7]}"#[..], 3, "b"));
+    assert_eq!(DOUBLE.message(&7).unwrap().id, "");
+
+    let not_json = Kind::new("measure").queue("other").enqueue(client, &f64::NAN).await;
+    assert!(matches!(not_json, Err(Error::InvalidArgument(_))), "{not_json:?}");
+}
+
+#[tokio::test]
+async fn limited_tokens_need_the_queue_to_exist_and_leave_it_unchanged() {
+    let server = server().await;
+    let publisher = client_with(&server, Permission::Publish).await;
+    let consumer = client_with(&server, Permission::Consume).await;
+    let router = || Router::new().handle(DOUBLE, double);
+    for result in [DOUBLE.enqueue(&publisher, &7).await.map(drop), work_once(router(), &consumer).await] {
+        let Err(Error::PermissionDenied(details)) = result else { panic!("{result:?}") };
+        assert!(details.message.contains("bbq queue create tasks"), "{details:?}");
+    }
+
+    let queue = server.client().ensure_queue("tasks").max_attempts(3).await.unwrap();
+    DOUBLE.enqueue(&publisher, &7).await.unwrap();
+    work_once(router(), &consumer).await.unwrap();
+    assert_eq!(server.client().get_queue("tasks").await.unwrap().settings, queue.settings);
+}
+
+#[tokio::test]
+async fn a_worker_creates_and_serves_every_declared_queue() {
+    let server = server().await;
+    let client = server.client();
+    let other = Kind::new("other").queue("others");
+    let router = || Router::new().handle(DOUBLE, double).handle(other, double);
+    DOUBLE.enqueue(client, &1).await.unwrap();
+    work_once(router(), client).await.unwrap();
+    client.get_queue("others").await.unwrap();
+
+    DOUBLE.enqueue(client, &((1 << 53) + 1)).id("job").await.unwrap();
+    other.enqueue(client, &4).id("job").await.unwrap();
+    within(router().work(client).until(pending()).stop_after(2).into_future()).await.unwrap();
+    assert_eq!(client.get_message("tasks", "job").await.unwrap().result, "18014398509481986");
+    assert_eq!(client.get_message("others", "job").await.unwrap().result, "8");
+}
+
+#[tokio::test]
+async fn a_worker_refuses_a_queue_that_would_overrule_a_kind() {
+    let server = server().await;
+    let client = server.client();
+    client.ensure_queue("strict").max_attempts(3).processing_timeout(60 * SECOND).await.unwrap();
+    client.ensure_queue("breaker").circuit_breaker(CircuitBreaker::new(5)).await.unwrap();
+    client.ensure_queue("once").delivery(DeliveryMode::AtMostOnce).await.unwrap();
+    client.ensure_queue("endless").max_attempts(0).await.unwrap();
+    for (kind, expected) in [
+        (DOUBLE.queue("strict").attempts(4), "max_attempts is 3"),
+        (DOUBLE.queue("strict").timeout(61 * SECOND), "processing_timeout is 60s"),
+        (DOUBLE.queue("breaker").attempts(1), "circuit breaker"),
+        (DOUBLE.queue("once"), "at-most-once"),
+    ] {
+        kind.enqueue(client, &1).await.unwrap();
+        let result = work_once(Router::new().handle(kind, double), client).await;
+        let Err(Error::FailedPrecondition(details)) = result else { panic!("{kind:?}: {result:?}") };
+        assert!(details.message.contains(expected), "{details:?}");
+    }
+    for kind in [
+        DOUBLE.queue("strict").attempts(3).timeout(60 * SECOND),
+        DOUBLE.queue("breaker"),
+        DOUBLE.queue("endless").attempts(1000).timeout(Duration::MAX),
+    ] {
+        kind.enqueue(client, &1).await.unwrap();
+        work_once(Router::new().handle(kind, double), client).await.unwrap();
+    }
+    assert!(matches!(work_once(Router::new(), client).await, Err(Error::InvalidArgument(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_waits_for_the_server_until_it_is_stopped() {
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    for url in [format!("http://{}", silent.local_addr().unwrap()), "unix:/no/such/socket".to_owned()] {
+        let client = Client::connect_lazily(&Profile::new(url)).unwrap();
+        let work = Router::new().handle(DOUBLE, double).work(&client);
+        assert_eq!(work.until(tokio::time::sleep(100 * SECOND)).await, Ok(()));
+    }
+}
+
+#[tokio::test]
+async fn the_hook_runs_before_the_dead_letter_even_if_middleware_has_failed() {
+    let server = server().await;
+    let client = server.client().clone();
+    let kind = DOUBLE.attempts(2).backoff(Duration::ZERO, 1.0, Duration::ZERO);
+    kind.enqueue(&client, &7).id("job").await.unwrap();
+    let (sender, mut calls) = mpsc::unbounded_channel();
+    let router = Router::new().handle(kind, double).on_failure(kind, move |job: Delivery, number, _| {
+        let (client, sender) = (client.clone(), sender.clone());
+        async move {
+            let is_finished = client.get_message("tasks", "job").await?.is_finished();
+            Ok::<_, HandlerError>(sender.send((job.attempt(), number, is_finished))?)
+        }
+    });
+    let work = router.work(server.client()).middleware(async |_, _: Next| Err("no database"));
+    within(work.until(pending()).stop_after(2).into_future()).await.unwrap();
+    assert_eq!(calls.try_recv(), Ok((2, Some(7), false)));
+    let status = server.client().get_message("tasks", "job").await.unwrap();
+    assert_eq!((status.state(), &*status.last_error), (JobState::Dead, "no database"));
+}
+
+#[tokio::test]
+async fn the_end_of_the_grace_period_is_no_failure_of_the_last_attempt() {
+    let server = server().await;
+    let client = server.client();
+    let kind = DOUBLE.attempts(1);
+    kind.enqueue(client, &7).id("job").await.unwrap();
+    let started = CancellationToken::new();
+    let stop = started.clone().cancelled_owned();
+    let router = Router::new().handle(kind, move |job, number| {
+        started.cancel();
+        hang(job, number)
+    });
+    within(router.work(client).grace(Duration::ZERO).until(stop).into_future()).await.unwrap();
+
+    work_once(Router::new().handle(kind, double), client).await.unwrap();
+    assert_eq!(client.get_message("tasks", "job").await.unwrap().state(), JobState::Succeeded);
+}
+
+/// Takes the 30 s that a timed-out job keeps its lease.
+#[tokio::test]
+async fn a_handler_that_outlives_its_timeout_keeps_its_slot_until_the_worker_fails() {
+    let server = server().await;
+    let client = server.client();
+    let kind = DOUBLE.attempts(1).timeout(Duration::from_millis(1));
+    kind.enqueue(client, &7).id("job").await.unwrap();
+    let router =
+        Router::new().handle(kind, async |job, number| tokio::spawn(hang(job, number)).await.map(drop));
+    let work = router.work(client).concurrency(1).grace(Duration::ZERO).until(pending());
+    let result = tokio::time::timeout(2 * TIMEOUT, work).await.unwrap();
+    assert!(matches!(result, Err(Error::Aborted(_))), "{result:?}");
+    let status = client.get_message("tasks", "job").await.unwrap();
+    assert!(status.state() == JobState::Dead && status.last_error.starts_with("JobTimeout"), "{status:?}");
+}
+
+#[tokio::test]
+async fn ensuring_a_schedule_replaces_its_settings_and_keeps_its_pause() {
+    let server = server().await;
+    let client = server.client();
+    client.ensure_queue("tasks").await.unwrap();
+    let run = DOUBLE.message(&7).unwrap().id("nightly");
+    let spec = |cron| ScheduleSpec::new(cron, DOUBLE.queue_name()).with_message(run.clone());
+    client.ensure_schedule("s", spec("0 3 * * *").with_time_zone("Europe/Berlin")).await.unwrap();
+    assert!(client.pause_schedule("s").await.unwrap().spec.unwrap().paused);
+
+    let changed = client.ensure_schedule("s", spec("@every 90m")).await.unwrap().spec.unwrap();
+    assert!(
+        changed.paused && changed.cron == "@every 90m" && changed.time_zone != "Europe/Berlin",
+        "{changed:?}"
+    );
+    let resumed = client.resume_schedule("s").await.unwrap().spec.unwrap();
+    assert_eq!(resumed, ScheduleSpec { paused: false, ..changed });
+
+    client.run_schedule("s").await.unwrap();
+    work_once(Router::new().handle(DOUBLE, double), client).await.unwrap();
+    assert_eq!(client.get_message("tasks", "nightly").await.unwrap().result, "14");
+}
+
+#[tokio::test]
+async fn a_token_that_may_only_consume_can_ensure_an_unchanged_queue() {
+    let server = server().await;
+    let consumer = client_with(&server, Permission::Consume).await;
+    // The server fills in the defaults of the breaker and of the rate limit.
+    let declare = |client: &Client| {
+        let queue = client.ensure_queue("q").max_attempts(5).circuit_breaker(CircuitBreaker::new(5));
+        queue
+            .rate_limit(RateLimit::new(5, SECOND))
+            .retry_backoff(SECOND, 0.0, 60 * SECOND)
+            .dead_letter_queue("")
+    };
+    declare(server.client()).await.unwrap();
+    declare(&consumer).await.unwrap();
+    consumer.ensure_queue("q").await.unwrap();
+
+    // An operator changes a setting that the program does not declare.
+    server.client().ensure_queue("q").description("tuned").await.unwrap();
+    assert_eq!(declare(&consumer).await.unwrap().settings.unwrap().description, "tuned");
+
+    let changed = declare(&consumer).max_in_flight(1).await;
+    assert!(matches!(changed, Err(Error::PermissionDenied(_))), "{changed:?}");
+}
