@@ -151,7 +151,7 @@ impl Environment<'_> {
         let check = |url: &str, ca: &Option<Pem>| {
             Target::all(&Profile { ca: ca.clone(), allow_plaintext, ..Profile::new(url) }).map(drop)
         };
-        let uses_tls = self.text(URL).as_ref().unwrap_or(&profile.url).contains("https://");
+        let uses_tls = Target::any_uses_tls(self.text(URL).as_ref().unwrap_or(&profile.url));
         let ca_file = if uses_tls { self.get(CA_FILE) } else { None };
         if let Some(file) = ca_file {
             if file.to_string_lossy().contains("-----BEGIN") {
@@ -254,6 +254,16 @@ mod tests {
         let missing = (CA_FILE, "/no/such/ca.pem");
         assert_eq!(find(None, &[missing, (URL, "http://127.0.0.1:1")]).unwrap().ca, None);
         let error = find(None, &[missing, (URL, "http://127.0.0.1:1,https://a")]).unwrap_err().to_string();
+        assert!(error.contains(CA_FILE), "{error}");
+    }
+
+    #[test]
+    fn only_the_scheme_decides_on_tls_whatever_its_case() {
+        let missing = (CA_FILE, "/no/such/ca.pem");
+        for url in ["HTTP://127.0.0.1:1", "unix:/run/https://bbq", "UNIX:/run/bbq@1"] {
+            assert_eq!(find(None, &[missing, (URL, url)]).unwrap().ca, None, "{url}");
+        }
+        let error = find(None, &[missing, (URL, "http://127.0.0.1:1, HTTPS://a")]).unwrap_err().to_string();
         assert!(error.contains(CA_FILE), "{error}");
     }
 

@@ -57,7 +57,8 @@ impl Target {
     /// One target for each URL in the profile.
     pub(crate) fn all(profile: &Profile) -> Result<Vec<Self>, Error> {
         // Checked first, because the other errors quote the URL.
-        if profile.url.split(',').any(|url| url.contains('@') && !url.trim().starts_with("unix:")) {
+        if profile.url.split(',').any(|url| url.contains('@') && after_scheme(url.trim(), "unix:").is_none())
+        {
             return Err(Error::Profile(
                 "the URL must not contain `user:password@`; use BBQ_TOKEN, or the profile's `token`".into(),
             ));
@@ -66,9 +67,14 @@ impl Target {
         profile.url.split(',').map(parse_target).collect()
     }
 
+    /// Whether any of the comma-separated `urls` has the scheme of TLS.
+    pub(crate) fn any_uses_tls(urls: &str) -> bool {
+        urls.split(',').any(|url| after_scheme(url.trim(), "https://").is_some())
+    }
+
     /// Parses and validates a profile that has a single URL.
     pub(crate) fn new(profile: &Profile) -> Result<Self, Error> {
-        let address = if let Some(path) = profile.url.strip_prefix("unix:") {
+        let address = if let Some(path) = after_scheme(&profile.url, "unix:") {
             check_plaintext_transport(
                 profile,
                 Address::Unix { path: path.strip_prefix("//").unwrap_or(path).into() },
@@ -103,6 +109,12 @@ impl Target {
     }
 }
 
+/// The rest of `url` if it begins with `scheme`. Schemes are case-insensitive (RFC 3986, section 3.1).
+fn after_scheme<'a>(url: &'a str, scheme: &str) -> Option<&'a str> {
+    let (start, rest) = url.split_at_checked(scheme.len())?;
+    start.eq_ignore_ascii_case(scheme).then_some(rest)
+}
+
 fn check_plaintext_transport(profile: &Profile, address: Address) -> Result<Address, Error> {
     match profile.transport {
         Transport::Auto | Transport::Http2 => Ok(address),
@@ -124,7 +136,7 @@ fn parse_network_url(profile: &Profile) -> Result<Address, Error> {
     let authority = Authority::from_str(rest.trim_end_matches('/')).map_err(|_| invalid_url())?;
     let host = unbracketed(authority.host());
     let port = authority.port_u16().unwrap_or(DEFAULT_PORT);
-    match scheme {
+    match scheme.to_ascii_lowercase().as_str() {
         "https" => Ok(Address::Tls { host, port, certificates: Arc::new(Certificates::new(profile)?) }),
         "http" if profile.allow_plaintext || is_loopback(&host) => {
             check_plaintext_transport(profile, Address::Plaintext { host, port })

@@ -54,7 +54,7 @@ impl BenchServer {
         // Pin the transport: a silent fallback to HTTP/2 would make the results misleading.
         if global.http2 {
             profile.transport = Transport::Http2;
-        } else if profile.transport == Transport::Auto && profile.url.starts_with("https:") {
+        } else if profile.transport == Transport::Auto && profile.url.to_lowercase().starts_with("https:") {
             profile.transport = Transport::Http3;
         }
         Ok(Self { profile, spawned, durability: target_args.durability })
