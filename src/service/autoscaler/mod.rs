@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use bbq_broker::{IfMissing, Waiting};
-use bbq_types::QueueName;
+use bbq_broker::{IfMissing, QueueView, Waiting};
+use bbq_types::{CircuitState, Ordering, QueueName, Timestamp};
 use futures_util::stream::try_unfold;
 use tonic::{Request, Response, Status};
 use wire::external_scaler_server::{ExternalScaler, ExternalScalerServer};
@@ -83,14 +83,6 @@ impl Services {
         Ok(ready + view.depth.leased)
     }
 
-    /// The most workers that the queue's `max_in_flight` can keep busy. Each may run only one job at a time.
-    async fn workers_max(&self, queue: &QueueName) -> Result<u64, Status> {
-        let view = self.broker.show(queue.clone()).await?;
-        let Some(limit) = view.record.settings.max_in_flight else { return Ok(u64::MAX) };
-        // After the limit was lowered, the jobs above it still need their workers.
-        Ok(view.depth.leased.max(limit.get().into()))
-    }
-
     /// The age of the oldest message that waits for a consumer, in seconds. 0 if there is none, or if the
     /// queue is paused, because more workers would receive nothing.
     async fn oldest_age_seconds(&self, queue: &QueueName) -> Result<u64, Status> {
@@ -100,6 +92,35 @@ impl Services {
         let oldest = self.broker.oldest(queue.clone(), Waiting::ForConsumer).await?;
         Ok(oldest.map_or(0, |at| self.broker.clock().since(at).0 / 1000))
     }
+}
+
+/// The most workers that the queue's settings can keep busy, if each runs only one job at a time.
+fn workers_max(view: &QueueView, now: Timestamp) -> u64 {
+    let settings = &view.record.settings;
+    let leased = view.depth.leased;
+    if settings.ordering == Ordering::Fifo || settings.single_active_consumer {
+        return 1;
+    }
+    let circuit = settings.circuit_breaker.map(|breaker| view.record.circuit.state(breaker, now));
+    if matches!(circuit, Some(CircuitState::Open | CircuitState::HalfOpen)) {
+        // One worker is enough for the probes.
+        return leased.max(1);
+    }
+    let mut workers = u64::MAX;
+    // What these settings allow depends on the messages' keys or the jobs' duration, so the number grows only
+    // while the workers are busy. Doubling is as fast as Kubernetes scales by default.
+    if settings.ordering == Ordering::ByKey
+        || settings.max_in_flight_per_key.is_some()
+        || settings.rate_limit.is_some()
+    {
+        let has_idle_worker = view.consumers > leased;
+        workers = if has_idle_worker { leased + 1 } else { (2 * leased).max(1) };
+    }
+    if let Some(limit) = settings.max_in_flight {
+        // After the limit was lowered, the jobs above it still need their workers.
+        workers = workers.min(leased.max(limit.get().into()));
+    }
+    workers
 }
 
 fn parse_positive_integer(metadata: &HashMap<String, String>, name: &str) -> Result<Option<u32>, Status> {
@@ -174,7 +195,9 @@ impl ExternalScaler for Services {
         } else {
             (services.backlog(queue).await?, trigger.messages_per_worker)
         };
-        let value = value.min(services.workers_max(queue).await?.saturating_mul(per_worker.into()));
+        let view = services.broker.show(queue.clone()).await?;
+        let workers = workers_max(&view, services.broker.clock().now());
+        let value = value.min(workers.saturating_mul(per_worker.into()));
         let value = MetricValue {
             metric_name,
             metric_value: i64::try_from(value).unwrap_or(i64::MAX),

@@ -7,6 +7,9 @@ use bbq_harness::pages::tool;
 use bbq_harness::{Server, eventually, within};
 use serde_json::{Value, json};
 use tokio::process::Command;
+use tokio::task::JoinSet;
+
+const HOUR: Duration = Duration::from_secs(3600);
 
 /// Calls the scaler as KEDA does, and returns the responses or the error.
 async fn call_scaler(server: &Server, method: &str, request: &Value) -> Result<Vec<Value>, String> {
@@ -84,6 +87,50 @@ async fn a_queue_asks_for_no_more_workers_than_its_max_in_flight() {
     let request = json!({ "scaledObjectRef": { "scalerMetadata": metadata }, "metricName": "messages" });
     let measured = call_scaler(&server, "GetMetrics", &request).await.unwrap();
     assert_eq!(measured[0]["metricValues"][0]["metricValue"], "6");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_asks_only_for_workers_that_its_settings_can_keep_busy() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let secret = server.run(&["token", "create", "scaler", "--grant", "consume"]).await.ok();
+    let workers = async |queue: &str| {
+        let metadata = json!({ "queue": queue, "token": secret.trim(), "messagesPerWorker": "1" });
+        let request = json!({ "scaledObjectRef": { "scalerMetadata": metadata }, "metricName": "messages" });
+        let measured = call_scaler(&server, "GetMetrics", &request).await.unwrap();
+        measured[0]["metricValues"][0]["metricValue"].as_str().unwrap().parse::<u64>().unwrap()
+    };
+    // The workers that are asked for without a lease, and with three.
+    for (queue, flags, expected) in [
+        ("plain", &[][..], [40, 40]),
+        ("fifo", &["--ordering", "fifo"], [1, 1]),
+        ("single", &["--single-active-consumer"], [1, 1]),
+        ("by-key", &["--ordering", "by-key"], [1, 6]),
+        ("per-key", &["--max-in-flight-per-key", "2"], [1, 6]),
+        ("rate", &["--rate", "1/h", "--burst", "3"], [1, 6]),
+        ("both", &["--max-in-flight-per-key", "2", "--max-in-flight", "4"], [1, 4]),
+    ] {
+        server.run(&[&["queue", "create", queue], flags].concat()).await.ok();
+        client.publish_all(queue, ["m"; 40]).await.unwrap();
+        let idle = workers(queue).await;
+        let _held = client.receive(queue, 3, Duration::from_secs(5), Some(HOUR)).await.unwrap();
+        assert_eq!([idle, workers(queue).await], expected, "{queue}");
+    }
+
+    // Four consumers wait beside the three leases, so one spare worker is enough.
+    let mut waiting = JoinSet::new();
+    for _ in 0..4 {
+        let client = client.clone();
+        waiting.spawn(async move { client.receive("rate", 1, Duration::from_secs(60), None).await });
+    }
+    eventually("the consumers wait", async || (workers("rate").await == 4).then_some(())).await;
+
+    server.run(&["queue", "create", "failing", "--circuit-breaker", "1"]).await.ok();
+    client.publish_all("failing", ["m"; 40]).await.unwrap();
+    assert_eq!(workers("failing").await, 40);
+    let held = client.receive("failing", 1, Duration::from_secs(5), None).await.unwrap();
+    client.nack("failing", &[held[0].receipt()], &bbq_client::Nack::default()).await.unwrap();
+    assert_eq!(workers("failing").await, 1, "an open circuit delivers only probes");
 }
 
 #[tokio::test(flavor = "multi_thread")]
