@@ -145,7 +145,7 @@ func (k Kind[T]) Enqueue(ctx context.Context, client *Client, arg T) (Published,
 	if !isQueueMissing(err) {
 		return published, err
 	}
-	if err := client.createMissingQueue(ctx, k.config.queue); err != nil {
+	if err := client.EnsureQueue(ctx, k.config.queue); err != nil {
 		return Published{}, err
 	}
 	return client.Publish(ctx, k.config.queue, message)
@@ -154,16 +154,6 @@ func (k Kind[T]) Enqueue(ctx context.Context, client *Client, arg T) (Published,
 func isQueueMissing(err error) bool {
 	failure, ok := asType[*Error](err)
 	return ok && failure.Reason == "QUEUE_NOT_FOUND"
-}
-
-// createMissingQueue creates a queue with default settings, unless another client has just created it.
-func (c *Client) createMissingQueue(ctx context.Context, name string) error {
-	err := c.EnsureQueue(ctx, name)
-	if failure, ok := asType[*Error](err); ok && failure.Code == connect.CodePermissionDenied {
-		failure.Message = fmt.Sprintf("the queue %s does not exist, and this token may not create it; "+
-			"run `bbq queue create %s`, or use a token with the permission manage", name, name)
-	}
-	return err
 }
 
 func (k kindConfig) check() error {

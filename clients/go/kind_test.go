@@ -142,7 +142,7 @@ func TestEnqueueCreatesAMissingQueueIfTheTokenMay(t *testing.T) {
 	kind := NewKind[float64]("a", unusedQueue()).With(Message{ID: "unique"})
 	_, err := kind.Enqueue(ctx, publisher, 1)
 	is(t, "the code", CodeOf(err), connect.CodePermissionDenied)
-	says(t, err, kind.Queue()+" does not exist", "may not create", "manage")
+	says(t, err, kind.Queue()+" does not exist", "manage")
 	is(t, "not JSON", CodeOf(errorOf(kind.Enqueue(ctx, client, math.NaN()))), connect.CodeInvalidArgument)
 	is(t, "the first job", must(kind.Enqueue(ctx, client, 1)), Published{1, false})
 	is(t, "the second job", must(kind.Enqueue(ctx, client, 2)), Published{1, true})

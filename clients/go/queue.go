@@ -1,14 +1,10 @@
 package bbq
 
 import (
-	"cmp"
 	"context"
-	"slices"
 	"time"
 
-	"connectrpc.com/connect"
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/fieldmaskpb"
 
@@ -229,23 +225,20 @@ func (d Description) set(settings *bbqv1.QueueSettings) string {
 	return "description"
 }
 
-// set fills in the defaults, so that EnsureQueue finds an unchanged limit equal to the server's.
 func (r RateLimit) set(settings *bbqv1.QueueSettings) string {
 	settings.RateLimit = nil
 	if r != (RateLimit{}) {
-		settings.RateLimit = &bbqv1.RateLimit{Messages: r.Messages,
-			Period: duration(cmp.Or(r.Period, time.Second)), Burst: max(r.Burst, 1)}
+		settings.RateLimit = &bbqv1.RateLimit{Messages: r.Messages, Period: duration(r.Period), Burst: r.Burst}
 	}
 	return "rate_limit"
 }
 
-// set fills in the defaults, so that EnsureQueue does not update an unchanged breaker and close its circuit.
 func (c CircuitBreaker) set(settings *bbqv1.QueueSettings) string {
 	settings.CircuitBreaker = nil
 	if c != (CircuitBreaker{}) {
 		settings.CircuitBreaker = &bbqv1.CircuitBreaker{Failures: c.Failures,
-			MaxProbeInterval: duration(cmp.Or(c.MaxProbeInterval, time.Second)),
-			MaxOpen:          duration(cmp.Or(c.MaxOpen, time.Hour))}
+			MaxProbeInterval: duration(c.MaxProbeInterval),
+			MaxOpen:          duration(c.MaxOpen)}
 	}
 	return "circuit_breaker"
 }
@@ -274,47 +267,7 @@ func (c *Client) EnsureQueue(ctx context.Context, name string, settings ...Queue
 	for _, setting := range settings {
 		paths = append(paths, setting.set(wanted))
 	}
-	_, err := c.Admin.CreateQueue(ctx, &bbqv1.CreateQueueRequest{Name: name, Settings: wanted})
-	if CodeOf(err) != connect.CodeAlreadyExists {
-		return err
-	}
-	found, err := c.Admin.GetQueue(ctx, &bbqv1.GetQueueRequest{Name: name})
-	if err != nil {
-		return err
-	}
-	// The server rejects some fields in the mask while the queue has messages, even if their value is
-	// unchanged.
-	paths = slices.DeleteFunc(paths,
-		func(path string) bool { return fieldEqual(found.GetQueue().GetSettings(), wanted, path) })
-	if len(paths) == 0 || c.isUnchanged(ctx, found.GetQueue(), wanted, paths) {
-		return nil
-	}
-	request := &bbqv1.UpdateQueueRequest{Name: name, Settings: wanted,
-		UpdateMask: &fieldmaskpb.FieldMask{Paths: paths}}
-	_, err = c.Admin.UpdateQueue(ctx, request)
+	_, err := c.Admin.UpdateQueue(ctx, &bbqv1.UpdateQueueRequest{Name: name, Settings: wanted,
+		UpdateMask: &fieldmaskpb.FieldMask{Paths: paths}, AllowMissing: true})
 	return err
-}
-
-// isUnchanged asks the server whether an update would change nothing. Only the server knows its defaults and its
-// rounding. A dry run of CreateQueue compares the settings, and unlike UpdateQueue does not need manage.
-func (c *Client) isUnchanged(ctx context.Context, queue *bbqv1.Queue, wanted *bbqv1.QueueSettings, paths []string) bool {
-	updated := new(bbqv1.QueueSettings)
-	proto.Merge(updated, queue.GetSettings())
-	from, to := wanted.ProtoReflect(), updated.ProtoReflect()
-	for _, path := range paths {
-		field := to.Descriptor().Fields().ByName(protoreflect.Name(path))
-		to.Clear(field)
-		if from.Has(field) {
-			to.Set(field, from.Get(field))
-		}
-	}
-	_, err := c.Admin.CreateQueue(ctx, &bbqv1.CreateQueueRequest{Name: queue.GetName(), Settings: updated,
-		Labels: queue.GetLabels(), ValidateOnly: true})
-	return err == nil
-}
-
-// fieldEqual compares one field of two settings.
-func fieldEqual(some, other *bbqv1.QueueSettings, path string) bool {
-	field := some.ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(path))
-	return some.ProtoReflect().Get(field).Equal(other.ProtoReflect().Get(field))
 }

@@ -176,13 +176,6 @@ func (c *Client) waitForQueue(ctx context.Context, queue string) (*bbqv1.QueueSe
 func (c *Client) getOrCreateQueue(ctx context.Context, queue string) (*bbqv1.QueueSettings, error) {
 	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
 	defer cancel()
-	request := &bbqv1.GetQueueRequest{Name: queue}
-	response, err := c.Admin.GetQueue(ctx, request)
-	if isQueueMissing(err) {
-		if err := c.createMissingQueue(ctx, queue); err != nil {
-			return nil, err
-		}
-		response, err = c.Admin.GetQueue(ctx, request)
-	}
+	response, err := c.Admin.UpdateQueue(ctx, &bbqv1.UpdateQueueRequest{Name: queue, AllowMissing: true})
 	return response.GetQueue().GetSettings(), err
 }

@@ -12,7 +12,9 @@ groups:
           description: "Look whether the server runs, and at the end of its log. The last line says why it stopped."
 
       - alert: BbqOldMessage
-        expr: bbq_queue_oldest_message_age_seconds > 600 unless bbq_queue_is_dead_letter_queue == 1
+        expr: >-
+          bbq_queue_oldest_message_age_seconds > 600
+          unless bbq_queue_is_dead_letter_queue == 1 unless bbq_queue_paused == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -22,12 +24,20 @@ groups:
       - alert: BbqNoConsumer
         expr: >-
           bbq_queue_ready > 0 and bbq_queue_consumers == 0 and rate(bbq_queue_delivered_total[10m]) == 0
-          unless bbq_queue_is_dead_letter_queue == 1
+          unless bbq_queue_is_dead_letter_queue == 1 unless bbq_queue_paused == 1
         for: 10m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} messages wait in {{ $labels.queue }}, and nobody consumes them."
           description: "Start the queue's consumers. If they run, look at their logs: they may have the wrong queue, token or address."
+
+      # A pause silences the two alerts above, so this one finds a pause that was forgotten.
+      - alert: BbqQueuePaused
+        expr: bbq_queue_oldest_message_age_seconds > 12 * 3600 and bbq_queue_paused == 1 unless bbq_queue_is_dead_letter_queue == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.queue }} is paused, and a message in it has waited for {{ $value | humanizeDuration }}."
+          description: "Run `bbq queue resume {{ $labels.queue }}` if the pause is no longer needed."
 
       # In the next three alerts, the last term covers the queues and topics beyond broker.queues_in_metrics.
       - alert: BbqDeadLetters
@@ -179,19 +189,23 @@ groups:
           description: "`bbq failures {{ $labels.queue }}` shows the errors. Fix what the handler depends on. After the breaker's max_open, the failures use attempts again."
 
       - alert: BbqScheduleBlocked
-        expr: bbq_schedules_blocked > 0
+        expr: bbq_schedule_blocked == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} schedules cannot publish."
-          description: "`bbq schedule list` says which, and why. Their queue is full or gone."
+          summary: "The schedule {{ $labels.schedule }} cannot publish to {{ $labels.queue }}."
+          description: "The queue is full or gone. `bbq schedule show {{ $labels.schedule }}` says which."
 
-      - alert: BbqScheduleSkipped
-        expr: increase(bbq_schedule_times_total{outcome="skipped"}[15m]) > 0
+      # A run that is slow once makes its schedule skip a time or two, and needs nobody. A run counts as stuck once it
+      # has held up three times for half an hour, or one time for six hours.
+      - alert: BbqScheduleStuck
+        expr: >-
+          (bbq_schedule_overrun_seconds > 1800 and bbq_schedule_overrun_times >= 3 or bbq_schedule_overrun_seconds > 6 * 3600)
+          unless on (instance, queue) bbq_queue_paused == 1
         labels: { severity: warning }
         annotations:
-          summary: "A schedule has skipped some of its times."
-          description: "`bbq schedule list` and the server's log say which. Publish its message by hand if the job must run."
+          summary: "The schedule {{ $labels.schedule }} has skipped its times for {{ $value | humanizeDuration }}, because its last run is unfinished."
+          description: "`bbq explain {{ $labels.queue }}` says whether the run hangs, keeps failing or has no worker. Cancel a run that hangs with `bbq message cancel`, and give its task a timeout."
 
       - alert: BbqNearLimit
         expr: bbq_limit_used_ratio > 0.8
@@ -282,14 +296,14 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} sees a node whose clock is off by {{ $value | humanizeDuration }}."
-          description: "`bbq cluster status` names the node. The cluster follows the majority of its clocks, so correct this one before a second goes wrong."
+          summary: "The clock of {{ $labels.node }} is off by {{ $value | humanizeDuration }}."
+          description: "The cluster follows the majority of its clocks, so correct this one before a second goes wrong."
 
       - alert: BbqReplicasInconsistent
         expr: bbq_cluster_inconsistent_nodes > 0
         labels: { severity: critical }
         annotations:
-          summary: "The state of {{ $value }} nodes differs from that of the leader, {{ $labels.instance }}."
+          summary: "The state of {{ $labels.node }} differs from that of the leader, {{ $labels.instance }}."
           description: "A node with a wrong state can lose or repeat messages while it leads. `bbq cluster status` says which node to replace. Empty no data directory before you have read it."
 
       - alert: BbqNodeMemoryTooSmall
@@ -326,5 +340,5 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "A node of the cluster is silent or far behind."
-          description: "`bbq cluster status` says which one. Look whether it runs, and at its disk and network. Until it is back, fewer failures are survived."
+          summary: "The node {{ $labels.node }} is silent or far behind."
+          description: "Look whether the node runs, and at its disk and network. Until it is back, fewer failures are survived."

@@ -23,8 +23,11 @@ tests:
       - { series: 'bbq_namespace_disk_share_bytes{namespace="mail"}', values: '100x120' }
       - { series: bbq_config_last_reload_successful, values: '0x120' }
       - { series: 'bbq_queue_circuit_open{queue="mails"}', values: '1x120' }
-      - { series: bbq_schedules_blocked, values: '1x120' }
-      - { series: 'bbq_schedule_times_total{outcome="skipped"}', values: '0+1x120' }
+      - { series: 'bbq_queue_paused{queue="held"}', values: '1x120' }
+      - { series: 'bbq_queue_oldest_message_age_seconds{queue="held"}', values: '40000+60x120' }
+      - { series: 'bbq_schedule_blocked{schedule="nightly",queue="gone"}', values: '1x120' }
+      - { series: 'bbq_schedule_overrun_seconds{schedule="sync",queue="jobs"}', values: '0+60x120' }
+      - { series: 'bbq_schedule_overrun_times{schedule="sync",queue="jobs"}', values: '1+1x120' }
       - { series: bbq_outcome_evictions_total, values: '0+1x120' }
       - { series: bbq_memory_low, values: '1x120' }
       - { series: bbq_disk_stalled, values: '1x120' }
@@ -65,7 +68,8 @@ tests:
           - { labels: '{alertname="BbqRedeliveries"}', value: 1 }
           - { labels: '{alertname="BbqCircuitOpen"}', value: 1 }
           - { labels: '{alertname="BbqScheduleBlocked"}', value: 1 }
-          - { labels: '{alertname="BbqScheduleSkipped"}', value: 1 }
+          - { labels: '{alertname="BbqScheduleStuck"}', value: 1 }
+          - { labels: '{alertname="BbqQueuePaused"}', value: 1 }
           - { labels: '{alertname="BbqDiskFullSoon"}', value: 1 }
           - { labels: '{alertname="BbqDiskShareNearlyUsed"}', value: 1 }
           - { labels: '{alertname="BbqConfigNotReloaded"}', value: 1 }
@@ -94,6 +98,27 @@ tests:
           - { labels: '{alertname="BbqClusterLostData"}', value: 1 }
           - { labels: '{alertname="BbqNodeRepaired"}', value: 1 }
           - { labels: '{alertname="BbqNodeBehind"}', value: 1 }
+
+  - name: a run that hangs fires with the name of its schedule, and a run that is slow once does not
+    interval: 1m
+    input_series:
+      - { series: 'bbq_schedule_overrun_seconds{schedule="hung-minutely",queue="jobs"}', values: '0+60x420' }
+      - { series: 'bbq_schedule_overrun_times{schedule="hung-minutely",queue="jobs"}', values: '1+1x420' }
+      - { series: 'bbq_schedule_overrun_seconds{schedule="hung-daily",queue="jobs"}', values: '0+60x420' }
+      - { series: 'bbq_schedule_overrun_times{schedule="hung-daily",queue="jobs"}', values: '1x420' }
+      - { series: 'bbq_schedule_overrun_seconds{schedule="slow-minutely",queue="jobs"}', values: '0+60x10 stale' }
+      - { series: 'bbq_schedule_overrun_times{schedule="slow-minutely",queue="jobs"}', values: '1+1x10 stale' }
+      - { series: 'bbq_schedule_overrun_seconds{schedule="slow-hourly",queue="jobs"}', values: '0+60x100 stale' }
+      - { series: 'bbq_schedule_overrun_times{schedule="slow-hourly",queue="jobs"}', values: '1x59 2x40 stale' }
+      - { series: 'bbq_schedule_overrun_seconds{schedule="of-paused-queue",queue="held"}', values: '0+60x420' }
+      - { series: 'bbq_schedule_overrun_times{schedule="of-paused-queue",queue="held"}', values: '1+1x420' }
+      - { series: 'bbq_queue_paused{queue="held"}', values: '1x420' }
+    promql_expr_test:
+      - expr: group by (schedule) (last_over_time(ALERTS{alertstate="firing"}[7h]))
+        eval_time: 7h
+        exp_samples:
+          - { labels: '{schedule="hung-minutely"}', value: 1 }
+          - { labels: '{schedule="hung-daily"}', value: 1 }
 
   - name: HTTP/1.1 and HTTP/2 connections count towards one limit
     interval: 1m
@@ -191,9 +216,12 @@ tests:
       - { series: 'bbq_namespace_disk_share_bytes{namespace="mail"}', values: '100x120' }
       - { series: bbq_config_last_reload_successful, values: '1x120' }
       - { series: 'bbq_queue_circuit_open{queue="jobs"}', values: '0x100 1x3 0x20' }
-      - { series: bbq_schedules_blocked, values: '0x120' }
-      - { series: 'bbq_schedule_times_total{outcome="fired"}', values: '0+1x120' }
-      - { series: 'bbq_schedule_times_total{outcome="skipped"}', values: '2x120' }
+      - { series: 'bbq_queue_paused{queue="held"}', values: '1x120' }
+      - { series: 'bbq_queue_oldest_message_age_seconds{queue="held"}', values: '0+60x120' }
+      - { series: 'bbq_queue_ready{queue="held"}', values: '5x120' }
+      - { series: 'bbq_queue_consumers{queue="held"}', values: '0x120' }
+      - { series: 'bbq_queue_delivered_total{queue="held"}', values: '0x120' }
+      - { series: 'bbq_schedule_times_total{outcome="skipped"}', values: '0+1x120' }
       - { series: bbq_outcome_evictions_total, values: '3x120' }
       - { series: bbq_memory_low, values: '0x120' }
       - { series: bbq_disk_stalled, values: '0x120' }

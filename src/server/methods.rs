@@ -13,6 +13,8 @@ const CONSUME: &[Permission] = &[Permission::Consume];
 const PUBLISH_OR_CONSUME: &[Permission] = &[Permission::Publish, Permission::Consume];
 const PUBLISH_OR_MANAGE: &[Permission] = &[Permission::Publish, Permission::Manage];
 const MANAGE: &[Permission] = &[Permission::Manage];
+/// The handler requires MANAGE unless the call declares what is already there.
+const MANAGE_TO_CHANGE: &[Permission] = &[Permission::Manage, Permission::Publish, Permission::Consume];
 const ADMIN: &[Permission] = &[Permission::Admin];
 
 macro_rules! methods {
@@ -32,8 +34,9 @@ pub(super) const METHODS: [RequiredPermissions; 57] = methods! {
         NONE {
             "GetServer" "GetQueue" "ListQueues" "ListTopics" "WatchStats" "GetStatsHistory" "CreateWebLogin"
         }
+        MANAGE_TO_CHANGE { "UpdateQueue" }
         MANAGE {
-            "CreateQueue" "UpdateQueue" "DeleteQueue" "PurgeQueue" "PeekMessages" "ListLeases"
+            "CreateQueue" "DeleteQueue" "PurgeQueue" "PeekMessages" "ListLeases"
             "ExplainDelivery" "DeleteMessages" "PromoteMessages" "RedriveMessages"
             "CreateTopic" "DeleteTopic" "CreateBinding" "DeleteBinding"
             "ListConsumers" "ListFailures" "ListOutcomes"
@@ -114,14 +117,14 @@ mod tests {
     use prost::Message as _;
     use prost_types::FileDescriptorSet;
 
-    use super::{ADMIN, CHANGES, MANAGE, METHODS, READS, STREAMING};
+    use super::{ADMIN, CHANGES, MANAGE, MANAGE_TO_CHANGE, METHODS, READS, STREAMING};
 
     #[test]
     fn administrative_calls_are_audited_unless_they_reveal_no_message_and_no_token() {
         let read_only = ["ListLeases", "ListConsumers", "GetSchedule", "ListSchedules", "GetCluster"];
         for (path, required) in METHODS {
-            let is_administrative =
-                [MANAGE, ADMIN].contains(&required) && !read_only.iter().any(|name| path.ends_with(name));
+            let is_administrative = [MANAGE, MANAGE_TO_CHANGE, ADMIN].contains(&required)
+                && !read_only.iter().any(|name| path.ends_with(name));
             assert_eq!(CHANGES.contains(&path) || READS.contains(&path), is_administrative, "{path}");
         }
     }

@@ -91,6 +91,7 @@ def assert_complete(shell):
         assert (queue["labels"], queue["settings"]["max_in_flight_per_key"]) == ({"team": "shop"}, 2)
         assert queue["settings"].get("max_in_flight") == (5 if cluster_version(shell) >= 19 else None)
         assert "Europe/Berlin" in shell.run(f"bbq schedule show {name}/yearly")
+        assert ("@every 365d" in shell.run("bbq schedule list")) == (cluster_version(shell) >= 21)
         assert name in shell.run("bbq token list")
         assert "42" in shell.json(f"bbq message show {name}/exports finished")[0]["result"]
         assert shell.json(f"bbq message show {name}/exports waiting")[0]["state"] != "succeeded"
@@ -146,6 +147,8 @@ def fill(shell, name):
     shell.run(f"n={name}\n{FILL}")
     if cluster_version(shell) >= 19:
         shell.run(f"bbq queue update {name}/jobs --max-in-flight 5")
+    if cluster_version(shell) >= 21:
+        shell.run(f"bbq schedule create {name}/interval --cron '@every 365d' --queue {name}/ticks")
     eventually("the dead-letter queue", lambda: f"{name}/jobs.dead" in shell.run("bbq queue list"))
 
 

@@ -145,12 +145,15 @@ class Calls(ServerTest):
         with self.assertRaisesRegex(CertificateError, "BBQ_CA_FILE"):
             await AsyncClient.connect(replace(self.profile, ca=None))
 
-    async def test_an_existing_schedule_gets_only_the_given_settings(self) -> None:
+    async def test_ensuring_a_schedule_resets_the_omitted_settings_and_keeps_its_pause(self) -> None:
         name = self.queue
-        await self.client.ensure_schedule(name, cron="0 3 * * *", queue=name, time_zone="Europe/Berlin")
+        await self.client.ensure_schedule(
+            name, cron="0 3 * * *", queue=name, time_zone="Europe/Berlin", paused=True
+        )
         spec = (await self.client.ensure_schedule(name, cron="0 4 * * *", queue=name, missed="skip")).spec
         self.assertEqual(
-            (spec.cron, spec.time_zone, spec.missed), ("0 4 * * *", "Europe/Berlin", proto.MISSED_POLICY_SKIP)
+            (spec.cron, spec.time_zone, spec.missed, spec.paused),
+            ("0 4 * * *", "UTC", proto.MISSED_POLICY_SKIP, True),
         )
 
     async def test_failures_can_be_listed_retried_and_deleted(self) -> None:

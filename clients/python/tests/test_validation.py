@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from bbq_client import Client, InvalidArgument, Message, proto
 from bbq_client.message import to_wire as message_to_wire
-from bbq_client.settings import RetryBackoff, Settings, differing, to_wire
+from bbq_client.settings import RetryBackoff, Settings, to_wire
 from servers import ServerTest, next_delivery
 
 INVALID_MESSAGES: list[tuple[Any, str]] = [
@@ -105,14 +105,6 @@ def test_no_limit_on_attempts_differs_from_the_default() -> None:
     for given, is_set in ((Settings(max_attempts=0), True), (Settings(), False)):
         sent = proto.QueueSettings.FromString(to_wire(given).SerializeToString())
         assert sent.HasField("max_attempts") == is_set
-
-
-def test_a_queue_with_the_servers_defaults_filled_in_is_equal() -> None:
-    actual = to_wire({"max_attempts": 25, "retry_backoff": RetryBackoff(5, 2, 3600)})
-    equal: Settings = {"retry_backoff": RetryBackoff(5), "delay": 0, "discard_dead_letters": False}
-    other: Settings = {"retry_backoff": 0, "max_attempts": 0, "processing_timeout": 5}
-    assert list(differing(equal, to_wire(equal), actual).paths) == []
-    assert list(differing(other, to_wire(other), actual).paths) == list(other)
 
 
 def test_both_keys_of_a_message_reach_the_wire() -> None:

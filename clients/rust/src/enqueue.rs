@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 
-use crate::{CallError, Client, Error, Kind, Message, Published, call, proto};
+use crate::{Client, Error, Kind, Message, Published, call};
 
 /// A job with its options, created by [`Kind::enqueue`]. Awaiting it publishes the job.
 #[must_use = "the job is not published until this is awaited"]
@@ -78,28 +78,10 @@ impl Enqueue {
         let message = message?;
         match client.publish(queue, message.clone()).await {
             Err(error) if error.reason() == Some("QUEUE_NOT_FOUND") => {
-                client.create_missing_queue(queue).await?;
+                client.ensure_queue(queue).await?;
                 client.publish(queue, message).await
             }
             result => result,
-        }
-    }
-}
-
-impl Client {
-    /// Creates a kind's queue, which a call has just found missing.
-    pub(crate) async fn create_missing_queue(&self, queue: &str) -> Result<(), Error> {
-        match self.create_queue(queue, proto::QueueSettings::default()).await {
-            // Another client may have created the queue meanwhile, with other settings.
-            Ok(_) | Err(Error::AlreadyExists(_)) => Ok(()),
-            Err(Error::PermissionDenied(details)) => {
-                let message = format!(
-                    "the queue {queue} does not exist, and this token may not create it; run `bbq queue create \
-                     {queue}`, or give the token the grant `manage`"
-                );
-                Err(Error::PermissionDenied(CallError { message, ..details }))
-            }
-            Err(error) => Err(error),
         }
     }
 }

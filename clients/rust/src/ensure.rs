@@ -1,9 +1,7 @@
 //! [`Client::ensure_queue`]: declares a queue idempotently.
 //!
-//! It tries CreateQueue first. If the queue exists with other settings, it falls back to UpdateQueue with a
-//! field mask that lists only the settings given by the caller, so the other settings keep their values.
-//!
-//! Invariant: a declaration that changes nothing never leads to UpdateQueue, which needs the MANAGE permission.
+//! The call is UpdateQueue with `allow_missing`. Its field mask lists only the settings given by the caller, so the
+//! other settings keep their values.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -22,21 +20,7 @@ pub struct EnsureQueue {
     client: Client,
     name: String,
     settings: proto::QueueSettings,
-    declared: Vec<Setting>,
-}
-
-/// A field of `QueueSettings`.
-#[derive(Clone)]
-struct Setting {
-    path: &'static str,
-    /// Copies the field from the second argument to the first.
-    copy: fn(&mut proto::QueueSettings, &proto::QueueSettings),
-}
-
-macro_rules! setting {
-    ($name:ident) => {
-        Setting { path: stringify!($name), copy: |to, from| to.$name.clone_from(&from.$name) }
-    };
+    mask_paths: Vec<&'static str>,
 }
 
 impl Client {
@@ -52,7 +36,7 @@ impl Client {
     /// ```
     pub fn ensure_queue(&self, name: impl Into<String>) -> EnsureQueue {
         let settings = proto::QueueSettings::default();
-        EnsureQueue { client: self.clone(), name: name.into(), settings, declared: Vec::new() }
+        EnsureQueue { client: self.clone(), name: name.into(), settings, mask_paths: Vec::new() }
     }
 }
 
@@ -62,7 +46,7 @@ macro_rules! settings {
             $(#[$doc])*
             pub fn $name(mut self, $value: $type) -> Self {
                 self.settings.$name = $field_value;
-                self.declared.push(setting!($name));
+                self.mask_paths.push(stringify!($name));
                 self
             }
         )*}
@@ -170,32 +154,21 @@ impl EnsureQueue {
             max: Some(proto_duration(max)),
         };
         self.settings.retry_backoff = Some(backoff);
-        self.declared.push(setting!(retry_backoff));
+        self.mask_paths.push("retry_backoff");
         self
     }
 
     async fn run(self) -> Result<proto::Queue, Error> {
-        let Self { client, name, settings, declared } = &self;
-        match client.create_queue(name, settings.clone()).await {
-            Err(Error::AlreadyExists(_)) => {}
-            result => return result,
-        }
-        let queue = client.get_queue(name).await?;
-        if declared.is_empty() || self.is_met_by(&queue).await {
-            return Ok(queue);
-        }
-        let mask = declared.iter().map(|setting| setting.path.to_owned()).collect();
-        client.update_queue(name, settings.clone(), mask).await
-    }
-
-    /// Whether an update would leave `queue` as it is. Only the server knows its defaults and its rounding, so a
-    /// dry run of CreateQueue compares the settings.
-    async fn is_met_by(&self, queue: &proto::Queue) -> bool {
-        let mut updated = queue.settings.clone().unwrap_or_default();
-        for setting in &self.declared {
-            (setting.copy)(&mut updated, &self.settings);
-        }
-        self.client.check_create_queue(&self.name, updated).await.is_ok()
+        let Self { client, name, settings, mask_paths } = self;
+        let paths = mask_paths.into_iter().map(str::to_owned).collect();
+        let request = proto::UpdateQueueRequest {
+            name,
+            settings: Some(settings),
+            update_mask: Some(prost_types::FieldMask { paths }),
+            allow_missing: true,
+            ..Default::default()
+        };
+        client.update_queue_from(request).await
     }
 }
 

@@ -197,14 +197,7 @@ async fn check_at_start(client: Client, kinds: Vec<Options>) -> Result<(), Error
 async fn check_queues(client: &Client, kinds: &[Options]) -> Result<(), Error> {
     let names: BTreeSet<_> = kinds.iter().map(|kind| kind.queue).collect();
     for name in names {
-        let queue = match client.get_queue(name).await {
-            Err(Error::NotFound(_)) => {
-                client.create_missing_queue(name).await?;
-                client.get_queue(name).await?
-            }
-            result => result?,
-        };
-        let settings = queue.settings.unwrap_or_default();
+        let settings = client.ensure_queue(name).await?.settings.unwrap_or_default();
         for kind in kinds.iter().filter(|kind| kind.queue == name) {
             kind.check(&settings)?;
         }

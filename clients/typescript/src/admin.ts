@@ -7,10 +7,8 @@ import {
   type DescField,
   type DescMethodServerStreaming,
   type DescMethodUnary,
-  type JsonObject,
   type MessageInitShape,
   type MessageShape,
-  toJson,
 } from "@bufbuild/protobuf";
 
 import type { Connection } from "./connection.js";
@@ -59,9 +57,6 @@ async function* withoutHeartbeats(
 ): AsyncIterable<WatchStatsResponse> {
   for await (const response of responses) if (response.sampledAt !== undefined) yield response;
 }
-
-/** How often `ensureQueue` starts over if the queue is deleted concurrently. */
-const ENSURE_ATTEMPTS = 5;
 
 /**
  * A queue's settings. An omitted one keeps its value, or has its default in a new queue. `null` resets it.
@@ -165,25 +160,8 @@ const SETTINGS: { [Name in keyof QueueSettings]-?: (value: NonNullable<QueueSett
 /** Creates the queue, or updates those of the given settings that differ. */
 export async function ensureQueue(admin: AdminClient, name: string, settings: QueueSettings): Promise<void> {
   const { wire, given } = wireSettings(settings);
-  for (let attempt = 1; ; attempt += 1) {
-    try {
-      await admin.createQueue({ name, settings: wire });
-      return;
-    } catch (error) {
-      if (!(error instanceof BbqError && error.reason === "QUEUE_EXISTS")) throw error;
-    }
-    try {
-      const current = (await admin.getQueue({ name })).queue?.settings ?? create(QueueSettingsSchema);
-      const [wanted, actual] = [wire, current].map((one) => toJson(QueueSettingsSchema, one) as JsonObject);
-      const paths = given.filter(({ jsonName }) => !matches(wanted![jsonName], actual![jsonName]));
-      const updateMask = { paths: paths.map((field) => field.name) };
-      if (paths.length > 0) await admin.updateQueue({ name, settings: wire, updateMask });
-      return;
-    } catch (error) {
-      const wasDeleted = error instanceof BbqError && error.reason === "QUEUE_NOT_FOUND";
-      if (!wasDeleted || attempt === ENSURE_ATTEMPTS) throw error;
-    }
-  }
+  const updateMask = { paths: given.map((field) => field.name) };
+  await admin.updateQueue({ name, settings: wire, updateMask, allowMissing: true });
 }
 
 /** Converts to protobuf, and lists the fields that were given. */
@@ -203,12 +181,6 @@ function wireSettings(settings: QueueSettings): { wire: WireSettings; given: Des
     }
   }
   return { wire: create(QueueSettingsSchema, wire), given };
-}
-
-/** Compares a setting as JSON. A zero duration equals none. Omitted parts of a backoff are not compared. */
-function matches(wanted: unknown = "0s", actual: unknown = "0s"): boolean {
-  if (!isRecord(wanted) || !isRecord(actual)) return wanted === actual;
-  return Object.keys(wanted).every((part) => matches(wanted[part], actual[part]));
 }
 
 function oneOf<Value>(values: Record<string, Value>, name: string): Value {

@@ -336,7 +336,8 @@ export class Client implements AsyncDisposable {
 
   /**
    * Creates the queue, or updates those of the given settings that differ. Throws INVALID_ARGUMENT for a
-   * value out of range, and PERMISSION_DENIED without the grant `manage`.
+   * value out of range, and PERMISSION_DENIED if the queue must be created or changed and the token lacks the
+   * grant `manage`.
    */
   ensureQueue(name: string, settings: QueueSettings = {}): Promise<void> {
     return ensureQueue(this.admin, name, settings);
@@ -376,8 +377,9 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Creates a schedule, or updates the given settings. Throws INVALID_ARGUMENT for a bad cron line or time
-   * zone, NOT_FOUND for a missing queue, and RESOURCE_EXHAUSTED (`TOO_MANY_SCHEDULES`) at the server's limit.
+   * Creates a schedule, or replaces its settings. A paused one stays paused. Throws INVALID_ARGUMENT for a bad
+   * cron line or time zone, NOT_FOUND for a missing queue, and RESOURCE_EXHAUSTED (`TOO_MANY_SCHEDULES`) at the
+   * server's limit.
    */
   ensureSchedule(name: string, settings: ScheduleSettings): Promise<Schedule> {
     return ensureSchedule(this.admin, name, settings);

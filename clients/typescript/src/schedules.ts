@@ -1,17 +1,20 @@
 // Schedules: their settings in plain types, and `ensureSchedule` on top of the generated AdminService client.
 //
-// Invariant: a setting that the caller omits is never updated, so a restart does not undo a pause.
+// Invariant: ensuring a schedule never resumes it, so a restart does not undo an operator's pause.
 
 import type { AdminClient } from "./admin.js";
-import { BbqError, invalidArgument } from "./error.js";
-import { MissedPolicy, type Schedule, ScheduleSpecSchema } from "./gen/bbq/v1/admin_service_pb.js";
+import { invalidArgument } from "./error.js";
+import { MissedPolicy, type Schedule } from "./gen/bbq/v1/admin_service_pb.js";
 import { checkMessage, hasGeneratedId, type Publishable, wireMessage } from "./message.js";
 import { duration } from "./time.js";
 import { checkShape, type Shape } from "./validation.js";
 
-/** A schedule's settings. An omitted one keeps its value, or has its default in a new schedule. */
+/** A schedule's settings. An omitted one gets its default, also in an existing schedule. */
 export interface ScheduleSettings {
-  /** Minute, hour, day of month, month and day of week. A sixth field in front gives the second. */
+  /**
+   * Minute, hour, day of month, month and day of week. A sixth field in front gives the second. An interval
+   * such as `@every 90m` counts from the Unix epoch.
+   */
   cron: string;
   /** The queue to publish to. It must exist, in the namespace of the schedule. */
   queue: string;
@@ -27,7 +30,7 @@ export interface ScheduleSettings {
   missed?: "fire-once" | "skip";
   /** A time is missed if it could not fire for this long: 1 s to 30 days. Default: 10 s. */
   missedAfterMs?: number;
-  /** A paused schedule does not fire. */
+  /** True pauses the schedule. False, the default, never resumes it; `bbq schedule resume` does. */
   paused?: boolean;
 }
 
@@ -42,11 +45,12 @@ const SETTINGS: Shape<ScheduleSettings> = {
 };
 const MISSED = { "fire-once": MissedPolicy.FIRE_ONCE, skip: MissedPolicy.SKIP };
 
-/** Creates the schedule, or updates the given settings. */
+/** Creates the schedule, or replaces its settings: those in `paths`, by default all. */
 export async function ensureSchedule(
   admin: AdminClient,
   name: string,
   settings: ScheduleSettings,
+  paths: string[] = [],
 ): Promise<Schedule> {
   checkShape("the schedule's settings", settings, SETTINGS, ["cron", "queue"]);
   const { message, missed, missedAfterMs, ...plain } = settings;
@@ -59,13 +63,5 @@ export async function ensureSchedule(
     ...(missedAfterMs === undefined ? {} : { missedAfter: duration(missedAfterMs) }),
   };
   if (message !== undefined && hasGeneratedId(checkMessage(message))) spec.message!.id = `schedule:${name}`;
-  try {
-    return (await admin.createSchedule({ name, spec })).schedule!;
-  } catch (error) {
-    if (!(error instanceof BbqError && error.reason === "SCHEDULE_EXISTS")) throw error;
-  }
-  const values: Record<string, unknown> = spec;
-  const given = ScheduleSpecSchema.fields.filter((field) => values[field.localName] !== undefined);
-  const updateMask = { paths: given.map((field) => field.name) };
-  return (await admin.updateSchedule({ name, spec, updateMask })).schedule!;
+  return (await admin.updateSchedule({ name, spec, updateMask: { paths }, allowMissing: true })).schedule!;
 }

@@ -11,41 +11,32 @@ import { setUp, TIMEOUT } from "./server.js";
 const { method } = AdminService;
 
 test(
-  "only settings that differ are updated, and 0 attempts differs from the default",
+  "only the given settings are updated, and 0 attempts differs from the default",
   TIMEOUT,
   async (context) => {
-    const { proxy, client, queue } = await setUp(context, { retryBackoff: { initialMs: 5_000 } });
-    await client.ensureQueue(queue, {
-      retryBackoff: { initialMs: 5_000 },
-      delayMs: 0,
-      deadLetterExpired: false,
+    const { client, queue } = await setUp(context, {
+      description: "kept",
+      rateLimit: { messages: 5, periodMs: 60_000 },
     });
-    assert.deepEqual(proxy.requests(method.updateQueue), []);
     await client.ensureQueue(queue, {
       retryBackoff: { initialMs: 0 },
       maxAttempts: 0,
-      processingTimeoutMs: 1e3,
+      rateLimit: { messages: 5 },
     });
-    const { updateMask, settings } = proxy.requests(method.updateQueue)[0]!;
-    assert.deepEqual(updateMask?.paths, ["retry_backoff", "max_attempts", "processing_timeout"]);
-    assert.deepEqual([settings?.maxAttempts, settings?.retryBackoff?.initial?.seconds], [0, 0n]);
+    const { settings } = (await client.admin.getQueue({ name: queue })).queue!;
+    assert.deepEqual(
+      [settings?.description, settings?.maxAttempts, settings?.retryBackoff?.initial?.seconds ?? 0n],
+      ["kept", 0, 0n],
+    );
+    assert.equal(settings?.rateLimit?.period?.seconds, 1n);
   },
 );
 
-test("a rate limit without a period differs from one per minute", TIMEOUT, async (context) => {
-  const rateLimit = { messages: 5, periodMs: 60_000 };
-  const { proxy, client, queue } = await setUp(context, { rateLimit });
-  await client.ensureQueue(queue, { rateLimit, circuitBreaker: null });
-  await client.ensureQueue(queue, { rateLimit: { messages: 5 } });
-  const paths = proxy.requests(method.updateQueue).flatMap(({ updateMask }) => updateMask!.paths);
-  assert.deepEqual(paths, ["rate_limit"]);
-});
-
-test("an existing schedule keeps the settings that are not given", TIMEOUT, async (context) => {
+test("ensuring a schedule resets the omitted settings, and keeps its pause", TIMEOUT, async (context) => {
   const { client, queue } = await setUp(context);
-  await client.ensureSchedule("s", { cron: "0 3 * * *", queue, paused: true });
+  await client.ensureSchedule("s", { cron: "0 3 * * *", queue, paused: true, timeZone: "Asia/Tokyo" });
   const { spec } = await client.ensureSchedule("s", { cron: "0 4 * * *", queue });
-  assert.deepEqual([spec?.cron, spec?.paused], ["0 4 * * *", true]);
+  assert.deepEqual([spec?.cron, spec?.timeZone, spec?.paused], ["0 4 * * *", "UTC", true]);
 });
 
 test("failures are merged across pages", async () => {

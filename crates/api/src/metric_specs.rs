@@ -75,9 +75,9 @@ macro_rules! sections {
 }
 
 sections! {
-    "Queues and topics",
+    "Queues, topics and schedules",
     "Only the leader reports these, for the first `broker.queues_in_metrics` queues by name and as many \
-     topics. They are refreshed every `store.checkpoint_interval_ms`. Counters restart at 0 when the leader \
+     topics and schedules. They are refreshed every `store.checkpoint_interval_ms`. Counters restart at 0 when the leader \
      changes." {
         Gauge bbq_queue_ready(queue) "Messages ready for delivery, even if the queue is paused or throttled.";
         Gauge bbq_queue_scheduled(queue) "Messages waiting for a delay or a snooze to end.";
@@ -96,6 +96,7 @@ sections! {
              and with DROP_OLDEST.";
         Gauge bbq_queue_is_dead_letter_queue(queue)
             "1 if the server created the queue for dead letters, or another queue names it for them.";
+        Gauge bbq_queue_paused(queue) "1 while the queue is paused.";
         Gauge bbq_queue_waiting_keys(queue)
             "Fairness keys with a lane of their own, which not every waiting key gets. A key counts once for each priority.";
         Gauge bbq_queue_rate_limit(queue) "The rate limit, in messages per second. Absent without one.";
@@ -124,6 +125,13 @@ sections! {
              `discarded` (`discard_dead_letters`).";
         Counter bbq_topic_dropped_total(topic, reason)
             "Messages that matched no binding. The reason is `unroutable`.";
+        Gauge bbq_schedule_blocked(schedule, queue)
+            "1 while the schedule cannot publish, because its queue is full or gone. Absent otherwise.";
+        Gauge bbq_schedule_overrun_times(schedule, queue)
+            "The schedule's times that have come while its last run is unfinished. Absent unless there are such times. \
+             Only a schedule whose message has an id knows its last run.";
+        Gauge bbq_schedule_overrun_seconds(schedule, queue)
+            "Time since the first of the `bbq_schedule_overrun_times`, in seconds.";
     }
 
     "Totals",
@@ -157,7 +165,6 @@ sections! {
         Counter bbq_messages_deleted_total()
             "Messages deleted selectively. Purging a whole queue does not count.";
         Gauge bbq_schedules() "Cron schedules.";
-        Gauge bbq_schedules_blocked() "Schedules whose latest run could not publish.";
         Counter bbq_schedule_times_total(outcome) "Scheduled runs: `fired` or `skipped`.";
     }
 
@@ -244,14 +251,13 @@ sections! {
         Gauge bbq_cluster_is_leader() "1 if this node is the leader.";
         Gauge bbq_cluster_has_leader() "1 if this node knows a leader.";
         Gauge bbq_cluster_nodes() "Members of the cluster, including those that do not vote.";
-        Gauge bbq_cluster_unreachable_nodes()
-            "Members that this node cannot reach. Always 0 while it follows a leader.";
-        Gauge bbq_cluster_inconsistent_nodes()
-            "Members whose state differs from this leader's after the same log entry. 0 on a follower.";
-        Gauge bbq_cluster_entries_behind()
-            "Log entries that the slowest member lacks. Leader only.";
-        Gauge bbq_cluster_clock_skew_seconds()
-            "The largest difference between a member's wall clock and that of the majority. 0 on a follower.";
+        Gauge bbq_cluster_unreachable_nodes(node)
+            "1 if this node cannot reach the member at the address `node`. Always 0 while this node follows a leader.";
+        Gauge bbq_cluster_inconsistent_nodes(node)
+            "1 if the member's state differs from this leader's after the same log entry. 0 on a follower.";
+        Gauge bbq_cluster_entries_behind(node) "Log entries that the member lacks. 0 on a follower.";
+        Gauge bbq_cluster_clock_skew_seconds(node)
+            "The difference between the member's wall clock and that of the majority. 0 on a follower.";
         Gauge bbq_cluster_memory_low() "1 if the queues' state needs more memory than this member has.";
         Gauge bbq_cluster_disk_too_small() "1 while a copy of the cluster's data does not fit on this member's disk.";
         Counter bbq_cluster_elections_total() "Elections in which this node was a candidate.";

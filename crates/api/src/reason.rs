@@ -135,7 +135,8 @@ reasons! {
     QueueExists = "QUEUE_EXISTS", AlreadyExists, No, None, ["queue"],
         "The queue exists with different settings." => "Use UpdateQueue.";
     ScheduleExists = "SCHEDULE_EXISTS", AlreadyExists, No, None, ["schedule"],
-        "The schedule exists with a different configuration." => "Use UpdateSchedule.";
+        "The schedule exists with a different configuration."
+            => "To create or update a schedule, call UpdateSchedule with `allow_missing`, as the clients' ensure methods do.";
     PermissionMissing = "PERMISSION_MISSING", PermissionDenied, No, None, ["permission", "queue", "topic"],
         "The token lacks the permission. If no queue or topic is given, it lacks it on all of them."
             => "Use a token that has it.";

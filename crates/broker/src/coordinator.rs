@@ -177,9 +177,8 @@ impl Coordinator {
         !self.streams.is_granting_grace() && !self.dispatcher.is_suspended()
     }
 
-    /// The number of schedules, and of those that cannot publish.
-    pub(crate) fn schedule_counts(&self) -> (u64, u64) {
-        self.cron.counts()
+    pub(crate) fn schedule_metrics(&self) -> cron::ScheduleMetrics {
+        self.cron.metrics(&self.state)
     }
 
     /// Ends the leases, delays, grace periods and TTLs that are due. Stops early once `has_waiters` returns

@@ -196,7 +196,11 @@ pub enum BrokerError {
     FairnessKeyNotSupported(QueueName),
     #[error("schedule {0} does not exist; `bbq schedule list` shows those that do")]
     NoSchedule(bbq_types::ScheduleName),
-    #[error("schedule {0} already exists with another configuration; update it, or choose another name")]
+    #[error(
+        "schedule {0} already exists with another configuration; choose another name, or change it with \
+         `bbq schedule update`. A program declares a schedule with its client's ensure method (UpdateSchedule with \
+         allow_missing)"
+    )]
     ScheduleExists(bbq_types::ScheduleName),
     #[error("there is no room for more schedules: {0}; delete some, or raise `memory`")]
     TooManySchedules(Exceeded),

@@ -317,7 +317,7 @@ impl Broker {
                 self.coordinator.on_checkpoint_tick();
                 snapshots::publish_metrics(
                     self.coordinator.state(),
-                    self.coordinator.schedule_counts(),
+                    self.coordinator.schedule_metrics(),
                     &self.queue_metrics,
                 );
                 // Start the checkpoint before applying anything: it must not include the entry being filled.

@@ -261,6 +261,13 @@ impl Patch {
         Self { fields, settings, unset_fields: Vec::new(), labels: bbq_types::LabelChange::default() }
     }
 
+    /// Whether the update would succeed, and leave `queue` as it is.
+    #[must_use]
+    pub fn is_met_by(&self, queue: &QueueRecord) -> bool {
+        let has_labels = queue.labels.changed(&self.labels).is_ok_and(|labels| labels == queue.labels);
+        has_labels && self.apply_to(&queue.settings) == queue.settings
+    }
+
     /// The settings after the update. A retry setting that was left at its default follows a change of
     /// `ordering` or `delivery` to the new default.
     pub(crate) fn apply_to(&self, old: &QueueSettings) -> QueueSettings {

@@ -115,8 +115,8 @@ pub struct UpdateScheduleArgs {
 #[derive(Debug, Default, PartialEq, Args, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct SpecArgs {
-    /// When to publish, in quotes: 'MINUTE HOUR DAY MONTH WEEKDAY', such as '0 3 * * *', or an alias such as
-    /// @daily. A sixth field in front gives the second
+    /// When to publish, in quotes: 'MINUTE HOUR DAY MONTH WEEKDAY', such as '0 3 * * *', an alias such as
+    /// @daily, or an interval such as '@every 90m'. A sixth field in front gives the second
     #[arg(long, value_name = "EXPRESSION")]
     pub(super) cron: Option<String>,
     /// The IANA time zone of those times, such as Europe/Berlin [default: UTC]

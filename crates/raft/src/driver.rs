@@ -100,6 +100,7 @@ pub struct RaftDriver {
     /// The latest reading of the leader's clock, and when this node received that reading.
     leader_clock: Option<(Timestamp, Instant)>,
     clocks: PeerClocks,
+    metrics: status::ClusterMetrics,
     upgrade: Upgrade,
     is_stopping: bool,
 }
@@ -154,6 +155,7 @@ impl RaftDriver {
             publishers,
             leader_clock: None,
             clocks: PeerClocks::new(),
+            metrics: status::ClusterMetrics::default(),
             upgrade: Upgrade::new(upgrade),
             is_stopping: false,
         }
@@ -297,7 +299,7 @@ impl RaftDriver {
         self.clocks.update(node.id(), &node.config().voters);
         node.tick();
         node.check_consistency(replica);
-        status::record_metrics(node, &self.clocks);
+        self.metrics.record(node, &self.clocks);
         if node.term_if_leader().is_none() {
             return;
         }

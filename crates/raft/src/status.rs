@@ -2,6 +2,8 @@
 //!
 //! Only the leader knows every member's progress. A follower reports the configuration and its own log.
 
+use std::collections::BTreeSet;
+
 use crate::clocks::PeerClocks;
 use crate::config::ClusterConfig;
 use crate::consistency::Inconsistency;
@@ -61,37 +63,75 @@ impl ClusterStatus {
     }
 }
 
-/// Updates the `bbq_cluster_*` gauges.
-pub(super) fn record_metrics(raft: &RaftNode, clocks: &PeerClocks) {
-    let last_index = raft.last_index();
-    let (unreachable, max_lag) = node_statuses(raft, clocks).fold((0, 0), |(unreachable, max_lag), node| {
-        (
-            unreachable + u64::from(!node.is_reachable),
-            last_index.saturating_sub(node.match_index).max(max_lag),
-        )
-    });
-    let inconsistent = raft.inconsistency().map_or(0, |found| found.followers.len() as u64);
-    metrics::counter!("bbq_cluster_elections_total").increment(0);
-    let gauges = [
-        ("bbq_cluster_is_leader", raft.term_if_leader().is_some().into()),
-        ("bbq_cluster_has_leader", raft.leader().is_some().into()),
-        ("bbq_cluster_nodes", raft.config().nodes.len() as u64),
-        ("bbq_cluster_unreachable_nodes", unreachable),
-        ("bbq_cluster_inconsistent_nodes", inconsistent),
-        ("bbq_cluster_entries_behind", raft.term_if_leader().map_or(0, |_| max_lag)),
-        ("bbq_cluster_memory_low", raft.peer_report(raft.id()).is_some_and(|it| it.memory_low).into()),
-    ];
-    let skew_ms =
-        node_statuses(raft, clocks).filter_map(|node| node.clock_offset_ms).map(i64::unsigned_abs).max();
-    metrics::gauge!("bbq_cluster_clock_skew_seconds").set(skew_ms.unwrap_or(0) as f64 / 1000.0);
-    for (name, value) in gauges {
-        metrics::gauge!(name).set(value as f64);
+/// The gauges with a label `node`, which holds the address of the member that they describe.
+const NODE_GAUGES: [&str; 4] = [
+    "bbq_cluster_unreachable_nodes",
+    "bbq_cluster_inconsistent_nodes",
+    "bbq_cluster_entries_behind",
+    "bbq_cluster_clock_skew_seconds",
+];
+
+/// The `bbq_cluster_*` gauges. A recorder never forgets a label, so the gauges of a member are set to 0 when the
+/// member leaves, and when this node stops running Raft.
+#[derive(Debug, Default)]
+pub(super) struct ClusterMetrics {
+    addresses: BTreeSet<String>,
+}
+
+impl ClusterMetrics {
+    pub(super) fn record(&mut self, raft: &RaftNode, clocks: &PeerClocks) {
+        let is_leader = raft.term_if_leader().is_some();
+        metrics::counter!("bbq_cluster_elections_total").increment(0);
+        let gauges = [
+            ("bbq_cluster_is_leader", is_leader.into()),
+            ("bbq_cluster_has_leader", raft.leader().is_some().into()),
+            ("bbq_cluster_nodes", raft.config().nodes.len() as u64),
+            ("bbq_cluster_memory_low", raft.peer_report(raft.id()).is_some_and(|it| it.memory_low).into()),
+        ];
+        for (name, value) in gauges {
+            metrics::gauge!(name).set(value as f64);
+        }
+        let members = &raft.config().nodes;
+        for address in
+            self.addresses.extract_if(.., |address| members.iter().all(|it| it.address != *address))
+        {
+            set_node_gauges(&address, [0.0; 4]);
+        }
+        let statuses: Vec<_> = node_statuses(raft, clocks).collect();
+        for member in members {
+            self.addresses.insert(member.address.clone());
+            let Some(status) = statuses.iter().find(|status| status.id == member.id) else {
+                set_node_gauges(&member.address, [0.0; 4]);
+                continue;
+            };
+            let is_inconsistent =
+                raft.inconsistency().is_some_and(|found| found.followers.contains(&member.id));
+            let lag = if is_leader { raft.last_index().saturating_sub(status.match_index) } else { 0 };
+            let skew = status.clock_offset_ms.unwrap_or(0).unsigned_abs() as f64 / 1000.0;
+            let values = [f64::from(!status.is_reachable), f64::from(is_inconsistent), lag as f64, skew];
+            set_node_gauges(&member.address, values);
+        }
+    }
+}
+
+impl Drop for ClusterMetrics {
+    fn drop(&mut self) {
+        for address in &self.addresses {
+            set_node_gauges(address, [0.0; 4]);
+        }
+    }
+}
+
+/// `values` are in the order of [`NODE_GAUGES`].
+fn set_node_gauges(address: &str, values: [f64; 4]) {
+    for (name, value) in NODE_GAUGES.into_iter().zip(values) {
+        metrics::gauge!(name, "node" => address.to_owned()).set(value);
     }
 }
 
 /// Updates the gauges for a member that does not run Raft.
 pub fn record_absence() {
-    for name in ["bbq_cluster_is_leader", "bbq_cluster_has_leader", "bbq_cluster_inconsistent_nodes"] {
+    for name in ["bbq_cluster_is_leader", "bbq_cluster_has_leader"] {
         metrics::gauge!(name).set(0.0);
     }
 }

@@ -17,7 +17,7 @@ impl ClusterVersion {
     /// The first version that later ones stay compatible with. Lower numbers were never released.
     pub const BASELINE: Self = Self(18);
     /// The highest version that this binary supports.
-    pub const NEWEST: Self = Self(20);
+    pub const NEWEST: Self = Self(21);
 
     /// Whether this binary can run at the version.
     #[must_use]

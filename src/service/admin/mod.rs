@@ -1,7 +1,8 @@
 //! `AdminService`, the control plane.
 //!
-//! Each handler validates the name, authorizes the caller, and then calls the broker. Queue management is
-//! implemented here; larger features (topics, tokens, redrive, statistics, backups) have their own files.
+//! Each handler validates the name, authorizes the caller, and then calls the broker. Short handlers are
+//! implemented here; larger features (queue settings, topics, tokens, redrive, statistics, backups) have their own
+//! files.
 
 pub(super) mod backup;
 mod explain;
@@ -9,6 +10,7 @@ mod failures;
 mod messages;
 mod overview;
 mod queue_settings;
+mod queues;
 mod redrive;
 mod schedules;
 mod selection;
@@ -16,12 +18,8 @@ mod tokens;
 mod topics;
 mod watch;
 
-use std::str::FromStr;
-
-use bbq_broker::{BrokerError, NewQueue, PageRequest, Patch, QueueView, RunMode, UpdatedQueue, Waiting};
-use bbq_types::{
-    LabelChange, Labels, QueueName, QueueRecord, QueueSettings, Sequence, SettingsField, WallTime,
-};
+use bbq_broker::{BrokerError, PageRequest, QueueView, RunMode, Waiting};
+use bbq_types::{QueueName, QueueRecord, Sequence, WallTime};
 use tokens::grant_to_proto;
 use tonic::{Request, Response, Status};
 
@@ -143,24 +141,8 @@ impl AdminService for Services {
         request: Request<proto::CreateQueueRequest>,
     ) -> Result<Response<proto::CreateQueueResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
-        let proto::CreateQueueRequest { name, settings, validate_only, labels } = request.into_inner();
-        let name = validate::queue_name("name", &name)?;
-        name.check_new().map_err(|error| InvalidField::new("name", error.to_string()))?;
-        services.authorize_new(&caller, &[Permission::Manage], &name)?;
-        let settings = queue_settings::parse_new(&name, settings)?;
-        let chosen = audit::changed_fields(&QueueSettings::default(), &settings);
-        let labels = Labels::new(labels.into_iter().collect()).map_err(BrokerError::Labels)?;
-        let keys = audit::label_keys("labels", labels.iter().map(|(key, _)| key));
-        let mode =
-            run_mode(&caller, validate_only, audit::join(&[audit::settings(&settings, &chosen), keys]));
-        services.authorize_dead_letter_queue(&caller, &settings)?;
-        let grant_prefix = caller.grant_prefix_without_namespace(&name);
-        let result =
-            services.broker.try_create(name, NewQueue { settings, labels, grant_prefix }, mode).await;
-        let view = result.map_err(|error| caller.redact(error))?;
-        Ok(Response::new(proto::CreateQueueResponse {
-            queue: Some(queue_settings::queue_to_proto(&view, self.broker.clock())),
-        }))
+        let queue = services.add_queue(&caller, request.into_inner()).await?;
+        Ok(Response::new(proto::CreateQueueResponse { queue: Some(queue) }))
     }
 
     async fn get_queue(
@@ -425,7 +407,13 @@ impl AdminService for Services {
         request: Request<proto::UpdateQueueRequest>,
     ) -> Result<Response<proto::UpdateQueueResponse>, Status> {
         let (mut services, caller) = self.for_caller(&request)?;
-        services.update_settings(&caller, request.into_inner()).await.map(Response::new)
+        let request = request.into_inner();
+        let queue = if request.allow_missing {
+            services.ensure_queue(&caller, request).await?
+        } else {
+            services.change_queue(&caller, request).await?
+        };
+        Ok(Response::new(proto::UpdateQueueResponse { queue: Some(queue) }))
     }
 
     async fn redrive_messages(
@@ -505,103 +493,9 @@ impl AdminService for Services {
     }
 }
 
-/// A path in `update_mask`.
-struct MaskPath(SettingsField);
-
-impl FromStr for MaskPath {
-    type Err = InvalidField;
-
-    fn from_str(path: &str) -> Result<Self, InvalidField> {
-        let field = SettingsField::ALL.iter().copied().find(|field| field.name() == path);
-        field.map(MaskPath).ok_or_else(|| {
-            let valid_paths =
-                SettingsField::ALL.iter().map(|field| field.name()).collect::<Vec<_>>().join(", ");
-            InvalidField::unknown(
-                "update_mask",
-                &format!("the setting {path:?} (the settings are: {valid_paths})"),
-            )
-        })
-    }
-}
-
-impl Services {
-    async fn update_settings(
-        &mut self,
-        caller: &Caller,
-        request: proto::UpdateQueueRequest,
-    ) -> Result<proto::UpdateQueueResponse, Status> {
-        let name = validate::queue_name("name", &request.name)?;
-        self.authorize(caller, &[Permission::Manage], &name)?;
-        let labels = LabelChange {
-            set: request.labels.into_iter().collect(),
-            remove: request.remove_labels,
-            expected: request.expected_labels.into_iter().collect(),
-        };
-        let patch = build_patch(&name, &request.settings.unwrap_or_default(), request.update_mask, labels)?;
-        let requested = [
-            audit::settings(&patch.settings, &patch.fields),
-            audit::label_keys("labels", patch.labels.set.keys()),
-            audit::label_keys("without labels", &patch.labels.remove),
-        ];
-        let mode = run_mode(caller, request.validate_only, audit::join(&requested));
-        let changes_settings = !patch.fields.is_empty();
-        self.authorize_dead_letter_queue(caller, &patch.settings)?;
-        if !request.validate_only {
-            self.ensure_dead_letter_queue(caller, Permission::Manage, &name).await?;
-        }
-        let result = self.broker.try_update(name, patch, mode).await;
-        let UpdatedQueue { previous, view } = result.map_err(|error| caller.redact(error))?;
-        if changes_settings {
-            caller.audit.set_result(&audit::changes(&previous, &view.record.settings));
-        }
-        Ok(proto::UpdateQueueResponse {
-            queue: Some(queue_settings::queue_to_proto(&view, self.broker.clock())),
-        })
-    }
-}
-
 /// Converts `validate_only`, and reports it to the audit log together with the requested `settings`.
 pub(super) fn run_mode(caller: &Caller, validate_only: bool, settings: String) -> RunMode {
     let (mode, mark) = if validate_only { (RunMode::Dry, "validate_only") } else { (RunMode::Real, "") };
     caller.audit.set_request(&[mark.to_owned(), settings]);
     mode
-}
-
-impl Services {
-    /// Requires the permission to publish to the dead-letter queue in `settings`, if there is one.
-    fn authorize_dead_letter_queue(
-        &mut self,
-        caller: &Caller,
-        settings: &QueueSettings,
-    ) -> Result<(), Status> {
-        match &settings.dead_letter_queue {
-            Some(dead_letter_queue) => {
-                self.authorize_new(caller, &[Permission::Publish, Permission::Manage], dead_letter_queue)
-            }
-            None => Ok(()),
-        }
-    }
-}
-
-/// Builds the patch, ignoring settings that are not in `mask`.
-fn build_patch(
-    name: &QueueName,
-    wire_settings: &proto::QueueSettings,
-    mask: Option<prost_types::FieldMask>,
-    labels: LabelChange,
-) -> Result<Patch, InvalidField> {
-    let paths = mask.unwrap_or_default().paths;
-    if paths.is_empty() && labels.set.is_empty() && labels.remove.is_empty() {
-        let problem = "specify the settings to change, such as \"paused\"";
-        return Err(InvalidField::new("update_mask", problem));
-    }
-    let fields = paths.iter().map(|path| path.parse().map(|MaskPath(field)| field));
-    let fields = fields.collect::<Result<Vec<SettingsField>, InvalidField>>()?;
-    let settings =
-        queue_settings::parse_fields(name, &queue_settings::copy_masked_fields(wire_settings, &fields))?;
-    let unset_fields = [
-        wire_settings.max_attempts.is_none().then_some(SettingsField::MaxAttempts),
-        wire_settings.retry_backoff.is_none().then_some(SettingsField::RetryBackoff),
-    ];
-    Ok(Patch { fields, settings, unset_fields: unset_fields.into_iter().flatten().collect(), labels })
 }

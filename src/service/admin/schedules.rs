@@ -64,16 +64,39 @@ impl Services {
         let new = request.spec.unwrap_or_default();
         let paths = request.update_mask.unwrap_or_default().paths;
         for _ in 0..UPDATE_TRIES_MAX {
-            let old = self.authorized_schedule(caller, &name).await?.spec;
-            let spec = self.parse_spec(caller, &name, merge(spec_to_proto(&old), &new, &paths)?)?;
+            let old = match self.broker.schedule(name.clone()).await {
+                Err(BrokerError::NoSchedule(_)) if request.allow_missing => None,
+                // The name is taken by a schedule that the caller may not see.
+                Ok(old) if request.allow_missing && !caller.can_see(&old.spec.queue) => {
+                    self.parse_spec(caller, &name, new)?;
+                    let message = format!(
+                        "schedule {name} already exists for a queue that you may not see; choose another name"
+                    );
+                    return Err(bbq_api::status::redacted(
+                        &BrokerError::ScheduleExists(name).into(),
+                        message,
+                    ));
+                }
+                old => Some(self.authorize_schedule(caller, &name, old?)?.spec),
+            };
+            let spec = match &old {
+                None => new.clone(),
+                // A declaration replaces everything, but never undoes an operator's pause.
+                Some(old) if request.allow_missing && paths.is_empty() => {
+                    proto::ScheduleSpec { paused: old.paused || new.paused, ..new.clone() }
+                }
+                Some(old) => merge(spec_to_proto(old), &new, &paths)?,
+            };
+            let spec = self.parse_spec(caller, &name, spec)?;
             let mode = run_mode(caller, request.validate_only, describe(&spec));
             validate::settled_clock(self.broker.clock())?;
             match self
                 .broker
-                .put_schedule(name.clone(), spec, caller.identity.token_id.clone(), Some(old), mode)
+                .put_schedule(name.clone(), spec, caller.identity.token_id.clone(), old, mode)
                 .await
             {
-                Err(BrokerError::ScheduleExists(_)) => {}
+                // Another call has created, changed or deleted the schedule since the read.
+                Err(BrokerError::ScheduleExists(_) | BrokerError::NoSchedule(_)) => {}
                 result => return Ok(to_proto(&name, result?)),
             }
         }
@@ -158,6 +181,15 @@ impl Services {
         name: &ScheduleName,
     ) -> Result<CronSchedule, Status> {
         let schedule = self.broker.schedule(name.clone()).await?;
+        self.authorize_schedule(caller, name, schedule)
+    }
+
+    fn authorize_schedule(
+        &mut self,
+        caller: &Caller,
+        name: &ScheduleName,
+        schedule: CronSchedule,
+    ) -> Result<CronSchedule, Status> {
         if !caller.can_see(&schedule.spec.queue) {
             return Err(BrokerError::NoSchedule(name.clone()).into());
         }
@@ -216,9 +248,10 @@ impl Services {
         validate::max_len("spec.cron", cron, TEXT_BYTES_MAX)?;
         validate::max_len("spec.time_zone", time_zone, TEXT_BYTES_MAX)?;
         Timetable::parse(cron, time_zone).map(drop).map_err(|error| match error {
-            TimetableError::Cron { .. } | TimetableError::Ambiguous { .. } | TimetableError::NoDate(_) => {
-                InvalidField::new("spec.cron", error.to_string())
-            }
+            TimetableError::Cron { .. }
+            | TimetableError::Interval(_)
+            | TimetableError::Ambiguous { .. }
+            | TimetableError::NoDate(_) => InvalidField::new("spec.cron", error.to_string()),
             TimetableError::Zone(_) | TimetableError::AmbiguousZone(_) => {
                 InvalidField::new("spec.time_zone", error.to_string())
             }

@@ -105,3 +105,15 @@ async fn max_in_flight_is_refused_until_version_19() {
         eventually("the metric", async || (server.metric(&metric).await == Some(2.0)).then_some(())).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interval_is_refused_until_version_21() {
+    let server = Server::start_with(&["--set", "cluster.max_version=20"]).await;
+    server.run(&["queue", "create", "q"]).await.ok();
+    server.run(&["schedule", "create", "old", "--queue", "q", "--cron", "@daily"]).await.ok();
+    for (command, name) in [("create", "new"), ("update", "old")] {
+        let error =
+            server.run(&["schedule", command, name, "--queue", "q", "--cron", " @Every 90m"]).await.stderr;
+        assert!(error.contains("@every needs cluster version 21"), "{error}");
+    }
+}

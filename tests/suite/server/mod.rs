@@ -35,6 +35,7 @@ mod priorities;
 mod producers;
 mod quotas;
 mod requeue;
+mod schedules;
 mod sessions;
 mod single_messages;
 mod sqs;

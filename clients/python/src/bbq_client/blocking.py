@@ -320,7 +320,8 @@ class Client:
         """Creates the queue, or updates those of the given settings that differ.
 
         `Settings` lists the keyword arguments and their defaults. Raises TypeError for an unknown setting,
-        InvalidArgument for a value out of range, and PermissionDenied without the grant `manage`.
+        InvalidArgument for a value out of range, and PermissionDenied if the queue must be created or changed
+        and the token lacks the grant `manage`.
         """
         self._run(self._client.ensure_queue(name, **settings))
 
@@ -351,7 +352,7 @@ class Client:
     def ensure_schedule(
         self, name: str, *, cron: str, queue: str, **given: Unpack[ScheduleSettings]
     ) -> proto.Schedule:
-        """Creates a schedule that publishes to `queue`, or updates the given settings."""
+        """Creates a schedule that publishes to `queue`, or replaces its settings. A paused one stays paused."""
         return self._run(self._client.ensure_schedule(name, cron=cron, queue=queue, **given))
 
     def get_schedule(self, name: str) -> proto.Schedule:

@@ -437,16 +437,12 @@ class AsyncClient:
         """Creates the queue, or updates those of the given settings that differ.
 
         `Settings` lists the keyword arguments and their defaults. Raises TypeError for an unknown setting,
-        InvalidArgument for a value out of range, and PermissionDenied without the grant `manage`.
+        InvalidArgument for a value out of range, and PermissionDenied if the queue must be created or changed
+        and the token lacks the grant `manage`.
         """
-        wanted = settings.to_wire(given)
-        try:
-            await self.call(proto.CreateQueueRequest(name=name, settings=wanted))
-        except AlreadyExists:
-            actual = (await self.call(proto.GetQueueRequest(name=name))).queue.settings
-            mask = settings.differing(given, wanted, actual)
-            if mask.paths:
-                await self.call(proto.UpdateQueueRequest(name=name, settings=wanted, update_mask=mask))
+        request = proto.UpdateQueueRequest(name=name, settings=settings.to_wire(given), allow_missing=True)
+        request.update_mask.paths.extend(given)
+        await self.call(request)
 
     async def create_topic(self, name: str) -> None:
         """Creates a topic, unless it exists."""
@@ -481,22 +477,18 @@ class AsyncClient:
     async def ensure_schedule(
         self, name: str, *, cron: str, queue: str, **given: Unpack[settings.ScheduleSettings]
     ) -> proto.Schedule:
-        """Creates a schedule that publishes to `queue`, or updates the given settings.
+        """Creates a schedule that publishes to `queue`, or replaces its settings. A paused one stays paused.
 
         `cron` has minute, hour, day of month, month and day of week; a sixth field in front is the second.
+        It can also be an interval, such as "@every 90m", which counts from the Unix epoch.
         Raises InvalidArgument for a bad cron line or time zone, NotFound for a missing queue, and
         ResourceExhausted (TOO_MANY_SCHEDULES) at the server's limit.
         """
         spec = settings.schedule_to_wire(cron, queue, given)
         if isinstance(getattr(given.get("message"), "id", None), GeneratedId):
             spec.message.id = f"schedule:{name}"[:ID_BYTES_MAX]
-        response: proto.CreateScheduleResponse | proto.UpdateScheduleResponse
-        try:
-            response = await self.call(proto.CreateScheduleRequest(name=name, spec=spec))
-        except AlreadyExists:
-            request = proto.UpdateScheduleRequest(name=name, spec=spec)
-            request.update_mask.paths.extend(["cron", "queue", *given])
-            response = await self.call(request)
+        request = proto.UpdateScheduleRequest(name=name, spec=spec, allow_missing=True)
+        response: proto.UpdateScheduleResponse = await self.call(request)
         return response.schedule
 
     async def get_schedule(self, name: str) -> proto.Schedule:

@@ -1,14 +1,9 @@
-"""The settings of queues and schedules, as keyword arguments in Python types.
-
-`ensure_queue` uses this module to convert them to protobuf and to find those that need an update.
-"""
+"""The settings of queues and schedules, as keyword arguments in Python types, and their conversion to protobuf."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Any, Literal, TypedDict
-
-from google.protobuf.field_mask_pb2 import FieldMask
 
 from . import message, proto
 from .message import Message, Seconds, duration
@@ -48,7 +43,7 @@ class CircuitBreaker:
 
 
 class ScheduleSettings(TypedDict, total=False):
-    """A schedule's optional settings. An omitted setting keeps its value or default."""
+    """A schedule's optional settings. An omitted setting gets its default, also in an existing schedule."""
 
     message: Message | bytes | str
     """The message to publish: at most 16 KiB, without a `deduplication_id` or `deliver_at`. Default: empty.
@@ -63,7 +58,7 @@ class ScheduleSettings(TypedDict, total=False):
     missed_after: Seconds
     """A time is missed if it could not fire for this long: 1 s to 30 days. Default: 10 s."""
     paused: bool
-    """Whether the schedule publishes nothing at its times. Default: False."""
+    """True pauses the schedule. False, the default, never resumes it; `bbq schedule resume` does."""
 
 
 class Settings(TypedDict, total=False):
@@ -193,15 +188,3 @@ def _enum_value(setting: str, enum: Any, value: object) -> int:
     if member is None:
         raise ValueError(f"{setting} is {value!r}; it must be one of {', '.join(names)}")
     return member
-
-
-def differing(settings: Settings, wanted: proto.QueueSettings, actual: proto.QueueSettings) -> FieldMask:
-    """The given settings whose actual value differs. Omitted parts of a backoff are not compared."""
-    return FieldMask(paths=[name for name in settings if not _matches(name, wanted, actual)])
-
-
-def _matches(name: str, wanted: Any, actual: Any) -> bool:
-    wanted, actual = getattr(wanted, name), getattr(actual, name)
-    if isinstance(wanted, proto.RetryBackoff):
-        return all(_matches(part.name, wanted, actual) for part, _ in wanted.ListFields())
-    return bool(wanted == actual)

@@ -9,6 +9,7 @@
 //! - A change of the message reaches the unfinished run with its id, but never repeats a run that succeeds.
 //! - A clock that was wrong and is corrected makes no time fire that was not due by the right clock.
 
+mod overrun;
 pub(super) mod row;
 mod timetable;
 
@@ -22,6 +23,8 @@ use bbq_types::{
 use bytes::Bytes;
 use prost::Message as _;
 
+pub(crate) use self::overrun::OverrunRow;
+use self::overrun::Overruns;
 pub use self::row::{CronSchedule, MissedPolicy, NamedSchedule, ScheduleSpec};
 pub use self::timetable::{Timetable, TimetableError};
 use super::batch::Batch;
@@ -45,6 +48,8 @@ const RETRY_PAUSE_MAX: u64 = 10_000;
 const OUTDATED_RUN_POLL: u64 = 250;
 /// The first version whose rows have the fields for [`replace_outdated_run`].
 const OUTDATED_RUNS_SINCE: ClusterVersion = ClusterVersion(19);
+/// The first version in which every node can parse an interval.
+const INTERVALS_SINCE: ClusterVersion = ClusterVersion(21);
 /// After the wall clock steps back by up to this many milliseconds, schedules wait for it, so that no time
 /// fires twice. A larger step corrects a wrong clock, and they go on from the new time. Vixie cron has the same
 /// limit.
@@ -57,7 +62,9 @@ pub(crate) struct CronIndex {
     due: BTreeSet<(WallTime, ScheduleName)>,
     /// The schedules that are due, and whose id is yet to be looked up.
     awaiting_lookup: Vec<ScheduleName>,
-    blocked_count: u64,
+    /// The schedules whose latest time could not publish.
+    blocked: BTreeSet<ScheduleName>,
+    overruns: Overruns,
     warnings: WarningLimiter,
     /// The latest wall time that the schedules have seen since they were last checked against the clock.
     latest: WallTime,
@@ -70,7 +77,15 @@ struct IndexEntry {
     queue: QueueName,
     /// The schedule's key in `CronIndex::due`.
     visit_at: Option<WallTime>,
-    has_problem: bool,
+}
+
+/// The state of the schedules, for the metrics. Each list has at most `broker.queues_in_metrics` entries.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ScheduleMetrics {
+    pub(crate) count: u64,
+    /// The schedules that cannot publish, with their queues.
+    pub(crate) blocked: Vec<(ScheduleName, QueueName)>,
+    pub(crate) overruns: Vec<OverrunRow>,
 }
 
 impl CronIndex {
@@ -80,7 +95,7 @@ impl CronIndex {
 
     fn remove(&mut self, name: &ScheduleName) {
         let Some(entry) = self.entries.remove(name) else { return };
-        self.blocked_count -= u64::from(entry.has_problem);
+        self.blocked.remove(name);
         if let Some(at) = entry.visit_at {
             self.due.remove(&(at, name.clone()));
         }
@@ -88,11 +103,11 @@ impl CronIndex {
 
     fn insert(&mut self, name: &ScheduleName, schedule: &CronSchedule, visit_at: Option<WallTime>) {
         self.remove(name);
-        let has_problem = !schedule.problem.is_empty();
-        self.blocked_count += u64::from(has_problem);
+        if !schedule.problem.is_empty() {
+            self.blocked.insert(name.clone());
+        }
         self.due.extend(visit_at.map(|at| (at, name.clone())));
-        self.entries
-            .insert(name.clone(), IndexEntry { queue: schedule.spec.queue.clone(), visit_at, has_problem });
+        self.entries.insert(name.clone(), IndexEntry { queue: schedule.spec.queue.clone(), visit_at });
     }
 
     /// After a correction of the clock, and at the start, has those schedules visited that may be far ahead.
@@ -117,9 +132,15 @@ impl CronIndex {
         std::mem::take(&mut self.awaiting_lookup)
     }
 
-    /// The number of schedules, and of those whose latest time could not fire.
-    pub(crate) fn counts(&self) -> (u64, u64) {
-        (self.entries.len() as u64, self.blocked_count)
+    pub(crate) fn metrics(&self, state: &State) -> ScheduleMetrics {
+        let limit = state.settings().queues_in_metrics;
+        let EngineRecord { now, clock_offset, .. } = state.engine().record();
+        let with_queue = |name: &ScheduleName| Some((name.clone(), self.entries.get(name)?.queue.clone()));
+        ScheduleMetrics {
+            count: self.entries.len() as u64,
+            blocked: self.blocked.iter().filter_map(with_queue).take(limit).collect(),
+            overruns: self.overruns.rows(state, clock_offset.wall(now)).take(limit).collect(),
+        }
     }
 }
 
@@ -136,7 +157,9 @@ pub(crate) fn start(index: &mut CronIndex, state: &mut State) {
             tracing::error!(schedule = %name, "cannot decode a schedule, so it does not fire; create it again");
             continue;
         };
-        let visit_at = if schedule.outdated_before.is_some() { Some(WallTime(0)) } else { schedule.next_run };
+        let may_overrun = schedule.last_skipped_at > schedule.last_fired_at;
+        let needs_lookup = may_overrun || schedule.outdated_before.is_some();
+        let visit_at = if needs_lookup { Some(WallTime(0)) } else { schedule.next_run };
         index.insert(&name, &schedule, visit_at);
     }
 }
@@ -234,6 +257,7 @@ pub(crate) fn resume(
         index.insert(name, &schedule, Some(WallTime(0)));
         return 0;
     }
+    index.overruns.observe(state, name, &schedule, found, wall_now(state, batch));
     if replace_outdated_run(state, batch, name, &mut schedule, found) {
         // `found` describes the old run, so a time that is due needs another lookup.
         save(index, state, batch, name, &schedule, schedule.next_run);
@@ -514,7 +538,7 @@ pub(crate) fn list(
 }
 
 /// Creates a schedule or, if its configuration is still `replaces`, changes it. Succeeds without a change if
-/// it already has `spec`.
+/// it already has `spec`. A creation also succeeds if the schedule differs only by having been paused.
 pub(crate) fn put(
     index: &mut CronIndex,
     state: &mut State,
@@ -528,6 +552,10 @@ pub(crate) fn put(
     match (old.as_ref().map(|old| &old.spec), replaces) {
         // A retry of a call that has succeeded, or a call that changes nothing.
         (Some(current), _) if *current == spec => return show(state, &name),
+        // A program repeats its creation after an operator has paused the schedule.
+        (Some(current), None) if *current == (ScheduleSpec { paused: true, ..spec.clone() }) => {
+            return show(state, &name);
+        }
         // The schedule was deleted after the caller had read it.
         (None, Some(_)) => return Err(BrokerError::NoSchedule(name)),
         // A creation finds the name taken, or an update has lost a race with another one.
@@ -535,6 +563,10 @@ pub(crate) fn put(
         // The clock was stepped while the call waited in the inbox.
         _ if batch.now < index.rests_until => return Err(BrokerError::StoreBehind),
         _ => {}
+    }
+    let current = state.engine().version();
+    if Timetable::is_interval(&spec.cron) && current < INTERVALS_SINCE {
+        return Err(BrokerError::VersionTooLow { feature: "@every", required: INTERVALS_SINCE, current });
     }
     // A schedule whose queue is gone can still be paused.
     if replaces.is_none_or(|old| (&old.queue, &old.message) != (&spec.queue, &spec.message)) {
@@ -586,6 +618,7 @@ pub(crate) fn put(
     }
     if let Some(old) = old.as_mut().filter(|old| old.next_run != next_run) {
         // The schedule is being paused or resumed, or has a new timetable.
+        index.overruns.remove(&name);
         skip_overdue(index, state, batch, &name, old);
         (schedule.skipped, schedule.last_skipped_at) = (old.skipped, old.last_skipped_at);
     }
@@ -606,6 +639,7 @@ pub(crate) fn delete(
     }
     write_row(state, batch, &name, None);
     index.remove(&name);
+    index.overruns.remove(&name);
     Ok(())
 }
 

@@ -1,19 +1,28 @@
-//! The times of a cron expression in a time zone.
+//! The times of a cron expression in a time zone, or of an interval such as `@every 90m`.
 //!
 //! `croner` parses and searches, and `jiff` supplies the IANA database. The database is compiled in, so every
 //! node has the same one, and a container needs no zone files.
 
-use bbq_types::WallTime;
+use bbq_types::{Millis, WallTime};
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use croner::{Cron, Weekday};
 use jiff::civil::{Date, date};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
-use jiff::{Timestamp, ZonedDateTime};
+use jiff::{Span, SpanRelativeTo, Timestamp, ZonedDateTime};
 
-/// A parsed cron expression with its time zone.
+const INTERVAL_KEYWORD: &str = "@every";
+const INTERVAL_MAX: Millis = Millis::seconds(365 * 24 * 60 * 60);
+
+/// A parsed cron expression or interval, with its time zone.
 pub struct Timetable {
-    cron: Cron,
+    times: Times,
     zone: TimeZone,
+}
+
+enum Times {
+    Cron(Box<Cron>),
+    /// The multiples of this interval since the Unix epoch. They need no state, so a restart cannot shift them.
+    Interval(Millis),
 }
 
 /// Why a [`Timetable`] cannot be parsed.
@@ -21,9 +30,14 @@ pub struct Timetable {
 pub enum TimetableError {
     #[error(
         "{expression:?} is not a valid cron expression ({problem}); give minute (0-59), hour (0-23), day of \
-         month (1-31), month (1-12) and day of week (0-7), as in \"0 3 * * *\""
+         month (1-31), month (1-12) and day of week (0-7), as in \"0 3 * * *\", or an interval, as in \"@every 90m\""
     )]
     Cron { expression: String, problem: String },
+    #[error(
+        "{0:?} is not a valid interval; give whole seconds from 1s to 365d, in the units d, h, m and s, as in \
+         \"@every 1h30m\""
+    )]
+    Interval(String),
     #[error("{0:?} matches no date; check the day and the month")]
     NoDate(String),
     #[error("{expression:?} has two meanings: {problem}")]
@@ -42,38 +56,24 @@ impl Timetable {
     /// If `expression` is malformed, has two meanings or matches no date, or `time_zone` is unknown or
     /// ambiguous.
     pub fn parse(expression: &str, time_zone: &str) -> Result<Self, TimetableError> {
-        let mut fields: Vec<_> = expression.split_whitespace().collect();
-        // Quartz has a seventh field for the year.
-        if fields.len() == 7 && fields.last() == Some(&"*") {
-            fields.pop();
-        }
-        let text = fields.join(" ");
-        let parse = |rule| {
-            let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
-            parser.sloppy_ranges(true).fixed_time_rule(rule).build().parse(&text).map_err(|error| {
-                let problem = error.to_string().trim_end_matches('.').to_owned();
-                TimetableError::Cron { expression: expression.to_owned(), problem }
-            })
+        let times = match interval_text(expression) {
+            Some(text) => {
+                let interval =
+                    parse_interval(text).ok_or_else(|| TimetableError::Interval(expression.to_owned()))?;
+                Times::Interval(interval)
+            }
+            None => Times::Cron(Box::new(parse_cron(expression)?)),
         };
-        if let Some(problem) = find_oversized_step(&fields) {
-            return Err(TimetableError::Cron { expression: expression.to_owned(), problem });
-        }
-        // A schedule that names hours must neither lose a time to a change of the clock, nor run it twice.
-        let mut cron = parse(FixedTimeRule::All)?;
-        if (0..24).all(|hour| cron.pattern.hour_match(hour).unwrap_or(false)) {
-            cron = parse(FixedTimeRule::SingleValue)?;
-        }
-        if let Some(problem) = find_ambiguity(&fields) {
-            return Err(TimetableError::Ambiguous { expression: expression.to_owned(), problem });
-        }
-        if !matches_any_date(&cron) {
-            return Err(TimetableError::NoDate(expression.to_owned()));
-        }
         if ["EST", "MST"].iter().any(|name| name.eq_ignore_ascii_case(time_zone)) {
             return Err(TimetableError::AmbiguousZone(time_zone.to_owned()));
         }
         let zone = TimeZoneDatabase::bundled().get(time_zone).ok().filter(|zone| zone.iana_name().is_some());
-        Ok(Self { cron, zone: zone.ok_or_else(|| TimetableError::Zone(time_zone.to_owned()))? })
+        Ok(Self { times, zone: zone.ok_or_else(|| TimetableError::Zone(time_zone.to_owned()))? })
+    }
+
+    /// Whether `expression` is meant as an interval.
+    pub(super) fn is_interval(expression: &str) -> bool {
+        interval_text(expression).is_some()
     }
 
     /// `at` on the zone's clock, truncated to seconds.
@@ -85,8 +85,17 @@ impl Timetable {
     /// The first time after `after`. `None` beyond the range of the calendar.
     #[must_use]
     pub fn next_after(&self, after: WallTime) -> Option<WallTime> {
-        let next = self.cron.find_next_occurrence(&self.zoned(after)?, false).ok()?;
-        u64::try_from(next.timestamp().as_millisecond()).ok().map(WallTime).filter(|&next| next > after)
+        let zoned = self.zoned(after)?;
+        match &self.times {
+            Times::Cron(cron) => {
+                let next = cron.find_next_occurrence(&zoned, false).ok()?;
+                u64::try_from(next.timestamp().as_millisecond())
+                    .ok()
+                    .map(WallTime)
+                    .filter(|&next| next > after)
+            }
+            Times::Interval(Millis(interval)) => Some(WallTime((after.0 / interval + 1) * interval)),
+        }
     }
 
     /// Formats `at` in RFC 3339, with the zone's offset.
@@ -94,6 +103,52 @@ impl Timetable {
     pub fn format_local(&self, at: WallTime) -> String {
         self.zoned(at).map(|at| at.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()).unwrap_or_default()
     }
+}
+
+/// The text after `@every`, if `expression` starts with that keyword in any case.
+fn interval_text(expression: &str) -> Option<&str> {
+    let (keyword, text) = expression.trim().split_at_checked(INTERVAL_KEYWORD.len())?;
+    keyword.eq_ignore_ascii_case(INTERVAL_KEYWORD).then(|| text.trim_start())
+}
+
+/// Parses durations as Go prints them (`1h30m0s`), as Java does (`PT1H30M`), and with days. Months and years have
+/// no fixed length, and fail.
+fn parse_interval(text: &str) -> Option<Millis> {
+    let duration = text.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    let interval = Millis(u64::try_from(duration.as_millis()).ok()?);
+    let is_valid = duration.subsec_nanos() == 0 && (Millis::seconds(1)..=INTERVAL_MAX).contains(&interval);
+    is_valid.then_some(interval)
+}
+
+fn parse_cron(expression: &str) -> Result<Cron, TimetableError> {
+    let mut fields: Vec<_> = expression.split_whitespace().collect();
+    // Quartz has a seventh field for the year.
+    if fields.len() == 7 && fields.last() == Some(&"*") {
+        fields.pop();
+    }
+    let text = fields.join(" ");
+    let parse = |rule| {
+        let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
+        parser.sloppy_ranges(true).fixed_time_rule(rule).build().parse(&text).map_err(|error| {
+            let problem = error.to_string().trim_end_matches('.').to_owned();
+            TimetableError::Cron { expression: expression.to_owned(), problem }
+        })
+    };
+    if let Some(problem) = find_oversized_step(&fields) {
+        return Err(TimetableError::Cron { expression: expression.to_owned(), problem });
+    }
+    // A schedule that names hours must neither lose a time to a change of the clock, nor run it twice.
+    let mut cron = parse(FixedTimeRule::All)?;
+    if (0..24).all(|hour| cron.pattern.hour_match(hour).unwrap_or(false)) {
+        cron = parse(FixedTimeRule::SingleValue)?;
+    }
+    if let Some(problem) = find_ambiguity(&fields) {
+        return Err(TimetableError::Ambiguous { expression: expression.to_owned(), problem });
+    }
+    if !matches_any_date(&cron) {
+        return Err(TimetableError::NoDate(expression.to_owned()));
+    }
+    Ok(cron)
 }
 
 /// Whether some day matches. For the 30th of February, `croner` would search three thousand years.
@@ -158,6 +213,42 @@ mod tests {
         let after = WallTime(after.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap());
         let times = std::iter::successors(timetable.next_after(after), |&at| timetable.next_after(at));
         times.take(count).map(|at| timetable.format_local(at)).collect()
+    }
+
+    #[test]
+    fn an_interval_counts_from_the_unix_epoch() {
+        let expected = ["2027-01-04T01:30:00+00:00", "2027-01-04T03:00:00+00:00"];
+        for expression in ["@every 90m", "@every 1h30m0s", " @EVERY  1.5h ", "@every PT1H30M", "@every 5400s"]
+        {
+            for after in ["2027-01-04T00:00:00Z", "2027-01-04T01:29:59.999Z"] {
+                assert_eq!(times(expression, "UTC", after, 2), expected, "{expression} after {after}");
+            }
+        }
+        // The epoch was a Thursday.
+        assert_eq!(times("@every 7d", "UTC", "2027-01-04T00:00:00Z", 1), ["2027-01-07T00:00:00+00:00"]);
+    }
+
+    #[test]
+    fn an_interval_keeps_its_length_through_a_change_of_the_clock() {
+        let expected = ["2027-03-28T01:00:00+01:00", "2027-03-29T02:00:00+02:00"];
+        assert_eq!(times("@every 24h", "Europe/Berlin", "2027-03-27T12:00:00Z", 2), expected);
+    }
+
+    #[test]
+    fn an_interval_must_be_whole_seconds_from_a_second_to_a_year() {
+        for text in
+            ["", "90", "0s", "-5m", "5m ago", "500ms", "1.5s", "366d", "1mo", "1y", "9999999999999h", "é"]
+        {
+            let expression = format!("@every {text}");
+            assert_eq!(
+                Timetable::parse(&expression, "UTC").err(),
+                Some(TimetableError::Interval(expression))
+            );
+        }
+        for expression in ["@every 1s", "@every 365d"] {
+            let timetable = Timetable::parse(expression, "UTC").unwrap();
+            assert_eq!(timetable.next_after(WallTime(u64::MAX)), None);
+        }
     }
 
     #[test]

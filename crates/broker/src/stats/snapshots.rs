@@ -28,6 +28,7 @@ use super::latency::{QueueLatency, delay_of, first_ready_at};
 use super::removals::{RemovalReason, UNROUTABLE};
 use crate::accounts::DiskUse;
 use crate::clock::ClockView;
+use crate::cron::{OverrunRow, ScheduleMetrics};
 use crate::error::BrokerError;
 use crate::state::State;
 use crate::types::CircuitView;
@@ -287,8 +288,7 @@ pub(crate) struct MetricsSnapshot {
     topics: Arc<[(TopicName, u64)]>,
     /// The namespaces with the largest backlogs.
     backlogs: Arc<[DiskUse]>,
-    /// The number of schedules, and of those that cannot publish.
-    schedules: (u64, u64),
+    schedules: Arc<ScheduleMetrics>,
 }
 
 /// The metrics of one queue.
@@ -296,6 +296,7 @@ pub(crate) struct MetricsSnapshot {
 pub(crate) struct QueueRow {
     stats: StatsRow,
     is_dead_letter_queue: bool,
+    is_paused: bool,
     /// The used fraction of the queue's limits; `None` if the queue has no limits or uses DROP_OLDEST.
     limit_used_ratio: Option<f64>,
     /// In messages per second.
@@ -323,7 +324,7 @@ struct HeadTime {
 /// A metric, as (name, function that computes the value).
 type Metric = (&'static str, fn(&QueueRow) -> Option<f64>);
 
-const METRICS: [Metric; 21] = [
+const METRICS: [Metric; 22] = [
     ("bbq_queue_ready", |row| to_sample(row.stats.depth.ready)),
     ("bbq_queue_scheduled", |row| to_sample(row.stats.depth.scheduled)),
     ("bbq_queue_retrying", |row| to_sample(row.stats.depth.retrying)),
@@ -333,6 +334,7 @@ const METRICS: [Metric; 21] = [
     ("bbq_queue_bytes", |row| to_sample(row.stats.depth.bytes)),
     ("bbq_queue_consumers", |row| to_sample(row.stats.consumers)),
     ("bbq_queue_is_dead_letter_queue", |row| to_sample(row.is_dead_letter_queue.into())),
+    ("bbq_queue_paused", |row| to_sample(row.is_paused.into())),
     ("bbq_queue_limit_used_ratio", |row| row.limit_used_ratio),
     ("bbq_queue_published_total", |row| to_sample(row.stats.activity.published)),
     ("bbq_queue_delivered_total", |row| to_sample(row.stats.activity.delivered)),
@@ -380,10 +382,7 @@ impl QueueMetrics {
         write_latency_metrics(&mut text, &snapshot);
         write_removal_metrics(&mut text, &snapshot, &topics);
         write_disk_share_metrics(&mut text, &backlogs);
-        for (metric, value) in [("bbq_schedules", schedules.0), ("bbq_schedules_blocked", schedules.1)] {
-            write_header(&mut text, metric);
-            let _ = writeln!(text, "{metric} {value}");
-        }
+        write_schedule_metrics(&mut text, &schedules);
         text
     }
 
@@ -502,12 +501,34 @@ fn write_disk_share_metrics(text: &mut String, backlogs: &[DiskUse]) {
     }
 }
 
+fn write_schedule_metrics(text: &mut String, schedules: &ScheduleMetrics) {
+    write_header(text, "bbq_schedules");
+    let _ = writeln!(text, "bbq_schedules {}", schedules.count);
+    let metric = "bbq_schedule_blocked";
+    write_header(text, metric);
+    for (schedule, queue) in &schedules.blocked {
+        let _ = writeln!(text, "{metric}{{schedule=\"{schedule}\",queue=\"{queue}\"}} 1");
+    }
+    let metric = "bbq_schedule_overrun_times";
+    write_header(text, metric);
+    for OverrunRow { schedule, queue, times, .. } in &schedules.overruns {
+        let _ = writeln!(text, "{metric}{{schedule=\"{schedule}\",queue=\"{queue}\"}} {times}");
+    }
+    let metric = "bbq_schedule_overrun_seconds";
+    write_header(text, metric);
+    for OverrunRow { schedule, queue, duration, .. } in &schedules.overruns {
+        let seconds = Duration::from(*duration).as_secs_f64();
+        let _ = writeln!(text, "{metric}{{schedule=\"{schedule}\",queue=\"{queue}\"}} {seconds}");
+    }
+}
+
 /// Publishes a new metrics snapshot.
-pub(crate) fn publish_metrics(state: &State, schedules: (u64, u64), sender: &QueueMetricsSender) {
+pub(crate) fn publish_metrics(state: &State, schedules: ScheduleMetrics, sender: &QueueMetricsSender) {
     let engine = state.engine();
     let rows = engine.queues_from("").take(state.settings().queues_in_metrics).map(|queue| QueueRow {
         stats: StatsRow::new(state, queue),
         is_dead_letter_queue: engine.is_dead_letter_queue(queue),
+        is_paused: queue.settings().paused,
         limit_used_ratio: limit_used_ratio(queue),
         rate_limit: queue
             .settings()
@@ -524,7 +545,7 @@ pub(crate) fn publish_metrics(state: &State, schedules: (u64, u64), sender: &Que
         queues: rows.collect(),
         topics: topics.collect(),
         backlogs,
-        schedules,
+        schedules: Arc::new(schedules),
     });
 }
 

@@ -958,7 +958,8 @@ type UpdateQueueRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The new values of the fields in `update_mask`.
 	Settings *QueueSettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
-	// The fields of `settings` to change, such as `paused`. May be empty only if labels change.
+	// The fields of `settings` to change, such as `paused`. May be empty only if labels change, or with
+	// `allow_missing`.
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,3,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	// Dry run: returns the response or error that the call would produce now, and changes nothing.
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
@@ -969,8 +970,11 @@ type UpdateQueueRequest struct {
 	// Makes the update conditional: it fails with ABORTED (LABEL_CHANGED) unless these labels have these values.
 	// An empty value also matches a missing label.
 	ExpectedLabels map[string]string `protobuf:"bytes,7,rep,name=expected_labels,json=expectedLabels,proto3" json:"expected_labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// If true, a queue that does not exist is created from all of `settings` and `labels`. The call then needs the
+	// MANAGE permission only if it changes something; otherwise any permission on the queue is enough.
+	AllowMissing  bool `protobuf:"varint,8,opt,name=allow_missing,json=allowMissing,proto3" json:"allow_missing,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateQueueRequest) Reset() {
@@ -1050,6 +1054,13 @@ func (x *UpdateQueueRequest) GetExpectedLabels() map[string]string {
 		return x.ExpectedLabels
 	}
 	return nil
+}
+
+func (x *UpdateQueueRequest) GetAllowMissing() bool {
+	if x != nil {
+		return x.AllowMissing
+	}
+	return false
 }
 
 type UpdateQueueResponse struct {
@@ -6169,7 +6180,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x06prefix\x18\x03 \x01(\tR\x06prefix\"c\n" +
 	"\x12ListQueuesResponse\x12%\n" +
 	"\x06queues\x18\x01 \x03(\v2\r.bbq.v1.QueueR\x06queues\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xf9\x03\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x9e\x04\n" +
 	"\x12UpdateQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x121\n" +
 	"\bsettings\x18\x02 \x01(\v2\x15.bbq.v1.QueueSettingsR\bsettings\x12;\n" +
@@ -6178,7 +6189,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\x12>\n" +
 	"\x06labels\x18\x05 \x03(\v2&.bbq.v1.UpdateQueueRequest.LabelsEntryR\x06labels\x12#\n" +
 	"\rremove_labels\x18\x06 \x03(\tR\fremoveLabels\x12W\n" +
-	"\x0fexpected_labels\x18\a \x03(\v2..bbq.v1.UpdateQueueRequest.ExpectedLabelsEntryR\x0eexpectedLabels\x1a9\n" +
+	"\x0fexpected_labels\x18\a \x03(\v2..bbq.v1.UpdateQueueRequest.ExpectedLabelsEntryR\x0eexpectedLabels\x12#\n" +
+	"\rallow_missing\x18\b \x01(\bR\fallowMissing\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aA\n" +

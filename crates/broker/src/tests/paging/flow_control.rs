@@ -397,6 +397,35 @@ async fn wait_for_schedule(test: &Paging) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_daily_run_that_hangs_is_in_the_metrics_after_a_restart_and_until_it_ends() {
+    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+    async fn until_overrun_is(test: &Paging, queue: &QueueName, expected: Option<&str>) {
+        let metrics = test.rig.handle.queue_metrics();
+        let series = format!("bbq_schedule_overrun_times{{schedule=\"tick\",queue=\"{queue}\"}} ");
+        while metrics.text().lines().find_map(|line| line.strip_prefix(&series)) != expected {
+            assert!(!test.clock_holder.1.is_finished(), "the overrun is not {expected:?}");
+            advance(100).await;
+            test.rig.depth(queue).await;
+        }
+    }
+
+    let mut test = Paging::new(THRESHOLD);
+    let queue = test.rig.create(QueueSettings::default()).await;
+    put_version(&test, &queue, "run", 1).await;
+    // The first time fires, and the two after it are skipped. The last restart comes between two times.
+    for (downtime_ms, overrun) in
+        [(20_000, None), (DAY_MS, Some("1")), (DAY_MS, Some("2")), (1000, Some("2"))]
+    {
+        test.restart(downtime_ms).await;
+        wait_for_schedule(&test).await;
+        until_overrun_is(&test, &queue, overrun).await;
+    }
+    let run = test.rig.receive(&queue, 1).await;
+    test.rig.settle(&queue, run[0].receipt, Settlement::Ack).await;
+    until_overrun_is(&test, &queue, None).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_changed_message_replaces_a_failing_run_but_does_not_repeat_one_that_succeeds() {
     let mut test = Paging::new(THRESHOLD);
     let queue = test.rig.create(QueueSettings::default()).await;

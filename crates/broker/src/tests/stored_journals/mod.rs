@@ -142,7 +142,12 @@ fn every_kind_of_command_replays_to_the_stored_state() {
 #[test]
 fn the_checksums_of_the_consistency_check_never_change() {
     // For each journal, the wrapping sum of the checksums after all its entries.
-    let expected = [(18, 0x6c6e_8463_e431_f01e), (19, 0x70a0_ae8f_ea93_dcaa), (20, 0x02f8_5274_ba5d_42f5)];
+    let expected = [
+        (18, 0x6c6e_8463_e431_f01e),
+        (19, 0x70a0_ae8f_ea93_dcaa),
+        (20, 0x02f8_5274_ba5d_42f5),
+        (21, 0x6c8a_66c9_1385_7019),
+    ];
     let sum_of = |version| {
         let mut sum = 0_u64;
         for history in load(ClusterVersion(version)) {

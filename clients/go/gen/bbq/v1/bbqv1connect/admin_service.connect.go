@@ -136,15 +136,14 @@ type AdminServiceClient interface {
 	// Returns the server's version and limits, and the caller's identity.
 	GetServer(context.Context, *v1.GetServerRequest) (*v1.GetServerResponse, error)
 	// Creates a queue. Succeeds if it already exists with the same settings, and fails with ALREADY_EXISTS
-	// (QUEUE_EXISTS) if they differ. Needs the MANAGE permission only if the queue does not exist; otherwise any
-	// permission on the queue is enough.
+	// (QUEUE_EXISTS) if they differ.
 	CreateQueue(context.Context, *v1.CreateQueueRequest) (*v1.CreateQueueResponse, error)
 	// Returns a queue's settings and statistics.
 	GetQueue(context.Context, *v1.GetQueueRequest) (*v1.GetQueueResponse, error)
 	// Lists the queues that the caller may access, ordered by name.
 	ListQueues(context.Context, *v1.ListQueuesRequest) (*v1.ListQueuesResponse, error)
 	// Changes a queue's settings and labels. Changing `ordering` or `delivery` fails with FAILED_PRECONDITION
-	// (QUEUE_NOT_EMPTY) unless the queue is empty.
+	// (QUEUE_NOT_EMPTY) unless the queue is empty. To declare a queue at a program's start, set `allow_missing`.
 	UpdateQueue(context.Context, *v1.UpdateQueueRequest) (*v1.UpdateQueueResponse, error)
 	// Deletes a queue and its messages. Its streams and waiting Receive calls end with NOT_FOUND. Fails with
 	// FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter
@@ -823,15 +822,14 @@ type AdminServiceHandler interface {
 	// Returns the server's version and limits, and the caller's identity.
 	GetServer(context.Context, *v1.GetServerRequest) (*v1.GetServerResponse, error)
 	// Creates a queue. Succeeds if it already exists with the same settings, and fails with ALREADY_EXISTS
-	// (QUEUE_EXISTS) if they differ. Needs the MANAGE permission only if the queue does not exist; otherwise any
-	// permission on the queue is enough.
+	// (QUEUE_EXISTS) if they differ.
 	CreateQueue(context.Context, *v1.CreateQueueRequest) (*v1.CreateQueueResponse, error)
 	// Returns a queue's settings and statistics.
 	GetQueue(context.Context, *v1.GetQueueRequest) (*v1.GetQueueResponse, error)
 	// Lists the queues that the caller may access, ordered by name.
 	ListQueues(context.Context, *v1.ListQueuesRequest) (*v1.ListQueuesResponse, error)
 	// Changes a queue's settings and labels. Changing `ordering` or `delivery` fails with FAILED_PRECONDITION
-	// (QUEUE_NOT_EMPTY) unless the queue is empty.
+	// (QUEUE_NOT_EMPTY) unless the queue is empty. To declare a queue at a program's start, set `allow_missing`.
 	UpdateQueue(context.Context, *v1.UpdateQueueRequest) (*v1.UpdateQueueResponse, error)
 	// Deletes a queue and its messages. Its streams and waiting Receive calls end with NOT_FOUND. Fails with
 	// FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter

@@ -6,12 +6,10 @@ import bbq.v1.AdminServiceGrpc;
 import bbq.v1.AdminServiceGrpc.AdminServiceBlockingStub;
 import bbq.v1.Binding;
 import bbq.v1.CreateBindingRequest;
-import bbq.v1.CreateQueueRequest;
 import bbq.v1.CreateTopicRequest;
 import bbq.v1.DeleteBindingRequest;
 import bbq.v1.DeleteScheduleRequest;
 import bbq.v1.DeleteTopicRequest;
-import bbq.v1.GetQueueRequest;
 import bbq.v1.GetScheduleRequest;
 import bbq.v1.ListOutcomesRequest;
 import bbq.v1.ListOutcomesResponse;
@@ -33,7 +31,6 @@ import bbq.v1.UpdateQueueRequest;
 import bbq.v1.UpdateScheduleRequest;
 import com.google.protobuf.FieldMask;
 import io.grpc.Deadline;
-import io.grpc.Status;
 import io.grpc.StatusRuntimeException;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -160,73 +157,19 @@ public final class Client implements AutoCloseable {
    * permission on the queue is enough; otherwise the token needs {@code manage}.
    */
   public void ensureQueue(String name, QueueSettings settings) {
-    try {
-      CreateQueueRequest request =
-          CreateQueueRequest.newBuilder().setName(name).setSettings(settings.wire()).build();
-      admin(calls -> calls.createQueue(request));
-      return;
-    } catch (CallException error) {
-      if (error.code() != Status.Code.ALREADY_EXISTS) {
-        throw error;
-      }
-    }
-    GetQueueRequest request = GetQueueRequest.newBuilder().setName(name).build();
-    bbq.v1.QueueSettings present = admin(calls -> calls.getQueue(request)).getQueue().getSettings();
-    FieldMask changes = settings.differencesFrom(present);
-    if (changes.getPathsCount() > 0 && !hasSettings(name, settings.appliedTo(present))) {
-      UpdateQueueRequest update =
-          UpdateQueueRequest.newBuilder()
-              .setName(name)
-              .setSettings(settings.wire())
-              .setUpdateMask(changes)
-              .build();
-      admin(calls -> calls.updateQueue(update));
-    }
-  }
-
-  /**
-   * Asks whether an existing queue has exactly these settings. Only the server can tell, because it
-   * fills in defaults and rounds values.
-   */
-  private boolean hasSettings(String name, bbq.v1.QueueSettings settings) {
-    CreateQueueRequest request =
-        CreateQueueRequest.newBuilder()
+    UpdateQueueRequest request =
+        UpdateQueueRequest.newBuilder()
             .setName(name)
-            .setSettings(settings)
-            .setValidateOnly(true)
+            .setSettings(settings.wire())
+            .setUpdateMask(settings.mask())
+            .setAllowMissing(true)
             .build();
-    try {
-      admin(calls -> calls.createQueue(request));
-      return true;
-    } catch (CallException error) {
-      if (error.isRetryable()) {
-        throw error;
-      }
-      // Usually QUEUE_EXISTS. The update reports any other refusal that applies to it.
-      return false;
-    }
+    admin(calls -> calls.updateQueue(request));
   }
 
   /** Creates a queue with default settings unless it exists. */
   public void ensureQueue(String name) {
     ensureQueue(name, new QueueSettings());
-  }
-
-  /** Creates the queue of a {@link Kind} after a call has not found the queue. */
-  void createMissingQueue(String name) {
-    try {
-      ensureQueue(name);
-    } catch (CallException error) {
-      if (error.code() != Status.Code.PERMISSION_DENIED) {
-        throw error;
-      }
-      throw error.withNote(
-          "the queue "
-              + name
-              + " does not exist, and this token may not create it; run `bbq queue create "
-              + name
-              + "`");
-    }
   }
 
   /** Creates a topic unless it exists. */

@@ -183,7 +183,7 @@ public final class Kind<T> {
         throw error;
       }
     }
-    client.createMissingQueue(queue);
+    client.ensureQueue(queue);
     return client.publish(queue, message);
   }
 

@@ -267,24 +267,13 @@ public final class QueueSettings {
     return wire;
   }
 
-  /** Returns the mask of the explicitly set fields that differ from {@code present}. */
-  FieldMask differencesFrom(bbq.v1.QueueSettings present) {
+  /** Returns the mask of the explicitly set fields. */
+  FieldMask mask() {
     FieldMask.Builder mask = FieldMask.newBuilder();
     for (FieldDescriptor field : setFields) {
-      if (!wire.getField(field).equals(present.getField(field))) {
-        mask.addPaths(field.getName());
-      }
+      mask.addPaths(field.getName());
     }
     return mask.build();
-  }
-
-  /** Returns {@code present} with the explicitly set fields replaced. */
-  bbq.v1.QueueSettings appliedTo(bbq.v1.QueueSettings present) {
-    bbq.v1.QueueSettings.Builder applied = present.toBuilder();
-    for (FieldDescriptor field : setFields) {
-      applied.clearField(field);
-    }
-    return applied.mergeFrom(wire).build();
   }
 
   /** Returns a copy in which the protobuf field {@code name} has this value; null clears it. */

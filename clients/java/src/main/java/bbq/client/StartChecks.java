@@ -1,6 +1,6 @@
 package bbq.client;
 
-import bbq.v1.GetQueueRequest;
+import bbq.v1.UpdateQueueRequest;
 import io.grpc.Context;
 import io.grpc.Status;
 import java.time.Duration;
@@ -71,23 +71,11 @@ final class StartChecks {
   }
 
   private void check(String queue, List<Kind<?>> kinds) {
-    bbq.v1.QueueSettings settings;
-    try {
-      settings = settingsOf(queue);
-    } catch (CallException error) {
-      if (!error.hasReason("QUEUE_NOT_FOUND")) {
-        throw error;
-      }
-      client.createMissingQueue(queue);
-      settings = settingsOf(queue);
-    }
+    UpdateQueueRequest request =
+        UpdateQueueRequest.newBuilder().setName(queue).setAllowMissing(true).build();
+    bbq.v1.Queue found = client.admin(calls -> calls.updateQueue(request)).getQueue();
     for (Kind<?> kind : kinds) {
-      kind.checkAgainst(settings);
+      kind.checkAgainst(found.getSettings());
     }
-  }
-
-  private bbq.v1.QueueSettings settingsOf(String queue) {
-    GetQueueRequest request = GetQueueRequest.newBuilder().setName(queue).build();
-    return client.admin(calls -> calls.getQueue(request)).getQueue().getSettings();
   }
 }

@@ -7,19 +7,13 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import bbq.v1.AdminServiceGrpc.AdminServiceBlockingStub;
 import bbq.v1.AdminServiceGrpc.AdminServiceImplBase;
-import bbq.v1.CreateQueueRequest;
-import bbq.v1.CreateQueueResponse;
 import bbq.v1.CreateTokenRequest;
 import bbq.v1.CreateTokenResponse;
 import bbq.v1.GetQueueRequest;
 import bbq.v1.GetQueueResponse;
 import bbq.v1.ListSchedulesRequest;
 import bbq.v1.ListSchedulesResponse;
-import bbq.v1.Queue;
-import bbq.v1.RetryBackoff;
 import bbq.v1.Schedule;
-import bbq.v1.UpdateQueueRequest;
-import bbq.v1.UpdateQueueResponse;
 import bbq.v1.WatchStatsRequest;
 import bbq.v1.WatchStatsResponse;
 import com.google.protobuf.Any;
@@ -32,6 +26,7 @@ import io.grpc.stub.StreamObserver;
 import java.time.Duration;
 import java.util.Iterator;
 import java.util.List;
+import java.util.Set;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.function.Function;
 import org.junit.jupiter.api.AfterEach;
@@ -50,7 +45,6 @@ class AdminTest extends AdminServiceImplBase {
   /** The errors of the next calls, in order. Calls succeed once it is empty. */
   private final java.util.Queue<Throwable> failures = new ConcurrentLinkedQueue<>();
 
-  private bbq.v1.QueueSettings present = bbq.v1.QueueSettings.getDefaultInstance();
   private io.grpc.Server server;
   private Client client;
 
@@ -107,30 +101,11 @@ class AdminTest extends AdminServiceImplBase {
   }
 
   @Test
-  void ensureQueueUpdatesTheGivenSettingsThatDiffer() {
-    present =
-        bbq.v1.QueueSettings.newBuilder().setMaxAttempts(5).setPaused(true).setMaxBytes(7).build();
-    client.ensureQueue(
-        "q", new QueueSettings().maxAttempts(5).paused(false).leaseDuration(Duration.ofMinutes(1)));
-    assertEquals(
-        List.of("create", "get", "create", "update lease_duration paused"), List.copyOf(made));
-    made.clear();
-    client.ensureQueue("q", new QueueSettings().maxAttempts(5));
-    client.ensureQueue("q");
-    assertEquals(List.of("create", "get", "create", "get"), List.copyOf(made));
-  }
-
-  @Test
-  void ensureQueueTellsNoLimitAndNoBackoffFromTheDefaults() {
+  void theMaskNamesTheGivenSettingsEvenIfTheyAreZero() {
     QueueSettings settings = new QueueSettings().maxAttempts(0).retryBackoff(Duration.ZERO);
     assertTrue(settings.wire().hasMaxAttempts() && settings.wire().getRetryBackoff().hasInitial());
-    present =
-        bbq.v1.QueueSettings.newBuilder()
-            .setMaxAttempts(0)
-            .setRetryBackoff(RetryBackoff.newBuilder().setInitial(Times.wire(Duration.ZERO)))
-            .build();
-    client.ensureQueue("q", settings);
-    assertEquals(List.of("create", "get"), List.copyOf(made));
+    assertEquals(
+        Set.of("max_attempts", "retry_backoff"), Set.copyOf(settings.mask().getPathsList()));
   }
 
   @Test
@@ -186,20 +161,6 @@ class AdminTest extends AdminServiceImplBase {
   }
 
   @Override
-  public void createQueue(CreateQueueRequest request, StreamObserver<CreateQueueResponse> answer) {
-    failures.add(Fixtures.rejection(Status.Code.ALREADY_EXISTS, "QUEUE_EXISTS"));
-    answer("create", answer, null);
-  }
-
-  @Override
-  public void updateQueue(UpdateQueueRequest request, StreamObserver<UpdateQueueResponse> answer) {
-    answer(
-        "update " + String.join(" ", request.getUpdateMask().getPathsList()),
-        answer,
-        UpdateQueueResponse.getDefaultInstance());
-  }
-
-  @Override
   public void watchStats(WatchStatsRequest request, StreamObserver<WatchStatsResponse> answer) {
     answer.onNext(WatchStatsResponse.getDefaultInstance());
     answer.onNext(WatchStatsResponse.newBuilder().setTruncated(true).build());
@@ -210,10 +171,7 @@ class AdminTest extends AdminServiceImplBase {
 
   @Override
   public void getQueue(GetQueueRequest request, StreamObserver<GetQueueResponse> answer) {
-    answer(
-        "get",
-        answer,
-        GetQueueResponse.newBuilder().setQueue(Queue.newBuilder().setSettings(present)).build());
+    answer("get", answer, GetQueueResponse.getDefaultInstance());
   }
 
   @Override

@@ -41,7 +41,7 @@ class EnsureTest {
   }
 
   @Test
-  void anUnchangedDeclarationNeverUpdatesItsQueue() throws Exception {
+  void anUnchangedQueueNeedsOnlyConsume() {
     QueueSettings none = new QueueSettings();
     Duration second = Duration.ofSeconds(1);
     List<QueueSettings> declarations =
@@ -56,25 +56,12 @@ class EnsureTest {
             none.retryBackoff(second, 0, second),
             none.retryBackoff(second, 1.23456, second),
             none.processingTimeout(second.plusNanos(1_500)));
-    try (Relay relay = new Relay();
-        Client client = relay.client()) {
-      for (QueueSettings declared : declarations) {
-        String name = newQueue(declared);
-        admin().ensureQueue(name, none.description("by an operator"));
-        client.ensureQueue(name, declared);
-        assertEquals(0, relay.calls("UpdateQueue").size(), declared.wire().toString());
+    for (QueueSettings declared : declarations) {
+      String name = newQueue(declared);
+      admin().ensureQueue(name, none.description("by an operator"));
+      try (Client consumer = Client.connect(profileWith(PERMISSION_CONSUME, name))) {
+        consumer.ensureQueue(name, declared);
       }
-    }
-  }
-
-  @Test
-  void anUnchangedQueueNeedsOnlyConsume() {
-    QueueSettings declared = new QueueSettings().deadLetterQueue(queue).outcomeRetention(null);
-    String name = newQueue(declared);
-    try (Client consumer = Client.connect(profileWith(PERMISSION_CONSUME, name))) {
-      consumer.ensureQueue(name, declared);
-      admin().ensureQueue(name, new QueueSettings().description("by an operator"));
-      consumer.ensureQueue(name, declared);
     }
   }
 

@@ -78,7 +78,7 @@ class KindWorkerTest {
               assertThrows(CallException.class, () -> welcome.enqueue(producer, SEVEN)),
               assertThrows(CallException.class, () -> consumer.work(succeeding(welcome))))) {
         assertEquals(Status.Code.PERMISSION_DENIED, error.code());
-        assertTrue(error.getMessage().contains("may not create it"), error.getMessage());
+        assertTrue(error.getMessage().contains("does not exist"), error.getMessage());
       }
     }
   }
