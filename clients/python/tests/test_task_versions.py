@@ -11,7 +11,7 @@ from types import GenericAlias, SimpleNamespace
 from typing import Any, NamedTuple, TypedDict
 
 import pytest
-from bbq_client import Client, InvalidArgument, Message, Tasks
+from bbq_client import Client, InvalidArgument, Message, Tasks, proto
 from bbq_client._log import Log
 from bbq_client.tasks._runner import ThreadRunner
 from bbq_client.testing import RecordingDelivery, run_handler
@@ -183,25 +183,26 @@ def test_workers_ensure_their_schedules_and_delete_others_only_on_request(
     client, queue = server().client, f"q{secrets.token_hex(4)}"
     monkeypatch.setattr(Client, "_work", lambda *arguments, **options: None)
 
-    def start(crons: dict[str, str], **options: Any) -> dict[str, str]:
+    def start(crons: dict[str, str], run: Callable[[Tasks], None] = Tasks.work) -> dict[str, str]:
         tasks = Tasks(queue)
         tasks.client = client
         for name, cron in crons.items():
             tasks.task(name=name, cron=cron)(lambda: None)
-        tasks.work(**options)
+        run(tasks)
         return {each.spec.message.kind: each.spec.cron for each in client.list_schedules(queue)}
 
     new = {"report": "@daily", "sync": "@yearly", "ж/" * 40: "@yearly"}
     assert start(new) == new
     assert [client.run_schedule(f"{queue}.cron.sync").duplicate for _ in range(2)] == [False, True]
-    client.ensure_schedule(f"{queue}.cron.report", cron="@daily", queue=queue, paused=True)
+    client.ensure_schedule(f"{queue}.cron.report", cron="@daily", queue=queue, paused=True, missed="skip")
     client.ensure_schedule(f"{queue}.by-hand", cron="@yearly", queue=queue)
 
     old = {"report": "@weekly"}
     assert start(old) == {**new, **old, "": "@yearly"}
     assert f"{queue}.cron.sync" in caplog.text and "by-hand" not in caplog.text
-    assert client.get_schedule(f"{queue}.cron.report").spec.paused
-    assert start(old, prune_schedules=True) == {**old, "": "@yearly"}
+    spec = client.get_schedule(f"{queue}.cron.report").spec
+    assert (spec.paused, spec.missed) == (True, proto.MISSED_POLICY_SKIP)
+    assert start(old, Tasks.sync_schedules) == {**old, "": "@yearly"}
     assert client.get_message(queue, "cron:sync").state == "cancelled"
     with pytest.raises(InvalidArgument, match="task report has a bad schedule"):
         start({"report": "sometimes"})

@@ -528,3 +528,15 @@ def test_options_that_the_queue_cannot_honour_fail_the_start(
     assert worker.process.wait(TIMEOUT) == 1
     assert error in worker.log.read_text()
     assert "Traceback" not in worker.log.read_text()
+
+
+def test_syncing_the_schedules_exits_and_runs_no_job(server: EphemeralServer, tmp_path: Path) -> None:
+    with closing(Worker(server, tmp_path)) as worker:
+        client, queue = worker.client, worker.queue
+        client.ensure_queue(queue)
+        removed = Message(b"", kind="removed", id="cron:removed")
+        client.ensure_schedule(f"{queue}.cron.removed", cron="@yearly", queue=queue, message=removed)
+        job = worker.enqueue(app.pid)
+        worker.start("--sync-schedules", "--queue", queue)
+        assert worker.process.wait(TIMEOUT) == 0
+        assert (client.list_schedules(queue), job.status().state) == ([], "ready")

@@ -3,26 +3,36 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { type TaskOptions, Tasks, type TaskWorkOptions } from "../src/index.js";
+import { type TaskOptions, Tasks } from "../src/index.js";
 import { scheduleName } from "../src/tasks/cron.js";
 import { createQueue, keptLog, profile, profileWithoutManage, server, TIMEOUT } from "./server.js";
 
 const { client } = server;
 const cron = "0 0 29 2 *";
 
+function declare(queue: string, declared: Record<string, TaskOptions>, tasksProfile = profile): Tasks {
+  const tasks = new Tasks({ queue, profile: tasksProfile });
+  for (const [name, options] of Object.entries(declared)) tasks.task(name, () => {}, options);
+  return tasks;
+}
+
 /** Takes a worker with these tasks through its start, and returns its log. */
-async function deploy(
-  queue: string,
-  declared: Record<string, TaskOptions>,
-  options: TaskWorkOptions = {},
-  workerProfile = profile,
-): Promise<string[]> {
-  await using tasks = new Tasks({ queue, profile: workerProfile });
-  for (const [name, taskOptions] of Object.entries(declared)) tasks.task(name, () => {}, taskOptions);
+async function deploy(...declaration: Parameters<typeof declare>): Promise<string[]> {
+  await using tasks = declare(...declaration);
   const { logger, lines } = keptLog();
-  await tasks.work({ ...options, logger, signal: AbortSignal.abort() });
+  await tasks.work({ logger, signal: AbortSignal.abort() });
   return lines;
 }
+
+async function sync(...declaration: Parameters<typeof declare>): Promise<void> {
+  await using tasks = declare(...declaration);
+  await tasks.syncSchedules();
+}
+
+test("a sync creates the queue and the schedule without a worker", TIMEOUT, async () => {
+  await sync("synced", { report: { cron: "@every 90m" } });
+  assert.equal((await client.getSchedule("synced.cron.report")).spec!.cron, "@every 90m");
+});
 
 test("runs do not overlap, and leave an outcome", TIMEOUT, async () => {
   await deploy("new", { report: { cron } });
@@ -37,13 +47,14 @@ test("runs do not overlap, and leave an outcome", TIMEOUT, async () => {
 test("a deployment changes the times, and keeps an operator's pause", TIMEOUT, async () => {
   const queue = await createQueue();
   await deploy(queue, { report: { cron, timeZone: "Europe/Berlin" } });
-  await client.ensureSchedule(`${queue}.cron.report`, { queue, cron, paused: true });
+  await client.ensureSchedule(`${queue}.cron.report`, { queue, cron, paused: true, missedAfterMs: 60_000 });
   await deploy(queue, { report: { cron: "0 4 * * *" } });
   const { spec } = await client.getSchedule(`${queue}.cron.report`);
   assert.deepEqual([spec!.cron, spec!.timeZone, spec!.paused], ["0 4 * * *", "UTC", true]);
+  assert.equal(spec!.missedAfter!.seconds, 60n, "a task cannot declare this setting");
 });
 
-test("an undeclared schedule is only named, until it is pruned", TIMEOUT, async () => {
+test("an undeclared schedule is only named, until a sync", TIMEOUT, async () => {
   const queue = await createQueue();
   const names = async () => (await client.listSchedules(queue)).map(({ name }) => name);
   await client.ensureSchedule("by-hand", { queue, cron, message: { body: "", kind: "removed" } });
@@ -53,7 +64,7 @@ test("an undeclared schedule is only named, until it is pruned", TIMEOUT, async 
   const next = { kept: { cron }, manual: {} };
   assert.match((await deploy(queue, next)).join(), /^warn .*cron\.manual.*cron\.removed.*cron\.unused/);
   assert.equal((await names()).length, 5);
-  await deploy(queue, next, { pruneSchedules: true });
+  await sync(queue, next);
   assert.deepEqual(await names(), ["by-hand", `${queue}.cron.kept`]);
   assert.equal((await client.getMessage(queue, "cron:manual")).state, "ready");
   assert.equal((await client.getMessage(queue, "cron:removed")).state, "cancelled");
@@ -64,9 +75,9 @@ test("a schedule that cannot work fails the declaration or the start", TIMEOUT, 
   assert.throws(() => new Tasks().task("a", (id: number) => id, { cron }), /passes no arguments/);
   const [queue, limited] = [await createQueue(), await profileWithoutManage()];
   await assert.rejects(deploy(queue, { report: { cron: "often" } }), /task report: .*correct its `cron`/);
-  await assert.rejects(deploy(queue, { report: { cron } }, {}, limited), /task report: .*grant `manage`/);
-  assert.deepEqual(await deploy(queue, { report: {} }, {}, limited), []);
-  await assert.rejects(deploy(queue, { report: {} }, { pruneSchedules: true }, limited), /needs the grant/);
+  await assert.rejects(deploy(queue, { report: { cron } }, limited), /task report: .*grant `manage`/);
+  assert.deepEqual(await deploy(queue, { report: {} }, limited), []);
+  await assert.rejects(sync(queue, { report: {} }, limited), /permission manage/);
 });
 
 test("any task's name gives a valid name of a schedule", () => {

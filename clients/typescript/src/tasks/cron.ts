@@ -2,12 +2,13 @@
 //
 // Invariants:
 // - A schedule belongs to a task if its message's id is `cron:` and its kind. The id also prevents overlap.
-// - Only `pruneSchedules` deletes one, because an old worker cannot tell a removed task from a new one.
+// - Only `Tasks.syncSchedules` deletes one, because an old worker cannot tell a removed task from a new one.
 
 import { createHash } from "node:crypto";
 
 import type { Client } from "../client.js";
 import { BbqError, type ErrorCode } from "../error.js";
+import { ensureSchedule } from "../schedules.js";
 import type { Logger } from "../telemetry.js";
 import { encodeCall } from "./codec.js";
 import type { Definition } from "./definition.js";
@@ -15,10 +16,12 @@ import type { Definition } from "./definition.js";
 /** The server's limit on a name after its namespace. */
 const NAME_BYTES_MAX = 128;
 const HASH_DIGITS = 12;
+/** The settings that a task can declare. The others are left to an operator. */
+const DECLARED_SETTINGS = ["cron", "time_zone", "queue", "message"];
 
 const REMEDIES: Partial<Record<ErrorCode, string>> = {
   INVALID_ARGUMENT: "correct its `cron` or `timeZone`",
-  PERMISSION_DENIED: "give the worker's token the grant `manage`, or remove `cron` and use `bbq apply`",
+  PERMISSION_DENIED: "give the token the grant `manage`, or remove `cron` and use `bbq apply`",
 };
 
 /** `QUEUE.cron.TASK`. A name that the server would refuse is made valid, and a hash keeps it unique. */
@@ -31,48 +34,62 @@ export function scheduleName({ queue, name }: { queue: string; name: string }): 
   return `${namespace}${valid.slice(0, NAME_BYTES_MAX - HASH_DIGITS - 1)}-${hash}`;
 }
 
-/** Ensures the schedules of the queue's tasks, and names or deletes those that no task declares. */
-export async function syncSchedules(
-  client: Client,
-  queue: string,
-  tasks: ReadonlyMap<string, Definition>,
-  { logger, pruneSchedules }: { logger: Logger; pruneSchedules: boolean },
-): Promise<void> {
-  const periodic = [...tasks.values()].filter((task) => task.queue === queue && task.cron !== undefined);
-  for (const task of periodic) await ensureSchedule(client, task);
+type Definitions = ReadonlyMap<string, Definition>;
 
-  const declared = new Set(periodic.map(scheduleName));
-  const schedules = await client.listSchedules(queue).catch((error: BbqError) => {
-    if (error.code !== "PERMISSION_DENIED") throw error;
-    if (pruneSchedules) throw error.with({}, `pruneSchedules needs the grant \`manage\`: ${error.message}`);
-    return [];
-  });
-  for (const { name, spec } of schedules) {
-    const { id, kind = "" } = spec?.message ?? {};
-    if (id !== runId(kind) || declared.has(name)) continue;
-    if (!pruneSchedules) {
-      logger.warn(
-        `this worker does not declare the schedule ${name}; if no newer one does, use pruneSchedules`,
-      );
-      continue;
+/** Creates or updates the schedules of the queue's tasks. */
+export async function ensureSchedules(client: Client, queue: string, tasks: Definitions): Promise<void> {
+  for (const task of periodicTasks(queue, tasks)) {
+    const { name, cron = "", timeZone = "UTC" } = task;
+    const settings = { cron, timeZone, queue, message: encodeCall(name, [], { id: runId(name) }) };
+    try {
+      await ensureSchedule(client.admin, scheduleName(task), settings, DECLARED_SETTINGS);
+    } catch (reason) {
+      const error = BbqError.from(reason);
+      const remedy = REMEDIES[error.code];
+      throw error.with({}, `cannot schedule task ${name}: ${error.message}${remedy ? `; ${remedy}` : ""}`);
     }
-    await client.deleteSchedule(name).catch(ignoreNotFound);
-    // Its run would wait an hour for a worker that has the task, and then fail.
-    if (!tasks.has(kind)) await client.cancelMessage(queue, id).catch(ignoreNotFound);
-    logger.info(`deleted the schedule ${name}, which this worker does not declare`);
   }
 }
 
-async function ensureSchedule(client: Client, task: Definition): Promise<void> {
-  const { name, queue, cron = "", timeZone = "UTC" } = task;
-  const message = encodeCall(name, [], { id: runId(name) });
+/** Names the queue's schedules that no task declares, if the token may list them. */
+export async function reportUndeclared(
+  client: Client,
+  queue: string,
+  tasks: Definitions,
+  logger: Logger,
+): Promise<void> {
   try {
-    await client.ensureSchedule(scheduleName(task), { cron, timeZone, queue, message });
-  } catch (reason) {
-    const error = BbqError.from(reason);
-    const remedy = REMEDIES[error.code];
-    throw error.with({}, `cannot schedule task ${name}: ${error.message}${remedy ? `; ${remedy}` : ""}`);
+    for (const { name } of await listUndeclared(client, queue, tasks))
+      logger.warn(
+        `this worker does not declare the schedule ${name}; if no newer one does, use syncSchedules`,
+      );
+  } catch (error) {
+    if (BbqError.from(error).code !== "PERMISSION_DENIED") throw error;
   }
+}
+
+/** Deletes the queue's schedules that no task declares. */
+export async function deleteUndeclared(client: Client, queue: string, tasks: Definitions): Promise<void> {
+  for (const { name, kind } of await listUndeclared(client, queue, tasks)) {
+    await client.deleteSchedule(name).catch(ignoreNotFound);
+    // Its run would wait an hour for a worker that has the task, and then fail.
+    if (!tasks.has(kind)) await client.cancelMessage(queue, runId(kind)).catch(ignoreNotFound);
+    client.logger.info(`deleted the schedule ${name}, which no task declares`);
+  }
+}
+
+async function listUndeclared(client: Client, queue: string, tasks: Definitions) {
+  const declared = new Set(periodicTasks(queue, tasks).map(scheduleName));
+  const undeclared = [];
+  for (const { name, spec } of await client.listSchedules(queue)) {
+    const { id, kind = "" } = spec?.message ?? {};
+    if (id === runId(kind) && !declared.has(name)) undeclared.push({ name, kind });
+  }
+  return undeclared;
+}
+
+function periodicTasks(queue: string, tasks: Definitions): Definition[] {
+  return [...tasks.values()].filter((task) => task.queue === queue && task.cron !== undefined);
 }
 
 function runId(task: string): string {

@@ -16,7 +16,7 @@ import { durationMs } from "../time.js";
 import { checkShape, isRecord, type Shape } from "../validation.js";
 import { WORK_OPTIONS, type WorkOptions } from "../worker.js";
 import { type AfterJson, encodeCall, type TakesJson } from "./codec.js";
-import { syncSchedules } from "./cron.js";
+import { deleteUndeclared, ensureSchedules, reportUndeclared } from "./cron.js";
 import { checkDeclaration, checkQueue, type Definition, type TaskOptions } from "./definition.js";
 import { Runner } from "./runner.js";
 import { parameterCount } from "./signature.js";
@@ -51,14 +51,11 @@ export interface EnqueueOptions extends Omit<Message, "body" | "kind"> {
 export interface TaskWorkOptions extends WorkOptions {
   /** The queues to serve. Default: all that the tasks name. */
   queues?: string[];
-  /** Deletes the served queues' schedules from a `cron` that no task has any more. Default: only warns. */
-  pruneSchedules?: boolean;
 }
 
 const TASK_WORK_OPTIONS: Shape<TaskWorkOptions> = {
   ...WORK_OPTIONS,
   queues: "checked by the caller",
-  pruneSchedules: "a boolean",
 };
 
 /** Takes the server's place in a test. */
@@ -133,15 +130,11 @@ export class Tasks implements AsyncDisposable {
   /**
    * Runs the tasks until SIGTERM, SIGINT or `close`; see `Client.work`. At the start, it throws
    * FAILED_PRECONDITION if a queue cannot honour the options of one of its tasks, INVALID_ARGUMENT for two
-   * tasks with one name or a bad `cron`, and PERMISSION_DENIED if it may not ensure or prune a schedule.
+   * tasks with one name or a bad `cron`, and PERMISSION_DENIED if it may not ensure a schedule.
    */
   async work(options: TaskWorkOptions = {}): Promise<void> {
-    const { queues = [...this.#queues], middleware, pruneSchedules = false, ...rest } = options;
-    if (this.#definitions.size === 0)
-      throw invalidArgument("no task is declared; import their modules first");
-    const [duplicate] = this.#duplicates;
-    if (duplicate !== undefined)
-      throw invalidArgument(`two tasks are named ${duplicate}; rename one of them`);
+    const { queues = [...this.#queues], middleware, ...rest } = options;
+    this.#checkDeclarations();
     if (typeof options !== "object" || !Array.isArray(queues) || queues.length === 0)
       throw invalidArgument('name one or more queues, as in work({ queues: ["mails"] })');
     checkShape("the worker options", options, TASK_WORK_OPTIONS);
@@ -161,8 +154,10 @@ export class Tasks implements AsyncDisposable {
             const delayMs = durationMs((await this.#checkQueue(queue)).delay);
             handlers.set(queue, new Runner(this.#definitions, middleware, logger, delayMs).handle);
           }
-          for (const queue of queues)
-            await syncSchedules(client, queue, this.#definitions, { logger, pruneSchedules });
+          for (const queue of queues) {
+            await ensureSchedules(client, queue, this.#definitions);
+            await reportUndeclared(client, queue, this.#definitions, logger);
+          }
           break;
         } catch (error) {
           if (client === this.#closedClient) return;
@@ -182,6 +177,19 @@ export class Tasks implements AsyncDisposable {
     if (!isStopped()) await client.work(Object.fromEntries(handlers), rest);
   }
 
+  /**
+   * Makes the schedules of all the tasks' queues match the tasks with `cron`. It creates and updates schedules
+   * as `work` does, and deletes those that no task declares any more. A paused schedule stays paused. It needs
+   * the grant `manage`, and runs no job, so it suits a deploy script. Throws like `work`, and also if the server
+   * cannot be reached.
+   */
+  async syncSchedules(): Promise<void> {
+    this.#checkDeclarations();
+    for (const queue of this.#queues) await this.#checkQueue(queue);
+    for (const queue of this.#queues) await ensureSchedules(this.client, queue, this.#definitions);
+    for (const queue of this.#queues) await deleteUndeclared(this.client, queue, this.#definitions);
+  }
+
   /** Stops the workers and closes the client, if there is one; see `Client.close`. */
   async close(): Promise<void> {
     this.#closedClient = this.#client;
@@ -191,6 +199,14 @@ export class Tasks implements AsyncDisposable {
   /** Calls `close`, for `await using`. */
   async [Symbol.asyncDispose](): Promise<void> {
     await this.close();
+  }
+
+  #checkDeclarations(): void {
+    if (this.#definitions.size === 0)
+      throw invalidArgument("no task is declared; import their modules first");
+    const [duplicate] = this.#duplicates;
+    if (duplicate !== undefined)
+      throw invalidArgument(`two tasks are named ${duplicate}; rename one of them`);
   }
 
   async #checkQueue(name: string): Promise<QueueSettings> {

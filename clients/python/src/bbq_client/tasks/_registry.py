@@ -323,7 +323,6 @@ class Tasks:
         concurrency: int | Mapping[str, int] = CONCURRENCY,
         grace: float = GRACE,
         processes: Processes | None = None,
-        prune_schedules: bool = False,
         liveness_file: LivenessFile = None,
     ) -> None:
         """Runs the tasks of `queues`, by default of all, until SIGTERM or SIGINT. See `Client.work`.
@@ -332,19 +331,16 @@ class Tasks:
         `liveness_file` is also touched while the worker waits for its first connection.
 
         It first ensures the schedules of the tasks with `cron`. It names those that no task declares any more,
-        and deletes them with `prune_schedules`. Raises FailedPrecondition if two tasks have one name, or if a
+        which `sync_schedules` deletes. Raises FailedPrecondition if two tasks have one name, or if a
         queue cannot honour the options of a task, and InvalidArgument or PermissionDenied for a schedule.
         """
-        if not self._definitions:
-            raise FailedPrecondition("no task is declared; import the modules of the tasks first")
-        if self._name_conflict:
-            raise FailedPrecondition(self._name_conflict)
+        self._check_declarations()
         self._has_worked = True
         counts = concurrency_by_queue(sorted(queues or self.queues), concurrency)
         client = self.client
         with ExitStack() as stack:
             stack.enter_context(touching(liveness_file, client._thread, Hub.current(), self._telemetry.log))
-            settings = self._prepare(list(counts), prune_schedules=prune_schedules)
+            settings = self._prepare(list(counts))
 
             def fail(error: BbqError) -> None:
                 client._thread.call_soon(worker.fail, error)
@@ -363,15 +359,37 @@ class Tasks:
             worker = Worker(handlers, None, (), counts, grace, {})
             client._work(worker)
 
-    def _prepare(self, queues: list[str], *, prune_schedules: bool) -> dict[str, proto.QueueSettings]:
+    def sync_schedules(self, *queues: str) -> None:
+        """Makes the schedules of `queues`, by default of all, match the tasks with `cron`, and returns.
+
+        It creates and updates schedules as `work` does, and deletes those that no task declares any more. A
+        paused schedule stays paused. It needs the grant `manage`, and runs no job, so it suits a deploy script.
+        Raises like `work`, and also Unavailable or DeadlineExceeded if the server cannot be reached.
+        """
+        self._check_declarations()
+        names = sorted(queues or self.queues)
+        for queue in names:
+            self._check_queue(queue)
+        for definition in self._definitions.values():
+            if definition.queue in names:
+                _schedules.ensure(self.client, definition)
+        for queue in names:
+            _schedules.prune(self.client, queue, self._definitions)
+
+    def _check_declarations(self) -> None:
+        if not self._definitions:
+            raise FailedPrecondition("no task is declared; import the modules of the tasks first")
+        if self._name_conflict:
+            raise FailedPrecondition(self._name_conflict)
+
+    def _prepare(self, queues: list[str]) -> dict[str, proto.QueueSettings]:
         """Checks the queues and updates their schedules. Returns the settings of each queue."""
         settings = {queue: self._await_server(self._check_queue, queue) for queue in queues}
         for definition in self._definitions.values():
             if definition.queue in queues:
                 self._await_server(_schedules.ensure, self.client, definition)
-        handle_undeclared = _schedules.prune if prune_schedules else _schedules.report_undeclared
         for queue in queues:
-            self._await_server(handle_undeclared, self.client, queue, self._definitions)
+            self._await_server(_schedules.report_undeclared, self.client, queue, self._definitions)
         return settings
 
     def _check_queue(self, queue: str) -> proto.QueueSettings:

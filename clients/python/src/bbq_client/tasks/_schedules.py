@@ -2,7 +2,7 @@
 
 Such a schedule is recognized by the id of its message. The id also keeps its runs from overlapping.
 
-Invariant: a schedule is deleted only on request, because a newer worker may have created it.
+Invariant: a schedule is deleted only by `Tasks.sync_schedules`, because a newer worker may have created it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 
-from .. import _json, proto
+from .. import _json, proto, settings
 from ..blocking import Client
 from ..errors import InvalidArgument, NotFound, PermissionDenied
 from ..message import Message
@@ -21,6 +21,8 @@ from ._definition import Definition
 ID_PREFIX = "cron:"
 # The server's limit on a name without its namespace.
 NAME_BYTES_MAX = 128
+# The settings that a task can declare. The others are left to an operator.
+DECLARED_SETTINGS = ["cron", "time_zone", "queue", "message"]
 
 
 def schedule_name(task: Definition) -> str:
@@ -41,10 +43,11 @@ def ensure(client: Client, task: Definition) -> None:
     message = Message(
         body, kind=task.name, id=ID_PREFIX + task.name, priority=task.cron_priority, attributes=attributes
     )
+    spec = settings.schedule_to_wire(task.cron, task.queue, {"time_zone": task.time_zone, "message": message})
+    request = proto.UpdateScheduleRequest(name=schedule_name(task), spec=spec, allow_missing=True)
+    request.update_mask.paths.extend(DECLARED_SETTINGS)
     try:
-        client.ensure_schedule(
-            schedule_name(task), cron=task.cron, time_zone=task.time_zone, queue=task.queue, message=message
-        )
+        client.call(request)
     except InvalidArgument as error:
         raise InvalidArgument(f"task {task.name} has a bad schedule: {error}") from None
     except PermissionDenied:
@@ -57,7 +60,7 @@ def ensure(client: Client, task: Definition) -> None:
 def report_undeclared(client: Client, queue: str, tasks: Mapping[str, Definition]) -> None:
     with suppress(PermissionDenied):
         if names := [schedule.name for schedule in _undeclared(client, queue, tasks)]:
-            line = "%s: no task of this worker declares the schedules %s; --prune-schedules deletes them"
+            line = "%s: no task of this worker declares the schedules %s; --sync-schedules deletes them"
             client._client._telemetry.log.warning(line, queue, ", ".join(names))
 
 

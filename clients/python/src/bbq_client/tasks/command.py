@@ -86,9 +86,9 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
         help="A file to touch every 5 s, for a liveness probe. Default: BBQ_LIVENESS_FILE, or else none.",
     )
     parser.add_argument(
-        "--prune-schedules",
+        "--sync-schedules",
         action="store_true",
-        help="Delete the schedules of tasks that no longer have cron.",
+        help="Create, update and delete schedules to match the tasks with cron, and exit without running jobs.",
     )
     parser.add_argument(
         "--quiet", action="store_true", help="Log only warnings and errors, not each success."
@@ -108,6 +108,13 @@ def run_worker(load: Callable[[], Tasks], queues: Sequence[str], options: Mappin
         logger.setLevel(max(logger.level, logging.WARNING))
     elif logger.level == logging.NOTSET:
         logger.setLevel(logging.INFO)
+    if options["sync_schedules"]:
+        with tasks.client:
+            tasks.sync_schedules(*queues)
+        print(
+            f"The schedules of {', '.join(sorted(queues or tasks.queues))} match the tasks.", file=sys.stderr
+        )
+        return
     processes = Processes(load, options["max_jobs_per_child"] or 0) if options["processes"] else None
     count = options["processes"] or options["concurrency"] or CONCURRENCY
     names, slots = ", ".join(sorted(queues or tasks.queues)), "processes" if processes else "threads"
@@ -117,7 +124,6 @@ def run_worker(load: Callable[[], Tasks], queues: Sequence[str], options: Mappin
         concurrency=count,
         grace=options["grace"],
         processes=processes,
-        prune_schedules=options["prune_schedules"],
         liveness_file=options["liveness_file"],
     )
 
