@@ -5,6 +5,7 @@ import os
 import shlex
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 import time
@@ -73,6 +74,23 @@ class Shell(pages.Shell, ExitStack):
 def shell(tmp_path):
     with Shell(tmp_path) as shell:
         yield shell
+
+
+def build_go(directory, programs, modules=()):
+    """Vets and builds Go programs, given by name, with this checkout's client. Returns the path of each binary."""
+    for name, text in programs.items():
+        (directory / name).mkdir()
+        (directory / name / "main.go").write_text(text)
+    script = f"""
+        go mod init guides
+        go mod edit -replace 'bbq.internal/client={ROOT}/clients/go'
+        go get bbq.internal/client {" ".join(modules)}
+        go vet ./...
+        go build -o bin/ ./...
+    """
+    environment = os.environ | {"GOFLAGS": "-mod=mod", "GONOSUMDB": "*", "CGO_ENABLED": "0"}
+    subprocess.run(["sh", "-ec", script], cwd=directory, env=environment, check=True, timeout=600)
+    return {name: directory / "bin" / name for name in programs}
 
 
 class Postgres:

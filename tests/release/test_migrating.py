@@ -2,7 +2,7 @@
 
 import re
 
-from conftest import ROOT
+from conftest import ROOT, build_go
 from launcher import eventually
 
 
@@ -32,6 +32,48 @@ def test_the_calls_beside_bullmqs_work_as_printed(shell):
     (shell.directory / "node_modules").symlink_to(ROOT / "target/demo/node_modules")
     shell.serve()
     assert shell.run("exec node calls.mjs") == "cancelled\n"
+
+
+GO_PROGRAM = """
+package main
+
+import (
+	"context"
+	"time"
+
+	bbq "bbq.internal/client"
+)
+
+type Welcome struct{ UserID int }
+
+func send(context.Context, *bbq.Delivery, Welcome) error { return nil }
+
+func check[T any](_ T, err error) {
+	if err != nil {
+		panic(err)
+	}
+}
+
+func main() {
+	ctx := context.Background()
+	client, err := bbq.Connect(ctx)
+	check(client, err)
+	defer client.Close()
+	var router bbq.Router
+	CALLS
+}
+"""
+
+
+def test_the_calls_beside_rivers_and_asynqs_work_as_printed(shell):
+    declare, handle, work, *calls = column("BBQ in Go")
+    lines = [declare, handle, work, *(f"check({call})" for call in calls)]
+    (directory := shell.directory / "go").mkdir()
+    binaries = build_go(directory, {"calls": GO_PROGRAM.replace("CALLS", "\n".join(lines))})
+    shell.serve()
+    shell.run(f"exec '{binaries['calls']}'")
+    assert shell.json("bbq message show tasks welcome-7")[0]["state"] == "cancelled"
+    assert "@every 90m" in shell.run("bbq schedule list")
 
 
 def test_drop_oldest_makes_no_dead_letters(shell):

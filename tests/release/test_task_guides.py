@@ -1,6 +1,6 @@
 """Runs the programs of the guides against a server of their own, and compares their output with the page's.
 
-An example is three blocks in a row: the program in Python, the same in TypeScript, and what both print.
+An example is the program in Python, the same in TypeScript and perhaps in Go, and then what they print.
 Three guides differ: that of tasks has a separate worker, the testing guide shows test files with their runners'
 reports, and test_django.py runs Django's.
 """
@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import pytest
 from bbq_client import Client
-from conftest import ROOT, blocks
+from conftest import ROOT, blocks, build_go
 from launcher import TIMEOUT, eventually
 from pages import parse
 
@@ -34,13 +34,20 @@ class Example(NamedTuple):
     name: str
     python: str
     typescript: str
+    go: str | None
     output: str
 
 
 def examples(page):
-    texts = [block.text for block in parse(page)]
-    triples = zip(texts[0::3], texts[1::3], texts[2::3])
-    return [Example(f"{page.stem}-{number}", *triple) for number, triple in enumerate(triples, 1)]
+    found, programs = [], {}
+    for block in parse(page):
+        if block.language != "text":
+            programs[block.language] = block.text
+            continue
+        name = f"{page.stem}-{len(found) + 1}"
+        found.append(Example(name, programs["python"], programs["ts"], programs.get("go"), block.text))
+        programs = {}
+    return found
 
 
 EXAMPLES = [example for page in PAGES for example in examples(page)]
@@ -48,7 +55,7 @@ each_example = pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: 
 PYTHON_TESTS, PYTEST_REPORT, TYPESCRIPT_TESTS, NODE_REPORT = blocks("guides/testing.md")
 MAILS_PY, WORKER_COMMAND, SIGNUP_PY, MAILS_TS, WORKER_TS, SIGNUP_TS, SIGNUP_OUTPUT = blocks("guides/tasks.md")
 PUBLISH_TASK, SCHEDULE_FILE, APPLY_SCHEDULE, TASK_TESTS = blocks("reference/tasks.md")
-UNIT, POD, RECORDS, SENTRY_PY = blocks("guides/tasks-in-production.md")
+UNIT, POD, SYNC_COMMAND, RECORDS, SENTRY_PY = blocks("guides/tasks-in-production.md")
 
 
 def test_each_page_with_a_typescript_example_is_in_the_index():
@@ -60,7 +67,7 @@ def test_each_page_with_a_typescript_example_is_in_the_index():
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_all_blocks_of_a_guide_belong_to_examples(page):
     found = parse(page)
-    assert [block.language for block in found] == ["python", "ts", "text"] * max(len(examples(page)), 1)
+    assert re.fullmatch("(python ts (go )?text )+", "".join(f"{block.language} " for block in found))
     assert all(block.marker == "guide" for block in found)
 
 
@@ -107,6 +114,18 @@ def test_the_typescript_program_prints_what_its_guide_says(shell, example, compi
     shell.serve()
     program = compiled.directory / f"{example.name}.mjs"
     assert shell.run(f"exec node {shlex.quote(str(program))}") == example.output
+
+
+@pytest.fixture(scope="module")
+def go_binaries(tmp_path_factory):
+    programs = {example.name: example.go for example in EXAMPLES if example.go}
+    return build_go(tmp_path_factory.mktemp("go"), programs)
+
+
+@pytest.mark.parametrize("example", [it for it in EXAMPLES if it.go], ids=lambda example: example.name)
+def test_the_go_program_prints_what_its_guide_says(shell, example, go_binaries):
+    shell.serve()
+    assert shell.run(f"exec '{go_binaries[example.name]}'") == example.output
 
 
 def test_pytest_reports_what_the_testing_guide_says(shell):
@@ -171,6 +190,25 @@ def test_the_command_of_the_unit_and_the_pod_logs_the_record_of_the_guide(shell)
     shell.run("""bbq queue create tasks; bbq publish tasks --kind welcome --id w-7 '{"args": [7]}'""")
     worker = shell.start(f"exec {command}", until=RECORDS.partition("duration_ms")[0])
     assert worker.stop(signal.SIGTERM) == 0
+
+
+def test_the_sync_command_creates_a_schedule_without_a_worker(shell):
+    shell.serve()
+    periodic = '\n@tasks.task(cron="@every 90m")\ndef digest(): pass\n'
+    (shell.directory / "mails.py").write_text(MAILS_PY + periodic)
+    shell.run(SYNC_COMMAND)
+    assert [schedule["name"] for schedule in shell.json("bbq schedule list")] == ["tasks.cron.digest"]
+
+
+def test_a_worker_of_the_guide_starts_with_a_token_that_may_only_consume(shell, compiled):
+    shell.serve()
+    (shell.directory / "mails.py").write_text(MAILS_PY)
+    token = shell.run("bbq queue create tasks >&2; bbq token create worker --grant consume:tasks").strip()
+    ensure = "python -c 'from bbq_client import Client; Client.connect().ensure_queue(\"tasks\")'"
+    for command in [WORKER_COMMAND, f"node '{compiled.directory}/worker.mjs'"]:
+        shell.run("""bbq publish tasks --kind welcome --id w-7 '{"args": [7]}'""")
+        worker = shell.start(f"export BBQ_TOKEN={token}; {ensure}; exec {command}", until="succeeded")
+        assert worker.stop(signal.SIGTERM) == 0
 
 
 def test_the_probe_of_the_pod_passes_without_a_server_and_fails_for_an_old_file(shell):
