@@ -111,7 +111,7 @@ async fn a_queue_asks_only_for_workers_that_its_settings_can_keep_busy() {
         ("both", &["--max-in-flight-per-key", "2", "--max-in-flight", "4"], [1, 4]),
     ] {
         server.run(&[&["queue", "create", queue], flags].concat()).await.ok();
-        client.publish_all(queue, ["m"; 40]).await.unwrap();
+        client.publish_all(queue, vec![bbq_client::Message::new("m"); 40]).await.unwrap();
         let idle = workers(queue).await;
         let _held = client.receive(queue, 3, Duration::from_secs(5), Some(HOUR)).await.unwrap();
         assert_eq!([idle, workers(queue).await], expected, "{queue}");
@@ -126,7 +126,7 @@ async fn a_queue_asks_only_for_workers_that_its_settings_can_keep_busy() {
     eventually("the consumers wait", async || (workers("rate").await == 4).then_some(())).await;
 
     server.run(&["queue", "create", "failing", "--circuit-breaker", "1"]).await.ok();
-    client.publish_all("failing", ["m"; 40]).await.unwrap();
+    client.publish_all("failing", vec![bbq_client::Message::new("m"); 40]).await.unwrap();
     assert_eq!(workers("failing").await, 40);
     let held = client.receive("failing", 1, Duration::from_secs(5), None).await.unwrap();
     client.nack("failing", &[held[0].receipt()], &bbq_client::Nack::default()).await.unwrap();
