@@ -76,11 +76,16 @@ impl Services {
         })
     }
 
-    /// The number of leased and deliverable messages.
+    /// The number of messages that are leased or deliverable, or that wait behind such messages.
     async fn backlog(&self, queue: &QueueName) -> Result<u64, Status> {
         let view = self.broker.show(queue.clone()).await?;
-        let ready = if view.record.settings.paused { 0 } else { view.depth.ready };
-        Ok(ready + view.depth.leased)
+        let depth = view.depth;
+        if view.record.settings.paused {
+            return Ok(depth.leased);
+        }
+        let active = depth.ready + depth.leased;
+        // Without active messages, the blocked ones wait for a delay or a backoff, and need no worker yet.
+        Ok(if active == 0 { 0 } else { active + depth.blocked })
     }
 
     /// The age of the oldest message that waits for a consumer, in seconds. 0 if there is none, or if the

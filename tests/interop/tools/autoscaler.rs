@@ -125,6 +125,14 @@ async fn a_queue_asks_only_for_workers_that_its_settings_can_keep_busy() {
     }
     eventually("the consumers wait", async || (workers("rate").await == 4).then_some(())).await;
 
+    // The empty receive finds that all other messages wait behind the three keys. They still count as work.
+    server.run(&["queue", "create", "keys", "--ordering", "by-key"]).await.ok();
+    let keyed = (0..40).map(|index| bbq_client::Message::new("m").ordering_key(format!("k{}", index % 3)));
+    client.publish_all("keys", keyed).await.unwrap();
+    let _held = client.receive("keys", 3, Duration::from_secs(5), Some(HOUR)).await.unwrap();
+    assert!(client.receive("keys", 1, Duration::ZERO, None).await.unwrap().is_empty());
+    assert_eq!(workers("keys").await, 6);
+
     server.run(&["queue", "create", "failing", "--circuit-breaker", "1"]).await.ok();
     client.publish_all("failing", vec![bbq_client::Message::new("m"); 40]).await.unwrap();
     assert_eq!(workers("failing").await, 40);
