@@ -92,16 +92,22 @@ impl Services {
         let name = validate::queue_name("name", &request.name)?;
         self.authorize(caller, &VIEW_PERMISSIONS, &name)?;
         let patch = build_patch(&name, &request)?;
+        if !request.validate_only {
+            // A queue that is created by hand under the name `QUEUE.dead` would receive no dead letters.
+            for permission in [Permission::Consume, Permission::Manage] {
+                self.ensure_dead_letter_queue(caller, permission, &name).await?;
+            }
+        }
         let (result, problem, command) = match self.broker.show(name.clone()).await {
             Ok(view) if patch.is_met_by(&view.record) => {
                 caller.audit.set_result("unchanged");
                 return Ok(queue_settings::queue_to_proto(&view, self.broker.clock()));
             }
-            Ok(_) => (
-                self.change_queue(caller, request).await,
-                "has other settings than this call declares",
-                "update",
-            ),
+            Ok(_) => {
+                let declared = audit::settings(&patch.settings, &patch.fields);
+                let problem = format!("has other settings or labels than this call declares ({declared})");
+                (self.change_queue(caller, request).await, problem, "update")
+            }
             Err(BrokerError::NoQueue(_)) => {
                 let proto::UpdateQueueRequest { name, settings, validate_only, labels, .. } = request;
                 let creation = proto::CreateQueueRequest { name, settings, validate_only, labels };
@@ -109,7 +115,7 @@ impl Services {
                 if result.is_ok() {
                     caller.audit.set_result("created");
                 }
-                (result, "does not exist", "create")
+                (result, "does not exist".to_owned(), "create")
             }
             Err(error) => return Err(error.into()),
         };
@@ -118,7 +124,7 @@ impl Services {
                 return status;
             }
             let message = format!(
-                "queue {name} {problem}, and {}, or first run `bbq queue {command} {name}`",
+                "queue {name} {problem}, and {}, or first run `bbq queue {command} {name}` with those settings",
                 status.message()
             );
             bbq_api::status::redacted(&status, message)

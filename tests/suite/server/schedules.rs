@@ -105,12 +105,24 @@ async fn a_consumer_can_declare_a_queue_unless_that_would_change_something() {
     let consumer = connect_with_grant(&server, "consume:q*").await;
     let settings = ensure_queue(&consumer, "q", 5).await.unwrap();
     assert!(settings.paused);
-    for (name, problem) in [("q", "has other settings"), ("q2", "does not exist"), ("other", "lacks")] {
+    for (name, problem) in [("q", "declares (retry_backoff"), ("q2", "does not exist"), ("other", "lacks")] {
         let error = ensure_queue(&consumer, name, 6).await.unwrap_err();
         assert!(error.code() == Code::PermissionDenied && error.message().contains(problem), "{error}");
     }
     assert_eq!(ensure_queue(&consumer, "q", 5).await.unwrap(), settings);
     assert!(!server.run(&["queue", "list"]).await.ok().contains("q2"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_queue_that_is_declared_before_its_first_message_receives_dead_letters() {
+    let (server, raw) = start().await;
+    ensure_queue(&raw, "q.dead", 5).await.unwrap();
+    let client = server.client().await;
+    client.publish("q", "m").await.unwrap();
+    let held = client.receive("q", 1, Duration::from_secs(30), None).await.unwrap();
+    let nack = bbq_client::Nack::dead_letter("bad");
+    client.nack("q", &[held[0].receipt()], &nack).await.unwrap();
+    assert_eq!(client.receive("q.dead", 1, Duration::from_secs(30), None).await.unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
