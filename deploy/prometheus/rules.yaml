@@ -202,6 +202,8 @@ groups:
         expr: >-
           (bbq_schedule_overrun_seconds > 1800 and bbq_schedule_overrun_times >= 3 or bbq_schedule_overrun_seconds > 6 * 3600)
           unless on (instance, queue) bbq_queue_paused == 1
+        # A run that has waited through a pause gets time to finish.
+        for: 30m
         labels: { severity: warning }
         annotations:
           summary: "The schedule {{ $labels.schedule }} has skipped its times for {{ $value | humanizeDuration }}, because its last run is unfinished."

@@ -113,6 +113,9 @@ tests:
       - { series: 'bbq_schedule_overrun_seconds{schedule="of-paused-queue",queue="held"}', values: '0+60x420' }
       - { series: 'bbq_schedule_overrun_times{schedule="of-paused-queue",queue="held"}', values: '1+1x420' }
       - { series: 'bbq_queue_paused{queue="held"}', values: '1x420' }
+      - { series: 'bbq_schedule_overrun_seconds{schedule="after-a-pause",queue="resumed"}', values: '0+60x130 stale' }
+      - { series: 'bbq_schedule_overrun_times{schedule="after-a-pause",queue="resumed"}', values: '1+1x130 stale' }
+      - { series: 'bbq_queue_paused{queue="resumed"}', values: '1x120 0x300' }
     promql_expr_test:
       - expr: group by (schedule) (last_over_time(ALERTS{alertstate="firing"}[7h]))
         eval_time: 7h
