@@ -88,7 +88,7 @@ func TestATimeoutNamesThePreviousError(t *testing.T) {
 		"INTERNAL_ERROR": func(call) { panic(http.ErrAbortHandler) },
 	}
 	calls := map[string]func(ctx context.Context, client *Client, queue string) error{
-		"CreateQueue": func(ctx context.Context, client *Client, queue string) error {
+		"UpdateQueue": func(ctx context.Context, client *Client, queue string) error {
 			return client.EnsureQueue(ctx, queue)
 		},
 		"Publish": func(ctx context.Context, client *Client, queue string) error {

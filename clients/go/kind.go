@@ -50,10 +50,15 @@ type kindConfig struct {
 	attempts uint32
 	backoff  *RetryBackoff
 	timeout  time.Duration
+	// window is 0 if the kind leaves its queue's deduplication window alone.
+	window DeduplicationWindow
 }
 
-// KindOption is an option of [NewKind]: [Queue], [Attempts], [RetryBackoff] or [Timeout]. The worker applies the
-// last three, so a change also affects the jobs that already wait.
+// KindOption is an option of [NewKind]: [Queue], [DeduplicationWindow], [Attempts], [RetryBackoff] or [Timeout].
+// The worker applies the last three, so a change also affects the jobs that already wait.
+//
+// A DeduplicationWindow is a setting of the kind's queue, which [Client.WorkRouter] ensures at its start.
+// [Kind.Enqueue] sets it on a queue that has none.
 type KindOption interface {
 	configure(config *kindConfig)
 }
@@ -73,23 +78,16 @@ type Attempts uint32
 // cancelled handler, and its worker snoozes the job's retry meanwhile.
 type Timeout time.Duration
 
-func (q Queue) configure(config *kindConfig)        { config.queue = string(q) }
-func (a Attempts) configure(config *kindConfig)     { config.attempts = uint32(a) }
-func (t Timeout) configure(config *kindConfig)      { config.timeout = time.Duration(t) }
-func (r RetryBackoff) configure(config *kindConfig) { config.backoff = &r }
+func (q Queue) configure(config *kindConfig)               { config.queue = string(q) }
+func (a Attempts) configure(config *kindConfig)            { config.attempts = uint32(a) }
+func (t Timeout) configure(config *kindConfig)             { config.timeout = time.Duration(t) }
+func (r RetryBackoff) configure(config *kindConfig)        { config.backoff = &r }
+func (d DeduplicationWindow) configure(config *kindConfig) { config.window = d }
 
 // NewKind declares a kind. The name is the [Message.Kind] of its jobs: 1 to 128 bytes without control characters.
 // NewKind panics if the name or an option is invalid.
 func NewKind[T any](name string, options ...KindOption) Kind[T] {
-	config := kindConfig{name: name}
-	for _, option := range options {
-		option.configure(&config)
-	}
-	config.queue = cmp.Or(config.queue, kindQueueDefault)
-	if err := config.check(); err != nil {
-		panic(fmt.Sprintf("bbq: the kind %q is invalid: %v", name, err))
-	}
-	return Kind[T]{config: config}
+	return Kind[T]{config: kindConfig{name: name}.with(options)}
 }
 
 // Name returns the [Message.Kind] of the kind's jobs.
@@ -137,23 +135,73 @@ func (k Kind[T]) Message(arg T) Message {
 	return message
 }
 
+// Decode returns the argument of a message from [Kind.Message], for a test. It fails if the message is of another
+// kind, or if a worker could not take the call.
+func (k Kind[T]) Decode(message Message) (T, error) {
+	if message.Kind != k.config.name {
+		return *new(T), fmt.Errorf("the message's kind is %q, not %q", message.Kind, k.config.name)
+	}
+	return decodeCall[T](message.Body)
+}
+
+// Enqueuer is what [Kind.Enqueue] needs of a [Client]. A test can pass a type that records the messages.
+type Enqueuer interface {
+	Publish(ctx context.Context, queue string, message Message) (Published, error)
+	EnsureQueue(ctx context.Context, name string, settings ...QueueSetting) error
+}
+
 // Enqueue publishes [Kind.Message] to the kind's queue, with the result and the errors of [Client.Publish]. It
-// creates a missing queue with default settings, or fails with PermissionDenied if the token may not do that.
-func (k Kind[T]) Enqueue(ctx context.Context, client *Client, arg T) (Published, error) {
+// creates a missing queue, or fails with PermissionDenied if the token may not do that.
+func (k Kind[T]) Enqueue(ctx context.Context, client Enqueuer, arg T) (Published, error) {
 	message := k.Message(arg)
 	published, err := client.Publish(ctx, k.config.queue, message)
-	if !isQueueMissing(err) {
+	lacksWindow := k.config.window != 0 && hasReason(err, "DEDUPLICATION_DISABLED")
+	if !lacksWindow && !hasReason(err, "QUEUE_NOT_FOUND") {
 		return published, err
 	}
-	if err := client.EnsureQueue(ctx, k.config.queue); err != nil {
+	if err := client.EnsureQueue(ctx, k.config.queue, k.config.queueSettings()...); err != nil {
 		return Published{}, err
 	}
 	return client.Publish(ctx, k.config.queue, message)
 }
 
-func isQueueMissing(err error) bool {
+// EnsureSchedule is [Client.EnsureSchedule] for a periodic job of this kind. It creates a missing queue, and
+// replaces the Queue and the Message of spec. Runs never overlap: unless [Kind.With] has set an ID, their ID is
+// "schedule:" and the name.
+func (k Kind[T]) EnsureSchedule(
+	ctx context.Context, client *Client, name string, spec ScheduleSpec, arg T,
+) (Schedule, error) {
+	if err := client.EnsureQueue(ctx, k.config.queue, k.config.queueSettings()...); err != nil {
+		return Schedule{}, err
+	}
+	spec.Queue, spec.Message = k.config.queue, k.Message(arg)
+	spec.Message.ID = cmp.Or(spec.Message.ID, "schedule:"+name)
+	return client.EnsureSchedule(ctx, name, spec)
+}
+
+func hasReason(err error, reason string) bool {
 	failure, ok := asType[*Error](err)
-	return ok && failure.Reason == "QUEUE_NOT_FOUND"
+	return ok && failure.Reason == reason
+}
+
+// with applies the options, and panics if the result is invalid.
+func (k kindConfig) with(options []KindOption) kindConfig {
+	for _, option := range options {
+		option.configure(&k)
+	}
+	k.queue = cmp.Or(k.queue, kindQueueDefault)
+	if err := k.check(); err != nil {
+		panic(fmt.Sprintf("bbq: the kind %q is invalid: %v", k.name, err))
+	}
+	return k
+}
+
+// queueSettings returns the settings that the kind declares for its queue.
+func (k kindConfig) queueSettings() []QueueSetting {
+	if k.window == 0 {
+		return nil
+	}
+	return []QueueSetting{k.window}
 }
 
 func (k kindConfig) check() error {

@@ -148,6 +148,46 @@ func TestEnqueueCreatesAMissingQueueIfTheTokenMay(t *testing.T) {
 	is(t, "the second job", must(kind.Enqueue(ctx, client, 2)), Published{1, true})
 }
 
+func TestAKindDeclaresTheDeduplicationWindowOfItsQueue(t *testing.T) {
+	ctx, client := bounded(t), direct(t)
+	for _, queue := range []Queue{unusedQueue(), Queue(newQueue(t, client))} {
+		kind := NewKind[int]("a", queue, DeduplicationWindow(time.Hour))
+		once := kind.With(Message{DeduplicationID: "x"})
+		is(t, "the first is a duplicate", must(once.Enqueue(ctx, client, 1)).Duplicate, false)
+		is(t, "the second is a duplicate", must(once.Enqueue(ctx, client, 1)).Duplicate, true)
+
+		var router Router
+		kind.Register(&router, ignore)
+		NewKind[int]("b", queue, DeduplicationWindow(2*time.Hour)).Register(&router, ignore)
+		NewKind[int]("c", queue).Register(&router, ignore)
+		check(client.prepareQueues(ctx, &router))
+		settings := must(client.ensureQueue(ctx, kind.Queue(), nil))
+		is(t, "the window", settings.GetDeduplicationWindow().AsDuration(), 2*time.Hour)
+	}
+}
+
+func TestAKindsScheduleCreatesItsQueueAndItsRunsDoNotOverlap(t *testing.T) {
+	ctx, client := bounded(t), direct(t)
+	kind := NewKind[int]("a", unusedQueue())
+	name := kind.Queue() + ".yearly"
+	must(kind.EnsureSchedule(ctx, client, name, ScheduleSpec{Cron: "@yearly"}, 7))
+	is(t, "the argument", must(kind.Decode(must(client.GetSchedule(ctx, name)).Spec.Message)), 7)
+	must(client.RunSchedule(ctx, name))
+	is(t, "the second run is a duplicate", must(client.RunSchedule(ctx, name)).Duplicate, true)
+}
+
+func TestAWorkersOptionsOverruleThoseOfItsKind(t *testing.T) {
+	var router Router
+	NewKind[int]("a", Attempts(3), Timeout(time.Hour)).Register(&router, ignore, Attempts(5))
+	is(t, "the attempts", router.runners["a"].attempts, 5)
+	is(t, "the timeout", router.runners["a"].timeout, time.Hour)
+	err := guard(func() error {
+		NewKind[int]("b").Register(&router, ignore, Queue("other"))
+		return nil
+	})
+	says(t, err, "to NewKind")
+}
+
 func TestARoutersWorkerServesAndCreatesTheQueuesOfItsKinds(t *testing.T) {
 	ctx, client := bounded(t), direct(t)
 	echo := NewKind[welcome]("echo", Queue(newQueue(t, client, MaxAttempts(3)))).With(Message{ID: "a"})
@@ -208,10 +248,10 @@ func TestARoutersWorkerWaitsOutAnOutageThatOutlastsACall(t *testing.T) {
 	must(kind.Enqueue(t.Context(), client, 1))
 	var router Router
 	kind.Register(&router, ignore)
-	proxy.on("GetQueue", answer(http.StatusBadGateway))
+	proxy.on("UpdateQueue", answer(http.StatusBadGateway))
 	defer beginRouter(t, client, &router)()
 	until(t, "the wait is logged", func() bool { return logs.lines("waiting for the server") == 1 })
-	proxy.on("GetQueue", nil)
+	proxy.on("UpdateQueue", nil)
 	counts(t, client, kind.Queue(), 0, 0)
 }
 

@@ -262,12 +262,17 @@ func (o OutcomeRetention) set(settings *bbqv1.QueueSettings) string {
 // settings of an existing queue stay as they are. If the queue exists and nothing differs, any permission on the
 // queue is enough; otherwise the token needs manage.
 func (c *Client) EnsureQueue(ctx context.Context, name string, settings ...QueueSetting) error {
+	_, err := c.ensureQueue(ctx, name, settings)
+	return err
+}
+
+func (c *Client) ensureQueue(ctx context.Context, name string, settings []QueueSetting) (*bbqv1.QueueSettings, error) {
 	wanted := new(bbqv1.QueueSettings)
 	var paths []string
 	for _, setting := range settings {
 		paths = append(paths, setting.set(wanted))
 	}
-	_, err := c.Admin.UpdateQueue(ctx, &bbqv1.UpdateQueueRequest{Name: name, Settings: wanted,
+	response, err := c.Admin.UpdateQueue(ctx, &bbqv1.UpdateQueueRequest{Name: name, Settings: wanted,
 		UpdateMask: &fieldmaskpb.FieldMask{Paths: paths}, AllowMissing: true})
-	return err
+	return response.GetQueue().GetSettings(), err
 }

@@ -97,9 +97,10 @@ func (r *Router) shouldLog(kind string) bool {
 // WorkRouter is [Client.WorkQueues] for every queue that a registered [Kind] declares. Each of these queues can
 // call any handler of the router.
 //
-// It first waits for the server, and creates missing queues with default settings. If the queues exist, the token
-// needs only the permission consume. It fails with FailedPrecondition if a kind's queue is [AtMostOnce], allows
-// fewer attempts or less time than the kind, or has a [CircuitBreaker] while the kind has [Attempts].
+// It first waits for the server, and creates missing queues. A queue gets the longest [DeduplicationWindow] that its
+// kinds declare. If that changes nothing, the token needs only the permission consume. It fails with
+// FailedPrecondition if a kind's queue is [AtMostOnce], allows fewer attempts or less time than the kind, or has a
+// [CircuitBreaker] while the kind has [Attempts].
 func (c *Client) WorkRouter(ctx context.Context, router *Router, options ...WorkOption) error {
 	if router == nil || len(router.runners) == 0 {
 		return errors.New("the router has no Kind, so it names no queue; call Kind.Register, " +
@@ -127,11 +128,17 @@ func (c *Client) prepareQueues(ctx context.Context, router *Router) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(c.closing, cancel)()
+	longestWindow := map[string]kindConfig{}
+	for _, runner := range router.runners {
+		if runner.window >= longestWindow[runner.queue].window {
+			longestWindow[runner.queue] = runner.kindConfig
+		}
+	}
 	settings := map[string]*bbqv1.QueueSettings{}
 	for _, name := range slices.Sorted(maps.Keys(router.runners)) {
 		runner := router.runners[name]
 		if settings[runner.queue] == nil {
-			found, err := c.waitForQueue(ctx, runner.queue)
+			found, err := c.waitForQueue(ctx, runner.queue, longestWindow[runner.queue].queueSettings())
 			if ctx.Err() != nil {
 				return nil
 			}
@@ -147,12 +154,16 @@ func (c *Client) prepareQueues(ctx context.Context, router *Router) error {
 	return nil
 }
 
-// waitForQueue repeats getOrCreateQueue for as long as an outage lasts.
-func (c *Client) waitForQueue(ctx context.Context, queue string) (*bbqv1.QueueSettings, error) {
+// waitForQueue repeats ensureQueue for as long as an outage lasts.
+func (c *Client) waitForQueue(
+	ctx context.Context, queue string, declared []QueueSetting,
+) (*bbqv1.QueueSettings, error) {
 	var retries backoff
 	for hasWarned := false; ; hasWarned = true {
 		started := time.Now()
-		settings, err := c.getOrCreateQueue(ctx, queue)
+		attempt, cancel := context.WithTimeout(ctx, answerTimeout)
+		settings, err := c.ensureQueue(attempt, queue, declared)
+		cancel()
 		failure, hasFailed := asType[*Error](err)
 		if !hasFailed {
 			if hasWarned {
@@ -171,11 +182,4 @@ func (c *Client) waitForQueue(ctx context.Context, queue string) (*bbqv1.QueueSe
 		}
 		c.connection.pause(ctx, retries.next(failure, started))
 	}
-}
-
-func (c *Client) getOrCreateQueue(ctx context.Context, queue string) (*bbqv1.QueueSettings, error) {
-	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
-	defer cancel()
-	response, err := c.Admin.UpdateQueue(ctx, &bbqv1.UpdateQueueRequest{Name: queue, AllowMissing: true})
-	return response.GetQueue().GetSettings(), err
 }

@@ -64,18 +64,28 @@ type Registration[T any] struct{ runner *runner }
 // The handler's result counts like that of any [Handler], with the kind's [Attempts], [RetryBackoff] and [Timeout].
 // [Delivery.LastAttempt] is also true at the kind's last attempt.
 //
+// The options overrule the kind's Attempts, RetryBackoff and Timeout, for values that come from the worker's
+// configuration. Register panics if an option is invalid, or is another option than these three.
+//
 // The argument is decoded by [encoding/json]. A missing field has its zero value, and a number in an interface is
 // a [encoding/json.Number]. A job with an unknown field at any depth, a value of another type or several arguments
 // waits for another version of the worker, as in [Router.Handle]. A type with an UnmarshalJSON method must refuse
 // unknown fields itself. A body that is not a call becomes a dead letter at once.
-func (k Kind[T]) Register(router *Router, handler func(ctx context.Context, job *Delivery, arg T) error) Registration[T] {
+func (k Kind[T]) Register(
+	router *Router, handler func(ctx context.Context, job *Delivery, arg T) error, options ...KindOption,
+) Registration[T] {
 	if err := k.config.check(); err != nil {
 		panic("bbq: a kind must be declared with NewKind")
 	}
 	if handler == nil {
 		panic(fmt.Sprintf("bbq: the handler for the kind %q is nil", k.config.name))
 	}
-	r := &runner{kindConfig: k.config, router: router, grace: timeoutGrace, running: map[jobKey]*Delivery{}}
+	config := k.config.with(options)
+	if config.queue != k.config.queue || config.window != k.config.window {
+		panic(fmt.Sprintf("bbq: pass the Queue and the DeduplicationWindow of the kind %q to NewKind, "+
+			"because Enqueue needs them too", config.name))
+	}
+	r := &runner{kindConfig: config, router: router, grace: timeoutGrace, running: map[jobKey]*Delivery{}}
 	router.On(r.name, func(ctx context.Context, job *Delivery) error {
 		r.adopt(job)
 		arg, err := decodeCall[T](job.Body)
