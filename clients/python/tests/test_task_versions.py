@@ -207,6 +207,14 @@ def test_workers_ensure_their_schedules_and_delete_others_only_on_request(
     with pytest.raises(InvalidArgument, match="task report has a bad schedule"):
         start({"report": "sometimes"})
 
+    moved = Tasks(f"{queue}-new")
+    moved.client = client
+    moved.task(name="report", cron="@weekly")(lambda: None)
+    moved.sync_schedules()
+    assert f"sync with --queue {queue}\n" in caplog.text
+    moved.sync_schedules(queue)
+    assert [schedule.name for schedule in client.list_schedules(queue)] == [f"{queue}.by-hand"]
+
 
 def test_waiting_jobs_are_logged_once_a_minute_for_each_kind(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

@@ -32,7 +32,7 @@ export function parseAddresses(profile: { url: string; allowPlaintext?: boolean 
 
 /** Whether any of the comma-separated URLs is `https://`. Otherwise the certificates are not read. */
 export function usesTls(urls: string): boolean {
-  return /https:/i.test(urls);
+  return urls.split(",").some((url) => URL.canParse(url) && new URL(url).protocol === "https:");
 }
 
 /** Parses one URL. Throws PROFILE if it is unusable. */

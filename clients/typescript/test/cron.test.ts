@@ -34,6 +34,15 @@ test("a sync creates the queue and the schedule without a worker", TIMEOUT, asyn
   assert.equal((await client.getSchedule("synced.cron.report")).spec!.cron, "@every 90m");
 });
 
+test("the schedule of a queue's last task is deleted once that queue is named", TIMEOUT, async () => {
+  await sync("left", { report: { cron } });
+  await using tasks = declare("moved-to", { report: { cron } });
+  await tasks.syncSchedules();
+  assert.equal((await client.listSchedules("left")).length, 1);
+  await tasks.syncSchedules("left");
+  assert.deepEqual(await client.listSchedules("left"), []);
+});
+
 test("runs do not overlap, and leave an outcome", TIMEOUT, async () => {
   await deploy("new", { report: { cron } });
   await client.runSchedule("new.cron.report");

@@ -78,6 +78,19 @@ export async function deleteUndeclared(client: Client, queue: string, tasks: Def
   }
 }
 
+/** Names the tasks' schedules outside `queues`. They may belong to another application, so they stay. */
+export async function reportOtherQueues(client: Client, queues: readonly string[]): Promise<void> {
+  const others = new Set<string>();
+  for (const { spec } of await client.listSchedules()) {
+    const { id, kind = "" } = spec?.message ?? {};
+    if (id === runId(kind) && !queues.includes(spec!.queue)) others.add(spec!.queue);
+  }
+  for (const queue of others)
+    client.logger.warn(
+      `no task names the queue ${queue}, so its schedules stay; if they are yours, call syncSchedules("${queue}")`,
+    );
+}
+
 async function listUndeclared(client: Client, queue: string, tasks: Definitions) {
   const declared = new Set(periodicTasks(queue, tasks).map(scheduleName));
   const undeclared = [];

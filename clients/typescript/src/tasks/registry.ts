@@ -16,7 +16,7 @@ import { durationMs } from "../time.js";
 import { checkShape, isRecord, type Shape } from "../validation.js";
 import { WORK_OPTIONS, type WorkOptions } from "../worker.js";
 import { type AfterJson, encodeCall, type TakesJson } from "./codec.js";
-import { deleteUndeclared, ensureSchedules, reportUndeclared } from "./cron.js";
+import { deleteUndeclared, ensureSchedules, reportOtherQueues, reportUndeclared } from "./cron.js";
 import { checkDeclaration, checkQueue, type Definition, type TaskOptions } from "./definition.js";
 import { Runner } from "./runner.js";
 import { parameterCount } from "./signature.js";
@@ -178,16 +178,18 @@ export class Tasks implements AsyncDisposable {
   }
 
   /**
-   * Makes the schedules of all the tasks' queues match the tasks with `cron`. It creates and updates schedules
-   * as `work` does, and deletes those that no task declares any more. A paused schedule stays paused. It needs
-   * the grant `manage`, and runs no job, so it suits a deploy script. Throws like `work`, and also if the server
-   * cannot be reached.
+   * Makes the schedules of `queues`, by default of all the tasks' queues, match the tasks with `cron`. It creates
+   * and updates schedules as `work` does, and deletes those that no task declares any more. A paused schedule
+   * stays paused. It needs the grant `manage`, and runs no job, so it suits a deploy script. Throws like `work`,
+   * and also if the server cannot be reached.
    */
-  async syncSchedules(): Promise<void> {
+  async syncSchedules(...queues: string[]): Promise<void> {
     this.#checkDeclarations();
-    for (const queue of this.#queues) await this.#checkQueue(queue);
-    for (const queue of this.#queues) await ensureSchedules(this.client, queue, this.#definitions);
-    for (const queue of this.#queues) await deleteUndeclared(this.client, queue, this.#definitions);
+    const names = queues.length > 0 ? queues : [...this.#queues];
+    for (const queue of names) await this.#checkQueue(queue);
+    for (const queue of names) await ensureSchedules(this.client, queue, this.#definitions);
+    for (const queue of names) await deleteUndeclared(this.client, queue, this.#definitions);
+    if (queues.length === 0) await reportOtherQueues(this.client, names);
   }
 
   /** Stops the workers and closes the client, if there is one; see `Client.close`. */

@@ -375,6 +375,8 @@ class Tasks:
                 _schedules.ensure(self.client, definition)
         for queue in names:
             _schedules.prune(self.client, queue, self._definitions)
+        if not queues:
+            _schedules.report_other_queues(self.client, names)
 
     def _check_declarations(self) -> None:
         if not self._definitions:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from .. import _json, proto, settings
@@ -64,6 +64,14 @@ def report_undeclared(client: Client, queue: str, tasks: Mapping[str, Definition
             client._client._telemetry.log.warning(line, queue, ", ".join(names))
 
 
+def report_other_queues(client: Client, queues: Collection[str]) -> None:
+    """Names the tasks' schedules outside `queues`. They may belong to another application, so they stay."""
+    others = [each for each in client.list_schedules() if _is_of_task(each) and each.spec.queue not in queues]
+    for queue in sorted({schedule.spec.queue for schedule in others}):
+        line = "%s: no task names this queue, so its schedules stay; if they are yours, sync with --queue %s"
+        client._client._telemetry.log.warning(line, queue, queue)
+
+
 def prune(client: Client, queue: str, tasks: Mapping[str, Definition]) -> None:
     for schedule in _undeclared(client, queue, tasks):
         with suppress(NotFound):
@@ -80,6 +88,9 @@ def _undeclared(client: Client, queue: str, tasks: Mapping[str, Definition]) -> 
     return [
         schedule
         for schedule in client.list_schedules(queue)
-        if schedule.spec.message.id == ID_PREFIX + schedule.spec.message.kind
-        and schedule.name not in declared
+        if _is_of_task(schedule) and schedule.name not in declared
     ]
+
+
+def _is_of_task(schedule: proto.Schedule) -> bool:
+    return schedule.spec.message.id == ID_PREFIX + schedule.spec.message.kind
