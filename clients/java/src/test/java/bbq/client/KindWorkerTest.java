@@ -137,7 +137,7 @@ class KindWorkerTest {
     welcome.enqueue(client, SEVEN, job -> job.id("a"));
     try (Relay relay = new Relay();
         Client patient = relay.client(logged)) {
-      var held = relay.hold("GetQueue");
+      var held = relay.hold("UpdateQueue");
       Client stopped = relay.client();
       var worked = work(stopped, succeeding(welcome), new WorkOptions());
       next(held);
@@ -147,7 +147,7 @@ class KindWorkerTest {
       work(patient, succeeding(welcome), new WorkOptions());
       assertTrue(next(logger.lines).contains("waiting for the server"));
       assertEquals(List.of(), relay.calls("Subscribe"));
-      relay.pass("GetQueue");
+      relay.pass("UpdateQueue");
       assertEquals(State.SUCCEEDED, outcome().state());
     }
   }

@@ -37,7 +37,7 @@ class NamespacesTest {
       WatchStatsRequest watch = WatchStatsRequest.newBuilder().setPrefix("a/").build();
       client.admin(calls -> calls.watchStats(watch).next());
       for (String method :
-          List.of("CreateQueue", "Publish", "Subscribe", "Heartbeat", "WatchStats")) {
+          List.of("UpdateQueue", "Publish", "Subscribe", "Heartbeat", "WatchStats")) {
         assertEquals("a", relay.calls(method).get(0).header("bbq-namespace"), method);
       }
       List<Call> publishes = relay.calls("Publish");

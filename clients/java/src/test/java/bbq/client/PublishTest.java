@@ -160,7 +160,7 @@ class PublishTest {
     Map<String, Runnable> calls =
         Map.of(
             "Publish", () -> impatient.publish(queue, "x"),
-            "CreateQueue", () -> impatient.ensureQueue(queue));
+            "UpdateQueue", () -> impatient.ensureQueue(queue));
     for (var call : calls.entrySet()) {
       BlockingQueue<Call> held = relay.hold(call.getKey());
       var result = CompletableFuture.runAsync(call.getValue(), Threads::run);
