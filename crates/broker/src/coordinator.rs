@@ -177,7 +177,7 @@ impl Coordinator {
         !self.streams.is_granting_grace() && !self.dispatcher.is_suspended()
     }
 
-    pub(crate) fn schedule_metrics(&self) -> cron::ScheduleMetrics {
+    pub(crate) fn schedule_metrics(&self) -> cron::status::ScheduleMetrics {
         self.cron.metrics(&self.state)
     }
 

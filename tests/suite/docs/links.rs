@@ -84,9 +84,10 @@ fn broken_links(page: &Path, text: &str) -> Vec<String> {
 }
 
 fn links(text: &str) -> impl Iterator<Item = &str> {
-    // Code blocks are skipped, because a generic call in Go looks like a link.
+    // Code is skipped, because a generic call in Go looks like a link.
     let prose = text.split("\n```").step_by(2);
     prose
+        .flat_map(|text| text.split('`').step_by(2))
         .flat_map(|text| text.split("](").skip(1))
         .filter_map(|rest| rest.split_once(')'))
         .map(|(target, _)| target)

@@ -11,6 +11,7 @@
 
 mod overrun;
 pub(super) mod row;
+pub(super) mod status;
 mod timetable;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,9 +24,9 @@ use bbq_types::{
 use bytes::Bytes;
 use prost::Message as _;
 
-pub(crate) use self::overrun::OverrunRow;
 use self::overrun::Overruns;
 pub use self::row::{CronSchedule, MissedPolicy, NamedSchedule, ScheduleSpec};
+use self::status::ScheduleMetrics;
 pub use self::timetable::{Timetable, TimetableError};
 use super::batch::Batch;
 use super::error::BrokerError;
@@ -39,8 +40,6 @@ use crate::clock::EARLIEST_PLAUSIBLE_MS;
 
 /// The most times that one step handles, whether they fire or are counted as missed.
 const STEP_TIMES_MAX: u64 = 256;
-/// The most missed times that are counted for one outage.
-const MISSED_COUNT_MAX: u64 = 100;
 /// The bounds of the pause before a schedule tries again to publish. It grows with the time's lateness.
 const RETRY_PAUSE_MIN: u64 = 500;
 const RETRY_PAUSE_MAX: u64 = 10_000;
@@ -77,15 +76,6 @@ struct IndexEntry {
     queue: QueueName,
     /// The schedule's key in `CronIndex::due`.
     visit_at: Option<WallTime>,
-}
-
-/// The state of the schedules, for the metrics. Each list has at most `broker.queues_in_metrics` entries.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ScheduleMetrics {
-    pub(crate) count: u64,
-    /// The schedules that cannot publish, with their queues.
-    pub(crate) blocked: Vec<(ScheduleName, QueueName)>,
-    pub(crate) overruns: Vec<OverrunRow>,
 }
 
 impl CronIndex {
@@ -403,7 +393,7 @@ fn visit(
             end_backoff(state, batch, found);
         }
     }
-    let (next_run, passed) = advance(&timetable, due, cutoff);
+    let (next_run, passed) = timetable.advance(due, cutoff);
     let skipped = passed - u64::from(fires);
     record_skipped(index, state, batch, (name, &mut schedule), &timetable, skipped, why_skipped);
     schedule.next_run = next_run;
@@ -476,7 +466,7 @@ fn skip_overdue(
     if let Some(due) = schedule.next_run.filter(|&due| due <= now)
         && let Ok(timetable) = Timetable::parse(&schedule.spec.cron, &schedule.spec.time_zone)
     {
-        let (_, skipped) = advance(&timetable, due, WallTime(now.0 + 1));
+        let (_, skipped) = timetable.advance(due, WallTime(now.0 + 1));
         record_skipped(
             index,
             state,
@@ -487,17 +477,6 @@ fn skip_overdue(
             "were overdue when it was changed",
         );
     }
-}
-
-/// The first time after `due` that is not before `cutoff`, and the number of times from `due` up to it.
-fn advance(timetable: &Timetable, due: WallTime, cutoff: WallTime) -> (Option<WallTime>, u64) {
-    let mut next = timetable.next_after(due);
-    let mut passed = 1;
-    while let Some(missed) = next.filter(|&next| next < cutoff) {
-        passed += 1;
-        next = timetable.next_after(if passed < MISSED_COUNT_MAX { missed } else { WallTime(cutoff.0 - 1) });
-    }
-    (next, passed)
 }
 
 /// Adds the server's attributes to a schedule's message. In protobuf, appending to a message merges.
@@ -650,10 +629,10 @@ mod tests {
     #[test]
     fn advancing_passes_every_missed_time_and_no_other() {
         let timetable = Timetable::parse("* * * * * *", "UTC").unwrap();
-        let advance = |cutoff| advance(&timetable, WallTime(1000), WallTime(cutoff));
+        let advance = |cutoff| timetable.advance(WallTime(1000), WallTime(cutoff));
         assert_eq!(advance(0), (Some(WallTime(2000)), 1));
         assert_eq!(advance(4000), (Some(WallTime(4000)), 3));
         assert_eq!(advance(4001), (Some(WallTime(5000)), 4));
-        assert_eq!(advance(86_400_000), (Some(WallTime(86_400_000)), MISSED_COUNT_MAX));
+        assert_eq!(advance(86_400_000), (Some(WallTime(86_400_000)), timetable::MISSED_COUNT_MAX));
     }
 }

@@ -7,9 +7,11 @@
 
 use std::collections::BTreeMap;
 
-use bbq_types::{FoundIds, Location, Millis, QueueName, ScheduleName, WallTime};
+use bbq_types::{FoundIds, Location, Millis, ScheduleName, WallTime};
 
-use super::{CronSchedule, Timetable, advance};
+use super::row::CronSchedule;
+use super::status::OverrunRow;
+use super::timetable::Timetable;
 use crate::state::State;
 
 /// The schedules whose run has overrun, as of their last visit. The run may have finished since.
@@ -24,15 +26,6 @@ struct Overrun {
     /// The number of such times, and the first time that is not counted yet.
     times: u64,
     uncounted: Option<WallTime>,
-}
-
-/// An overrun that still lasts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct OverrunRow {
-    pub(crate) schedule: ScheduleName,
-    pub(crate) queue: QueueName,
-    pub(crate) times: u64,
-    pub(crate) duration: Millis,
 }
 
 impl Overruns {
@@ -63,7 +56,7 @@ impl Overruns {
         if let Some(due) = overrun.uncounted
             && due <= now
         {
-            let (next, passed) = advance(&timetable, due, WallTime(now.0 + 1));
+            let (next, passed) = timetable.advance(due, WallTime(now.0 + 1));
             overrun.times += passed;
             overrun.uncounted = next;
         }

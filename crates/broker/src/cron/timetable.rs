@@ -10,6 +10,8 @@ use jiff::civil::{Date, date};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Span, SpanRelativeTo, Timestamp, ZonedDateTime};
 
+/// The most missed times that are counted for one outage.
+pub(super) const MISSED_COUNT_MAX: u64 = 100;
 const INTERVAL_KEYWORD: &str = "@every";
 const INTERVAL_MAX: Millis = Millis::seconds(365 * 24 * 60 * 60);
 
@@ -80,6 +82,17 @@ impl Timetable {
     fn zoned(&self, at: WallTime) -> Option<ZonedDateTime> {
         let at = Timestamp::from_second(i64::try_from(at.0 / 1000).ok()?).ok()?;
         Some(at.to_zoned_datetime(self.zone.clone()))
+    }
+
+    /// The first time after `due` that is not before `cutoff`, and the number of times from `due` up to it.
+    pub(super) fn advance(&self, due: WallTime, cutoff: WallTime) -> (Option<WallTime>, u64) {
+        let mut next = self.next_after(due);
+        let mut passed = 1;
+        while let Some(missed) = next.filter(|&next| next < cutoff) {
+            passed += 1;
+            next = self.next_after(if passed < MISSED_COUNT_MAX { missed } else { WallTime(cutoff.0 - 1) });
+        }
+        (next, passed)
     }
 
     /// The first time after `after`. `None` beyond the range of the calendar.

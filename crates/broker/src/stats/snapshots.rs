@@ -28,7 +28,7 @@ use super::latency::{QueueLatency, delay_of, first_ready_at};
 use super::removals::{RemovalReason, UNROUTABLE};
 use crate::accounts::DiskUse;
 use crate::clock::ClockView;
-use crate::cron::{OverrunRow, ScheduleMetrics};
+use crate::cron::status::{OverrunRow, ScheduleMetrics};
 use crate::error::BrokerError;
 use crate::state::State;
 use crate::types::CircuitView;
@@ -502,8 +502,9 @@ fn write_disk_share_metrics(text: &mut String, backlogs: &[DiskUse]) {
 }
 
 fn write_schedule_metrics(text: &mut String, schedules: &ScheduleMetrics) {
-    write_header(text, "bbq_schedules");
-    let _ = writeln!(text, "bbq_schedules {}", schedules.count);
+    let metric = "bbq_schedules";
+    write_header(text, metric);
+    let _ = writeln!(text, "{metric} {}", schedules.count);
     let metric = "bbq_schedule_blocked";
     write_header(text, metric);
     for (schedule, queue) in &schedules.blocked {
