@@ -40,9 +40,10 @@ std::shared_ptr<grpc::Channel> Connect(const std::string& address, const std::st
   tls.pem_root_certs = ReadFile(ca_file);
   auto credentials = grpc::CompositeChannelCredentials(grpc::SslCredentials(tls), grpc::AccessTokenCredentials(token));
   grpc::ChannelArguments arguments;
-  // Keep-alive pings let an idle stream detect a dead server.
-  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS, 10'000);
+  // Keep-alive pings let an idle stream detect a dead server within 10 s.
+  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS, 5'000);
   arguments.SetInt(GRPC_ARG_KEEPALIVE_TIMEOUT_MS, 5'000);
+  arguments.SetInt("grpc.http2.ping_timeout_ms", 5'000);
   arguments.SetInt(GRPC_ARG_HTTP2_MAX_PINGS_WITHOUT_DATA, 0);
   return grpc::CreateCustomChannel(address, credentials, arguments);
 }
