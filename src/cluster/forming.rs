@@ -199,6 +199,13 @@ fn describe_refusals(replies: &[Surveyed], peers: &[String]) -> String {
             Ok(PeerReply { problem, .. }) | Err(problem) => problems.push(format!("{member}: {problem}")),
         }
     }
+    let answering = replies.iter().filter(|(_, reply)| reply.is_ok()).count();
+    if answering * 2 > peers.len() {
+        return format!(
+            "a majority of the cluster answers, but has not admitted this node yet ({})",
+            problems.join("; ")
+        );
+    }
     format!(
         "a majority of the cluster must admit this node ({}). If that is lost for good, run \
          `bbq cluster force-new` on a survivor or, if the cluster has never served, empty the data \
@@ -325,7 +332,10 @@ mod tests {
         let text = describe_refusals(&replies, &["a:1".to_owned()]);
         assert!(text.contains("the leader, b:1,") && !text.contains("force-new"), "{text}");
         let text = describe_refusals(&replies, &["a:1".to_owned(), "b:1".to_owned()]);
-        assert!(text.contains("a majority"), "{text}");
+        assert!(text.contains("a majority") && text.contains("force-new"), "{text}");
+        let replies = ["a:1", "b:1"].map(|member| (member.to_owned(), Ok(PeerReply::default())));
+        let text = describe_refusals(&replies, &["a:1", "b:1", "c:1"].map(str::to_owned));
+        assert!(!text.contains("force-new"), "{text}");
     }
 
     fn settings(count: usize) -> ClusterSection {

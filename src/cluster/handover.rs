@@ -1,28 +1,39 @@
-//! A planned change of the leader: begun calls finish, new ones are held, the leadership moves (Ongaro's
-//! dissertation, section 3.10), and the router forwards the held calls.
+//! A change of the leader for a shutdown, an operator's command or a bad disk: begun calls finish, new ones are
+//! held, the leadership moves (Ongaro's dissertation, section 3.10), and the router forwards the held calls.
 //!
 //! Invariants:
 //! - No call fails and no delivery is lost, unless a step runs out of time.
+//! - Calls are held for as long as the cluster needs, and never for a slow caller. That caller's call may fail.
 //! - A handover that fails leaves this node serving, with all its streams.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bbq_raft::{DiskHealth, NodeCommand, NodeStatus};
-use tokio::sync::oneshot;
+use bbq_broker::Handle;
+use bbq_raft::{HandoverReason, NodeCommand, NodeStatus};
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::gate::BegunCalls;
 use super::handle::Cluster;
-use super::route::Route;
+use super::route::{ELECTION_WAIT_MAX, Route};
 use crate::service::ClusterError;
 
 /// How long a successor may take to become reachable and to catch up. Calls are not held meanwhile.
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(2);
-const SUCCESSOR_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// raft-rs gives a transfer up after an election timeout, which is 600 ms.
-const TRANSFER_INTERVAL: Duration = Duration::from_millis(750);
+/// How often the node's status is read during a wait.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// How long new calls are held for a begun call to reach the broker, or to finish a task of several steps.
+const BEGUN_CALLS_GRACE: Duration = Duration::from_millis(500);
+/// How long new calls are held for the broker of a stalled disk, which may never finish the begun ones.
+const STALLED_BROKER_WAIT: Duration = Duration::from_secs(2);
 const TRANSFER_ATTEMPTS: usize = 4;
-/// How long a node that has given up leadership waits to hear from its successor.
+/// How long a node waits for the result of an election. It waits longer while it hears from a majority.
 const ELECTION_WAIT: Duration = Duration::from_secs(3);
+/// The pause after a handover for a bad disk, before the next.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The longest wait for the broker to resume after a failed handover.
+const RESUME_WAIT: Duration = Duration::from_millis(750);
 
 impl Cluster {
     /// Makes sure, as far as it can, that this node does not lead while it shuts down. Not cancel safe.
@@ -32,17 +43,30 @@ impl Cluster {
         }
         let (reply, may_lead) = oneshot::channel();
         self.send_command(NodeCommand::BeginDrain(reply));
-        let until_elected = async {
-            if may_lead.await == Ok(true) {
-                _ = self.route().wait_for(|route| matches!(route, Route::Local(_) | Route::Forming)).await;
-            }
-        };
-        _ = timeout(ELECTION_WAIT, until_elected).await;
+        if timeout(ELECTION_WAIT, may_lead).await == Ok(Ok(true)) {
+            self.wait_for_election().await;
+        }
         if self.broker_handle().is_some() {
             tracing::info!("transferring leadership before shutdown");
             if let Err(error) = self.hand_over(None).await {
                 tracing::warn!(%error, "leadership transfer failed; the other nodes will hold an election");
             }
+        }
+    }
+
+    /// Hands over whenever the node asks for it. Returns once the node has stopped. Not cancel safe.
+    pub(super) async fn hand_over_when_asked(
+        self: Arc<Self>,
+        mut reasons: watch::Receiver<Option<HandoverReason>>,
+    ) {
+        while reasons.has_changed().is_ok() {
+            let Ok(reason) = reasons.wait_for(Option::is_some).await.map(|reason| *reason) else { return };
+            let problem = if reason == Some(HandoverReason::DiskStalled) { "stalled" } else { "nearly full" };
+            tracing::warn!("the disk is {problem}; transferring leadership");
+            if let Err(error) = self.hand_over(None).await {
+                tracing::warn!(%error, "leadership transfer failed");
+            }
+            sleep(RETRY_PAUSE).await;
         }
     }
 
@@ -59,19 +83,21 @@ impl Cluster {
         let started = Instant::now();
         self.wait_for_successor(to, started).await?;
         tracing::info!(to, "handing over the leadership");
-        let calls_wait = Duration::from_millis(self.context.config.drain_timeout_ms);
-        // The gate stays open for this first wait, so that one slow upload or long purge holds up no other call.
-        let older_calls = timeout(calls_wait, self.gate.open().finish()).await;
-
+        let drain_timeout = Duration::from_millis(self.context.config.drain_timeout_ms);
+        let is_stalled = *self.is_disk_stalled.borrow();
+        if !is_stalled {
+            // The gate stays open for this first wait, so a slow upload or a long purge holds up no other call.
+            _ = timeout(drain_timeout, self.gate.open().finish()).await;
+        }
         let calls = self.gate.close();
-        let quiesce = async { tokio::join!(calls.finish(), broker.suspend_leases()) };
-        if timeout(calls_wait, quiesce).await.is_err() || older_calls.is_err() {
+        let broker_wait = if is_stalled { STALLED_BROKER_WAIT } else { drain_timeout };
+        if timeout(broker_wait, quiesce(&broker, calls)).await.is_err() {
             tracing::warn!("some calls did not finish in time; the change of leader may fail them");
         }
         let result = self.transfer(to, started).await;
         self.gate.open();
         // This fails at once if the broker has been deposed. Otherwise it takes effect even if its response is late.
-        _ = timeout(TRANSFER_INTERVAL, broker.resume_leases()).await;
+        _ = timeout(RESUME_WAIT, broker.resume_leases()).await;
         result
     }
 
@@ -84,7 +110,7 @@ impl Cluster {
                 // Under heavy load, a slow node catches up only once calls are held.
                 Some(_) if is_late => return Ok(()),
                 None if is_late => return Err(no_successor()),
-                Some(_) | None => sleep(SUCCESSOR_CHECK_INTERVAL).await,
+                Some(_) | None => sleep(CHECK_INTERVAL).await,
             }
         }
     }
@@ -95,35 +121,67 @@ impl Cluster {
     /// It would act on the transfer when it thaws, and depose this leader then.
     async fn successor(&self, to: Option<u64>, started: Instant) -> Result<Option<NodeStatus>, ClusterError> {
         let status = self.status().await?;
-        let can_take_over = |node: &NodeStatus| {
-            let is_wanted = Some(node.id) != status.leader && to.is_none_or(|to| to == node.id);
-            let has_answered = node.is_reachable && self.peers.had_contact_within(node.id, started.elapsed());
-            let can_serve = !node.report.is_draining && node.report.disk_health != DiskHealth::Stalled;
-            is_wanted && status.config.voters.contains(&node.id) && has_answered && can_serve
+        let can_take_over = |&&node: &&u64| {
+            to.is_none_or(|to| to == node) && self.peers.had_contact_within(node, started.elapsed())
         };
-        let candidates = status.nodes.iter().copied().filter(can_take_over);
-        Ok(candidates.max_by_key(|node| (!node.is_outvoted, !node.report.disk_low, node.match_index)))
+        Ok(status.successors.iter().find(can_take_over).and_then(|&node| status.node(node)).copied())
     }
 
     /// Succeeds once another node leads.
     async fn transfer(&self, to: Option<u64>, started: Instant) -> Result<(), ClusterError> {
-        let mut route = self.route();
         // The target ignores the transfer until it has learned that it is a voter, so an attempt may fail.
         for _ in 0..TRANSFER_ATTEMPTS {
             let Some(successor) = self.successor(to, started).await? else { break };
             self.send_command(NodeCommand::TransferLeader(successor.id));
-            let has_stepped_down = route.wait_for(|route| !matches!(route, Route::Local(_)));
-            if timeout(TRANSFER_INTERVAL, has_stepped_down).await.is_ok() {
-                break;
+            // The node ends a transfer that makes no progress.
+            while self.status().await?.is_transferring {
+                sleep(CHECK_INTERVAL).await;
             }
         }
         // The held calls need the new leader, and its election may need this node's vote.
-        let has_leader = route.wait_for(|route| matches!(route, Route::Forward(_) | Route::Local(_)));
-        match timeout(ELECTION_WAIT, has_leader).await {
-            Ok(Ok(route)) if matches!(*route, Route::Forward(_)) => Ok(()),
-            _ => Err(no_successor()),
+        self.wait_for_election().await;
+        if matches!(*self.route.borrow(), Route::Forward(_)) { Ok(()) } else { Err(no_successor()) }
+    }
+
+    /// Waits until the route leads to the leader that the node knows, or until no election can be expected to end.
+    async fn wait_for_election(&self) {
+        let started = Instant::now();
+        while let Ok(status) = self.status().await {
+            let leads = status.leader.is_some()
+                && status.leader == self.peers.members.membership().map(|own| own.node);
+            let has_ended = match *self.route.borrow() {
+                Route::Forward(_) => !leads,
+                Route::Local(_) | Route::Forming => leads,
+                Route::NoLeader | Route::Deposed | Route::Repairing(_) => false,
+            };
+            let patience = if status.hears_quorum { ELECTION_WAIT_MAX } else { ELECTION_WAIT };
+            if has_ended || started.elapsed() >= patience {
+                return;
+            }
+            sleep(CHECK_INTERVAL).await;
         }
     }
+}
+
+/// Stops the broker's deliveries, and waits for those of the begun `calls` that only wait for the cluster.
+async fn quiesce(broker: &Handle, calls: BegunCalls) {
+    let until_broker_is_done = async {
+        sleep(BEGUN_CALLS_GRACE).await;
+        loop {
+            let had_calls = broker.has_waiting_calls();
+            // This returns once all calls that the broker has taken are committed.
+            if broker.suspend_leases().await.is_err() || !had_calls {
+                break;
+            }
+        }
+    };
+    let until_finished = async {
+        tokio::select! {
+            () = calls.finish() => {}
+            () = until_broker_is_done => {}
+        }
+    };
+    _ = tokio::join!(broker.suspend_leases(), until_finished);
 }
 
 fn no_successor() -> ClusterError {

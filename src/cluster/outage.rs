@@ -59,6 +59,12 @@ pub(super) fn explain(status: &ClusterStatus, repairing: &[u64]) -> String {
     if problems.is_empty() {
         return "the cluster is electing a leader; try again in a moment".into();
     }
+    if problems.len() * 2 < status.config.voters.len() {
+        return format!(
+            "the cluster is electing a leader; try again in a moment. A majority answers, although {}",
+            problems.join(", and ")
+        );
+    }
     if repairing.len() * 2 >= status.config.voters.len() {
         return format!(
             "the cluster has no quorum and cannot repair itself: {}. Stop the intact node with the longest \
@@ -75,6 +81,9 @@ pub(super) fn explain(status: &ClusterStatus, repairing: &[u64]) -> String {
 
 /// Why a node that is being repaired refuses calls. Callers are not authenticated yet, so the text names no
 /// files. `repairing` lists the other members that are waiting for a repair.
+///
+/// This node runs no Raft, so it cannot tell whether a majority answers. It leaves advice on a lost majority to
+/// the intact nodes, from which the cluster would have to continue.
 pub(super) fn explain_repair(cause: Cause, membership: &Membership, repairing: &[u64]) -> String {
     let problem = match cause {
         Cause::NoData => "has no data yet",
@@ -87,7 +96,8 @@ pub(super) fn explain_repair(cause: Cause, membership: &Membership, repairing: &
     };
     format!(
         "node {} ({}) {problem}, and is waiting for a snapshot; try another node. The repair needs a \
-         majority without this node. The others are: {}. Start those that are down. {FORCE_NEW_ADVICE}",
+         majority without this node. The others are: {}. Start those that are down, and run `bbq cluster status` \
+         on one that is intact",
         membership.node,
         membership.address,
         membership.peers().map(describe).collect::<Vec<_>>().join("; ")

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::{Request, Response};
 use tonic::body::Body;
@@ -13,6 +14,9 @@ use super::repair::Cause;
 pub(super) const FORMING_MESSAGE: &str = "the cluster is forming, and serves once at least three nodes have \
     joined, and more than half of those in cluster.peers; start them, and see their logs. If you have reduced the \
     cluster to one node, restart that without cluster.peers";
+
+/// The longest wait for a leader while a majority of the voters answers. An election takes about six fsyncs.
+pub(super) const ELECTION_WAIT_MAX: Duration = Duration::from_secs(25);
 
 /// The middleware and services that handle calls on the leader.
 pub type Stack = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;

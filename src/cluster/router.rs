@@ -1,7 +1,7 @@
 //! Gives each gRPC call to the tower stack on the leader or a single server, and forwards it on a follower.
 //!
-//! While there is no leader, a call waits briefly for the election and then fails with `NO_LEADER`. During a handover,
-//! it waits at the `gate`. Health and reflection are always answered locally.
+//! While there is no leader, a call waits for the election, and fails with `NO_LEADER` if none is under way. During a
+//! handover, it waits at the `gate`. Health and reflection are always answered locally.
 //!
 //! A node that has handed over also forwards the calls that other nodes still send it. That cannot loop, because each
 //! hop leads to the leader of a later term.
@@ -35,12 +35,12 @@ use super::disconnects::ForwardedStreams;
 use super::forward::{MAY_BE_BUSY_HEADER, retry_elsewhere_response};
 use super::gate::CallKind;
 use super::handle::Cluster;
-use super::route::{FORMING_MESSAGE, Route, Stack};
+use super::route::{ELECTION_WAIT_MAX, FORMING_MESSAGE, Route, Stack};
 use crate::middleware::admission::{Consumers, claim_connection};
 use crate::middleware::deadline;
 use crate::middleware::upload::UploadLayer;
 
-/// How long a call waits for a leader. Elections take about a second.
+/// How long a call waits for a leader, unless a majority answers. Elections on fast disks take about a second.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
 /// How long a call waits for a leader on a node that has just lost leadership, or cannot reach its leader. Such a
 /// node is probably cut off from the others, so its clients should try another node soon.
@@ -189,10 +189,25 @@ impl Router {
                 Route::NoLeader => LEADER_WAIT,
                 Route::Deposed => LEADER_WAIT_IF_CUT_OFF,
             };
-            if !self.route_changes_by(started + wait).await {
+            let has_changed = self.wait_for_route(started, wait);
+            // Boxed to keep the future of every forwarded call small.
+            if !Box::pin(deadline::wait_within(request.headers_mut(), has_changed)).await? {
                 return Ok(retry_elsewhere_response(&no_leader(&self.cluster.no_leader_message().await)));
             }
         }
+    }
+
+    /// Returns whether the route changes within `wait` after `started`, or later while an election is under way.
+    async fn wait_for_route(&mut self, started: Instant, wait: Duration) -> bool {
+        let mut check_at = started + wait;
+        while !self.route_changes_by(check_at).await {
+            let is_electing = self.cluster.status().await.is_ok_and(|status| status.hears_quorum);
+            if !is_electing || started.elapsed() >= ELECTION_WAIT_MAX {
+                return self.route.has_changed().unwrap_or(false);
+            }
+            check_at = Instant::now() + LEADER_WAIT_IF_CUT_OFF;
+        }
+        true
     }
 
     async fn route_changes_by(&mut self, deadline: Instant) -> bool {

@@ -91,7 +91,10 @@ impl Cluster {
         let _countdown_task = AbortOnDropHandle::new(tokio::spawn(save_countdown));
         let is_disk_stalled = handle.is_disk_stalled.clone();
         let sync_state = handle.sync_state.clone();
+        let hand_over = Arc::clone(self).hand_over_when_asked(handle.handover_reason.clone());
         *self.lock_node() = Some(handle);
+        // The task ends with the node, because an aborted handover would leave the gate closed.
+        tokio::spawn(hand_over);
         // `stop` was called before this node could receive commands.
         if self.stopping.is_cancelled() {
             self.send_command(NodeCommand::Stop);

@@ -1,5 +1,7 @@
 //! A disk that hangs: the node says so, hands over its leadership, and recovers when the disk does.
 
+use std::time::Duration;
+
 use bbq_client::proto::QueueSettings;
 use bbq_harness::cluster::Cluster;
 use bbq_harness::ports::non_ephemeral_address;
@@ -9,28 +11,33 @@ use tempfile::TempDir;
 use crate::powerloss::disk::Disk;
 use crate::powerloss::mount::Mounted;
 
-/// A file system that can be frozen.
-struct Volume {
+/// A file system that can be frozen or slowed down.
+pub struct Volume {
     disk: Mounted,
     directory: TempDir,
 }
 
 /// Thaws a volume when it is dropped. A process that waits for a frozen volume cannot be killed.
-struct Frozen<'a>(&'a Volume);
+pub struct Frozen<'a>(&'a Volume);
 
 impl Volume {
-    fn mount() -> Self {
+    pub fn mount() -> Self {
         let directory = tempfile::tempdir().unwrap();
         Self { disk: Mounted::new(Disk::default(), directory.path()).unwrap(), directory }
     }
 
-    fn setup(&self) -> Setup {
+    pub fn setup(&self) -> Setup {
         Setup::at(&self.directory.path().join("data"))
             .operations_listen(non_ephemeral_address())
             .args(&["--set=store.segment_bytes=1048576", "--set=store.reserve_bytes=1048576"])
     }
 
-    fn freeze(&self) -> Frozen<'_> {
+    /// Delays every fsync by `by`.
+    pub fn slow(&self, by: Duration) {
+        self.disk.slow(by);
+    }
+
+    pub fn freeze(&self) -> Frozen<'_> {
         self.disk.freeze();
         Frozen(self)
     }

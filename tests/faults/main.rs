@@ -14,6 +14,7 @@ mod powerloss;
 mod probe;
 mod rig;
 mod rolling_restart;
+mod slow_disk;
 mod snapshots;
 mod soak;
 mod upgrade;

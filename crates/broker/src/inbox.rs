@@ -345,6 +345,12 @@ impl Handle {
         &self.shared.tokens
     }
 
+    /// Whether calls wait in the inbox, which the broker has not taken yet.
+    #[must_use]
+    pub fn has_waiting_calls(&self) -> bool {
+        self.shared.inbox.len() > 0
+    }
+
     /// Publishes messages to one queue atomically. A shorthand for [`submit`](Self::submit).
     pub async fn publish(&self, queue: QueueName, messages: Vec<Content>) -> Result<Published, BrokerError> {
         let part = Part { target: Target::Queue(queue), messages, attributes: Vec::new() };

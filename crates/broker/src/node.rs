@@ -7,7 +7,7 @@ use std::time::Duration;
 use bbq_engine::{Engine, Queue};
 use bbq_raft::replica::{RecoveryError, Replica};
 use bbq_raft::{ClusterConfig, RaftError, RaftNode, RaftOptions, SavedCountdown, SyncState};
-use bbq_raft::{DriverEvent, Mailbox, NodeCommand, RaftDriver, StatePublishers};
+use bbq_raft::{DriverEvent, HandoverReason, Mailbox, NodeCommand, RaftDriver, StatePublishers};
 use bbq_store::Opened;
 use bbq_types::{RowTable, Timestamp};
 use tokio::sync::{mpsc, watch};
@@ -59,6 +59,8 @@ pub struct NodeHandle {
     pub sync_state: watch::Receiver<SyncState>,
     /// Whether the node's disk has stopped completing writes.
     pub is_disk_stalled: watch::Receiver<bool>,
+    /// Why the owner of this handle should hand over the node's leadership.
+    pub handover_reason: watch::Receiver<Option<HandoverReason>>,
     /// The countdown to the next cluster version, for the owner of this handle to save.
     pub countdown: watch::Receiver<Option<SavedCountdown>>,
     /// The committed access tokens.
@@ -87,6 +89,7 @@ impl NodeTask {
         let config = publishers.config.subscribe();
         let sync_state = publishers.sync_state.subscribe();
         let is_disk_stalled = publishers.is_disk_stalled.subscribe();
+        let handover_reason = publishers.handover_reason.subscribe();
         let countdown = publishers.countdown.subscribe();
         let (leadership, leadership_receiver) = watch::channel(Leadership::Unknown);
         let mut driver =
@@ -108,6 +111,7 @@ impl NodeTask {
             config,
             sync_state,
             is_disk_stalled,
+            handover_reason,
             countdown,
         };
         Ok((Self { replica, driver, settings, leadership }, handle))

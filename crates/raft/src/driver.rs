@@ -20,7 +20,7 @@ use super::clocks::{AgreedClock, PeerClocks, system_time_us};
 use super::stall::{DiskHealth, DiskProgress, StallDetector};
 use super::status::{self, ClusterStatus};
 use super::upgrade::{SavedCountdown, Upgrade, UpgradeSettings};
-use super::voters::{self, PeerDiskSpace, best_transferee};
+use super::voters::{self, HandoverReason, PeerDiskSpace};
 use crate::config::{ClusterConfig, ConfChange};
 use crate::error::{ProposeError, RaftError};
 use crate::message::RaftMessage;
@@ -30,7 +30,7 @@ use crate::replica::Replica;
 
 /// The length of a Raft tick. The leader sends a heartbeat on every tick.
 const TICK: Duration = Duration::from_millis(100);
-/// For how many ticks a leader with a stalled disk looks for a successor, before it simply steps down.
+/// For how many ticks a leader with a stalled disk waits for a handover, before it simply steps down.
 const HANDOVER_TICKS: u32 = 75;
 /// The maximum number of messages that are handled before the next call to `advance`.
 const MESSAGES_PER_STEP_MAX: usize = 256;
@@ -110,6 +110,8 @@ pub struct StatePublishers {
     pub config: watch::Sender<ClusterConfig>,
     pub sync_state: watch::Sender<SyncState>,
     pub is_disk_stalled: watch::Sender<bool>,
+    /// Why this leader should hand over. The driver cannot hold calls back, so it leaves the handover to its owner.
+    pub handover_reason: watch::Sender<Option<HandoverReason>>,
     /// What the next start should get as [`UpgradeSettings::saved`].
     pub countdown: watch::Sender<Option<SavedCountdown>>,
 }
@@ -120,6 +122,7 @@ impl Default for StatePublishers {
             config: watch::Sender::default(),
             sync_state: watch::Sender::new(SyncState::CaughtUp),
             is_disk_stalled: watch::Sender::default(),
+            handover_reason: watch::Sender::default(),
             countdown: watch::Sender::default(),
         }
     }
@@ -195,19 +198,32 @@ impl RaftDriver {
                 Some(_) | None => pending().await,
             }
         };
-        tokio::select! {
+        let event = tokio::select! {
             biased;
             event = store_events.recv() => DriverEvent::Store(event),
             Some(command) = commands.recv() => DriverEvent::Command(command),
             _ = tick_timer.tick(), if needs_ticks => DriverEvent::Tick,
             Some(message) = message => DriverEvent::Message(message),
             () = work => DriverEvent::Work,
+        };
+        if let DriverEvent::Store(Some(event)) = &event {
+            self.observe(event);
+        }
+        event
+    }
+
+    fn observe(&mut self, event: &StoreEvent) {
+        if let StoreEvent::Durable { took, .. } = event {
+            self.stall_detector
+                .record_sync(u32::try_from(took.as_millis() / TICK.as_millis()).unwrap_or(u32::MAX));
         }
     }
 
     /// The next store event, without waiting.
     pub fn try_store_event(&mut self) -> Option<StoreEvent> {
-        self.store_events.try_recv().ok()
+        let event = self.store_events.try_recv().ok()?;
+        self.observe(&event);
+        Some(event)
     }
 
     pub fn has_store_events(&self) -> bool {
@@ -279,7 +295,7 @@ impl RaftDriver {
         }
     }
 
-    /// Checks for a stalled disk, and ticks Raft. A leader also gives up leadership if its disk is stalled or
+    /// Checks for a stalled disk, and ticks Raft. A leader also asks for a handover if its disk is stalled or
     /// nearly full. No entry may be half applied.
     pub fn on_tick(&mut self, replica: &Replica) {
         self.upgrade.tick(TICK);
@@ -300,17 +316,12 @@ impl RaftDriver {
         node.tick();
         node.check_consistency(replica);
         self.metrics.record(node, &self.clocks);
-        if node.term_if_leader().is_none() {
-            return;
-        }
-        if is_stalled {
-            return hand_over(node, replica.journal.durable_index(), self.stall_detector.stalled_ticks());
-        }
-        if node.is_disk_low(node.id())
-            && let Some(to) = best_transferee(node).filter(|to| !node.is_disk_low(*to))
-        {
-            tracing::warn!(node = to, "disk is nearly full; transferring leadership to a node with space");
-            node.transfer_leader(to);
+        let reason = voters::handover_reason(node, replica.journal.durable_index());
+        self.publishers.handover_reason.send_if_modified(|old| std::mem::replace(old, reason) != reason);
+        let is_overdue = self.stall_detector.stalled_ticks() > HANDOVER_TICKS && !node.is_transferring();
+        if is_overdue && node.term_if_leader().is_some() && voters::others_have_quorum(node) {
+            tracing::warn!("the disk is stalled, and no node has taken over; stepping down as the leader");
+            node.step_down();
         }
     }
 
@@ -484,21 +495,5 @@ impl RaftDriver {
     /// The highest read id that a quorum has confirmed; 0 on a standalone server.
     pub fn confirmed_read_id(&self) -> u64 {
         self.node.as_ref().map_or(0, RaftNode::confirmed_read_id)
-    }
-}
-
-/// Makes a leader whose disk has been stalled for `stalled_ticks` give up leadership, if that can help.
-fn hand_over(node: &mut RaftNode, durable_index: u64, stalled_ticks: u32) {
-    if !voters::others_have_quorum(node) {
-        return;
-    }
-    if stalled_ticks > HANDOVER_TICKS {
-        tracing::warn!("the disk is stalled, and no node has taken over; stepping down as the leader");
-        node.step_down();
-    } else if !node.is_transferring()
-        && let Some(to) = voters::faster_voter(node, durable_index)
-    {
-        tracing::warn!(node = to, "the disk is stalled; transferring leadership");
-        node.transfer_leader(to);
     }
 }

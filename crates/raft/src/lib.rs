@@ -51,4 +51,4 @@ pub use stall::DiskHealth;
 pub use status::record_absence;
 pub use status::{ClusterStatus, NodeStatus};
 pub use upgrade::{SavedCountdown, UpgradeSettings, UpgradeStatus};
-pub use voters::PeerDiskSpace;
+pub use voters::{HandoverReason, PeerDiskSpace};

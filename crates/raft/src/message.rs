@@ -63,6 +63,8 @@ pub struct NodeReport {
     /// Free bytes on the sender's disk.
     pub disk_free: u64,
     pub disk_health: DiskHealth,
+    /// Whether the sender holds back a vote or an acknowledgement until its disk has finished a write.
+    pub is_syncing: bool,
     pub version: Version,
     /// Whether the replicated state exceeds its share of the sender's memory.
     pub memory_low: bool,
@@ -162,6 +164,8 @@ struct WireMessage {
     countdown: Option<WireCountdown>,
     #[prost(bool, tag = "36")]
     is_comparable: bool,
+    #[prost(bool, tag = "37")]
+    is_syncing: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -384,6 +388,7 @@ impl RaftMessage {
             commit_index: self.report.commit_index,
             offer: self.report.offer.map(|offer| offer.0),
             is_comparable: self.report.is_comparable,
+            is_syncing: self.report.is_syncing,
             checksum: self.report.checksum.map(Into::into),
             countdown: self.report.countdown.map(Into::into),
         }
@@ -428,6 +433,7 @@ impl RaftMessage {
             commit_index: wire.commit_index,
             offer: wire.offer.map(ClusterVersion),
             is_comparable: wire.is_comparable,
+            is_syncing: wire.is_syncing,
             checksum: wire.checksum.map(Into::into),
             countdown: wire.countdown.map(Into::into),
         };
@@ -507,6 +513,7 @@ mod tests {
             commit_index: 11,
             offer: Some(ClusterVersion(99)),
             is_comparable: true,
+            is_syncing: true,
             checksum: Some(WireChecksum { term: 3, index: 7, first_queue: 4096, value: u64::MAX }.into()),
             countdown: Some(Countdown { version: ClusterVersion(98), elapsed: Millis(12) }),
         };
@@ -531,6 +538,7 @@ mod tests {
             commit_index: 11,
             offer: Some(ClusterVersion(99)),
             is_comparable: false,
+            is_syncing: false,
             checksum: None,
             countdown: None,
         };

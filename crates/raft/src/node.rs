@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use super::config::{ClusterConfig, ConfChange, Node, Role};
 use super::config_store::ConfigStore;
 use super::consistency::{ConsistencyCheck, Inconsistency};
-use super::election::{ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
+use super::election::{ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout, Electorate};
 use super::entry;
 use super::error::{ProposeError, RaftError};
 use super::flow::{INFLIGHT_APPENDS_MAX, ReplicationLimits, SendWindows, send_appends};
@@ -37,6 +37,8 @@ use crate::replica::Replica;
 const HEARTBEAT_TICKS: usize = 1;
 /// The interval between the pings of a node that has no leader.
 const PING_TICKS: u64 = 3;
+/// For how long a message shows that its sender takes part in an election. One lost ping is tolerated.
+const PRESENCE_TICKS: u64 = 2 * PING_TICKS + 1;
 /// For how long a silent node's offer of a cluster version stands. It exceeds [`UNREACHABLE_TICKS`], or the brief
 /// pauses of a busy cluster would show as a hold.
 const OFFER_TICKS: u64 = 25;
@@ -84,6 +86,8 @@ pub struct RaftNode {
     fatal_error: Option<RaftError>,
     report: NodeReport,
     election: ElectionTimeout,
+    /// The ticks of the current leadership transfer in which its target did not wait for its disk.
+    transfer_ticks: usize,
     apply_queue: ApplyQueue,
     outgoing: OutgoingMessages,
     send_windows: SendWindows,
@@ -145,6 +149,7 @@ impl RaftNode {
             fatal_error: None,
             report: NodeReport { version: Version::current(), is_comparable: true, ..NodeReport::default() },
             election: ElectionTimeout::new(seed),
+            transfer_ticks: 0,
             apply_queue: ApplyQueue::default(),
             outgoing: OutgoingMessages::default(),
             send_windows: SendWindows::new(limits),
@@ -164,9 +169,12 @@ impl RaftNode {
         self.peers.tick();
         self.has_ticked = true;
         self.recent_commits.record(self.commit_index());
-        // The time that its own disk takes does not count towards a node's election timeout.
+        // The time that disks take does not count towards the election timeout.
         let waits_for_disk = self.is_disk_stalled(self.id()) || self.state_writer.is_saving_vote();
-        if !waits_for_disk || self.term_if_leader().is_some() {
+        let waits_for_voters = self.leader().is_none() && self.electorate().waits_for_disks();
+        if self.term_if_leader().is_some() {
+            self.tick_leader();
+        } else if !waits_for_disk && !waits_for_voters {
             self.election.tick(&mut self.raft);
         }
         if self.term_if_leader().is_some() && !waits_for_disk {
@@ -176,11 +184,55 @@ impl RaftNode {
                 _ = self.propose(&ConfChange::Members(change));
             }
         }
-        if self.leader().is_none() && self.peers.ticks() % PING_TICKS == 1 {
-            // Otherwise a node that does not campaign, such as a learner, would be reported as unreachable.
+        if self.peers.ticks() % PING_TICKS == 1 {
+            self.ping_if_leaderless();
+        }
+    }
+
+    /// raft-rs ends a leadership transfer after an election timeout, and the leader then appends again. That would
+    /// defeat a target that is still saving entries or its vote, so the target's time at its disk does not count.
+    fn tick_leader(&mut self) {
+        let transferee = self.raft.raft.lead_transferee;
+        self.election.tick(&mut self.raft);
+        let Some(to) = transferee else { return };
+        let is_syncing =
+            self.is_reachable(to) && self.peer_report(to).is_some_and(|report| report.is_syncing);
+        if !is_syncing {
+            self.transfer_ticks += 1;
+        }
+        if self.transfer_ticks >= ELECTION_TICKS || self.is_disk_stalled(to) {
+            self.raft.raft.abort_leader_transfer();
+        } else if self.term_if_leader().is_some() && !self.is_transferring() {
+            self.raft.transfer_leader(to);
+        }
+    }
+
+    /// Tells the other nodes that this one is up, and whether it waits for its disk. Without a leader, a node may
+    /// send nothing else.
+    fn ping_if_leaderless(&mut self) {
+        if self.leader().is_none() {
             let peers = self.config().nodes.iter().map(|node| node.id).filter(|node| *node != self.id());
             self.pings = peers.map(|to| RaftMessage::ping(self.id(), to, self.report)).collect();
         }
+    }
+
+    fn electorate(&self) -> Electorate {
+        let voters = &self.config().voters;
+        let mut electorate = Electorate { quorum: voters.len() / 2 + 1, ..Electorate::default() };
+        for &node in voters {
+            if node == self.id() || self.peers.had_contact_within(node, PRESENCE_TICKS) {
+                electorate.present += 1;
+                electorate.syncing +=
+                    usize::from(self.peer_report(node).is_some_and(|report| report.is_syncing));
+            }
+        }
+        electorate
+    }
+
+    /// Whether a majority of the voters has just been heard. A node that follows a leader hears only from that.
+    #[must_use]
+    pub fn hears_quorum(&self) -> bool {
+        self.electorate().has_quorum()
     }
 
     /// Runs the leader's part of the consistency check. Call it with each tick, while no entry is half applied.
@@ -342,7 +394,8 @@ impl RaftNode {
         let raft = &self.raft.raft;
         let is_stalled = self.is_disk_stalled(raft.id) && raft.state != StateRole::Leader;
         match message.get_msg_type() {
-            MessageType::MsgUnreachable => false,
+            // A candidate asks for votes only after it has saved its own, so its disk works.
+            MessageType::MsgUnreachable | MessageType::MsgRequestVoteResponse => false,
             // The node must learn of a new leader, to forward calls to it.
             MessageType::MsgHeartbeat => {
                 let is_news =
@@ -765,6 +818,11 @@ impl RaftNode {
     /// A node exits if its disk fills up. Entries for a node with a nearly full disk are therefore dropped,
     /// as long as the other nodes can form a quorum. So are entries for a node with a stalled disk.
     pub fn take_messages(&mut self) -> Vec<RaftMessage> {
+        let is_syncing = !self.state_writer.is_idle() || self.outgoing.is_holding();
+        if is_syncing != self.report.is_syncing {
+            self.report.is_syncing = is_syncing;
+            self.ping_if_leaderless();
+        }
         let is_established = self.term_if_leader().is_some() && self.raft.raft.commit_to_current_term();
         let checksum = self.consistency.own_checksum();
         let report =
@@ -813,7 +871,8 @@ impl RaftNode {
 
     /// Starts transferring leadership to node `to` (Ongaro's dissertation, section 3.10).
     pub fn transfer_leader(&mut self, to: u64) {
-        if !self.is_disk_stalled(to) {
+        if !self.is_disk_stalled(to) && self.raft.raft.lead_transferee != Some(to) {
+            self.transfer_ticks = 0;
             self.raft.transfer_leader(to);
         }
     }

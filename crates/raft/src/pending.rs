@@ -114,6 +114,11 @@ impl OutgoingMessages {
         self.unpersisted.push_back(UnpersistedReady { ready_number, last_index, messages });
     }
 
+    /// Whether messages wait for the journal.
+    pub(super) fn is_holding(&self) -> bool {
+        self.unpersisted.iter().any(|unpersisted| !unpersisted.messages.is_empty())
+    }
+
     /// Drops held messages that acknowledge entries from `index` on, which are being overwritten.
     pub(super) fn discard_from(&mut self, index: u64) {
         for unpersisted in self.unpersisted.iter_mut().filter(|unpersisted| unpersisted.last_index >= index) {

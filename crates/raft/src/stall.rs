@@ -5,6 +5,10 @@
 
 /// The journal, the vote or the configuration has stalled after this many ticks without progress.
 const STALL_TICKS: u32 = 25;
+/// A disk that is slow all the time gets as long as this many of its fsyncs, which one write can need in a row.
+const STALL_SYNCS: u32 = 4;
+/// The limit that no slow disk can raise.
+const STALL_TICKS_MAX: u32 = 300;
 /// The same for a checkpoint that makes publishes wait. A single step of a large checkpoint can take seconds.
 const BLOCKING_CHECKPOINT_STALL_TICKS: u32 = 35;
 /// The same for a checkpoint that nobody waits for.
@@ -57,6 +61,8 @@ pub(super) struct StallDetector {
     stalled_ticks: u32,
     /// The ticks until a recovered disk counts as responsive.
     recovery_ticks: u32,
+    /// The ticks that the last two fsyncs of the journal took.
+    recent_syncs: [u32; 2],
 }
 
 impl StallDetector {
@@ -65,16 +71,23 @@ impl StallDetector {
         Self::default()
     }
 
+    pub(super) fn record_sync(&mut self, ticks: u32) {
+        self.recent_syncs = [self.recent_syncs[1], ticks];
+    }
+
     /// Updates the health, and logs when a stall begins or ends.
     pub(super) fn tick(&mut self, progress: DiskProgress) {
+        // One long fsync was a stall itself, and says nothing about the usual speed.
+        let usual_sync = self.recent_syncs[0].min(self.recent_syncs[1]);
+        let ticks_max = usual_sync.saturating_mul(STALL_SYNCS).clamp(STALL_TICKS, STALL_TICKS_MAX);
         let checkpoint_ticks_max = if progress.is_checkpoint_blocking {
-            BLOCKING_CHECKPOINT_STALL_TICKS
+            BLOCKING_CHECKPOINT_STALL_TICKS.max(ticks_max)
         } else {
             CHECKPOINT_STALL_TICKS
         };
         let writes = [
-            ("journal", self.journal.tick(progress.journal) >= STALL_TICKS),
-            ("vote or configuration", self.raft_state.tick(progress.raft_state) >= STALL_TICKS),
+            ("journal", self.journal.tick(progress.journal) >= ticks_max),
+            ("vote or configuration", self.raft_state.tick(progress.raft_state) >= ticks_max),
             ("checkpoint", self.checkpoint.tick(progress.checkpoint) >= checkpoint_ticks_max),
         ];
         let stalled_write = writes.into_iter().find_map(|(write, is_stalled)| is_stalled.then_some(write));
@@ -137,6 +150,18 @@ mod tests {
             assert_eq!(after(&mut detector, STALL_TICKS, journal(durable_index)), DiskHealth::Responsive);
         }
         assert_eq!(after(&mut detector, 1000, DiskProgress::default()), DiskHealth::Responsive);
+    }
+
+    #[test]
+    fn a_disk_that_is_always_slow_gets_more_time_and_one_that_was_slow_once_does_not() {
+        for (syncs, ticks_max) in [([0, 20], STALL_TICKS), ([20, 20], 80), ([999, 999], STALL_TICKS_MAX)] {
+            let mut detector = StallDetector::new();
+            for ticks in syncs {
+                detector.record_sync(ticks);
+            }
+            assert_eq!(after(&mut detector, ticks_max, journal(1)), DiskHealth::Responsive);
+            assert_eq!(after(&mut detector, 1, journal(1)), DiskHealth::Stalled);
+        }
     }
 
     #[test]

@@ -32,6 +32,8 @@ pub(super) struct StateWriter {
     worker: Worker<Files, io::Result<()>>,
     /// The latest vote, saved or not.
     vote: Vote,
+    /// The vote of the latest write.
+    submitted_vote: Vote,
     pending: VecDeque<Write>,
     /// The number of finished writes.
     finished: u64,
@@ -46,12 +48,17 @@ impl StateWriter {
         let latest = vote.latest();
         let files = Files { vote, config, has_failed: false };
         let worker = spawner.spawn("bbq-raft-state", files).map_err(RaftError::Disk)?;
-        Ok(Self { worker, vote: latest, pending: VecDeque::new(), finished: 0 })
+        Ok(Self { worker, vote: latest, submitted_vote: latest, pending: VecDeque::new(), finished: 0 })
     }
 
-    /// Starts saving `vote`, unless it is unchanged.
+    /// Saves `vote`, unless it is unchanged.
+    ///
+    /// Of the votes that arrive during a write, only the last is saved, so rival candidates cost at most one more
+    /// write. That is safe: a node never votes again in a term below its saved one.
     pub(super) fn save_vote(&mut self, vote: Vote) {
-        if std::mem::replace(&mut self.vote, vote) != vote {
+        self.vote = vote;
+        if !self.is_saving_vote() && self.submitted_vote != vote {
+            self.submitted_vote = vote;
             self.submit(Write::Vote, move |files| files.vote.save(vote));
         }
     }
@@ -79,6 +86,7 @@ impl StateWriter {
             self.pending.pop_front();
             self.finished += 1;
         }
+        self.save_vote(self.vote);
         Ok(())
     }
 

@@ -12,6 +12,7 @@ use crate::node::RaftNode;
 use crate::replica::Replica;
 use crate::stall::DiskHealth;
 use crate::upgrade::UpgradeStatus;
+use crate::voters;
 
 /// The cluster as one node sees it.
 #[derive(Clone, Debug)]
@@ -24,6 +25,12 @@ pub struct ClusterStatus {
     pub commit_index: u64,
     /// Whether this node's disk is stalled.
     pub is_disk_stalled: bool,
+    /// See [`RaftNode::hears_quorum`].
+    pub hears_quorum: bool,
+    /// The voters that could take over from this leader, best first. Empty on a follower.
+    pub successors: Vec<u64>,
+    /// Whether this leader is transferring its leadership.
+    pub is_transferring: bool,
     pub upgrade: UpgradeStatus,
     /// What the consistency check has found. Only the leader knows.
     pub inconsistency: Option<Inconsistency>,
@@ -153,6 +160,9 @@ pub(super) fn cluster_status(
             last_index,
             commit_index,
             is_disk_stalled,
+            hears_quorum: true,
+            successors: Vec::new(),
+            is_transferring: false,
             upgrade,
             inconsistency: None,
             nodes: Vec::new(),
@@ -165,6 +175,9 @@ pub(super) fn cluster_status(
         last_index,
         commit_index: raft.commit_index(),
         is_disk_stalled,
+        hears_quorum: raft.hears_quorum(),
+        successors: voters::successors(raft),
+        is_transferring: raft.is_transferring(),
         upgrade,
         inconsistency: raft.inconsistency().cloned(),
         nodes,

@@ -1,4 +1,4 @@
-//! The leader's policies: to which voter to transfer leadership, and whether a quorum has disk space.
+//! The leader's policies: when and to which voter to hand over, and whether a quorum has disk space.
 //!
 //! Both depend on the peers' progress and reports, which only the leader knows.
 
@@ -22,36 +22,52 @@ fn candidates(raft: &RaftNode) -> impl Iterator<Item = u64> {
     raft.config().voters.iter().copied().filter(move |&node| node != raft.id() && !raft.is_disk_stalled(node))
 }
 
-/// The best of `nodes` to take over as leader. Prefers voters that are reachable, then those that are not
-/// outvoted by the consistency check, then those with disk space, and then the one with the longest log.
-fn best_of(raft: &RaftNode, nodes: impl Iterator<Item = u64>) -> Option<u64> {
-    let is_draining = |node| raft.peer_report(node).is_some_and(|report| report.is_draining);
-    let ranked = nodes.filter(|&node| !is_draining(node)).filter_map(|node| {
-        let (matched, reachable) = raft.progress(node)?;
-        Some(((reachable, !raft.is_outvoted(node), !raft.is_disk_low(node), matched), node))
-    });
-    ranked.max().map(|(_, node)| node)
+/// The voters that could take over from this leader, best first. The order prefers a voter that is not outvoted by
+/// the consistency check, then one with disk space, then one whose disk has not stalled recently, and then the
+/// longest log.
+pub(super) fn successors(raft: &RaftNode) -> Vec<u64> {
+    let mut ranked = Vec::new();
+    for node in candidates(raft) {
+        if let Some((matched, true)) = raft.progress(node)
+            && let Some(report) = raft.peer_report(node)
+            && !report.is_draining
+        {
+            let is_responsive = report.disk_health == DiskHealth::Responsive;
+            ranked.push(((!raft.is_outvoted(node), !report.disk_low, is_responsive, matched), node));
+        }
+    }
+    ranked.sort_unstable();
+    ranked.into_iter().rev().map(|(_, node)| node).collect()
 }
 
-/// The best voter to take over as leader.
-pub(super) fn best_transferee(raft: &RaftNode) -> Option<u64> {
-    best_of(raft, candidates(raft))
+/// Why a leader should hand over its leadership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HandoverReason {
+    DiskStalled,
+    DiskLow,
+}
+
+/// Whether the best successor's disk is better than that of this leader, whose journal is durable up to
+/// `durable_index`.
+pub(super) fn handover_reason(raft: &RaftNode, durable_index: u64) -> Option<HandoverReason> {
+    if raft.is_disk_stalled(raft.id()) {
+        let successor = *successors(raft).first()?;
+        // The successor has stored what the leader could not. If all disks are slow, none has.
+        let has_stored = raft.progress(successor)?.0 >= raft.last_index().min(durable_index + 1);
+        let is_responsive = raft.peer_report(successor)?.disk_health == DiskHealth::Responsive;
+        return (has_stored && is_responsive && others_have_quorum(raft))
+            .then_some(HandoverReason::DiskStalled);
+    }
+    (raft.is_disk_low(raft.id()) && has_successor_with_space(raft)).then_some(HandoverReason::DiskLow)
+}
+
+fn has_successor_with_space(raft: &RaftNode) -> bool {
+    successors(raft).first().is_some_and(|&node| !raft.is_disk_low(node))
 }
 
 /// Whether the other voters can elect a leader and commit entries without this node.
 pub(super) fn others_have_quorum(raft: &RaftNode) -> bool {
     candidates(raft).filter(|&node| raft.is_reachable(node)).count() > raft.config().voters.len() / 2
-}
-
-/// A voter whose disk is evidently better than that of this leader, which has stalled at `durable_index`: it
-/// has stored what the leader could not, and has not stalled recently. If all disks are slow, there is none.
-pub(super) fn faster_voter(raft: &RaftNode, durable_index: u64) -> Option<u64> {
-    let required_index = raft.last_index().min(durable_index + 1);
-    let is_faster = |node: &u64| {
-        raft.peer_report(*node).is_some_and(|report| report.disk_health == DiskHealth::Responsive)
-            && raft.progress(*node).is_some_and(|(matched, reachable)| reachable && matched >= required_index)
-    };
-    best_of(raft, candidates(raft).filter(is_faster))
 }
 
 /// The free bytes that the disks of a majority of the voters have. `None` if too few are reachable and have
@@ -80,7 +96,7 @@ pub(super) fn peer_disk_space(raft: &RaftNode) -> PeerDiskSpace {
     let any_disk_low = raft.config().voters.iter().any(|node| raft.is_disk_low(*node));
     if any_disk_low && !raft.quorum_has_disk_space() {
         PeerDiskSpace::Exhausted
-    } else if best_transferee(raft).is_some_and(|node| !raft.is_disk_low(node)) {
+    } else if has_successor_with_space(raft) {
         PeerDiskSpace::Available
     } else {
         PeerDiskSpace::NoAlternative

@@ -42,7 +42,9 @@ impl Spawner {
         let task = async move {
             while let Some(operation) = queue.recv().await {
                 poll_fn(|cx| threads.poll_yield(cx)).await;
-                _ = finished.send(operation(&mut state));
+                let result = operation(&mut state);
+                poll_fn(|cx| threads.poll_yield(cx)).await;
+                _ = finished.send(result);
                 wake.notify_one();
             }
         };

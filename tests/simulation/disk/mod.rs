@@ -120,6 +120,7 @@ struct State {
     /// Delayed syncs: the operation count at which each happens, and its inode.
     late_syncs: Vec<(u64, u64)>,
     operations: u64,
+    syncs: u64,
     segment_syncs: u64,
     /// The planned crash.
     crash_after: Option<(CrashPoint, Crash)>,
@@ -155,6 +156,7 @@ impl SimDisk {
             bug,
             late_syncs: Vec::new(),
             operations: 0,
+            syncs: 0,
             segment_syncs: 0,
             crash_after: None,
             image: None,
@@ -170,6 +172,11 @@ impl SimDisk {
 
     fn with<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
         f(&mut self.0.lock().unwrap())
+    }
+
+    /// How often anything was synced.
+    pub fn syncs(&self) -> u64 {
+        self.with(|state| state.syncs)
     }
 
     /// How often entries of the journal were synced.
@@ -261,6 +268,9 @@ impl State {
         self.trace = (self.trace.rotate_left(5) ^ detail).wrapping_mul(0x517c_c1b7_2722_0a95);
         self.trace = self.trace.rotate_left(3) ^ kind as u64;
         self.operations += 1;
+        if matches!(kind, Op::SyncDirectory | Op::SyncData | Op::SyncAll | Op::Persist) {
+            self.syncs += 1;
+        }
         let (due, late_syncs): (Vec<_>, _) =
             std::mem::take(&mut self.late_syncs).into_iter().partition(|(at, _)| *at <= self.operations);
         self.late_syncs = late_syncs;

@@ -239,7 +239,7 @@ async fn no_handover_begins_towards_a_node_that_has_just_frozen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_held_call_keeps_its_deadline_and_a_held_long_poll_does_not_wait_again() {
+async fn a_slow_upload_holds_up_no_other_call_and_a_held_long_poll_does_not_wait_again() {
     let cluster = start(3).await;
     cluster.make_leader(0).await;
     cluster.client().create_queue("empty", proto::QueueSettings::default()).await.unwrap();
@@ -247,11 +247,11 @@ async fn a_held_call_keeps_its_deadline_and_a_held_long_poll_does_not_wait_again
     let channel = raw::channel(cluster.node(0)).await;
     let mut node = Raw::over(&channel, &token);
     node.queues.publish(publish_request(1)).await.unwrap();
-    let poll = async |timeout_s| {
+    let poll = async || {
         let wait = Duration::from_secs(60).try_into().ok();
         let mut request =
             tonic::Request::new(proto::ReceiveRequest { queue: "empty".into(), wait, ..Default::default() });
-        request.set_timeout(Duration::from_secs(timeout_s));
+        request.set_timeout(Duration::from_secs(50));
         node.clone().queues.receive(request).await
     };
     let until_polling = async || {
@@ -262,14 +262,15 @@ async fn a_held_call_keeps_its_deadline_and_a_held_long_poll_does_not_wait_again
     // A handover waits twice for begun calls, and holds new ones the second time. Each wait begins by ending the polls.
     let first = BegunPublish::start(channel.clone(), &token).await;
     let calls = async {
-        poll(50).await.unwrap();
+        poll().await.unwrap();
         let second = BegunPublish::start(channel.clone(), &token).await;
-        tokio::join!(poll(50), until_polling().then(|()| first.finish())).0.unwrap();
-        let expire_and_release = async {
-            poll(1).await.unwrap_err();
-            second.finish().await;
-        };
-        tokio::join!(poll(50), expire_and_release).0.unwrap();
+        tokio::join!(poll(), until_polling().then(|()| first.finish())).0.unwrap();
+        // The second upload never arrives, and `drain_timeout_ms` is longer than the test.
+        let mut publisher = node.clone();
+        let (polled, published) = tokio::join!(poll(), publisher.queues.publish(publish_request(1)));
+        assert!(polled.is_ok() && published.is_ok(), "{polled:?} {published:?}");
+        assert_eq!(cluster.leader().await, 1);
+        drop(second);
     };
     tokio::join!(calls, until_polling().then(|()| cluster.make_leader(1)));
 }

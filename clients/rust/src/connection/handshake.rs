@@ -64,6 +64,11 @@ pub(super) fn from_io(url: &str, error: &io::Error) -> Error {
         (_, Some(rustls::Error::AlertReceived(alert))) if CERTIFICATE_ALERTS.contains(alert) => {
             bad_client_certificate(url, *alert)
         }
+        (_, Some(rustls::Error::AlertReceived(Alert::UnrecognisedName))) => unreachable(
+            url,
+            "the node waits for its peers, and serves once it has joined a cluster; start the other nodes of \
+             cluster.peers, and see this node's log. A proxy answers in the same way for a name that it does not serve",
+        ),
         (_, Some(rustls::Error::InvalidMessage(_))) => {
             unreachable(url, "the server at that address does not speak TLS; is it the right port?")
         }

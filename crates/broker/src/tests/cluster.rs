@@ -267,6 +267,7 @@ async fn leadership_leaves_a_full_disk_and_a_full_majority_refuses_only_publishe
     cluster.publish(&queue, 1).await;
     let (first, _) = cluster.leader().await;
     cluster.disks[position(first)].set_free_bytes(FREE / 2);
+    cluster.hand_over_for(first, raft::HandoverReason::DiskLow).await;
     let mut leadership = cluster.members[position(first)].as_ref().unwrap().node.leadership.clone();
     leadership.wait_for(|leadership| matches!(leadership, Leadership::Remote(_))).await.unwrap();
 
@@ -344,6 +345,16 @@ impl Cluster {
             .await;
     }
 
+    /// Does the server's part of a handover: waits until the leader `id` asks for one, and transfers its leadership.
+    async fn hand_over_for(&self, id: u64, reason: raft::HandoverReason) {
+        let node = &self.members[position(id)].as_ref().unwrap().node;
+        node.handover_reason.clone().wait_for(|asked| *asked == Some(reason)).await.unwrap();
+        while let Some(&successor) = self.status(id).await.successors.first() {
+            node.commands.send(NodeCommand::TransferLeader(successor)).ok().unwrap();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
     async fn until_stalled(&self, id: u64) {
         let mut is_stalled = self.members[position(id)].as_ref().unwrap().node.is_disk_stalled.clone();
         let stalled = tokio::time::timeout(Duration::from_secs(60), is_stalled.wait_for(|it| *it));
@@ -387,6 +398,7 @@ async fn a_leader_whose_disk_hangs_becomes_a_follower_and_takes_no_entries_until
     for _ in 0..10 {
         cluster.publish(&queue, 1).await;
     }
+    cluster.hand_over_for(hung, raft::HandoverReason::DiskStalled).await;
     // It follows the new leader although it cannot save the new term.
     let mut leadership = cluster.members[position(hung)].as_ref().unwrap().node.leadership.clone();
     leadership.wait_for(|leadership| matches!(leadership, Leadership::Remote(_))).await.unwrap();

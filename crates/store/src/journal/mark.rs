@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - Both slots of the file claim only what is already durable. A power loss may leave the mark stale by
-//!   [`SYNC_DELAY`], but never ahead of the other files.
+//!   [`SYNC_DELAY_MIN`], or by more on a slow disk, but never ahead of the other files.
 //! - One slot is overwritten only while the other is durable, so every crash leaves a valid one.
 
 use std::io::{self, ErrorKind, Read as _};
@@ -25,7 +25,11 @@ pub(super) const MARK_FILE: &str = "mark";
 /// Each slot has a block to itself, so that a torn write of one cannot affect the other.
 const SLOT_BYTES: usize = 4096;
 /// How long a change of the mark may wait for its fsync.
-const SYNC_DELAY: Duration = Duration::from_secs(1);
+const SYNC_DELAY_MIN: Duration = Duration::from_secs(1);
+/// Appends wait while the mark is synced. On a slow disk, the delay therefore grows to this multiple of the time that
+/// a sync takes, up to [`SYNC_DELAY_MAX`].
+const SYNC_DELAY_FACTOR: u32 = 10;
+const SYNC_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// The claims of `journal/mark`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -146,6 +150,7 @@ pub(super) struct MarkFile {
     file: Box<dyn DiskFile>,
     newest: Slot,
     sync_deadline: Option<Instant>,
+    sync_delay: Duration,
 }
 
 impl MarkFile {
@@ -170,7 +175,12 @@ impl MarkFile {
     /// After a kill or a failed fsync, the slot of `found` that was written last may be only in the page cache,
     /// and another fsync may skip it. So that slot is written again before the other is touched.
     fn start(file: Box<dyn DiskFile>, found: &Slots, mark: Mark) -> io::Result<Self> {
-        let mut file = Self { file, newest: found.newest().unwrap_or_default(), sync_deadline: None };
+        let mut file = Self {
+            file,
+            newest: found.newest().unwrap_or_default(),
+            sync_deadline: None,
+            sync_delay: SYNC_DELAY_MIN,
+        };
         if let [Some(first), second] = found.0
             && second.is_none_or(|second| second == first)
         {
@@ -197,15 +207,17 @@ impl MarkFile {
     /// Makes the mark durable in both slots.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         if self.sync_deadline.take().is_some() {
+            let started = Instant::now();
             self.file.sync_data()?;
             self.copy_to_second_slot()?;
+            self.sync_delay = (started.elapsed() * SYNC_DELAY_FACTOR).clamp(SYNC_DELAY_MIN, SYNC_DELAY_MAX);
         }
         Ok(())
     }
 
     fn write_first_slot(&mut self, mark: Mark) -> io::Result<()> {
         self.newest = Slot { write_counter: self.newest.write_counter.wrapping_add(1), mark };
-        self.sync_deadline.get_or_insert_with(|| Instant::now() + SYNC_DELAY);
+        self.sync_deadline.get_or_insert_with(|| Instant::now() + self.sync_delay);
         self.write_slot(0)
     }
 

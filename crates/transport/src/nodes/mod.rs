@@ -167,7 +167,10 @@ pub(super) async fn accept(
     })
 }
 
-/// Answers queries on `listener` and closes every other connection, for a server that is not a member yet.
+/// The fatal TLS alert `unrecognized_name` (RFC 6066, section 3): the server has no certificate for its name.
+const NO_CERTIFICATE_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
+
+/// Answers queries on `listener` and refuses every other connection, for a server that is not a member yet.
 /// Returns only if the listener cannot be used.
 pub async fn serve_queries(listener: &std::net::TcpListener, handler: Arc<dyn NodeHandler>) -> io::Error {
     let listener = listener.try_clone().and_then(|listener| {
@@ -191,9 +194,12 @@ pub async fn serve_queries(listener: &std::net::TcpListener, handler: Arc<dyn No
         };
         let handler = Arc::clone(&handler);
         connections.spawn(timeout(PEER_TIMEOUT, async move {
-            let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await.ok()?;
-            let protocol = offered_protocol(&hello).filter(|&protocol| protocol == ALPN_QUERY)?;
-            accept(handler, hello, protocol).await.map(drop).ok()
+            let mut hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await.ok()?;
+            if offered_protocol(&hello) != Some(ALPN_QUERY) {
+                // The certificate for clients comes with the cluster, so an alert is the only possible answer.
+                return hello.io.write_all(&NO_CERTIFICATE_ALERT).await.ok();
+            }
+            accept(handler, hello, ALPN_QUERY).await.map(drop).ok()
         }));
     }
 }
