@@ -88,6 +88,13 @@ impl Load {
         eventually("a publish is confirmed", async || is_confirmed().then_some(())).await;
     }
 
+    /// Waits for the next confirm, which may be that of a call that a handover has held.
+    async fn until_next_confirm(&self) {
+        let last_confirmed = || self.results.last_confirmed.load(Ordering::Relaxed);
+        let before = last_confirmed();
+        eventually("a publish is confirmed", async || (last_confirmed() > before).then_some(())).await;
+    }
+
     fn errors(&self) -> Vec<String> {
         self.results.errors.lock().unwrap().iter().map(Status::to_string).collect()
     }
@@ -127,13 +134,13 @@ async fn a_transfer_and_a_stop_of_the_leader_fail_no_call() {
         let node_id = slow.cluster.node_id(1).await;
         let started = Instant::now();
         slow.cluster.admin().transfer_leader(node_id).await.unwrap();
-        load.until_confirmed().await;
+        load.until_next_confirm().await;
         check_failover("a transfer", sync_ms, started.elapsed());
 
         let started = Instant::now();
         slow.cluster.node(1).signal(rustix::process::Signal::TERM);
         eventually("another node leads", async || (slow.cluster.leader().await != 1).then_some(())).await;
-        load.until_confirmed().await;
+        load.until_next_confirm().await;
         check_failover("a stop", sync_ms, started.elapsed());
         assert!(slow.cluster.until_exited(1).await.success());
         slow.cluster.restart(1).await;
