@@ -218,14 +218,11 @@ groups:
           description: "At 100% its new queues, deduplication ids or delayed messages are refused, or its consumers get no more messages. Raise `memory` or the container's limit, and restart the server."
 
       - alert: BbqConnectionsNearLimit
-        # HTTP/1.1 and HTTP/2 share one limit.
-        expr: |
-          bbq_connections / bbq_connections_max > 0.4
-          or (bbq_connections{transport="h2"} + ignoring(transport) group_left bbq_connections{transport="h1"}) / bbq_connections_max > 0.4
+        expr: sum without (transport) (bbq_connections{transport!="web"}) / bbq_connections_max > 0.4
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its {{ $labels.transport }} connections."
+          summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its connections."
           description: "The clients that share a token name are refused at 50%. Share one client within each process, or raise `memory` and the limit on open files."
 
       - alert: BbqCertificateExpiring

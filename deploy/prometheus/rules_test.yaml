@@ -35,7 +35,7 @@ tests:
       - { series: bbq_commit_seconds_count, values: '0+100x120' }
       - { series: 'bbq_limit_used_ratio{setting="memory"}', values: '0.9x120' }
       - { series: 'bbq_connections{transport="h2"}', values: '45x120' }
-      - { series: 'bbq_connections_max{transport="h2"}', values: '100x120' }
+      - { series: 'bbq_connections_max', values: '100x120' }
       - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="server"}', values: '1000000x120' }
       - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="ca"}', values: '2000000x120' }
       - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="client_ca"}', values: '2000000x120' }
@@ -123,17 +123,15 @@ tests:
           - { labels: '{schedule="hung-minutely"}', value: 1 }
           - { labels: '{schedule="hung-daily"}', value: 1 }
 
-  - name: HTTP/1.1 and HTTP/2 connections count towards one limit
+  - name: the connections of all transports count towards one limit
     interval: 1m
     input_series:
       - { series: 'bbq_connections{instance="busy",transport="h1"}', values: '25x20' }
       - { series: 'bbq_connections{instance="busy",transport="h2"}', values: '20x20' }
-      - { series: 'bbq_connections_max{instance="busy",transport="h1"}', values: '100x20' }
-      - { series: 'bbq_connections_max{instance="busy",transport="h2"}', values: '100x20' }
+      - { series: 'bbq_connections_max{instance="busy"}', values: '100x20' }
       - { series: 'bbq_connections{instance="quiet",transport="h1"}', values: '15x20' }
       - { series: 'bbq_connections{instance="quiet",transport="h2"}', values: '20x20' }
-      - { series: 'bbq_connections_max{instance="quiet",transport="h1"}', values: '100x20' }
-      - { series: 'bbq_connections_max{instance="quiet",transport="h2"}', values: '100x20' }
+      - { series: 'bbq_connections_max{instance="quiet"}', values: '100x20' }
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertname="BbqConnectionsNearLimit",alertstate="firing"})
         eval_time: 20m
@@ -232,7 +230,7 @@ tests:
       - { series: bbq_commit_seconds_count, values: '0+100x120' }
       - { series: 'bbq_limit_used_ratio{setting="memory"}', values: '0.1x120' }
       - { series: 'bbq_connections{transport="h2"}', values: '10x120' }
-      - { series: 'bbq_connections_max{transport="h2"}', values: '100x120' }
+      - { series: 'bbq_connections_max', values: '100x120' }
       - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="server"}', values: '2000000x120' }
       - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="ca"}', values: '10000000x120' }
       - { series: 'bbq_certificate_expiry_timestamp_seconds{kind="client_ca"}', values: '10000000x120' }

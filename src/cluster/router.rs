@@ -36,7 +36,7 @@ use super::forward::{MAY_BE_BUSY_HEADER, retry_elsewhere_response};
 use super::gate::CallKind;
 use super::handle::Cluster;
 use super::route::{ELECTION_WAIT_MAX, FORMING_MESSAGE, Route, Stack};
-use crate::middleware::admission::{Consumers, claim_connection};
+use crate::middleware::admission::{AdmissionLayer, claim_connection};
 use crate::middleware::deadline;
 use crate::middleware::upload::UploadLayer;
 
@@ -63,8 +63,8 @@ pub struct Router {
     /// The value of [`NODES_HEADER`].
     nodes_header: watch::Receiver<Option<HeaderValue>>,
     forwarded_streams: ForwardedStreams,
-    /// Counts the consumers that this node forwards, each of which may fill a flow-control window here.
-    forwarded_consumers: Consumers,
+    /// Limits the calls that this node forwards or holds.
+    admission: AdmissionLayer,
     uploads: UploadLayer,
     public: Arc<Stack>,
     cluster: Arc<Cluster>,
@@ -73,12 +73,17 @@ pub struct Router {
 impl Router {
     /// Creates the router of this node. It gives health and reflection to `public`.
     #[must_use]
-    pub fn new(cluster: Arc<Cluster>, public: Stack, uploads: UploadLayer) -> Self {
+    pub fn new(
+        cluster: Arc<Cluster>,
+        public: Stack,
+        uploads: UploadLayer,
+        admission: AdmissionLayer,
+    ) -> Self {
         Self {
             route: cluster.route(),
             nodes_header: cluster.nodes_header.subscribe(),
             forwarded_streams: ForwardedStreams::default(),
-            forwarded_consumers: Consumers::new(uploads.pressure().clone()),
+            admission,
             uploads,
             public: Arc::new(public),
             cluster,
@@ -141,6 +146,7 @@ impl Router {
         {
             claim_connection(&mut request, identity, self.uploads.pressure())?;
         }
+        let permits = self.admission.admit_forwarded(&mut request, identity.as_deref())?;
         let owner = identity.map(|identity| identity.owner.clone());
         let mut started = Instant::now();
         loop {
@@ -165,10 +171,6 @@ impl Router {
                     return Ok(retry_elsewhere_response(&no_leader("the leader has changed; try again")));
                 }
                 Route::Forward(forwarder) => {
-                    let permit = match &owner {
-                        Some(owner) => self.forwarded_consumers.admit(&request, owner)?,
-                        None => None,
-                    };
                     let connection = match forwarder.connect(owner.clone()).await {
                         Ok(connection) => connection,
                         // Nothing was sent. The leader may have handed over and stopped just now.
@@ -177,8 +179,7 @@ impl Router {
                     };
                     FinishSignal::add_source(request.extensions_mut(), self.cluster.draining.clone());
                     let response = forwarder.send(connection, request).await;
-                    let Some(permit) = permit else { return Ok(response) };
-                    return Ok(response.map(|body| guard_until_end(body, permit)));
+                    return Ok(response.map(|body| guard_until_end(body, permits)));
                 }
                 // Repairing and forming can take minutes, so the call does not wait for them.
                 Route::Repairing(cause) => {

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use bbq_api::reason::Reason;
 use bbq_broker::{LoneNamespace, Pool};
 use bbq_limits::{MemoryPressure, Slots};
+use bbq_transport::{ConnectionSlots, StreamPool};
 use bbq_types::{MemoryBudget, RowKind, remaining_queue_share, remaining_share};
 use tonic::Code;
 
@@ -90,9 +91,10 @@ fn render(template: &str, budgets: [u64; 2], constants: &Constants) -> String {
 fn figures(budget: MemoryBudget, constants: &Constants) -> HashMap<&'static str, u64> {
     let mut config = Config { memory: Memory::Fixed(budget), ..Config::default() };
     config.fit(AvailableMemory { cgroup: None, machine: u64::MAX });
-    let Config { limits, broker, http2, http3, quic, web, operations, jwt, store, .. } = config;
+    let Config { limits, broker, http2, quic, web, operations, jwt, store, .. } = config;
 
     let lone = |limit: u64| remaining_share(limit, 0, 0);
+    let connections_max = ConnectionSlots::capacity_for(config.budget);
     let calls = LoneCalls::measure(limits.calls);
     let buffers = bbq_api::buffers::BufferPool::new(budget.requests(), MemoryPressure::new(budget));
 
@@ -127,7 +129,7 @@ fn figures(budget: MemoryBudget, constants: &Constants) -> HashMap<&'static str,
         ("broker.routed_sub_queues", broker.routed_sub_queues as u64),
         ("broker.queues_in_metrics", broker.queues_in_metrics as u64),
         ("broker.token_bytes", broker.token_bytes_max()),
-        ("http2.connections_max", http2.connections_max as u64),
+        ("connections_max", connections_max as u64),
         ("http2.unauthenticated_max", http2.unauthenticated_max as u64),
         ("http2.authentication_timeout_ms", http2.authentication_timeout_ms),
         ("http2.early_cancels_burst", http2.early_cancels_burst.into()),
@@ -150,8 +152,8 @@ fn figures(budget: MemoryBudget, constants: &Constants) -> HashMap<&'static str,
         ("new_jwts", lone(constants.value("WAITING_MAX", "jwt"))),
         ("upload_bytes", lone(buffers.shared_bytes())),
         ("unsent_bytes", lone(broker.unsent_bytes_max)),
-        ("tcp_connections", lone_connections(http2.connections_max)),
-        ("quic_connections", lone_connections(http3.connections_max)),
+        ("connections", lone_connections(connections_max)),
+        ("table_streams", lone(StreamPool::new(config.budget).limit()) / bbq_transport::h2::STREAM_BYTES),
         ("web_connections", lone_connections(web.connections_max)),
         ("producer_bytes", lone(namespace.retained_results_limit())),
         ("producers", lone(namespace.retained_results_limit()) / bbq_types::PRODUCER_BYTES),
@@ -171,7 +173,7 @@ fn figures(budget: MemoryBudget, constants: &Constants) -> HashMap<&'static str,
     ])
 }
 
-/// How many of a listener's `limit` connections one token name can have.
+/// How many of `limit` connections one token name can have.
 fn lone_connections(limit: usize) -> u64 {
     let slots = Slots::new(limit as u64, 0);
     let connect = || slots.admit(&(), ()).ok().filter(|(slot, _)| slot.pin(&()).is_ok());

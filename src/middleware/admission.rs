@@ -16,7 +16,7 @@ use std::task::{Context, Poll};
 use bbq_api::rejection::{MaybeRejected, OnlyToResume, Rejection, SharedLimit};
 use bbq_auth::AbortSignal;
 use bbq_auth::identity::{Identity, Permission};
-use bbq_limits::{FairSemaphore, MemoryPressure, Permit, ShareExhausted, Slot, Slots};
+use bbq_limits::{FairSemaphore, MemoryPressure, Permit, ShareExhausted, Slot, Slots, TableFull};
 use bbq_transport::ConnectionSlot;
 use bbq_transport::body::{Guarded, ResetSignal, guard_until_end};
 use bbq_transport::{PeerInfo, Transport};
@@ -47,7 +47,7 @@ const CONSUMERS_PER_CONNECTION: u64 = 1000;
 
 /// The number of consumers that each caller may have however low memory is.
 const CONSUMERS_GUARANTEED: u64 = 16;
-/// The number of connections to each listener that a caller may have however low memory is.
+/// The number of connections that a caller may have however low memory is.
 const CONNECTIONS_GUARANTEED: u64 = 8;
 
 /// An RPC path and its permissions, any one of which suffices. An empty list allows every caller.
@@ -102,6 +102,26 @@ pub fn layer(settings: AdmissionSettings) -> AdmissionLayer {
         unauthenticated_calls: Slots::new(settings.unauthenticated_calls as u64, 0),
         pressure: settings.pressure,
     }))
+}
+
+impl AdmissionLayer {
+    /// Admits a call that this node forwards, or holds until there is a leader. Such a call takes memory here, so it
+    /// counts against the same shares as on the leader. Permissions and quotas are left to the leader.
+    ///
+    /// # Errors
+    /// If the caller holds its share of such calls. All callers without an `identity` have one share.
+    pub fn admit_forwarded(
+        &self,
+        request: &mut Request<Body>,
+        identity: Option<&Identity>,
+    ) -> Result<Permits, Rejection> {
+        let owner =
+            identity.map_or_else(|| Owner::Token("unidentified".into()), |identity| identity.owner.clone());
+        let permits = self.0.admit_call(request, &owner, identity);
+        // The leader decides that anew, from its own counts.
+        request.extensions_mut().remove::<OnlyToResume>();
+        permits
+    }
 }
 
 impl<S> Layer<S> for AdmissionLayer {
@@ -237,23 +257,43 @@ impl Admission {
         let path = request.uri().path();
         self.check_permission(path, identity)?;
         let quota = self.acquire_quota(path, identity)?;
+        Ok(Permits { _quota: quota, ..self.admit_call(request, &identity.owner, Some(identity))? })
+    }
+
+    /// Takes the permits for the call's memory.
+    fn admit_call(
+        &self,
+        request: &mut Request<Body>,
+        owner: &Owner,
+        identity: Option<&Identity>,
+    ) -> Result<Permits, Rejection> {
+        let path = request.uri().path();
+        if let Some(TableFull { owner, usage, .. }) = request.extensions().get()
+            && !SETTLING_PATHS.contains(&path)
+        {
+            return Err(Rejection::ShareExceeded {
+                limit: SharedLimit::STREAM_TABLES,
+                owner: owner.clone(),
+                usage: *usage,
+            });
+        }
         let admitted = self
-            .acquire_call(path, identity)
-            .and_then(|call| Ok((call, self.consumers.admit(request, &identity.owner)?)));
+            .acquire_call(path, owner, identity)
+            .and_then(|call| Ok((call, self.consumers.admit(request, owner)?)));
         let (call, consumer) = match admitted {
             Ok(permits) => permits,
             // Only the body tells whether a subscription resumes leases, so the service has the last word.
             Err(rejection) if path == SUBSCRIBE_PATH => {
-                let Ok(call) = self.calls.resuming.try_acquire(&identity.owner, 1) else {
+                let Ok(call) = self.calls.resuming.try_acquire(owner, 1) else {
                     return Err(rejection);
                 };
-                let consumer = self.consumers.admit_to_connection(request, &identity.owner)?;
+                let consumer = self.consumers.admit_to_connection(request, owner)?;
                 request.extensions_mut().insert(OnlyToResume(rejection));
                 (call, Some(consumer))
             }
             Err(rejection) => return Err(rejection),
         };
-        Ok(Permits { _quota: quota, _call: call, _consumer: consumer })
+        Ok(Permits { _quota: None, _call: call, _consumer: consumer })
     }
 
     /// Requires the permission on at least one queue, so that other callers cannot make the server buffer a
@@ -293,8 +333,12 @@ impl Admission {
     }
 
     /// Sheds load: takes a permit from the caller's fair share of calls, or else from the admins' reserve.
-    fn acquire_call(&self, path: &str, identity: &Identity) -> Result<Permit<Owner>, Rejection> {
-        let owner = &identity.owner;
+    fn acquire_call(
+        &self,
+        path: &str,
+        owner: &Owner,
+        identity: Option<&Identity>,
+    ) -> Result<Permit<Owner>, Rejection> {
         let (limit, acquired) = if self.streaming_paths.contains(&path) {
             (SharedLimit::STREAMS, self.calls.streams.try_acquire(owner, 1))
         } else if SETTLING_PATHS.contains(&path) {
@@ -307,7 +351,7 @@ impl Admission {
             Err(usage) => usage,
         };
         if path.starts_with(ADMIN_SERVICE_PREFIX)
-            && identity.is_admin()
+            && identity.is_some_and(Identity::is_admin)
             && let Ok(permit) = self.admin_calls.try_acquire(owner, 1)
         {
             return Ok(permit);
@@ -405,10 +449,8 @@ fn pin_connection(
 
 /// Keeps consumers from filling their connection, and from multiplying while memory is low, because a
 /// consumer's call lasts. Acks and all other calls pass, so that the existing consumers can finish their work.
-///
-/// A follower has its own count of the consumers that it forwards. Clones share the counts.
-#[derive(Clone, Debug)]
-pub struct Consumers {
+#[derive(Debug)]
+struct Consumers {
     by_owner: FairSemaphore<Owner>,
     /// By the client's address and port.
     by_connection: FairSemaphore<Arc<str>>,
@@ -417,14 +459,13 @@ pub struct Consumers {
 
 /// The permits that a consumer holds until its response ends.
 #[derive(Debug)]
-pub struct ConsumerPermits {
+struct ConsumerPermits {
     _owner: Option<Permit<Owner>>,
     _connection: Option<Permit<Arc<str>>>,
 }
 
 impl Consumers {
-    #[must_use]
-    pub fn new(pressure: MemoryPressure) -> Self {
+    fn new(pressure: MemoryPressure) -> Self {
         Self {
             by_owner: FairSemaphore::new(FairShare::default()),
             by_connection: FairSemaphore::new(FairShare::default()),
@@ -434,13 +475,8 @@ impl Consumers {
 
     /// Admits a call of `owner`. Returns `None` if it is not a consumer.
     ///
-    /// # Errors
-    /// If its connection has too many consumers, or if memory is low and `owner` has enough of them.
-    pub fn admit(
-        &self,
-        request: &Request<Body>,
-        owner: &Owner,
-    ) -> Result<Option<ConsumerPermits>, Rejection> {
+    /// Fails if its connection has too many consumers, or if memory is low and `owner` has enough of them.
+    fn admit(&self, request: &Request<Body>, owner: &Owner) -> Result<Option<ConsumerPermits>, Rejection> {
         if !CONSUMER_PATHS.contains(&request.uri().path()) {
             return Ok(None);
         }

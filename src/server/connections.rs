@@ -1,16 +1,15 @@
 //! Connection limits and connection metrics.
 //!
 //! Each TCP connection needs a file descriptor, and the store needs some too. The server lowers its limit
-//! on HTTP/2 connections at startup if necessary, so that clients cannot use up the store's descriptors.
+//! on connections at startup if necessary, so that clients cannot use up the store's descriptors.
 
 use std::sync::{Arc, OnceLock};
 
-use bbq_transport::h2::H2Settings;
-use bbq_transport::{Transport, TransportObserver, descriptors};
+use bbq_transport::{ConnectionSlots, Transport, TransportObserver, descriptors};
 
 use crate::config::Config;
 
-/// The number of HTTP/2 connections below which the descriptor limit deserves a warning.
+/// The number of connections below which the descriptor limit deserves a warning.
 const CONNECTIONS_EXPECTED: usize = 8192;
 
 /// Records connection and stream events as metrics.
@@ -27,43 +26,29 @@ impl MetricsObserver {
     }
 }
 
-/// Raises the process's file descriptor limit, and returns HTTP/2 settings that fit within it.
+/// Raises the process's file descriptor limit, and returns the slots that HTTP/3, HTTP/2, HTTP/1.1, the
+/// plaintext listener and SQS share. The slots fit both that limit and the memory budget.
 ///
 /// # Errors
 /// If the limit is too low to serve any connection.
-pub(super) fn fit_to_descriptor_limit(config: &Config) -> Result<H2Settings, descriptors::FdLimitTooLow> {
+pub(super) fn slots(config: &Config) -> Result<ConnectionSlots, descriptors::FdLimitTooLow> {
     let limit = descriptors::raise_limit();
-    // The SQS listener has the same limit as those for HTTP/2.
-    let http2_listener_count =
-        1 + usize::from(config.plaintext.listen.0.is_some()) + usize::from(config.sqs.listen.0.is_some());
     // The operations listener serves health checks and metrics.
     let operations_connections_max =
         if config.operations_listen.0.is_some() { config.operations.connections_max } else { 0 };
     let web_connections_max = if config.web.listen.0.is_some() { config.web.connections_max } else { 0 };
-    let per_listener_max = descriptors::connections_per_listener(
+    let descriptors_max = descriptors::connections_within(
         limit,
         operations_connections_max.saturating_add(web_connections_max),
-        http2_listener_count,
     )?;
-    let configured_max = config.http2.connections_max;
-    if configured_max.min(CONNECTIONS_EXPECTED) > per_listener_max {
+    let memory_max = ConnectionSlots::capacity_for(config.budget);
+    if memory_max.min(CONNECTIONS_EXPECTED) > descriptors_max {
         tracing::warn!(
-            "the limit on HTTP/2 connections was lowered to {per_listener_max} to fit the limit of {limit} \
-             open files; raise that (ulimit -n, or LimitNOFILE= in systemd) to accept up to {configured_max}"
+            "the limit on connections was lowered to {descriptors_max} to fit the limit of {limit} open files; \
+             raise that (ulimit -n, or LimitNOFILE= in systemd) to accept up to {memory_max}"
         );
     }
-    Ok(H2Settings { connections_max: configured_max.min(per_listener_max), ..config.http2.clone() })
-}
-
-/// Exports the limits of the listeners for applications, so that an alert can come before a refusal.
-pub(super) fn record_limits(config: &Config) {
-    let tcp_max = config.http2.connections_max;
-    let quic_max = config.http3.connections_max;
-    for (transport, limit) in
-        [("h3", quic_max), ("h2", tcp_max), ("h2c", tcp_max), ("h1", tcp_max), ("sqs", tcp_max)]
-    {
-        metrics::gauge!("bbq_connections_max", "transport" => transport).set(limit as f64);
-    }
+    Ok(ConnectionSlots::new(memory_max.min(descriptors_max)))
 }
 
 /// Returns an observer that records the listeners' connections and streams as gauges.

@@ -12,9 +12,8 @@ use bbq_auth::Authenticator;
 use bbq_sqs::{Buffers, Sqs};
 use bbq_telemetry::operations::Readiness;
 use bbq_transport::gateway::{self, Gateway, Listener};
-use bbq_transport::h2::H2Settings;
 use bbq_transport::tls::ServerIdentity;
-use bbq_transport::{Drain, TransportObserver};
+use bbq_transport::{ConnectionSlots, Drain, TransportObserver};
 use bbq_web::{Logins, OriginGuard, Translator, Web};
 use tokio::task::JoinSet;
 
@@ -43,9 +42,10 @@ impl Gateways<'_> {
         let on_loopback = address.ip().is_loopback();
         let guard = OriginGuard::new(on_loopback, config.tls.names.clone());
         let web = Web::new(translator, guard, logins);
-        let settings = H2Settings { connections_max: config.web.connections_max, ..config.http2.clone() };
+        let settings = config.http2.clone();
+        let slots = ConnectionSlots::new(config.web.connections_max);
         let identity = (!on_loopback).then_some(self.identity);
-        let listener = Listener { gateway: Gateway::Web, socket: listener, identity };
+        let listener = Listener { gateway: Gateway::Web, socket: listener, identity, slots };
         self.tasks.spawn(gateway::serve(
             listener,
             web,
@@ -61,6 +61,7 @@ impl Gateways<'_> {
     pub(super) fn start_sqs(
         &mut self,
         listener: TcpListener,
+        slots: ConnectionSlots,
         client: LocalClient,
         authenticator: Arc<Authenticator>,
         pool: Arc<BufferPool>,
@@ -85,7 +86,7 @@ impl Gateways<'_> {
         let settings = config.http2.clone();
         let drain = self.drain.clone();
         let observer = Arc::clone(&self.observer);
-        let listener = Listener { gateway: Gateway::Sqs, socket: listener, identity };
+        let listener = Listener { gateway: Gateway::Sqs, socket: listener, identity, slots };
         self.tasks.spawn(gateway::serve(listener, sqs, settings, drain, observer)?);
         Ok(format!("{scheme}://{}", first_start::replace_wildcard_address(address)))
     }

@@ -43,7 +43,7 @@ use bbq_telemetry::operations::{
 use bbq_transport::h2::{self, PlainListener};
 use bbq_transport::socket::bind_tcp;
 use bbq_transport::tls::{GeneratedCertificate, GeneratedFiles};
-use bbq_transport::{Drain, ListenerEnv, WindowPool, h3, http1, quic};
+use bbq_transport::{Drain, ListenerEnv, StreamPool, WindowPool, h3, http1, quic};
 use bbq_web::{IssueCodes, Logins, Translator};
 pub use check::check;
 use gateways::Gateways;
@@ -59,6 +59,7 @@ use crate::cluster::{
 };
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, ConfigSources, PlaintextAddress};
+use crate::middleware::admission;
 use crate::middleware::content_type::ByContentType;
 use crate::middleware::metrics::CallObserver;
 use crate::middleware::upload::{MemoryPressure, UploadLayer};
@@ -109,7 +110,7 @@ pub async fn run(
     memory::report_budget(&config);
     let mut signals = Signals::listen()?;
     let readiness = Readiness::new();
-    let config = Config { http2: connections::fit_to_descriptor_limit(&config)?, ..config };
+    let slots = connections::slots(&config)?;
     let (spans, exporter) = bbq_telemetry::traces::start(&config.tracing)?.unzip();
     let (audit, _audit_guard) =
         bbq_telemetry::audit::AuditLog::open(&config.audit, service::tokens::now)?.unzip();
@@ -236,7 +237,9 @@ pub async fn run(
     let on_peer_connection = cluster.peer_connection_handler();
     let web_address = web_listener.as_ref().map(TcpListener::local_addr).transpose()?;
     let logins = Arc::new(Logins::new(web_address, methods::forbidden_to_web_sessions(), audit.clone()));
-    let router = IssueCodes::new(Router::new(Arc::clone(&cluster), public, uploads), Arc::clone(&logins));
+    let admission = admission::layer(stack::admission_settings(&config, uploads.pressure().clone()));
+    let router = Router::new(Arc::clone(&cluster), public, uploads, admission);
+    let router = IssueCodes::new(router, Arc::clone(&logins));
     let mut route = cluster.route();
     let mut broker_task: BrokerTask = tokio::spawn(Arc::clone(&cluster).run(started));
     let admin_tokens = AdminTokenIssuer {
@@ -282,13 +285,15 @@ pub async fn run(
         0 => Drain::new(),
         age => Drain::new().with_connection_age(Duration::from_millis(age)),
     };
-    connections::record_limits(&config);
+    metrics::gauge!("bbq_connections_max").set(slots.capacity() as f64);
     let observer = connections::observer();
     let http2 = config.http2.clone();
     let env = ListenerEnv {
         drain: drain.clone(),
         observer: observer.clone(),
+        slots: slots.clone(),
         windows: WindowPool::new(config.budget),
+        streams: StreamPool::new(config.budget),
     };
     let alt_svc_port = udp_socket.is_some().then_some(grpc_address.port());
     if let Some(socket) = udp_socket {
@@ -319,7 +324,7 @@ pub async fn run(
         Gateways { config: &config, identity: &identity, drain: &drain, observer, tasks: &mut tasks };
     let web = web_listener.map(|listener| gateways.start_web(listener, translator, logins)).transpose()?;
     let start_sqs =
-        |listener| gateways.start_sqs(listener, client, authenticator, buffers, readiness.clone());
+        |listener| gateways.start_sqs(listener, slots, client, authenticator, buffers, readiness.clone());
     let sqs = sqs_listener.map(start_sqs).transpose()?;
 
     tasks.spawn(readiness::track(&cluster, readiness.clone()));

@@ -23,7 +23,7 @@ const RESERVE_DIVISOR: u64 = 16;
 /// The largest request that needs no reservation, unless it publishes. The limit on calls bounds their total.
 const UNCOUNTED_BYTES: u64 = 1 << 10;
 /// The largest request that may use the reserve for small ones.
-const SMALL_REQUEST_BYTES: u64 = 256 << 10;
+pub const SMALL_REQUEST_BYTES: u64 = 256 << 10;
 /// How many times larger than a share of its reserve a settlement may be, and still take that share.
 const SETTLEMENT_OVERDRAFT: u64 = 4;
 /// The memory for responses that each token name gets, whatever the others hold.
@@ -103,6 +103,13 @@ impl Reservation {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.lock().is_none()
+    }
+
+    /// Releases the memory that a request of `length` bytes does not need.
+    pub fn shrink_to(&self, length: u64) {
+        if let Some(permit) = &mut *self.lock() {
+            permit.shrink_to(request_cost(length));
+        }
     }
 
     /// Releases the memory of all clones.
@@ -218,7 +225,8 @@ impl BufferPool {
             None => hasher.hash_one(&upload.owner),
         };
         let waiter = self.waiters_by_connection.try_acquire_capped(&connection, UNREAD_UPLOADS_MAX);
-        let has_room = upload.window.as_ref().is_none_or(|window| window.has_room_for_uploads());
+        let waiting = self.waiters_by_connection.usage(&connection).held;
+        let has_room = upload.window.as_ref().is_none_or(|window| window.has_room_for_uploads(waiting));
         if waiter.is_none() || !has_room {
             return Err(self.share_exceeded(upload));
         }

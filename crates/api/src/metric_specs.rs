@@ -177,7 +177,7 @@ sections! {
             "Duration of calls, in seconds. It includes the wait of a long poll and the whole life of a \
              stream.";
         Gauge bbq_connections(transport) "Open connections.";
-        Gauge bbq_connections_max(transport) "The limit on open connections, which `h1` shares with `h2`. One token name may use half.";
+        Gauge bbq_connections_max() "The limit on open connections, which all transports but `web` share. One token name may use half.";
         Counter bbq_connections_total(transport) "Connections opened.";
         Gauge bbq_streams(transport) "HTTP requests in flight, including streaming calls.";
         Counter bbq_stalled_calls_reset_total()

@@ -124,11 +124,17 @@ impl SharedLimit {
         advice: "open another connection, or set a proxy's max_concurrent_streams to this limit",
         ..Self::CALLS
     };
-    /// The connections of one listener.
+    /// The stream tables that connections keep after a burst of calls.
+    pub const STREAM_TABLES: Self = Self {
+        resource: "bytes for the concurrent calls of its connections",
+        advice: "retry, send batches, make fewer calls at once on each connection, or raise `memory`",
+        ..Self::CALLS
+    };
+    /// Open connections.
     pub const CONNECTIONS: Self = Self {
         reason: Reason::TooManyConnections,
         resource: "connections",
-        setting: "a limit of the listener",
+        setting: "a limit of the server",
         advice: "close some, share one client in each process, or use several token names. For gRPC and SQS, \
                  you can also raise `memory` and, for TCP, the limit on open files",
     };

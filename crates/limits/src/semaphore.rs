@@ -193,6 +193,13 @@ impl<K: Eq + Hash + Clone> Permit<K> {
         Ok(())
     }
 
+    /// Releases what the permit holds beyond `amount`.
+    pub fn shrink_to(&mut self, amount: u64) {
+        let surplus = self.amount.saturating_sub(amount);
+        self.amount -= surplus;
+        drop(self.semaphore.new_permit(self.owner.clone(), surplus));
+    }
+
     #[must_use]
     pub fn owner(&self) -> &K {
         &self.owner

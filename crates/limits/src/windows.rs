@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// How many uploads a receive window makes room for. No more than that may wait unread on one connection.
-pub const UNREAD_UPLOADS_MAX: u64 = 4;
+pub const UNREAD_UPLOADS_MAX: u64 = 8;
 /// A request of at most this many bytes is not an upload: it fits into any base window.
 const SMALL_REQUEST_BYTES: u64 = 8 << 10;
 /// How much of a request without a prefix is read before it may have to wait for memory.
@@ -172,11 +172,11 @@ impl ReceiveWindow {
         (lease.resize)(lease.window());
     }
 
-    /// Whether the connection's other calls can go on while its uploads are left unread.
+    /// Whether the connection's other calls can go on while `count` of its uploads are left unread.
     #[must_use]
-    pub fn has_room_for_uploads(&self) -> bool {
+    pub fn has_room_for_uploads(&self, count: u64) -> bool {
         let state = lock(&self.state);
-        state.lease.bytes >= self.room_for_uploads(&state)
+        state.lease.bytes >= self.room_for_uploads(&state, count)
     }
 
     /// Starts to meter the body of a request.
@@ -185,8 +185,8 @@ impl ReceiveWindow {
         RequestMeter { window: Arc::clone(self), prefix: [0; PREFIX_BYTES], read_bytes: 0, claimed_bytes: 0 }
     }
 
-    fn room_for_uploads(&self, state: &ReceiveState) -> u64 {
-        with_headroom(state.upload_bytes.min(UNREAD_UPLOADS_MAX * self.stream_window))
+    fn room_for_uploads(&self, state: &ReceiveState, count: u64) -> u64 {
+        with_headroom(state.upload_bytes.min(count * self.stream_window))
     }
 
     fn adjust(&self, state: &mut ReceiveState, read_bytes: u64) {
@@ -201,7 +201,8 @@ impl ReceiveWindow {
             (state.read_bytes, state.period_start) = (0, Instant::now());
         }
         let unused_credit = state.lease.bytes.saturating_sub(with_headroom(read_bytes));
-        let bytes = self.room_for_uploads(state).max(state.traffic_bytes).max(unused_credit);
+        let bytes =
+            self.room_for_uploads(state, UNREAD_UPLOADS_MAX).max(state.traffic_bytes).max(unused_credit);
         state.lease.set(bytes);
     }
 }
@@ -410,7 +411,7 @@ mod tests {
         for (name, has_room) in [("greedy", false), ("other", true)] {
             let (window, _) = receive_window(&pool, owner(name));
             let _upload = begin_upload(&window, 1 << 20);
-            assert_eq!(window.has_room_for_uploads(), has_room, "{name}");
+            assert_eq!(window.has_room_for_uploads(UNREAD_UPLOADS_MAX), has_room, "{name}");
         }
         drop(greedy);
         assert_eq!(lock(&pool.receive).held(), 0);

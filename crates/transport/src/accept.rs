@@ -1,7 +1,7 @@
 //! The accept loop of every TCP and Unix listener: HTTP/2, other nodes, the gateways and operations.
 //!
 //! Invariants:
-//! - A connection is served only while it holds one of its listener's slots. Without a slot, it is closed.
+//! - A connection is served only while it holds a slot. Without a slot, it is closed.
 //! - An `accept` error, such as `EMFILE`, neither ends the listener nor causes a busy loop.
 //! - When the drain begins, the listener closes. The loop returns after its last connection has ended.
 

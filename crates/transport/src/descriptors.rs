@@ -10,7 +10,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// a checkpoint and a new journal file need a few more.
 const RESERVED_DESCRIPTORS: usize = 64;
 
-/// The minimum number of connections per listener. If the limit allows fewer, the server refuses to start.
+/// The minimum number of connections. If the limit allows fewer, the server refuses to start.
 const CONNECTIONS_MIN: usize = 16;
 
 /// The file descriptor limit is too low to serve clients.
@@ -35,23 +35,18 @@ pub fn raise_limit() -> usize {
     granted.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }
 
-/// How many connections each of `listeners` may have under the descriptor `limit`, after also reserving
-/// `other_descriptors`.
+/// How many connections the applications may have under the descriptor `limit`, after also reserving
+/// `other_descriptors` for the other listeners.
 ///
 /// # Errors
-/// If each listener would get fewer than 16 connections.
-pub fn connections_per_listener(
-    limit: usize,
-    other_descriptors: usize,
-    listeners: usize,
-) -> Result<usize, FdLimitTooLow> {
+/// If that would be fewer than 16 connections.
+pub fn connections_within(limit: usize, other_descriptors: usize) -> Result<usize, FdLimitTooLow> {
     let reserved = RESERVED_DESCRIPTORS.saturating_add(other_descriptors);
-    let per_listener = limit.saturating_sub(reserved) / listeners.max(1);
-    if per_listener < CONNECTIONS_MIN {
-        let needed = reserved.saturating_add(CONNECTIONS_MIN.saturating_mul(listeners.max(1)));
-        return Err(FdLimitTooLow { limit, needed });
+    let connections = limit.saturating_sub(reserved);
+    if connections < CONNECTIONS_MIN {
+        return Err(FdLimitTooLow { limit, needed: reserved.saturating_add(CONNECTIONS_MIN) });
     }
-    Ok(per_listener)
+    Ok(connections)
 }
 
 #[cfg(test)]
@@ -60,22 +55,15 @@ mod tests {
 
     #[test]
     fn connections_and_the_reserve_are_within_the_limit() {
-        for (limit, other_descriptors, listeners) in
-            [(1024, 32, 1), (1024, 32, 2), (200, 32, 1), (usize::MAX, 32, 2)]
-        {
-            let per_listener = connections_per_listener(limit, other_descriptors, listeners).unwrap();
-            assert!(
-                per_listener.checked_mul(listeners).unwrap() + other_descriptors + RESERVED_DESCRIPTORS
-                    <= limit,
-                "{limit}: {per_listener}"
-            );
+        for limit in [200, 1024, usize::MAX] {
+            assert_eq!(connections_within(limit, 32).unwrap() + 32 + RESERVED_DESCRIPTORS, limit);
         }
     }
 
     #[test]
     fn a_low_limit_is_rejected_with_the_required_one() {
-        let error = connections_per_listener(100, 32, 1).unwrap_err();
+        let error = connections_within(100, 32).unwrap_err();
         assert_eq!(error, FdLimitTooLow { limit: 100, needed: 112 });
-        assert_eq!(connections_per_listener(error.needed, 32, 1), Ok(CONNECTIONS_MIN));
+        assert_eq!(connections_within(error.needed, 32), Ok(CONNECTIONS_MIN));
     }
 }

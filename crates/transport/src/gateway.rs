@@ -2,7 +2,7 @@
 //! endpoint. The last two have their listeners here.
 //!
 //! Invariants:
-//! - At most `connections_max` connections are open. At the limit, a new connection evicts an
+//! - Each connection holds one of the [`Listener::slots`]. At the limit, a new connection evicts an
 //!   unauthenticated one.
 //! - Until a connection has authenticated, it has a deadline.
 //! - A call is dropped as soon as its client disconnects. If the client vanishes without closing the
@@ -45,7 +45,7 @@ use super::drain::Drain;
 use super::h2::settings::H2Settings;
 use super::observer::{OpenConnectionGuard, OpenStreamGuard, TransportObserver};
 use super::peer::{PeerInfo, Transport};
-use super::slots::ConnectionSlot;
+use super::slots::{ConnectionSlot, ConnectionSlots};
 use super::tcp_liveness::WatchedSocket;
 use super::tls::ServerIdentity;
 use super::unauthenticated::UnauthenticatedSlots;
@@ -90,6 +90,7 @@ pub struct Listener<'a> {
     pub socket: TcpListener,
     /// The certificate for TLS. `None` serves plaintext.
     pub identity: Option<&'a ServerIdentity>,
+    pub slots: ConnectionSlots,
 }
 
 /// The state that all connections of a listener share.
@@ -108,7 +109,7 @@ struct GatewayContext<S> {
 /// # Errors
 /// When the listener or the TLS configuration can't be used; nothing is served then.
 pub fn serve<S>(
-    Listener { gateway, socket, identity }: Listener<'_>,
+    Listener { gateway, socket, identity, slots }: Listener<'_>,
     service: S,
     settings: H2Settings,
     drain: Drain,
@@ -128,8 +129,10 @@ where
     };
     let limits = ConnectionLimits {
         // The first stage is a separate limit on unauthenticated connections.
-        first_stage: (gateway == Gateway::Sqs).then(|| UnauthenticatedSlots::new(settings.first_stage_max())),
-        ..ConnectionLimits::new(settings.connections_max)
+        first_stage: (gateway == Gateway::Sqs)
+            .then(|| UnauthenticatedSlots::new(settings.first_stage_max(&slots))),
+        second_stage: None,
+        slots,
     };
     let context = Arc::new(GatewayContext {
         gateway,
@@ -387,7 +390,7 @@ mod tests {
                 .authenticate(&bbq_types::Owner::UnixSocket);
             Ok(Response::new(Body::empty()))
         });
-        let slot = crate::slots::ConnectionSlots::new(1).acquire(None).await.unwrap();
+        let slot = ConnectionSlots::new(1).acquire(None).await.unwrap();
         let peer = PeerInfo::new(None, Transport::H1);
         let connection = Connection::new(peer, slot, Arc::default(), drain.clone(), Arc::new(NoopObserver));
         tokio::spawn(connection.run(server, service));
@@ -459,7 +462,12 @@ mod tests {
             let text = format!("{} {}", peer.transport.as_str(), request.uri());
             Ok(Response::new(Body::new(http_body_util::Full::new(text.into()))))
         });
-        let listener = Listener { gateway: Gateway::Web, socket: listener, identity: Some(&identity) };
+        let listener = Listener {
+            gateway: Gateway::Web,
+            socket: listener,
+            identity: Some(&identity),
+            slots: ConnectionSlots::new(8),
+        };
         let settings = H2Settings::default();
         let drain = Drain::new();
         let observer = Arc::new(NoopObserver);

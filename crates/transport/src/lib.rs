@@ -59,7 +59,7 @@ mod unauthenticated;
 
 use std::sync::Arc;
 
-pub use bbq_limits::WindowPool;
+pub use bbq_limits::{StreamPool, WindowPool};
 pub use drain::{Drain, FinishSignal};
 pub use grpc::is_grpc;
 pub use observer::{NoopObserver, TransportObserver};
@@ -74,13 +74,16 @@ pub use tower::BoxError;
 pub struct ListenerEnv {
     pub drain: Drain,
     pub observer: Arc<dyn TransportObserver>,
+    pub slots: ConnectionSlots,
     pub windows: WindowPool,
+    pub streams: StreamPool,
 }
 
 impl ListenerEnv {
-    /// An environment whose windows grow without a shared limit.
+    /// An environment for 8,192 connections, whose windows and stream tables grow without a shared limit.
     #[must_use]
     pub fn new(drain: Drain, observer: Arc<dyn TransportObserver>) -> Self {
-        Self { drain, observer, windows: WindowPool::default() }
+        let slots = ConnectionSlots::new(8192);
+        Self { drain, observer, slots, windows: WindowPool::default(), streams: StreamPool::default() }
     }
 }

@@ -1,5 +1,5 @@
-//! Connection limits. Every connection holds one of its listener's slots. When none is free, the listener
-//! evicts (closes) a connection to admit a new one.
+//! Connection limits. Every connection holds a slot, and the listeners for applications share their slots. When
+//! none is free, a listener evicts (closes) a connection to admit a new one.
 //!
 //! At first, a slot counts against the peer's address, and its connection can be evicted. The first
 //! authenticated call pins the slot: it then counts against the name of the call's access token, and is
@@ -27,20 +27,12 @@ use super::unauthenticated::{UnauthenticatedSlot, UnauthenticatedSlots};
 /// slots.
 const MIN_PER_OWNER: u64 = 4;
 
-/// How many connections a gRPC listener may have within `budget`.
-///
-/// From 256 MiB on, one caller's half is enough for a thousand workers. Those need more than a small budget's
-/// share for connections, and use what the other shares leave free.
-pub(super) fn connections_max(budget: MemoryBudget) -> usize {
-    let for_workers = (budget.connections() / (12 << 10)).min(2304);
-    usize::try_from((budget.connections() / (32 << 10)).clamp(for_workers, 1 << 16)).unwrap_or(usize::MAX)
-}
-
-/// The slots for a listener's connections.
+/// The slots for the connections of one or several listeners. Clones share the slots.
 #[derive(Clone)]
 pub struct ConnectionSlots {
     slots: Slots<Owner, CancellationToken>,
     free_permits: Arc<Semaphore>,
+    capacity: usize,
 }
 
 /// The slot of one connection. Dropping it frees the slot.
@@ -78,7 +70,22 @@ impl ConnectionSlots {
     pub fn new(capacity: usize) -> Self {
         let capacity = capacity.clamp(1, Semaphore::MAX_PERMITS);
         let slots = Slots::new(u64::try_from(capacity).unwrap_or(u64::MAX), MIN_PER_OWNER);
-        Self { slots, free_permits: Arc::new(Semaphore::new(capacity)) }
+        Self { slots, free_permits: Arc::new(Semaphore::new(capacity)), capacity }
+    }
+
+    /// How many connections a server may have within `budget`.
+    ///
+    /// From 256 MiB on, one caller's half is enough for a thousand workers. Those need more than a small budget's
+    /// share for connections, and use what the other shares leave free.
+    #[must_use]
+    pub fn capacity_for(budget: MemoryBudget) -> usize {
+        let for_workers = (budget.connections() / (12 << 10)).min(2304);
+        usize::try_from((budget.connections() / (32 << 10)).clamp(for_workers, 1 << 16)).unwrap_or(usize::MAX)
+    }
+
+    #[must_use]
+    pub fn capacity(&self) -> usize {
+        self.capacity
     }
 
     /// Acquires a slot for a connection from `address`, waiting for an evicted connection to close if
@@ -225,7 +232,7 @@ impl ConnectionSlot {
         self.pin.is_pinned.load(Ordering::Relaxed)
     }
 
-    /// How many of the listener's slots `owner` has pinned, or 0 if this one is pinned already.
+    /// How many slots `owner` has pinned, or 0 if this one is pinned already.
     #[must_use]
     pub fn other_pins_of(&self, owner: &Owner) -> u64 {
         if self.is_pinned() { 0 } else { self.slot.pins_of(owner) }
@@ -332,7 +339,7 @@ mod tests {
 
     #[test]
     fn one_caller_can_have_a_thousand_connections_in_256_mib() {
-        let limit = connections_max(MemoryBudget::new(256 << 20));
+        let limit = ConnectionSlots::capacity_for(MemoryBudget::new(256 << 20));
         assert!((limit - limit / 16) / 2 > 1000, "{limit}");
     }
 

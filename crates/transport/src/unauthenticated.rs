@@ -1,7 +1,7 @@
 //! Limits on connections that have not made an authenticated call yet.
 //!
 //! Anybody can open one, so a listener keeps only a few ([`UnauthenticatedSlots`]), reads them slowly and in
-//! small pieces ([`UnauthenticatedSocket`]), and drains them at a deadline (`ConnectionSlot::overdue`).
+//! small pieces (`h2::pacing`), and drains them at a deadline (`ConnectionSlot::overdue`).
 //!
 //! Invariants:
 //! - A newcomer always gets a slot: it evicts the oldest unauthenticated connection of the address that has
@@ -10,19 +10,15 @@
 //!   workers that reconnect at once would evict each other.
 
 use std::collections::VecDeque;
-use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::task::{Context, Poll, ready};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bbq_limits::{Slot, Slots, WindowOwner};
+use bbq_limits::{Slot, Slots};
 use bbq_types::{MemoryBudget, Owner};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, Sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 /// The bounds of the grace period. It doubles when a connection authenticates and halves when one is evicted,
@@ -32,11 +28,6 @@ const GRACE_MAX_MS: u64 = 1_000;
 /// The lower bound while a connection's first bytes are awaited. A client sends those without a round trip,
 /// and a flood of silent connections must leave the kernel's backlog quickly, or clients cannot enter it.
 const FIRST_BYTES_GRACE_MIN_MS: u64 = 25;
-
-/// The largest read from an unauthenticated connection. HPACK can expand it to a hundred calls.
-const READ_BYTES_MAX: usize = 1 << 10;
-/// The rate at which an unauthenticated connection's socket is read.
-const READ_BYTES_PER_SECOND: usize = 256 << 10;
 
 /// How many unauthenticated connections a listener may have within `budget`.
 pub(super) fn connections_max(budget: MemoryBudget) -> u64 {
@@ -133,116 +124,9 @@ impl UnauthenticatedSlot {
     }
 }
 
-/// Lets an [`UnauthenticatedSocket`] read its next piece. Clones share the flag.
-#[derive(Clone, Default)]
-pub(super) struct ReadGate(Arc<AtomicBool>);
-
-impl ReadGate {
-    /// Call this once everything that was read has been processed.
-    pub(super) fn open(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-/// Meters what is read from an unauthenticated connection, and is transparent once the connection has
-/// authenticated.
-///
-/// h2 decodes all that it can read before it yields the first call, and queues responses without a bound on
-/// their size. So the socket yields one small piece at a time, and nothing while the peer does not read.
-pub(super) struct UnauthenticatedSocket<IO> {
-    io: IO,
-    owner: WindowOwner,
-    gate: ReadGate,
-    is_write_blocked: bool,
-    /// The bytes that have been read since `period_start`.
-    read_bytes: usize,
-    period_start: Instant,
-    pause: Option<Pin<Box<Sleep>>>,
-}
-
-impl<IO> UnauthenticatedSocket<IO> {
-    pub(super) fn new(io: IO, owner: WindowOwner, gate: ReadGate) -> Self {
-        gate.open();
-        let period_start = Instant::now();
-        Self { io, owner, gate, is_write_blocked: false, read_bytes: 0, period_start, pause: None }
-    }
-
-    fn record_write<T>(&mut self, cx: &Context<'_>, polled: Poll<T>) -> Poll<T> {
-        let was_blocked = std::mem::replace(&mut self.is_write_blocked, polled.is_pending());
-        if was_blocked && polled.is_ready() && self.owner.get().is_none() {
-            // A read may have been refused meanwhile.
-            cx.waker().wake_by_ref();
-        }
-        polled
-    }
-}
-
-impl<IO: AsyncRead + Unpin> AsyncRead for UnauthenticatedSocket<IO> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        if this.owner.get().is_some() {
-            return Pin::new(&mut this.io).poll_read(cx, buffer);
-        }
-        if this.is_write_blocked {
-            return Poll::Pending;
-        }
-        if !this.gate.0.load(Ordering::Relaxed) {
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        if this.read_bytes >= READ_BYTES_PER_SECOND {
-            let period_end = this.period_start + Duration::from_secs(1);
-            ready!(this.pause.get_or_insert_with(|| Box::pin(sleep_until(period_end))).as_mut().poll(cx));
-            (this.read_bytes, this.period_start, this.pause) = (0, Instant::now(), None);
-        }
-        let mut bytes = [0; READ_BYTES_MAX];
-        let mut piece = ReadBuf::new(&mut bytes[..READ_BYTES_MAX.min(buffer.remaining())]);
-        ready!(Pin::new(&mut this.io).poll_read(cx, &mut piece))?;
-        buffer.put_slice(piece.filled());
-        this.read_bytes += piece.filled().len();
-        this.gate.0.store(false, Ordering::Relaxed);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl<IO: AsyncWrite + Unpin> AsyncWrite for UnauthenticatedSocket<IO> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.io).poll_write(cx, bytes);
-        self.record_write(cx, polled)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.io).poll_write_vectored(cx, bytes);
-        self.record_write(cx, polled)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.io.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.io).poll_flush(cx);
-        self.record_write(cx, polled)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt as _;
     use futures_util::future::join_all;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::time::sleep;
 
     use super::*;
@@ -277,23 +161,5 @@ mod tests {
         });
         let has_passed = join_all(visits).await;
         assert!(has_passed[100] && has_passed[200] && !has_passed[99]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_unauthenticated_connection_is_read_in_pieces_and_only_while_it_reads() {
-        let (near, mut far) = tokio::io::duplex(8 * READ_BYTES_MAX);
-        let owner = WindowOwner::default();
-        let gate = ReadGate::default();
-        let mut socket = UnauthenticatedSocket::new(near, Arc::clone(&owner), gate.clone());
-        far.write_all(&[0; 8 * READ_BYTES_MAX]).await.unwrap();
-        let read = |socket: &mut UnauthenticatedSocket<_>| {
-            socket.read(&mut [0; 8 * READ_BYTES_MAX]).now_or_never().map(Result::unwrap)
-        };
-        assert_eq!([read(&mut socket), read(&mut socket)], [Some(READ_BYTES_MAX), None]);
-        gate.open();
-        assert!(socket.write_all(&[0; 9 * READ_BYTES_MAX]).now_or_never().is_none());
-        assert_eq!(read(&mut socket), None);
-        owner.set(Owner::Token("shop".into())).unwrap();
-        assert_eq!(read(&mut socket), Some(7 * READ_BYTES_MAX));
     }
 }

@@ -51,7 +51,7 @@ impl CallBuffers {
     }
 
     /// Whose share the call uses. This is not authorization: the leader checks the token again.
-    async fn owner(&self) -> Result<Owner, Rejection> {
+    pub(super) async fn owner(&self) -> Result<Owner, Rejection> {
         let credentials = self.authenticator.identify_caller(&self.credentials, None, None)?;
         Ok(self.authenticator.verify(credentials, &Owner::from_address(self.address)).await?.owner.clone())
     }
@@ -69,15 +69,10 @@ impl CallBuffers {
             window: self.window.clone(),
             reservation: reservation.clone(),
         };
-        if reservation.is_empty() {
-            return self.pool.reserve(&upload, bytes as u64).await;
-        }
-        // A request without a length has outgrown its reservation. Several of them could wait for each other.
+        // A request without a length may have outgrown its reservation. If it kept that while it waits, several such
+        // requests could wait for each other.
         reservation.clear();
-        if !self.pool.try_reserve(&upload, bytes as u64)? {
-            return Err(self.pool.share_exceeded(&upload));
-        }
-        Ok(())
+        self.pool.reserve(&upload, bytes as u64).await
     }
 
     /// Waits for the memory to convert a protobuf message of `bytes`. `None` if the message is small.

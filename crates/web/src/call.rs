@@ -8,7 +8,9 @@
 //!   server and to a proxy alike.
 //! - The gRPC call lasts until the transport has taken the response, so its permits and leases do too.
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use bbq_api::buffers::{BufferPool, Reservation};
 use bbq_api::local::{LocalClient, PREFIX_LEN, ResponseReader};
@@ -16,13 +18,13 @@ use bbq_api::reason::Reason;
 use bbq_api::status::{self, InvalidField};
 use bbq_auth::Authenticator;
 use bbq_transport::PeerInfo;
-use bbq_transport::body::text_response;
+use bbq_transport::body::{FramePoll, text_response};
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _, try_unfold};
+use futures_util::future::{self, BoxFuture, FutureExt as _};
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body::Frame;
-use http_body_util::{Full, StreamBody};
+use http_body_util::Full;
 use prost_reflect::{DescriptorError, MessageDescriptor, MethodDescriptor};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -245,23 +247,46 @@ struct ConnectResponse {
     unsent: Option<(mpsc::Receiver<Bytes>, usize)>,
 }
 
+type NextChunk = Result<Option<(Bytes, Option<Box<ConnectResponse>>)>, Status>;
+
+/// The body of a [`ConnectResponse`]. It reports its end with its last chunk, because the call holds no permit from
+/// then on, and the transport must limit how long that chunk may stay unread.
+struct ResponseBody(Option<BoxFuture<'static, NextChunk>>);
+
+impl http_body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> FramePoll {
+        let Some(next) = &mut self.0 else { return Poll::Ready(None) };
+        let next = ready!(next.poll_unpin(context));
+        self.0 = None;
+        let Some((chunk, rest)) = next? else { return Poll::Ready(None) };
+        self.0 = rest.map(|rest| rest.next_chunk().boxed());
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_none()
+    }
+}
+
 impl ConnectResponse {
     async fn begin(mut self: Box<Self>) -> Result<Response<Body>, Status> {
         // The HTTP status of a unary call depends on whether it has a message. A stream's is always 200.
         let first = if self.framing == Framing::None { self.next_message().await? } else { None };
         let extensions = std::mem::take(&mut self.reader.extensions);
-        let rest = try_unfold(Some(self), |response| async move {
-            let Some(response) = response else { return Ok(None) };
-            response.next_chunk().await
-        });
-        let chunks = stream::iter(first.map(Ok)).chain(rest);
-        let mut response = Response::new(Body::new(StreamBody::new(chunks.map_ok(Frame::data))));
+        let chunks = match first {
+            Some(chunk) => future::ok(Some((chunk, Some(self)))).boxed(),
+            None => self.next_chunk().boxed(),
+        };
+        let mut response = Response::new(Body::new(ResponseBody(Some(chunks))));
         *response.extensions_mut() = extensions;
         Ok(response)
     }
 
     /// Returns the next piece of the body, with `self` unless it is the last. An error resets the call.
-    async fn next_chunk(mut self: Box<Self>) -> Result<Option<(Bytes, Option<Box<Self>>)>, Status> {
+    async fn next_chunk(mut self: Box<Self>) -> NextChunk {
         if let Some(chunk) = self.next_unsent().await? {
             return Ok(Some((self.finish(chunk, 0), Some(self))));
         }

@@ -3,20 +3,20 @@
 //! Invariants: the body is read lazily, when the service polls the body, so a caller that fails
 //! authentication cannot make the server buffer it.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
-use bbq_api::buffers::Reservation;
+use bbq_api::buffers::{Reservation, SMALL_REQUEST_BYTES};
 use bbq_api::local::PREFIX_LEN;
 use bbq_api::reason::Reason;
 use bbq_api::status::{InvalidField, oversize};
-use bbq_limits::UNRESERVED_BYTES_MAX;
+use bbq_limits::{FairSemaphore, UNRESERVED_BYTES_MAX};
+use bbq_types::{FairShare, Owner};
 use bytes::Bytes;
 use futures_util::stream::try_unfold;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use prost_reflect::MessageDescriptor;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
@@ -30,8 +30,9 @@ use super::schema::json_to_grpc_message;
 /// larger request there would delay other tasks, including Raft heartbeats.
 const INLINE_CONVERSION_BYTES_MAX: usize = 16 << 10;
 
-/// Ensures that only one large request at a time is converted on the blocking thread pool.
-static CONVERSION_LOCK: Semaphore = Semaphore::const_new(1);
+/// One large request at a time is converted on the blocking thread pool. The token names take turns.
+static CONVERSION_LOCK: LazyLock<FairSemaphore<Owner>> =
+    LazyLock::new(|| FairSemaphore::new(FairShare::new(1)));
 /// How long a request waits for its turn. The upload layer would take a much longer wait for a pause of the client.
 const CONVERSION_WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -129,8 +130,11 @@ impl BodyReader {
             return Err(oversize(limit));
         }
         if length > self.reserved_bytes {
-            // A known length is reserved at once, so that concurrent uploads do not all fail halfway.
-            self.reserved_bytes = declared_bytes.unwrap_or(length.next_power_of_two()).clamp(length, limit);
+            // Nothing accounts for the buffer while it waits for more. A large request therefore reserves all that it
+            // can need at once, which without a declared length is the limit.
+            let is_small = length as u64 <= SMALL_REQUEST_BYTES;
+            let guess = if is_small { length.next_power_of_two() } else { limit };
+            self.reserved_bytes = declared_bytes.unwrap_or(guess).clamp(length, limit);
             let reserved = self.buffers.reserve_request(&self.request.reservation, self.reserved_bytes);
             // Boxed to keep the future of every call small.
             Box::pin(reserved).await.map_err(|rejection| rejection.status())?;
@@ -139,11 +143,14 @@ impl BodyReader {
         Ok(())
     }
 
-    async fn into_grpc_message(self: Box<Self>) -> Result<(Frame<Bytes>, Box<Self>), Status> {
+    async fn into_grpc_message(mut self: Box<Self>) -> Result<(Frame<Bytes>, Box<Self>), Status> {
         if self.buffer.len() <= INLINE_CONVERSION_BYTES_MAX {
             return self.convert();
         }
-        let permit = timeout(CONVERSION_WAIT_MAX, CONVERSION_LOCK.acquire()).await.map_err(|_| {
+        self.buffer.shrink_to_fit();
+        self.request.reservation.shrink_to(self.buffer.len() as u64);
+        let owner = self.buffers.owner().await.map_err(|rejection| rejection.status())?;
+        let permit = timeout(CONVERSION_WAIT_MAX, CONVERSION_LOCK.acquire(&owner, 1)).await.map_err(|_| {
             Reason::TooManyUploads.status(format!(
                 "the request has waited {CONVERSION_WAIT_MAX:?} for the conversion of others; send fewer large \
                  requests at a time, or use gRPC"

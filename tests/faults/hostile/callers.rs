@@ -8,7 +8,6 @@ use bbq_client::proto::{self, Grant, Permission, QueueSettings};
 use bbq_harness::raw::{self, Raw, expect_status};
 use bbq_harness::{Server, eventually, within};
 use bbq_harness::{frames, wire_h3};
-use bbq_transport::h2::H2Settings;
 use bbq_types::MemoryBudget;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
@@ -195,9 +194,7 @@ mod slow {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn connections_of_one_caller_do_not_lock_out_others() {
-        let mut settings = H2Settings::default();
-        settings.fit(MemoryBudget::MIN);
-        let half = settings.connections_max / 2;
+        let half = bbq_transport::ConnectionSlots::capacity_for(MemoryBudget::MIN) / 2;
         attack("all connections", &SMALLEST, async |server: &Server| {
             let (id, secret) = token(server, "greedy", Permission::Consume, "").await;
             // Unauthenticated connections evict one another.

@@ -48,7 +48,7 @@ async fn assert_store_progresses(server: &Server) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_connections_do_not_exhaust_descriptors() {
     attack_on(low_descriptor_setup(), "1,000 TCP connections, 200 descriptors", async |server: &Server| {
-        let lowered = "the limit on HTTP/2 connections was lowered to 104";
+        let lowered = "the limit on connections was lowered to 104";
         server.process.stderr.contains(lowered).await;
         server.process.stderr.contains("ulimit -n").await;
         let mut held = Vec::new();

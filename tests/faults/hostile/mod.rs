@@ -4,6 +4,7 @@
 //! baseline. `BBQ_HOSTILE=full` (`make hostile`) scales them up tenfold. `BINARY=...` selects another build
 //! to attack, for example one without a fix.
 
+mod bursts;
 mod callers;
 mod cancel_storm;
 mod consumers;

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bbq_limits::{ReceiveWindow, RequestMeter};
+use bbq_limits::{ReceiveWindow, RequestMeter, TableFull};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, stream};
 use h2::server::SendResponse;
@@ -40,10 +40,10 @@ use crate::observer::{OpenStreamGuard, TransportObserver};
 use crate::peer::PeerInfo;
 use crate::slots::ConnectionSlot;
 use crate::tcp_liveness::MayBeBusy;
-use crate::{BoxError, grpc};
+use crate::{BoxError, FinishSignal, grpc};
 
-/// How long the rest of a request is read and discarded after its response, and how long the text of an HTTP
-/// error may wait for flow control.
+/// How long the rest of a request is read and discarded after its response, and how long the last frame of a
+/// response may wait for flow control.
 const LINGER_TIME: Duration = Duration::from_secs(3);
 
 /// The state that the calls of one connection share.
@@ -59,6 +59,8 @@ pub(super) struct CallContext {
     pub(super) cancel_rate_exceeded: CancellationToken,
     /// Whether any response has had [`MayBeBusy`].
     pub(super) may_be_busy: AtomicBool,
+    /// Cancelled when the client is asked to replace the connection.
+    pub(super) replaced: CancellationToken,
 }
 
 /// Serves one call. Ends promptly when the client or the connection is gone.
@@ -79,6 +81,10 @@ pub(super) async fn run<S>(
     context.peer.insert_into(request.extensions_mut());
     context.slot.insert_into(request.extensions_mut());
     request.extensions_mut().insert(Arc::clone(&context.window));
+    FinishSignal::add_source(request.extensions_mut(), context.replaced.clone());
+    // The refusal of a call beyond a full table must not keep a spare stream.
+    let linger_time =
+        if request.extensions().get::<TableFull>().is_some() { Duration::ZERO } else { LINGER_TIME };
     // Boxed, so that a stream does not keep the memory of this large future.
     let response = AssertUnwindSafe(Box::pin(grpc::call(service, request))).catch_unwind();
     let response = tokio::select! {
@@ -105,7 +111,7 @@ pub(super) async fn run<S>(
     let is_refusal = is_complete || !head.status.is_success();
     let Ok(stream) = respond.send_response(Response::from_parts(head, ()), is_complete) else { return };
     // Dropping an unfinished stream resets it.
-    let write = write_body(stream, body, context.send_buffer_bytes);
+    let write = write_body(stream, body, context.send_buffer_bytes, linger_time);
     if !is_refusal {
         // Only a refusal lingers. Unread data would block the connection's window during a longer response.
         drop(unread);
@@ -129,17 +135,23 @@ pub(super) async fn run<S>(
             discard(rest, Allowance::WHOLE_REQUEST).await;
         }
     };
-    _ = Box::pin(timeout(LINGER_TIME, finish)).await;
+    _ = Box::pin(timeout(linger_time, finish)).await;
 }
 
-/// Sends `body` to its end. Returns `None` if the stream is reset first.
-async fn write_body(mut stream: SendStream<Bytes>, mut body: Body, buffer_bytes: usize) -> Option<()> {
+/// Sends `body` to its end. Returns `None` if the stream is reset first, or if the last frame stays unread for
+/// `linger_time`.
+async fn write_body(
+    mut stream: SendStream<Bytes>,
+    mut body: Body,
+    buffer_bytes: usize,
+    linger_time: Duration,
+) -> Option<()> {
     loop {
         let next = poll_fn(|cx| match stream.poll_reset(cx) {
             Poll::Ready(_) => Poll::Ready(None),
             Poll::Pending => body::poll(&mut body, cx).map(Some),
         });
-        let mut data = match next.await?.map(|frame| frame.map(Frame::into_data)) {
+        let data = match next.await?.map(|frame| frame.map(Frame::into_data)) {
             Some(Ok(Ok(data))) => data,
             Some(Ok(Err(frame))) => return stream.send_trailers(frame.into_trailers().ok()?).ok(),
             Some(Err(_)) => {
@@ -148,15 +160,26 @@ async fn write_body(mut stream: SendStream<Bytes>, mut body: Body, buffer_bytes:
             }
             None => return stream.send_data(Bytes::new(), true).ok(),
         };
-        while !data.is_empty() {
-            stream.reserve_capacity(data.len().min(buffer_bytes));
-            while stream.capacity() == 0 {
-                poll_fn(|cx| stream.poll_capacity(cx)).await?.ok()?;
-            }
-            let piece = data.split_to(stream.capacity().min(data.len()));
-            stream.send_data(piece, false).ok()?;
+        let write = write_data(&mut stream, data, buffer_bytes);
+        if http_body::Body::is_end_stream(&body) {
+            // The call has released its permits, so only this timeout bounds how many such streams can pile up.
+            Box::pin(timeout(linger_time, write)).await.ok()??;
+        } else {
+            write.await?;
         }
     }
+}
+
+async fn write_data(stream: &mut SendStream<Bytes>, mut data: Bytes, buffer_bytes: usize) -> Option<()> {
+    while !data.is_empty() {
+        stream.reserve_capacity(data.len().min(buffer_bytes));
+        while stream.capacity() == 0 {
+            poll_fn(|cx| stream.poll_capacity(cx)).await?.ok()?;
+        }
+        let piece = data.split_to(stream.capacity().min(data.len()));
+        stream.send_data(piece, false).ok()?;
+    }
+    Some(())
 }
 
 /// The body for the handler. It returns flow-control credit as it is read, and skips trailers.

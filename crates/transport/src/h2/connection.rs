@@ -6,6 +6,8 @@
 //! - When [`ListenerContext::run`] returns, every call task of the connection has ended.
 //! - An unauthenticated connection has at most [`UNAUTHENTICATED_CALLS_MAX`] calls. Further ones wait for it
 //!   to authenticate.
+//! - An authenticated connection has at most [`SPARE_STREAMS`] calls beyond those that its [`StreamTable`] is charged
+//!   for. Further ones are reset with `REFUSED_STREAM`.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -16,7 +18,7 @@ use std::time::Duration;
 
 use bbq_api::reason::Reason::TlsRequired;
 use bbq_http3::gather::gather_writes;
-use bbq_limits::{ReceiveWindow, WindowBounds};
+use bbq_limits::{ReceiveWindow, SPARE_STREAMS, StreamPool, StreamTable, WindowBounds};
 use bbq_types::Disconnect;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -33,13 +35,13 @@ use tower::service_fn;
 use tower_service::Service;
 
 use super::call::{self, CallContext};
+use super::pacing::{PacedSocket, Pacing};
 use super::settings::H2Settings;
 use crate::early_cancels::EarlyCancelLimiter;
 use crate::observer::OpenConnectionGuard;
 use crate::peer::{PeerInfo, Transport};
 use crate::slots::ConnectionSlot;
 use crate::tcp_liveness::{PeerHost, SocketProgress, WatchedSocket};
-use crate::unauthenticated::{ReadGate, UnauthenticatedSocket};
 use crate::{BoxError, ListenerEnv, nodes};
 
 /// `SETTINGS_MAX_HEADER_LIST_SIZE` (RFC 9113 §6.5.2); the same limit as for HTTP/3.
@@ -50,6 +52,9 @@ const BASE_WINDOW: u64 = 65_535;
 
 /// The most that h2 charges for a small DATA frame that has not been read yet, in bytes.
 const DATA_FRAME_COST: usize = 256;
+
+/// The memory that h2 keeps for each stream that a connection has had at once, in bytes.
+pub const STREAM_BYTES: u64 = 1400;
 
 /// The number of concurrent calls of an unauthenticated connection.
 const UNAUTHENTICATED_CALLS_MAX: usize = 32;
@@ -120,20 +125,22 @@ where
     S::Error: Into<BoxError>,
 {
     /// Serves a connection until it closes, is evicted, or has drained. It is drained at shutdown, at its
-    /// maximum age, and at the deadline for unauthenticated connections.
+    /// maximum age, at the deadline for unauthenticated connections, and to free an oversized stream table.
     pub(super) async fn run<IO>(self, io: IO, peer: PeerInfo, host: PeerHost, slot: ConnectionSlot)
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let Self { service, settings, alt_svc, env } = self;
         let _connection_guard = OpenConnectionGuard::open(&env.observer, peer.transport);
-        let gate = ReadGate::default();
+        let pool = if settings.is_shared { &StreamPool::default() } else { &env.streams };
+        let table = Arc::new(StreamTable::new(pool, slot.owner(), STREAM_BYTES));
+        let pacing = Pacing::new(slot.owner(), Arc::clone(&table), settings.streams_max);
         let pending_window = Arc::<PendingWindow>::default();
         let io = WatchedSocket::new(io, peer.clone());
         let progress = io.progress();
         let handshake = Box::pin(timeout(
             Duration::from_millis(settings.handshake_timeout_ms),
-            builder(&settings).handshake(UnauthenticatedSocket::new(io, slot.owner(), gate.clone())),
+            builder(&settings).handshake(PacedSocket::new(io, Arc::clone(&pacing))),
         ));
         let Some(Ok(Ok(mut h2))) = slot.eviction_token().run_until_cancelled_owned(handshake).await else {
             return tracing::debug!("HTTP/2 handshake failed");
@@ -153,6 +160,7 @@ where
             ),
             cancel_rate_exceeded: CancellationToken::new(),
             may_be_busy: AtomicBool::new(false),
+            replaced: CancellationToken::new(),
         });
         let calls = TaskTracker::new();
         let mut connection = Box::new(ServerConnection {
@@ -160,7 +168,9 @@ where
             service,
             context: Arc::clone(&context),
             calls: calls.clone(),
-            gate,
+            table,
+            streams: 0,
+            pacing,
             pending_window,
             unauthenticated_calls: Arc::new(Semaphore::new(UNAUTHENTICATED_CALLS_MAX)),
             is_refusing: false,
@@ -276,7 +286,10 @@ struct ServerConnection<IO, S> {
     service: S,
     context: Arc<CallContext>,
     calls: TaskTracker,
-    gate: ReadGate,
+    table: Arc<StreamTable>,
+    /// The most streams that h2 can hold now: the open calls when h2 had nothing left to do, and the calls since.
+    streams: u64,
+    pacing: Arc<Pacing>,
     pending_window: Arc<PendingWindow>,
     unauthenticated_calls: Arc<Semaphore>,
     /// Whether the last call was refused. If so, the next one does not wait.
@@ -296,8 +309,10 @@ where
     /// Serves calls until the connection ends. Fails if a drain times out.
     async fn serve(&mut self, settings: &H2Settings, env: &ListenerEnv) -> Result<(), Disconnect> {
         let context = Arc::clone(&self.context);
+        let (table, calls) = (Arc::clone(&self.table), self.calls.clone());
         tokio::select! {
             biased;
+            () = Box::pin(table.until_oversized(|| calls.len())) => context.replaced.cancel(),
             () = env.drain.begun_or(context.peer.expires_at) => {}
             () = context.slot.overdue(Duration::from_millis(settings.authentication_timeout_ms)) => {}
             () = gather_writes(self.accept_all()) => return Ok(()),
@@ -324,11 +339,14 @@ where
                 }
                 let polled = self.h2.poll_accept(cx);
                 if polled.is_pending() {
-                    self.gate.open();
+                    self.pacing.finish_piece();
+                    if !self.pacing.is_write_blocked() {
+                        self.streams = self.calls.len() as u64;
+                    }
                 }
                 polled
             });
-            let (request, mut respond) = match accepted.await {
+            let (mut request, mut respond) = match accepted.await {
                 Some(Ok(call)) => call,
                 Some(Err(error)) => return tracing::debug!(%error, "HTTP/2 connection failed"),
                 None => return,
@@ -340,6 +358,14 @@ where
                 respond.send_reset(Reason::REFUSED_STREAM);
                 continue;
             };
+            self.streams += 1;
+            if let Err(full) = self.table.grow_to(self.streams) {
+                if self.calls.len() as u64 >= full.streams + SPARE_STREAMS {
+                    respond.send_reset(Reason::REFUSED_STREAM);
+                    continue;
+                }
+                request.extensions_mut().insert(full);
+            }
             let call = call::run(Arc::clone(&self.context), self.service.clone(), request, respond);
             self.calls.spawn(call.map(move |()| drop(permit)));
         }

@@ -3,7 +3,7 @@
 //! A client that speaks HTTP/1.1 passes the same handshake and holds the same slots. [`gateway`] then serves it.
 //!
 //! Invariants:
-//! - At most `connections_max` connections are open, handshakes included. At the limit, a new connection
+//! - Each connection holds one of the [`ListenerEnv::slots`], also during its handshake. At the limit, a new connection
 //!   evicts an unauthenticated one.
 //! - A new connection holds one of `handshakes_max` slots until its first bytes are complete, and then one of
 //!   `unauthenticated_max` until it authenticates. Silent peers therefore cannot evict a client that has
@@ -16,6 +16,7 @@
 
 mod call;
 mod connection;
+mod pacing;
 mod plain;
 pub(crate) mod settings;
 mod stream;
@@ -28,6 +29,7 @@ use std::time::Duration;
 
 use bbq_types::Owner;
 use connection::ListenerContext;
+pub use connection::STREAM_BYTES;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
 pub use plain::PlainListener;
@@ -48,7 +50,7 @@ use tower_service::Service;
 use crate::accept::{self, Accepted, ConnectionLimits, Listener};
 use crate::nodes::{self, Admission, Inbound, NodeHandler};
 use crate::peer::{PeerInfo, Transport};
-use crate::slots::{ConnectionSlot, ConnectionSlots};
+use crate::slots::ConnectionSlot;
 use crate::tcp_liveness::PeerHost;
 use crate::tls::ServerIdentity;
 use crate::unauthenticated::UnauthenticatedSlots;
@@ -231,8 +233,10 @@ async fn accept_connections<L, S, F>(
 {
     let unauthenticated = Arc::new(UnauthenticatedSlots::new(context.settings.unauthenticated_max));
     let limits = ConnectionLimits {
-        slots: ConnectionSlots::new(context.settings.connections_max),
-        first_stage: Some(UnauthenticatedSlots::for_first_bytes(context.settings.first_stage_max())),
+        slots: context.env.slots.clone(),
+        first_stage: Some(UnauthenticatedSlots::for_first_bytes(
+            context.settings.first_stage_max(&context.env.slots),
+        )),
         second_stage: Some(Arc::clone(&unauthenticated)),
     };
     let drain = context.env.drain.clone();
@@ -253,7 +257,7 @@ enum Negotiated {
     NodeGrpc(WithPreface<tokio_rustls::TlsStream<TcpStream>>, Admission),
     /// A member of the cluster, with a link. The future serves the link.
     NodeLink(BoxFuture<'static, ()>),
-    /// A node that was refused, or whose query was answered.
+    /// A peer that was refused, or whose query was answered.
     Finished,
     /// A client that speaks HTTP without TLS.
     Plain(WithPreface<TcpStream>),
@@ -282,7 +286,8 @@ async fn negotiate(acceptor: Acceptor, tcp: TcpStream, newcomer: &Newcomer) -> i
         });
     }
     if !acceptor.identity.has_certificate() {
-        return Err(io::Error::other("this node has no certificate yet"));
+        nodes::refuse_client(hello).await?;
+        return Ok(Negotiated::Finished);
     }
     let tls = hello.into_stream(acceptor.clients).await?;
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default().to_vec();

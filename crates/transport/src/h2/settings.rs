@@ -4,19 +4,14 @@ use bbq_limits::WindowPool;
 use bbq_types::{MemoryBudget, cap};
 use serde::{Deserialize, Serialize};
 
-use crate::{slots, unauthenticated};
+use crate::{ConnectionSlots, unauthenticated};
 
 /// Limits and timeouts of HTTP/2 connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct H2Settings {
-    /// The maximum number of open connections per listener. The clients that share a token name may hold at
-    /// most as many connections as remain free. Each connection costs memory and a file descriptor. The
-    /// server lowers this limit at startup if it has too few descriptors.
-    #[serde(skip)]
-    pub connections_max: usize,
     /// The maximum number of connections whose ClientHello or plaintext preface has not arrived, capped at
-    /// half of `connections_max`.
+    /// half of the slots for all connections.
     #[serde(skip)]
     pub handshakes_max: usize,
     /// The maximum number of connections that are past that stage, but have not authenticated.
@@ -57,12 +52,14 @@ pub struct H2Settings {
     /// How long calls in flight may take to finish when the server drains. Raising it delays the exit.
     #[serde(skip)]
     pub drain_ms: u64,
+    /// Whether a connection carries the calls of many clients, so that no caller is charged for its stream table.
+    #[serde(skip)]
+    pub is_shared: bool,
 }
 
 impl Default for H2Settings {
     fn default() -> Self {
         Self {
-            connections_max: 8192,
             handshakes_max: 2048,
             unauthenticated_max: 512,
             authentication_timeout_ms: 20_000,
@@ -76,6 +73,7 @@ impl Default for H2Settings {
             early_cancels_per_second: 256,
             send_buffer_bytes: 1 << 20,
             drain_ms: 10_000,
+            is_shared: false,
         }
     }
 }
@@ -83,7 +81,6 @@ impl Default for H2Settings {
 impl H2Settings {
     /// Sizes the limits on memory for `budget`.
     pub fn fit(&mut self, budget: MemoryBudget) {
-        self.connections_max = slots::connections_max(budget);
         cap(&mut self.unauthenticated_max, unauthenticated::connections_max(budget));
         cap(&mut self.handshakes_max, 4 * unauthenticated::connections_max(budget));
         cap(&mut self.stream_window_bytes, WindowPool::stream_window(budget));
@@ -91,14 +88,14 @@ impl H2Settings {
     }
 
     /// The settings for connections that carry the calls of many clients. Closing such a connection because of one
-    /// client's cancels would fail the calls of all others.
+    /// client's cancels or bursts would fail the calls of all others.
     #[must_use]
     pub fn for_shared_connections(self) -> Self {
-        Self { early_cancels_burst: u32::MAX, early_cancels_per_second: u32::MAX, ..self }
+        Self { early_cancels_burst: u32::MAX, early_cancels_per_second: u32::MAX, is_shared: true, ..self }
     }
 
     /// How many connections may be in the first stage of their handshake. They must not crowd out the others.
-    pub(crate) fn first_stage_max(&self) -> usize {
-        self.handshakes_max.min(self.connections_max.div_ceil(2))
+    pub(crate) fn first_stage_max(&self, slots: &ConnectionSlots) -> usize {
+        self.handshakes_max.min(slots.capacity().div_ceil(2))
     }
 }

@@ -77,6 +77,9 @@ pub(super) async fn serve<S>(
             biased;
             () = drain.begun_or(context.peer.expires_at) => {}
             () = context.slot.overdue(Duration::from_millis(settings.authentication_timeout_ms)) => {}
+            () = Box::pin(context.flow_control.table.until_oversized(|| context.calls.len())) => {
+                context.replaced.cancel();
+            }
             () = server.accept_all() => return,
         }
         // Boxed to keep the future of every connection small.
@@ -152,11 +155,11 @@ where
             return;
         };
         self.next_stream_id = id + 4;
-        context.flow_control.record_stream(context.calls.len());
+        let table_full = context.flow_control.record_stream(context.calls.len()).err().map(Box::new);
         let stream = RequestStream::new(send, recv, guard);
         let handle = stream.send_handle();
         let resolver = Box::new(self.h3.create_resolver(FrameStream::new(BufRecvStream::new(stream))));
-        let call = request::run(Arc::clone(context), self.service.clone(), resolver, handle);
+        let call = request::run(Arc::clone(context), self.service.clone(), resolver, handle, table_full);
         // Boxed, because spawning and ending a task copy its future several times.
         context.calls.spawn(Box::pin(call));
     }

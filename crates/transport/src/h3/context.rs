@@ -42,6 +42,8 @@ pub(super) struct ConnectionContext {
     pub(super) early_cancels: EarlyCancelLimiter,
     pub(super) unacknowledged: UnacknowledgedStreams,
     pub(super) observer: Arc<dyn TransportObserver>,
+    /// Cancelled when the client is asked to replace the connection.
+    pub(super) replaced: CancellationToken,
     stream_bytes: FairSemaphore<Owner>,
     /// Cancelled once `peer` says why the connection ended.
     end_recorded: CancellationToken,
@@ -57,7 +59,7 @@ impl ConnectionContext {
         let slot = Arc::new(slot);
         let settings = &server.settings;
         Self {
-            flow_control: FlowControl::new(&connection, Arc::clone(&slot), &server.quic, &server.env.windows),
+            flow_control: FlowControl::new(&connection, Arc::clone(&slot), &server.quic, &server.env),
             connection,
             peer,
             calls: TaskTracker::new(),
@@ -70,6 +72,7 @@ impl ConnectionContext {
             ),
             unacknowledged: UnacknowledgedStreams::new(UNACKNOWLEDGED_MAX),
             observer: Arc::clone(&server.env.observer),
+            replaced: CancellationToken::new(),
             stream_bytes: server.stream_bytes.clone(),
             end_recorded: CancellationToken::new(),
         }

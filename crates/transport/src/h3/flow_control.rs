@@ -1,21 +1,28 @@
 //! The windows and the stream limit of one QUIC connection, which grow with its traffic.
 //!
-//! Invariant: an unauthenticated connection keeps the small limits that it started with.
+//! Invariants:
+//! - An unauthenticated connection keeps the small limits that it started with.
+//! - The stream limit grows beyond [`FIRST_STREAM_LIMIT`] only as far as the connection's [`StreamTable`] does.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bbq_limits::{ReceiveWindow, SendWindow, WindowPool};
+use bbq_limits::{ReceiveWindow, SendWindow, StreamTable, TableFull};
 use quinn::VarInt;
 use tokio::time::Instant;
 
+use crate::ListenerEnv;
 use crate::quic::{QuicSettings, UNAUTHENTICATED_STREAMS, quinn_stream_limit};
 use crate::slots::ConnectionSlot;
 
 /// The factor by which the stream limit grows. It is not granted at once, because quinn allocates for every
 /// stream that the peer may open.
 const STREAM_GROWTH: u32 = 4;
+/// The stream limit of a connection that has just authenticated, which is part of the connection's fixed cost.
+const FIRST_STREAM_LIMIT: u32 = UNAUTHENTICATED_STREAMS * STREAM_GROWTH;
+/// The memory that a connection keeps for each stream within its limit, in bytes.
+const STREAM_BYTES: u64 = 700;
 /// The limit grows if the peer opens half as many streams within this time.
 const BUSY_TIME: Duration = Duration::from_secs(1);
 
@@ -24,6 +31,7 @@ pub(super) struct FlowControl {
     slot: Arc<ConnectionSlot>,
     pub(super) receive: Arc<ReceiveWindow>,
     pub(super) send: SendWindow,
+    pub(super) table: StreamTable,
     streams_max: u32,
     streams: Mutex<StreamLimit>,
 }
@@ -42,8 +50,9 @@ impl FlowControl {
         connection: &quinn::Connection,
         slot: Arc<ConnectionSlot>,
         settings: &QuicSettings,
-        pool: &WindowPool,
+        env: &ListenerEnv,
     ) -> Self {
+        let pool = &env.windows;
         let receiver = connection.clone();
         let sender = connection.clone();
         let receive = ReceiveWindow::new(
@@ -67,22 +76,34 @@ impl FlowControl {
             opened: 0,
             period_start: Instant::now(),
         };
-        Self { connection: connection.clone(), slot, receive, send, streams_max, streams: streams.into() }
+        let table = StreamTable::new(&env.streams, slot.owner(), STREAM_BYTES);
+        Self {
+            connection: connection.clone(),
+            slot,
+            receive,
+            send,
+            table,
+            streams_max,
+            streams: streams.into(),
+        }
     }
 
     /// Raises the limits when the connection authenticates, and then maintains the send window.
     pub(super) async fn run(&self) -> Infallible {
         self.slot.authenticated().await;
         self.receive.announce();
-        self.grow(&mut self.streams.lock().unwrap_or_else(PoisonError::into_inner));
+        _ = self.grow(&mut self.streams.lock().unwrap_or_else(PoisonError::into_inner));
         self.send.follow_demand(|| self.connection.stats().udp_tx.bytes).await
     }
 
     /// Records that the peer has opened a stream while `calls` others are in flight.
-    pub(super) fn record_stream(&self, calls: usize) {
+    ///
+    /// Fails if the limit cannot grow, and the stream is among the last quarter that the limit allows. Streams that
+    /// last would otherwise leave the peer none for its acks.
+    pub(super) fn record_stream(&self, calls: usize) -> Result<(), TableFull> {
         let mut limit = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         if limit.calls == self.streams_max || !self.slot.is_authenticated() {
-            return;
+            return Ok(());
         }
         limit.opened += 1;
         // A finished call keeps its stream for another round trip, so the rate of calls counts too.
@@ -91,13 +112,22 @@ impl FlowControl {
         if is_period_over {
             (limit.opened, limit.period_start) = (0, Instant::now());
         }
-        if is_busy || calls >= limit.calls as usize / 2 {
-            self.grow(&mut limit);
+        if calls >= limit.calls as usize / 2 || (is_busy && self.table.is_share_plentiful()) {
+            let grown = self.grow(&mut limit);
+            if calls >= limit.calls as usize / 4 * 3 {
+                return grown;
+            }
         }
+        Ok(())
     }
 
-    fn grow(&self, limit: &mut StreamLimit) {
-        limit.calls = limit.calls.saturating_mul(STREAM_GROWTH).min(self.streams_max);
-        self.connection.set_max_concurrent_bi_streams(quinn_stream_limit(limit.calls));
+    fn grow(&self, limit: &mut StreamLimit) -> Result<(), TableFull> {
+        let calls = limit.calls.saturating_mul(STREAM_GROWTH).min(self.streams_max);
+        if calls > FIRST_STREAM_LIMIT {
+            self.table.grow_to(calls.into())?;
+        }
+        limit.calls = calls;
+        self.connection.set_max_concurrent_bi_streams(quinn_stream_limit(calls));
+        Ok(())
     }
 }

@@ -3,11 +3,11 @@
 //! `request` serves one call through the h3 crate. `bbq_http3` connects that crate to h3-quinn and quinn.
 //!
 //! Invariants:
-//! - At most `connections_max` connections are open. At the limit, a new connection evicts an unauthenticated
+//! - Each connection holds one of the [`ListenerEnv::slots`]. At the limit, a new connection evicts an unauthenticated
 //!   one.
 //! - At most `unauthenticated_max` connections have not authenticated.
 //! - While `half_open_max` or more handshakes are pending, a client must validate its address with a Retry
-//!   packet (RFC 9000 §8.1.2) before it counts against `connections_max`.
+//!   packet (RFC 9000 §8.1.2) before it takes a slot.
 //! - [`serve`] returns only after all its connections have ended.
 
 mod connection;
@@ -39,7 +39,7 @@ use tower_service::Service;
 
 use crate::peer::{PeerInfo, Transport};
 use crate::quic::Endpoint;
-use crate::slots::{ConnectionSlot, ConnectionSlots};
+use crate::slots::ConnectionSlot;
 use crate::tls::ServerIdentity;
 use crate::unauthenticated::UnauthenticatedSlots;
 use crate::{BoxError, ListenerEnv};
@@ -69,7 +69,6 @@ where
 {
     let server = Arc::new(H3Server {
         identity,
-        slots: ConnectionSlots::new(settings.connections_max),
         unauthenticated: UnauthenticatedSlots::new(settings.unauthenticated_max),
         stream_bytes: FairSemaphore::new(FairShare::new(settings.stream_bytes)),
         settings,
@@ -116,6 +115,7 @@ where
                 sleep(CLOSED_CHECK_INTERVAL).await;
             }
             server
+                .env
                 .slots
                 .acquire_unauthenticated(Some(incoming.remote_address()), &server.unauthenticated)
                 .await

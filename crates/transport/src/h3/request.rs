@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_http3::{RequestStream, SendHalf, SendHandle, StreamFailure};
+use bbq_limits::TableFull;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::poll_immediate;
@@ -28,7 +29,7 @@ use tower_service::Service;
 use super::context::ConnectionContext;
 use super::upload::Upload;
 use crate::body::ResetSignal;
-use crate::{BoxError, grpc};
+use crate::{BoxError, FinishSignal, grpc};
 
 /// About the encoded size of a response's headers and trailers.
 const FIELD_BYTES: u64 = 128;
@@ -54,6 +55,7 @@ pub(super) async fn run<S>(
     service: S,
     resolver: Box<Resolver>,
     handle: SendHandle,
+    table_full: Option<Box<TableFull>>,
 ) where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send,
@@ -77,6 +79,10 @@ pub(super) async fn run<S>(
         context.peer.insert_into(request.extensions_mut());
         context.slot.insert_into(request.extensions_mut());
         request.extensions_mut().insert(Arc::clone(&context.flow_control.receive));
+        FinishSignal::add_source(request.extensions_mut(), context.replaced.clone());
+        if let Some(table_full) = table_full {
+            request.extensions_mut().insert(*table_full);
+        }
         let request = request.map(|()| upload.body(context.flow_control.receive.meter()));
         // Boxed, because each enclosing future would otherwise embed it.
         (Box::pin(grpc::call(service, request)), ResponseWriter { stream, context: &context }, upload)

@@ -10,7 +10,6 @@ use tokio_util::task::AbortOnDropHandle;
 use super::liveness::Liveness;
 use crate::ListenerEnv;
 use crate::quic::QuicSettings;
-use crate::slots::{self, ConnectionSlots};
 use crate::tls::ServerIdentity;
 use crate::unauthenticated::{self, UnauthenticatedSlots};
 
@@ -20,9 +19,6 @@ pub(super) const HEADER_BYTES_MAX: u64 = 16 * 1024;
 /// Limits and timeouts of HTTP/3 connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct H3Settings {
-    /// The maximum number of open connections. The clients that share a token name may hold at most as many
-    /// connections as remain free.
-    pub connections_max: usize,
     /// The maximum number of connections that have not authenticated, handshakes included.
     pub unauthenticated_max: usize,
     /// The memory for the tasks and headers of all streams beyond the first few of each connection, in bytes
@@ -51,7 +47,6 @@ pub struct H3Settings {
 impl Default for H3Settings {
     fn default() -> Self {
         Self {
-            connections_max: 8192,
             unauthenticated_max: 512,
             stream_bytes: 256 << 20,
             authentication_timeout_ms: 20_000,
@@ -68,7 +63,6 @@ impl Default for H3Settings {
 impl H3Settings {
     /// Sizes the limits on memory for `budget`.
     pub fn fit(&mut self, budget: MemoryBudget) {
-        self.connections_max = slots::connections_max(budget);
         cap(&mut self.unauthenticated_max, unauthenticated::connections_max(budget));
         // Above the limit on calls, whose error is more helpful than a reset.
         cap(&mut self.stream_bytes, budget.connections() / 2 * 3);
@@ -81,7 +75,6 @@ pub(super) struct H3Server {
     pub(super) settings: H3Settings,
     pub(super) env: ListenerEnv,
     pub(super) quic: QuicSettings,
-    pub(super) slots: ConnectionSlots,
     pub(super) unauthenticated: UnauthenticatedSlots,
     pub(super) stream_bytes: FairSemaphore<Owner>,
     pub(super) half_open: AtomicUsize,

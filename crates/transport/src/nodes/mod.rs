@@ -170,6 +170,12 @@ pub(super) async fn accept(
 /// The fatal TLS alert `unrecognized_name` (RFC 6066, section 3): the server has no certificate for its name.
 const NO_CERTIFICATE_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 
+/// Tells a client that this node waits for its peers. The certificate for clients comes with the cluster, so an alert
+/// is the only possible answer.
+pub(crate) async fn refuse_client(mut hello: StartHandshake<TcpStream>) -> io::Result<()> {
+    hello.io.write_all(&NO_CERTIFICATE_ALERT).await
+}
+
 /// Answers queries on `listener` and refuses every other connection, for a server that is not a member yet.
 /// Returns only if the listener cannot be used.
 pub async fn serve_queries(listener: &std::net::TcpListener, handler: Arc<dyn NodeHandler>) -> io::Error {
@@ -194,10 +200,9 @@ pub async fn serve_queries(listener: &std::net::TcpListener, handler: Arc<dyn No
         };
         let handler = Arc::clone(&handler);
         connections.spawn(timeout(PEER_TIMEOUT, async move {
-            let mut hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await.ok()?;
+            let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp).await.ok()?;
             if offered_protocol(&hello) != Some(ALPN_QUERY) {
-                // The certificate for clients comes with the cluster, so an alert is the only possible answer.
-                return hello.io.write_all(&NO_CERTIFICATE_ALERT).await.ok();
+                return refuse_client(hello).await.ok();
             }
             accept(handler, hello, ALPN_QUERY).await.map(drop).ok()
         }));

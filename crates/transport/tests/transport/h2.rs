@@ -270,8 +270,8 @@ async fn a_client_that_stalls_the_writer_is_silent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_eviction_and_a_drain_are_the_servers_doing() {
-    let h2 = H2Settings { connections_max: 1, drain_ms: 10, ..H2Settings::default() };
-    let (server, mut events) = Server::with(Setup { h2, ..Setup::default() });
+    let h2 = H2Settings { drain_ms: 10, ..H2Settings::default() };
+    let (server, mut events) = Server::with(Setup { h2, connections_max: Some(1), ..Setup::default() });
     let first = channel(&server).await;
     let _evicted = send(&first, request("/t/Disconnect", Body::empty())).await;
     let second = channel(&server).await;
@@ -294,8 +294,7 @@ async fn a_stalled_handshake_is_closed() {
 
 #[tokio::test]
 async fn a_connection_beyond_the_limit_evicts_an_older_one() {
-    let h2 = H2Settings { connections_max: 2, ..H2Settings::default() };
-    let (server, _events) = Server::with(Setup { h2, ..Setup::default() });
+    let (server, _events) = Server::with(Setup { connections_max: Some(2), ..Setup::default() });
     let mut held = Vec::new();
     for _ in 0..5 {
         let newcomer = channel(&server).await;

@@ -231,8 +231,8 @@ async fn cancels_after_the_response_began_are_not_rate_limited() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_eviction_and_a_drain_are_the_servers_doing() {
-    let h3 = H3Settings { connections_max: 1, drain_ms: 10, ..H3Settings::default() };
-    let (server, mut events) = Server::with(Setup { h3, ..Setup::default() });
+    let h3 = H3Settings { drain_ms: 10, ..H3Settings::default() };
+    let (server, mut events) = Server::with(Setup { h3, connections_max: Some(1), ..Setup::default() });
     let first = Raw::connect(&server).await;
     let mut evicted = first.send_all(&frames::call("/t/Disconnect")).await;
     idle(&mut evicted).await;

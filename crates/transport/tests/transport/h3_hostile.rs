@@ -226,8 +226,7 @@ async fn a_truncated_headers_frame_fails_only_its_own_call() {
 
 #[tokio::test]
 async fn a_connection_beyond_the_limit_evicts_the_oldest() {
-    let h3 = H3Settings { connections_max: 2, ..H3Settings::default() };
-    let (server, _events) = Server::with(Setup { h3, ..Setup::default() });
+    let (server, _events) = Server::with(Setup { connections_max: Some(2), ..Setup::default() });
     let first = Raw::connect(&server).await;
     let second = Raw::connect(&server).await;
     eventually("both are open", || server.counts.open_connections() == 2).await;

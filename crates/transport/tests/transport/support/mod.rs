@@ -68,6 +68,7 @@ impl Counts {
 /// Settings of a test server; both transports are served on one port number.
 #[derive(Clone, Default)]
 pub struct Setup {
+    pub connections_max: Option<usize>,
     pub quic: QuicSettings,
     pub h3: H3Settings,
     pub h2: H2Settings,
@@ -111,7 +112,10 @@ impl Server {
         let (probe, events) = Probe::new();
         let drain = Drain::new();
         let counts = Arc::new(Counts::default());
-        let env = ListenerEnv::new(drain.clone(), counts.clone());
+        let mut env = ListenerEnv::new(drain.clone(), counts.clone());
+        if let Some(capacity) = setup.connections_max {
+            env.slots = bbq_transport::ConnectionSlots::new(capacity);
+        }
         let over_h3 = h3::serve(endpoint, identity.clone(), probe.clone(), setup.h3, env.clone());
         let over_h2 =
             h2::serve_tls(pair.tcp, (&identity, None), probe.clone(), setup.h2, Some(address.port()), env)
