@@ -56,12 +56,14 @@ impl CallBuffers {
         Ok(self.authenticator.verify(credentials, &Owner::from_address(self.address)).await?.owner.clone())
     }
 
-    /// Makes `reservation` cover a request of `bytes`. Fails without a valid token, or beyond the caller's share.
+    /// Makes `reservation` cover a request of `bytes`. If that takes a wait, it covers `bytes_after_wait` instead.
+    /// Returns the size that is covered. Fails without a valid token, or if the wait is too long.
     pub(super) async fn reserve_request(
         &self,
         reservation: &Reservation,
         bytes: usize,
-    ) -> Result<(), Rejection> {
+        bytes_after_wait: usize,
+    ) -> Result<usize, Rejection> {
         let upload = Upload {
             owner: self.owner().await?,
             kind: self.kind,
@@ -72,7 +74,11 @@ impl CallBuffers {
         // A request without a length may have outgrown its reservation. If it kept that while it waits, several such
         // requests could wait for each other.
         reservation.clear();
-        self.pool.reserve(&upload, bytes as u64).await
+        if self.pool.try_reserve(&upload, bytes as u64)? {
+            return Ok(bytes);
+        }
+        self.pool.reserve(&upload, bytes_after_wait as u64).await?;
+        Ok(bytes_after_wait)
     }
 
     /// Waits for the memory to convert a protobuf message of `bytes`. `None` if the message is small.
@@ -147,19 +153,20 @@ mod tests {
     #[tokio::test]
     async fn a_caller_without_a_token_gets_no_memory() {
         let call = CallBuffers { credentials: HeaderMap::new(), ..publish() };
-        assert_eq!(call.reserve_request(&Reservation::default(), MIB).await, Err(Rejection::NoToken));
+        assert_eq!(call.reserve_request(&Reservation::default(), MIB, MIB).await, Err(Rejection::NoToken));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_without_a_length_grows_within_its_share_and_does_not_wait() {
+    async fn a_request_without_a_length_grows_within_its_share_and_then_waits_for_its_limit() {
         let call = publish();
         let [other, growing] = <[Reservation; 2]>::default();
-        let started = Instant::now();
-        for (reservation, mebibytes) in [(&other, 6), (&growing, 2), (&growing, 4)] {
-            call.reserve_request(reservation, mebibytes * MIB).await.unwrap();
+        for (reservation, bytes) in [(&other, 6 * MIB), (&growing, 2 * MIB), (&growing, 4 * MIB)] {
+            assert_eq!(call.reserve_request(reservation, bytes, 10 * MIB).await, Ok(bytes));
         }
-        call.reserve_request(&growing, 8 * MIB).await.unwrap_err();
-        assert_eq!(started.elapsed(), Duration::ZERO);
+        let finish_other = async { other.clear() };
+        let (reserved, ()) =
+            tokio::join!(biased; call.reserve_request(&growing, 8 * MIB, 10 * MIB), finish_other);
+        assert_eq!(reserved, Ok(10 * MIB));
     }
 
     #[tokio::test(start_paused = true)]
@@ -169,7 +176,7 @@ mod tests {
         let unread = call.send_in_chunks(vec![0; 5 * MIB].into(), permit);
         tokio::time::sleep(10 * STALL_TIMEOUT).await;
         assert!(!unread.is_closed());
-        call.reserve_request(&Reservation::default(), 8 * MIB).await.unwrap();
+        call.reserve_request(&Reservation::default(), 8 * MIB, 8 * MIB).await.unwrap();
         assert!(unread.is_closed());
     }
 }

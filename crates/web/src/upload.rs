@@ -130,14 +130,14 @@ impl BodyReader {
             return Err(oversize(limit));
         }
         if length > self.reserved_bytes {
-            // Nothing accounts for the buffer while it waits for more. A large request therefore reserves all that it
-            // can need at once, which without a declared length is the limit.
-            let is_small = length as u64 <= SMALL_REQUEST_BYTES;
-            let guess = if is_small { length.next_power_of_two() } else { limit };
-            self.reserved_bytes = declared_bytes.unwrap_or(guess).clamp(length, limit);
-            let reserved = self.buffers.reserve_request(&self.request.reservation, self.reserved_bytes);
+            let bytes = declared_bytes.unwrap_or(length.next_power_of_two()).clamp(length, limit);
+            // Nothing accounts for the buffer while it waits for more. A large request of unknown length therefore
+            // waits only once, for all that it can need.
+            let is_bounded = declared_bytes.is_some() || bytes as u64 <= SMALL_REQUEST_BYTES;
+            let bytes_after_wait = if is_bounded { bytes } else { limit };
+            let reserved = self.buffers.reserve_request(&self.request.reservation, bytes, bytes_after_wait);
             // Boxed to keep the future of every call small.
-            Box::pin(reserved).await.map_err(|rejection| rejection.status())?;
+            self.reserved_bytes = Box::pin(reserved).await.map_err(|rejection| rejection.status())?;
             self.buffer.reserve_exact(self.reserved_bytes - self.buffer.len());
         }
         Ok(())

@@ -358,7 +358,7 @@ where
                 respond.send_reset(Reason::REFUSED_STREAM);
                 continue;
             };
-            self.streams += 1;
+            self.streams = (self.streams + 1).min(self.pacing.streams_max);
             if let Err(full) = self.table.grow_to(self.streams) {
                 if self.calls.len() as u64 >= full.streams + SPARE_STREAMS {
                     respond.send_reset(Reason::REFUSED_STREAM);

@@ -25,7 +25,7 @@ pub(super) struct Pacing {
     owner: WindowOwner,
     table: Arc<StreamTable>,
     /// The most streams that the peer can open.
-    streams_max: u64,
+    pub(super) streams_max: u64,
     has_unprocessed_piece: AtomicBool,
     is_write_blocked: AtomicBool,
 }
