@@ -32,6 +32,8 @@ class Worker
     "grpc.http2.max_pings_without_data" => 0,
     # A session waits only 3 s for its worker to reconnect.
     "grpc.initial_reconnect_backoff_ms" => 100,
+    # This limits a connection attempt, which a frozen node would otherwise hold for 20 s.
+    "grpc.min_reconnect_backoff_ms" => 2000,
     "grpc.max_reconnect_backoff_ms" => 1000
   }.freeze
 
