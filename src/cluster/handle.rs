@@ -131,7 +131,12 @@ impl Cluster {
         let Some(membership) = self.peers.members.membership() else {
             return "this node is reloading its data; try again in a moment".into();
         };
-        outage::explain_repair(cause, &membership, &self.repair_requests.recent())
+        outage::explain_repair(
+            cause,
+            &membership,
+            &self.repair_requests.recent(),
+            &self.peers.members.log.unreachable(),
+        )
     }
 
     /// Subscribes to changes of the route, which says where calls are handled.

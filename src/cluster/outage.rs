@@ -81,10 +81,12 @@ pub(super) fn explain(status: &ClusterStatus, repairing: &[u64]) -> String {
 
 /// Why a node that is being repaired refuses calls. Callers are not authenticated yet, so the text names no
 /// files. `repairing` lists the other members that are waiting for a repair.
-///
-/// This node runs no Raft, so it cannot tell whether a majority answers. It leaves advice on a lost majority to
-/// the intact nodes, from which the cluster would have to continue.
-pub(super) fn explain_repair(cause: Cause, membership: &Membership, repairing: &[u64]) -> String {
+pub(super) fn explain_repair(
+    cause: Cause,
+    membership: &Membership,
+    repairing: &[u64],
+    unreachable: &[u64],
+) -> String {
     let problem = match cause {
         Cause::NoData => "has no data yet",
         Cause::Damage => "found its data damaged (see its log)",
@@ -94,10 +96,16 @@ pub(super) fn explain_repair(cause: Cause, membership: &Membership, repairing: &
         let state = if repairing.contains(&node.id) { ", which has no usable data either" } else { "" };
         format!("node {} ({}){state}", node.id, node.address)
     };
+    let intact =
+        membership.peers().filter(|node| !repairing.contains(&node.id) && !unreachable.contains(&node.id));
+    let advice = if 2 * intact.count() > membership.peers().count() + 1 {
+        "A majority answers".to_owned()
+    } else {
+        format!("Start those that are down. {FORCE_NEW_ADVICE}")
+    };
     format!(
         "node {} ({}) {problem}, and is waiting for a snapshot; try another node. The repair needs a \
-         majority without this node. The others are: {}. Start those that are down, and run `bbq cluster status` \
-         on one that is intact",
+         majority without this node. The others are: {}. {advice}",
         membership.node,
         membership.address,
         membership.peers().map(describe).collect::<Vec<_>>().join("; ")

@@ -136,6 +136,11 @@ impl PeerLog {
         }
     }
 
+    /// The nodes to which the last attempt to connect has failed.
+    pub(super) fn unreachable(&self) -> Vec<u64> {
+        self.state().failing_since.keys().map(|&(node, _)| node).collect()
+    }
+
     /// Records an attempt to connect to `node`, and warns if the attempts keep failing.
     pub(super) fn attempted(&self, node: &Node, attempt: Attempt, error: Option<&io::Error>) {
         let Node { id, address, .. } = node;

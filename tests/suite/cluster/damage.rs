@@ -33,13 +33,12 @@ fn damage_body(cluster: &Cluster, index: usize, ledger: &Ledger) -> PathBuf {
     path.file_name().unwrap().into()
 }
 
-/// Waits until `bbq cluster status` fails on the node at `intact`, and names the nodes at `missing` and the
-/// command that accepts the risk.
-async fn until_waiting_for(cluster: &Cluster, intact: usize, missing: &[usize]) {
-    let url = cluster.profile_of(intact).url;
+/// Waits until `bbq cluster status` fails, and names the nodes at `missing` and the command that accepts the
+/// risk.
+async fn until_waiting_for(cluster: &Cluster, missing: &[usize]) {
     let addresses: Vec<_> = missing.iter().map(|&index| cluster.address(index).to_string()).collect();
     eventually("the status names the missing nodes", async || {
-        let error = cluster.cli(&["cluster", "status"]).env("BBQ_URL", &url).run().await.error_line();
+        let error = cluster.run(&["cluster", "status"]).await.error_line();
         let (_, reason) = error.split_once("quorum").unwrap_or(("", &error));
         let names_them = addresses.iter().all(|address| reason.contains(address));
         (names_them && error.contains("bbq cluster force-new")).then_some(())
@@ -152,7 +151,7 @@ async fn a_lost_tail_loses_nothing(lose_tail: fn(&std::path::Path)) {
     lose_tail(&cluster.data(1));
     cluster.restart(1).await;
     cluster.restart(2).await;
-    until_waiting_for(&cluster, 2, &[0]).await;
+    until_waiting_for(&cluster, &[0]).await;
     cluster.restart(0).await;
     ledger.assert_holds(&cluster).await;
     ledger.assert_holds_on(&cluster, 1).await;
@@ -185,7 +184,7 @@ async fn two_damaged_nodes_of_three_wait_and_delete_nothing() {
         cluster.launch(index);
     }
     cluster.restart(0).await;
-    until_waiting_for(&cluster, 0, &[1, 2]).await;
+    until_waiting_for(&cluster, &[1, 2]).await;
     assert_all_running(&mut cluster);
     for index in [1, 2] {
         assert!(!cluster.is_ready(index).await);
