@@ -269,6 +269,13 @@ async fn a_cluster_that_starts_on_slow_disks_elects_a_leader() {
 }
 
 #[test]
+fn on_fast_disks_a_failover_takes_no_longer_than_with_a_fixed_timeout() {
+    for case in Case::all(0).into_iter().filter(|case| matches!(case.slow_nodes, SlowNodes::All)) {
+        assert!(case.failover(None).unwrap() <= case.failover(Some(Bug::FixedTimeout)).unwrap(), "{case:?}");
+    }
+}
+
+#[test]
 fn an_election_timeout_that_ignores_slow_disks_is_caught() {
     assert!(Case::all(600).into_iter().any(|case| case.failover(Some(Bug::FixedTimeout)).is_none()));
 }
