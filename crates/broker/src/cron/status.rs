@@ -1,4 +1,4 @@
-//! What the metrics report about the schedules. The broker fills it in, and a scrape renders it.
+//! The schedules' part of the metrics. The broker collects the figures, and a scrape renders them.
 
 use bbq_types::{Millis, QueueName, ScheduleName};
 
