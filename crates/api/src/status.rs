@@ -132,11 +132,10 @@ pub fn max_connection_age() -> Status {
     )
 }
 
-/// Ends a stream that a stopping node has forwarded, or whose connection is replaced to free memory.
-pub fn stream_must_move() -> Status {
-    Reason::LeaderChanged.status(
-        "the node that forwards this stream stops, or its connection is replaced; open the stream again",
-    )
+/// Ends a stream that a stopping node has forwarded.
+pub fn forwarder_stopping() -> Status {
+    Reason::LeaderChanged
+        .status("the node that forwards this stream is shutting down; open it again on another")
 }
 
 /// Recognizes the OUT_OF_RANGE error with which tonic rejects a request above `limit` bytes.

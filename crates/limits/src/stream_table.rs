@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn the_tables_of_one_caller_take_half_of_the_pool_until_their_connections_close() {
         let pool = StreamPool::with_limit(2048);
-        let (first, second) = (table(&pool, "greedy"), table(&pool, "greedy"));
+        let [first, second] = ["greedy"; 2].map(|name| table(&pool, name));
         first.grow_to(FREE_STREAMS + 1024).unwrap();
         second.grow_to(FREE_STREAMS).unwrap();
         assert!(!second.can_grow_to(FREE_STREAMS + 1));

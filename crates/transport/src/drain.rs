@@ -110,7 +110,7 @@ impl Drain {
 }
 
 /// A request extension that asks a stream or a long poll to finish early, because a node on its way stops or hands
-/// over its leadership, or because its connection is replaced. The default never fires.
+/// over its leadership. The default never fires.
 #[derive(Clone, Debug, Default)]
 pub struct FinishSignal(Vec<CancellationToken>);
 

@@ -103,13 +103,13 @@ impl Deliveries {
     }
 }
 
-/// Waits until a stream's connection has reached its maximum age or is replaced, or the node that forwards it stops.
+/// Waits until a stream's connection has reached its maximum age, or the node that forwards it stops.
 async fn until_ended_by_server(expires_at: Option<Instant>, finish: FinishSignal) -> Status {
     tokio::select! {
         () = sleep_until(expires_at.unwrap_or_else(Instant::now)), if expires_at.is_some() => {
             status::max_connection_age()
         }
-        () = finish.fired() => status::stream_must_move(),
+        () = finish.fired() => status::forwarder_stopping(),
     }
 }
 

@@ -58,7 +58,8 @@ async fn attack<T>(name: &str, role: Role, attacker: impl AsyncFnOnce(&Target) -
     if matches!(role, Role::Follower) {
         nodes.push(limits[1].apply(Setup::new()).joining(&nodes[0]).start().await);
     }
-    let (leader, node) = (&nodes[0], nodes.last().unwrap());
+    let leader = &nodes[0];
+    let node = nodes.last().unwrap();
     let (_, secret) = tenant(leader, "greedy").await;
     let (_, honest_secret) = tenant(leader, "honest").await;
     let publish_honestly = async || {
@@ -76,7 +77,7 @@ async fn attack<T>(name: &str, role: Role, attacker: impl AsyncFnOnce(&Target) -
     println!("{name}, {role:?}: peaks of {peaks:?} MiB");
 }
 
-/// What each call of an HTTP/2 burst is.
+/// The kind of the calls in an HTTP/2 burst.
 #[derive(Clone, Copy, Debug)]
 enum Call {
     Publish,
@@ -166,6 +167,38 @@ async fn bursts_over_http2(call: Call, role: Role) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bursts_of_denied_calls_do_not_lock_out_another_token() {
     bursts_over_http2(Call::Denied, Role::Leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_whose_connection_is_replaced_after_a_burst_keeps_its_stream() {
+    let server = Setup::new().args(&["--set=memory=128MiB", "--set=drain_timeout_ms=1"]).start().await;
+    let (_, secret) = tenant(&server, "greedy").await;
+    let connections = async || server.metric("bbq_connections_total{transport=\"h2\"}").await.unwrap();
+    let mut workers = Vec::new();
+    // The bursts use up the token's share, so that some of their calls are refused.
+    for _ in 0..10 {
+        let mut worker = Raw::with_token(&server, &secret).await;
+        let request = proto::SubscribeRequest { queue: "greedy".into(), ..Default::default() };
+        let stream = worker.queues.subscribe(request).await.unwrap().into_inner();
+        let wait = Duration::from_millis(500).try_into().ok();
+        let poll = proto::ReceiveRequest { queue: "greedy".into(), wait, ..Default::default() };
+        within(
+            "a burst",
+            join_all((0..900).map(async |_| worker.queues.clone().receive(poll.clone()).await)),
+        )
+        .await;
+        workers.push((worker, stream));
+    }
+    let before = connections().await;
+    eventually("a worker has reconnected", async || {
+        _ = workers[0].0.admin.get_queue(proto::GetQueueRequest { name: "greedy".into() }).await;
+        (connections().await > before).then_some(())
+    })
+    .await;
+    server.client().await.publish_all("greedy", vec![bbq_client::Message::new("m"); 10]).await.unwrap();
+    for (_, stream) in &mut workers {
+        eventually("a delivery", async || stream.message().await.unwrap().unwrap().deliveries.pop()).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -40,7 +40,7 @@ use crate::observer::{OpenStreamGuard, TransportObserver};
 use crate::peer::PeerInfo;
 use crate::slots::ConnectionSlot;
 use crate::tcp_liveness::MayBeBusy;
-use crate::{BoxError, FinishSignal, grpc};
+use crate::{BoxError, grpc};
 
 /// How long the rest of a request is read and discarded after its response, and how long the last frame of a
 /// response may wait for flow control.
@@ -59,8 +59,6 @@ pub(super) struct CallContext {
     pub(super) cancel_rate_exceeded: CancellationToken,
     /// Whether any response has had [`MayBeBusy`].
     pub(super) may_be_busy: AtomicBool,
-    /// Cancelled when the client is asked to replace the connection.
-    pub(super) replaced: CancellationToken,
 }
 
 /// Serves one call. Ends promptly when the client or the connection is gone.
@@ -81,7 +79,6 @@ pub(super) async fn run<S>(
     context.peer.insert_into(request.extensions_mut());
     context.slot.insert_into(request.extensions_mut());
     request.extensions_mut().insert(Arc::clone(&context.window));
-    FinishSignal::add_source(request.extensions_mut(), context.replaced.clone());
     // The refusal of a call beyond a full table must not keep a spare stream.
     let linger_time =
         if request.extensions().get::<TableFull>().is_some() { Duration::ZERO } else { LINGER_TIME };

@@ -125,7 +125,7 @@ where
     S::Error: Into<BoxError>,
 {
     /// Serves a connection until it closes, is evicted, or has drained. It is drained at shutdown, at its
-    /// maximum age, at the deadline for unauthenticated connections, and to free an oversized stream table.
+    /// maximum age, and at the deadline for unauthenticated connections.
     pub(super) async fn run<IO>(self, io: IO, peer: PeerInfo, host: PeerHost, slot: ConnectionSlot)
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -160,7 +160,6 @@ where
             ),
             cancel_rate_exceeded: CancellationToken::new(),
             may_be_busy: AtomicBool::new(false),
-            replaced: CancellationToken::new(),
         });
         let calls = TaskTracker::new();
         let mut connection = Box::new(ServerConnection {
@@ -309,13 +308,11 @@ where
     /// Serves calls until the connection ends. Fails if a drain times out.
     async fn serve(&mut self, settings: &H2Settings, env: &ListenerEnv) -> Result<(), Disconnect> {
         let context = Arc::clone(&self.context);
-        let (table, calls) = (Arc::clone(&self.table), self.calls.clone());
         tokio::select! {
             biased;
-            () = Box::pin(table.until_oversized(|| calls.len())) => context.replaced.cancel(),
             () = env.drain.begun_or(context.peer.expires_at) => {}
             () = context.slot.overdue(Duration::from_millis(settings.authentication_timeout_ms)) => {}
-            () = gather_writes(self.accept_all()) => return Ok(()),
+            () = gather_writes(self.serve_calls()) => return Ok(()),
         }
         if context.peer.transport == Transport::Node
             && timeout(NODE_DRAIN_DELAY, self.accept_all()).await.is_ok()
@@ -326,6 +323,20 @@ where
         self.h2.graceful_shutdown();
         let drained = timeout(Duration::from_millis(settings.drain_ms), self.accept_all()).await;
         drained.map_err(|_| Disconnect::Server)
+    }
+
+    /// Serves calls until the connection ends. If its stream table is oversized, the client is asked to make further
+    /// calls on a new connection. The open calls may take any time, because ending a stream would cost its leases.
+    async fn serve_calls(&mut self) {
+        let table = Arc::clone(&self.table);
+        let calls = self.calls.clone();
+        tokio::select! {
+            biased;
+            () = self.accept_all() => return,
+            () = Box::pin(table.until_oversized(|| calls.len())) => {}
+        }
+        self.h2.graceful_shutdown();
+        self.accept_all().await;
     }
 
     /// Drives the connection and spawns a task for each call, until the connection ends.

@@ -3,6 +3,7 @@
 //! h2 decodes all that it can read before it yields the first call, and queues responses without a bound on their
 //! size. So the socket of such a connection yields one small piece at a time, and nothing while the peer does not read.
 //! That applies before the connection has authenticated, and while its caller's share of the stream tables is used up.
+//! In the second case, a peer that keeps its write buffers full is disconnected, because nobody is charged for those.
 
 use std::io;
 use std::pin::Pin;
@@ -13,12 +14,15 @@ use std::time::Duration;
 
 use bbq_limits::{StreamTable, WindowOwner};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 /// The size of a piece. HPACK can expand it to fifty calls.
 const PIECE_BYTES: usize = 512;
 /// The rate at which an unauthenticated connection is read.
 const UNAUTHENTICATED_BYTES_PER_SECOND: usize = 256 << 10;
+
+/// How long the peer of a paced, authenticated connection may read nothing.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state that a [`PacedSocket`] shares with its connection.
 pub(super) struct Pacing {
@@ -63,20 +67,29 @@ pub(super) struct PacedSocket<IO> {
     read_bytes: usize,
     period_start: Instant,
     pause: Option<Pin<Box<Sleep>>>,
+    write_timeout: Option<Pin<Box<Sleep>>>,
 }
 
 impl<IO> PacedSocket<IO> {
     pub(super) fn new(io: IO, pacing: Arc<Pacing>) -> Self {
-        Self { io, pacing, read_bytes: 0, period_start: Instant::now(), pause: None }
+        Self { io, pacing, read_bytes: 0, period_start: Instant::now(), pause: None, write_timeout: None }
     }
 
-    fn record_write<T>(&self, cx: &Context<'_>, polled: Poll<T>) -> Poll<T> {
+    fn record_write<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         let was_blocked = self.pacing.is_write_blocked.swap(polled.is_pending(), Ordering::Relaxed);
-        if was_blocked && polled.is_ready() {
-            // A read may have been refused meanwhile.
-            cx.waker().wake_by_ref();
+        if polled.is_ready() {
+            if was_blocked {
+                self.write_timeout = None;
+                // A read may have been refused meanwhile.
+                cx.waker().wake_by_ref();
+            }
+            return polled;
         }
-        polled
+        if self.pacing.owner.get().is_none() || !self.pacing.is_paced() {
+            return Poll::Pending;
+        }
+        ready!(self.write_timeout.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT))).as_mut().poll(cx));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
@@ -154,7 +167,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_read_in_pieces_and_only_while_it_reads_until_its_caller_can_pay_for_a_burst() {
         let (near, mut far) = tokio::io::duplex(8 * PIECE_BYTES);
-        let (owner, pool) = (WindowOwner::default(), StreamPool::with_limit(2048));
+        let owner = WindowOwner::default();
+        let pool = StreamPool::with_limit(2048);
         let table = || StreamTable::new(&pool, Arc::clone(&owner), 1);
         let pacing = Pacing::new(Arc::clone(&owner), Arc::new(table()), 1024);
         let mut socket = PacedSocket::new(near, Arc::clone(&pacing));
@@ -171,6 +185,7 @@ mod tests {
         let other_connection = table();
         other_connection.grow_to(512).unwrap();
         assert_eq!(read(&mut socket), None);
+        assert_eq!(socket.write_all(&[0]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         drop(other_connection);
         assert_eq!(read(&mut socket), Some(7 * PIECE_BYTES));
     }

@@ -40,6 +40,9 @@ const GRACE_MARGIN: Duration = Duration::from_millis(400);
 /// The longest wait after a GOAWAY, and the longest wait for the last responses to be acknowledged.
 const GRACE_MAX: Duration = Duration::from_secs(1);
 
+/// A drain timeout that no connection reaches.
+const NO_DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
 /// How long to wait for request tasks to end after their connection has closed.
 const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -77,10 +80,7 @@ pub(super) async fn serve<S>(
             biased;
             () = drain.begun_or(context.peer.expires_at) => {}
             () = context.slot.overdue(Duration::from_millis(settings.authentication_timeout_ms)) => {}
-            () = Box::pin(context.flow_control.table.until_oversized(|| context.calls.len())) => {
-                context.replaced.cancel();
-            }
-            () = server.accept_all() => return,
+            () = server.serve_calls() => return,
         }
         // Boxed to keep the future of every connection small.
         Box::pin(server.drain(Duration::from_millis(settings.drain_ms))).await;
@@ -115,6 +115,19 @@ where
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
+    /// Serves calls until the connection ends. If its stream table is oversized, the client is asked to make further
+    /// calls on a new connection. The open calls may take any time, because ending a stream would cost its leases.
+    async fn serve_calls(&mut self) {
+        let context = Arc::clone(&self.context);
+        tokio::select! {
+            biased;
+            () = self.accept_all() => return,
+            () = Box::pin(context.flow_control.table.until_oversized(|| context.calls.len())) => {}
+        }
+        Box::pin(self.drain(NO_DRAIN_TIMEOUT)).await;
+        context.record_end_by_server();
+    }
+
     /// Spawns a task for each request, until the connection is lost, or the client has sent GOAWAY and all
     /// calls have ended. Cancel safe.
     async fn accept_all(&mut self) {

@@ -42,8 +42,6 @@ pub(super) struct ConnectionContext {
     pub(super) early_cancels: EarlyCancelLimiter,
     pub(super) unacknowledged: UnacknowledgedStreams,
     pub(super) observer: Arc<dyn TransportObserver>,
-    /// Cancelled when the client is asked to replace the connection.
-    pub(super) replaced: CancellationToken,
     stream_bytes: FairSemaphore<Owner>,
     /// Cancelled once `peer` says why the connection ended.
     end_recorded: CancellationToken,
@@ -72,7 +70,6 @@ impl ConnectionContext {
             ),
             unacknowledged: UnacknowledgedStreams::new(UNACKNOWLEDGED_MAX),
             observer: Arc::clone(&server.env.observer),
-            replaced: CancellationToken::new(),
             stream_bytes: server.stream_bytes.clone(),
             end_recorded: CancellationToken::new(),
         }

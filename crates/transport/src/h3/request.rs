@@ -29,7 +29,7 @@ use tower_service::Service;
 use super::context::ConnectionContext;
 use super::upload::Upload;
 use crate::body::ResetSignal;
-use crate::{BoxError, FinishSignal, grpc};
+use crate::{BoxError, grpc};
 
 /// About the encoded size of a response's headers and trailers.
 const FIELD_BYTES: u64 = 128;
@@ -79,7 +79,6 @@ pub(super) async fn run<S>(
         context.peer.insert_into(request.extensions_mut());
         context.slot.insert_into(request.extensions_mut());
         request.extensions_mut().insert(Arc::clone(&context.flow_control.receive));
-        FinishSignal::add_source(request.extensions_mut(), context.replaced.clone());
         if let Some(table_full) = table_full {
             request.extensions_mut().insert(*table_full);
         }
