@@ -24,6 +24,7 @@ enum Link {
 enum Job {
     AckAfter(u64),
     FailAfter(u64),
+    SnoozeAfter(u64),
 }
 
 const HANG: Job = Job::AckAfter(1 << 40);
@@ -139,7 +140,7 @@ impl Farm {
                     let deliveries = self.fetch(index).await;
                     let worker = &mut self.workers[index];
                     for Delivery { receipt, .. } in deliveries {
-                        let job @ (Job::AckAfter(ms) | Job::FailAfter(ms)) =
+                        let job @ (Job::AckAfter(ms) | Job::FailAfter(ms) | Job::SnoozeAfter(ms)) =
                             handler(index, receipt.sequence.0);
                         worker.running.push((self.now + ms, receipt, job));
                         worker.calls += 1;
@@ -150,7 +151,13 @@ impl Farm {
                     }
                     let (acked, failed): (Vec<_>, Vec<_>) =
                         ended.into_iter().partition(|(.., job)| matches!(job, Job::AckAfter(_)));
-                    for (jobs, settlement) in [(acked, Settlement::Ack), (failed, nack(Retry::Backoff))] {
+                    let (snoozed, failed): (Vec<_>, Vec<_>) =
+                        failed.into_iter().partition(|(.., job)| matches!(job, Job::SnoozeAfter(_)));
+                    for (jobs, settlement) in [
+                        (acked, Settlement::Ack),
+                        (failed, nack(Retry::Backoff)),
+                        (snoozed, nack(Retry::Snooze(Millis::seconds(5)))),
+                    ] {
                         let receipts: Vec<_> = jobs.into_iter().map(|(_, receipt, _)| Ok(receipt)).collect();
                         if !receipts.is_empty() {
                             let failures = self.rig.handle.settle(self.queue.clone(), receipts, settlement);
@@ -233,6 +240,18 @@ async fn a_retry_goes_to_another_worker_although_it_is_the_turn_of_the_one_that_
     farm.run(2000, |worker, _| if worker == 0 { Job::FailAfter(200) } else { Job::AckAfter(500) }).await;
     farm.run(1000, |_, _| Job::AckAfter(0)).await;
     assert_eq!([farm.workers[0].calls, farm.workers[1].calls], [1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_that_the_other_worker_snoozes_returns_to_the_worker_that_failed() {
+    for ordering in [Ordering::Unordered, Ordering::Fifo] {
+        let mut farm = Farm::new(QueueSettings { ordering, ..attempts(3) }, Link::Session, &[2; 2]).await;
+        farm.publish(1).await;
+        farm.run(100, |_, _| Job::FailAfter(0)).await;
+        assert_eq!(farm.workers[0].calls, 1);
+        farm.run(20_000, |worker, _| if worker == 0 { Job::AckAfter(0) } else { Job::SnoozeAfter(0) }).await;
+        assert_eq!(farm.outcome().await, (1, 0), "{ordering:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

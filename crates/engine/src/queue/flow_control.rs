@@ -32,10 +32,12 @@ impl Queue {
         Some(self.record.circuit.state(self.settings().circuit_breaker?, now))
     }
 
-    /// The consumer of a resident message's last failure.
+    /// The consumer that failed a resident message's latest attempt. `None` once the message has been snoozed since:
+    /// the consumer that failed may be the only one that can run the message.
     #[must_use]
     pub fn last_failed_by(&self, sequence: Sequence) -> Option<&Consumer> {
-        Some(&self.delivery_state(sequence)?.last_failure()?.consumer)
+        let state = self.delivery_state(sequence).filter(|state| state.is_retry())?;
+        Some(&state.last_failure()?.consumer)
     }
 
     /// The message that is leased as the latest probe.
