@@ -180,6 +180,12 @@ mod tests {
     }
 
     #[test]
+    fn a_float_arrives_with_all_its_digits() {
+        let message = encode(&945.270_695_553_922_3_f64).unwrap();
+        assert_eq!(decode(&message.body), Ok(945.270_695_553_922_3_f64));
+    }
+
+    #[test]
     fn an_argument_is_sent_as_a_call_and_an_empty_type_as_a_call_without_one() {
         let message = encode(&Part { text: "hi".into() }).unwrap();
         assert_eq!(message.body, r#"{"args":[{"text":"hi"}]}"#);
