@@ -29,8 +29,9 @@ const (
 )
 
 // ErrCrashed is wrapped by the failure of a job that arrives with its kind's [Attempts] used up, because the last
-// one ended with a crash or a lost lease. The handler does not run again.
-var ErrCrashed = errors.New("the last attempt ended with a crash or a lost lease")
+// one ended with a crash or a lost lease, or ran in a release that allows more. The handler does not run again.
+var ErrCrashed = errors.New("the last attempt ended with a crash or a lost lease, " +
+	"or ran in a release that allows more attempts")
 
 // TimeoutError is the failure of an attempt that has exceeded its kind's [Timeout], and the cause of the handler's
 // context. It wraps [context.DeadlineExceeded].

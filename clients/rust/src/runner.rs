@@ -45,7 +45,9 @@ pub struct JobTimeout {
 
 /// The error of a job that arrives with all of [its kind's attempts](crate::Kind::attempts) used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("attempt {attempts}, the last, ended with a crash or a lost lease")]
+#[error(
+    "attempt {attempts}, the last, ended with a crash or a lost lease, or ran in a release that allows more attempts"
+)]
 pub struct JobCrashed {
     attempts: u32,
 }

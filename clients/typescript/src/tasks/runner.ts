@@ -74,8 +74,10 @@ export class Runner {
         const problem = `task ${name} got ${args.length} arguments, but takes ${parameters} in this worker`;
         throw this.#waitForNewerWorker(delivery, problem, "deploy a worker whose task takes them");
       }
-      if (delivery.attempt > attempts)
-        throw new TaskCrashed(`attempt ${attempts}, the last, ended with a crash or a lost lease`);
+      if (delivery.attempt > attempts) {
+        const cause = "ended with a crash or a lost lease, or ran in a release that allows more attempts";
+        throw new TaskCrashed(`attempt ${attempts}, the last, ${cause}`);
+      }
       if (this.#running.has(key)) {
         const problem = `${delivery.label} waits for an earlier attempt that still runs`;
         this.#logWaiting(name, `${problem}; restart the worker if that hangs`);

@@ -96,7 +96,8 @@ def exhausted(task: Definition, delivery: Delivery) -> Failure | None:
     """The failure of a job whose last attempt has ended without its worker making a dead letter."""
     if task.attempts is None or delivery.attempt <= task.attempts:
         return None
-    return Failure.of(TaskCrashed(f"attempt {task.attempts}, the last, ended with a crash or a lost lease"))
+    cause = "ended with a crash or a lost lease, or ran in a release that allows more attempts"
+    return Failure.of(TaskCrashed(f"attempt {task.attempts}, the last, {cause}"))
 
 
 def fail(

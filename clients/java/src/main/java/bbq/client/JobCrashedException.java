@@ -13,7 +13,7 @@ public final class JobCrashedException extends BbqException {
             + kind.attemptsMax()
             + ", the last of "
             + kind
-            + ", ended with a crash or a lost lease",
+            + ", ended with a crash or a lost lease, or ran in a release that allows more attempts",
         null);
   }
 }
