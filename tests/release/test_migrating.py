@@ -60,6 +60,7 @@ func main() {
 	check(client, err)
 	defer client.Close()
 	var router bbq.Router
+	stopped := make(chan error, 1)
 	CALLS
 }
 """
