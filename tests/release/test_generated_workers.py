@@ -37,7 +37,7 @@ ACK_ONLY = [("ack_only", "direct", ordering) for ordering in (ORDERINGS if FULL 
 ALL = COMPLETE + ACK_ONLY
 UNORDERED = sorted({(program, route, "unordered") for program, route, _ in COMPLETE})
 DIRECT = [each for each in UNORDERED if "direct" in each]
-# The README's worker neither handles signals nor repeats an Ack.
+# The README's worker handles no signals.
 GUIDE = [each for each in UNORDERED if "python" not in each]
 GUIDE_DIRECT = [each for each in GUIDE if "direct" in each]
 OVER_QUIC = ("go", "direct", "unordered")
@@ -401,7 +401,7 @@ def test_a_worker_receives_an_empty_message_and_the_largest_body(site, create):
     "how", [signal.SIGTERM, signal.SIGKILL] if FULL else [signal.SIGKILL], ids=lambda how: how.name
 )
 def test_a_job_that_ends_while_the_server_is_down_is_acked_later(site, create, how):
-    cases = start_first_of_ten_jobs(create(each for each in COMPLETE if "python" not in each))
+    cases = start_first_of_ten_jobs(create(COMPLETE))
     site.server.stop(how)
     for case in cases:
         case.unblock()
