@@ -163,6 +163,15 @@ impl ClusterConfig {
         !self.voters_outgoing.is_empty()
     }
 
+    /// Whether the nodes for which `is_included` holds are a quorum. In joint consensus, that takes a majority of the
+    /// old voters and one of the new voters (section 6 of the Raft paper).
+    #[must_use]
+    pub fn is_quorum(&self, is_included: impl Fn(u64) -> bool) -> bool {
+        let is_majority =
+            |voters: &[u64]| voters.iter().filter(|&&node| is_included(node)).count() > voters.len() / 2;
+        is_majority(&self.voters) && (!self.is_joint() || is_majority(&self.voters_outgoing))
+    }
+
     /// The address of node `id`; `None` if it is not a member.
     #[must_use]
     pub fn address(&self, id: u64) -> Option<&str> {
@@ -285,6 +294,16 @@ mod tests {
     fn config(voters: &[u64], learners: &[u64]) -> ClusterConfig {
         let nodes = voters.iter().chain(learners).map(|&id| Node { id, ..Node::default() }).collect();
         ClusterConfig { voters: voters.to_vec(), learners: learners.to_vec(), ..ClusterConfig::new(7, nodes) }
+    }
+
+    #[test]
+    fn in_joint_consensus_a_quorum_needs_a_majority_of_the_old_voters_too() {
+        let grown = config(&[1, 2, 3, 4, 5], &[]);
+        let joint = ClusterConfig { voters_outgoing: vec![1, 2, 3], ..grown.clone() };
+        assert!(grown.is_quorum(|node| node >= 3));
+        assert!(!joint.is_quorum(|node| node >= 3));
+        assert!(!joint.is_quorum(|node| node <= 2));
+        assert!(joint.is_quorum(|node| node >= 2));
     }
 
     #[test]

@@ -312,6 +312,7 @@ impl RaftDriver {
         let Some(node) = &mut self.node else { return };
         node.set_disk_status(replica.store.disk_space(), replica.store.disk_free_bytes(), disk_health);
         node.set_size_status(replica);
+        node.set_write_ticks(self.stall_detector.write_ticks());
         self.clocks.update(node.id(), &node.config().voters);
         node.tick();
         node.check_consistency(replica);

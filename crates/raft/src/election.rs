@@ -5,7 +5,7 @@
 //! own, shorter timeout expires, the remaining ticks are delivered at once, and raft-rs starts the election.
 //!
 //! A vote takes two fsyncs on the candidate, and then two on each voter, which on a slow disk exceeds any timeout
-//! that suits a fast one. The timeout therefore stands still while the [`Electorate`] waits for its disks.
+//! that suits a fast one. The node therefore stops the timeout while a quorum waits for its disks.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole, Storage};
@@ -16,28 +16,6 @@ pub(super) const ELECTION_TICKS: usize = 6;
 pub(super) const ELECTION_TICKS_MAX: usize = 2 * ELECTION_TICKS - 1;
 /// The random low bits of a term. The others count elections.
 const TERM_RANDOM_BITS: u32 = 24;
-
-/// The voters that a node without a leader hears from, including the node itself.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Electorate {
-    /// The size of a majority of all voters.
-    pub(super) quorum: usize,
-    pub(super) present: usize,
-    /// Those of the present voters that cannot answer until their disks have finished a write.
-    pub(super) syncing: usize,
-}
-
-impl Electorate {
-    pub(super) fn has_quorum(self) -> bool {
-        self.present >= self.quorum
-    }
-
-    /// Whether an election cannot end until some disk has finished a write. Another campaign would only add writes.
-    /// A slow or hung disk holds up nothing while a majority can do without it.
-    pub(super) fn waits_for_disks(self) -> bool {
-        self.has_quorum() && self.present - self.syncing < self.quorum
-    }
-}
 
 pub(super) struct ElectionTimeout {
     seed: u64,

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use super::config::{ClusterConfig, ConfChange, Node, Role};
 use super::config_store::ConfigStore;
 use super::consistency::{ConsistencyCheck, Inconsistency};
-use super::election::{ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout, Electorate};
+use super::election::{ELECTION_TICKS, ELECTION_TICKS_MAX, ElectionTimeout};
 use super::entry;
 use super::error::{ProposeError, RaftError};
 use super::flow::{INFLIGHT_APPENDS_MAX, ReplicationLimits, SendWindows, send_appends};
@@ -171,7 +171,7 @@ impl RaftNode {
         self.recent_commits.record(self.commit_index());
         // The time that disks take does not count towards the election timeout.
         let waits_for_disk = self.is_disk_stalled(self.id()) || self.state_writer.is_saving_vote();
-        let waits_for_voters = self.leader().is_none() && self.electorate().waits_for_disks();
+        let waits_for_voters = self.leader().is_none() && self.does_election_wait_for_disks();
         if self.term_if_leader().is_some() {
             self.tick_leader();
         } else if !waits_for_disk && !waits_for_voters {
@@ -195,9 +195,7 @@ impl RaftNode {
         let transferee = self.raft.raft.lead_transferee;
         self.election.tick(&mut self.raft);
         let Some(to) = transferee else { return };
-        let is_syncing =
-            self.is_reachable(to) && self.peer_report(to).is_some_and(|report| report.is_syncing);
-        if !is_syncing {
+        if !(self.is_reachable(to) && self.is_syncing(to)) {
             self.transfer_ticks += 1;
         }
         if self.transfer_ticks >= ELECTION_TICKS || self.is_disk_stalled(to) {
@@ -216,23 +214,27 @@ impl RaftNode {
         }
     }
 
-    fn electorate(&self) -> Electorate {
-        let voters = &self.config().voters;
-        let mut electorate = Electorate { quorum: voters.len() / 2 + 1, ..Electorate::default() };
-        for &node in voters {
-            if node == self.id() || self.peers.had_contact_within(node, PRESENCE_TICKS) {
-                electorate.present += 1;
-                electorate.syncing +=
-                    usize::from(self.peer_report(node).is_some_and(|report| report.is_syncing));
-            }
-        }
-        electorate
+    /// Whether `node` takes part in an election, as far as this node can tell.
+    fn is_present(&self, node: u64) -> bool {
+        node == self.id() || self.peers.had_contact_within(node, PRESENCE_TICKS)
+    }
+
+    /// Whether `node` last reported that it holds back an answer until its disk has finished a write.
+    fn is_syncing(&self, node: u64) -> bool {
+        self.peer_report(node).is_some_and(|report| report.is_syncing)
+    }
+
+    /// Whether an election cannot end until some disk has finished a write. Another campaign would only add writes.
+    /// A slow or hung disk holds up nothing while a quorum can do without it.
+    fn does_election_wait_for_disks(&self) -> bool {
+        self.hears_quorum()
+            && !self.config().is_quorum(|node| self.is_present(node) && !self.is_syncing(node))
     }
 
     /// Whether a majority of the voters has just been heard. A node that follows a leader hears only from that.
     #[must_use]
     pub fn hears_quorum(&self) -> bool {
-        self.electorate().has_quorum()
+        self.config().is_quorum(|node| self.is_present(node))
     }
 
     /// Runs the leader's part of the consistency check. Call it with each tick, while no entry is half applied.
@@ -633,6 +635,11 @@ impl RaftNode {
             is_any_disk_low.then(|| replica.engine.queues().map(|queue| queue.depth().bytes).sum());
     }
 
+    /// Sets how long a write can take on this node's disk. The other nodes are assumed to have similar disks.
+    pub(super) fn set_write_ticks(&mut self, ticks: u32) {
+        self.recent_commits.set_write_ticks(ticks);
+    }
+
     /// Whether this follower should replace its state by the leader's, which has become much smaller. With a
     /// nearly full disk it gets no entries (see [`Self::take_messages`]), so it misses the acks that would free it.
     fn would_gain_space(&self) -> bool {
@@ -649,7 +656,8 @@ impl RaftNode {
         self.peer_report(node).is_some_and(|report| report.disk_health == DiskHealth::Stalled)
     }
 
-    /// Whether this leader knows that `node` lacks entries that were committed about a second ago.
+    /// Whether this leader knows that `node` lacks entries that were committed about a second ago or, on slow disks,
+    /// four fsyncs ago.
     #[must_use]
     pub fn is_catching_up(&self, node: u64) -> bool {
         let is_behind = |(matched, _): (u64, bool)| matched == 0 || matched < self.recent_commits.oldest();
@@ -805,12 +813,10 @@ impl RaftNode {
         self.peer_report(node).is_some_and(|report| report.disk_low)
     }
 
-    /// Whether a majority of the voters is reachable and has disk space.
+    /// Whether a quorum is reachable and has disk space.
     #[must_use]
     pub fn quorum_has_disk_space(&self) -> bool {
-        let voters = &self.config_store.config.voters;
-        let can_store = |node: &&u64| self.is_reachable(**node) && !self.is_disk_low(**node);
-        voters.iter().filter(can_store).count() > voters.len() / 2
+        self.config().is_quorum(|node| self.is_reachable(node) && !self.is_disk_low(node))
     }
 
     /// Takes the messages that are ready to send.

@@ -139,20 +139,28 @@ impl PeerTracker {
 /// entries, a time does not depend on their size.
 const LAG_TICKS_MAX: usize = 10;
 
-/// The commit index at each of the last [`LAG_TICKS_MAX`] ticks.
+/// The commit index at each of the last [`LAG_TICKS_MAX`] ticks, or at more ticks on a slow disk.
 #[derive(Default)]
-pub(super) struct RecentCommits(VecDeque<u64>);
+pub(super) struct RecentCommits {
+    indexes: VecDeque<u64>,
+    write_ticks: usize,
+}
 
 impl RecentCommits {
+    /// Sets how long a write may take on a healthy disk. A node that lags by one write is not catching up.
+    pub(super) fn set_write_ticks(&mut self, ticks: u32) {
+        self.write_ticks = ticks as usize;
+    }
+
     pub(super) fn record(&mut self, commit_index: u64) {
-        if self.0.len() == LAG_TICKS_MAX {
-            self.0.pop_front();
+        while self.indexes.len() >= LAG_TICKS_MAX.max(self.write_ticks) {
+            self.indexes.pop_front();
         }
-        self.0.push_back(commit_index);
+        self.indexes.push_back(commit_index);
     }
 
     pub(super) fn oldest(&self) -> u64 {
-        self.0.front().copied().unwrap_or_default()
+        self.indexes.front().copied().unwrap_or_default()
     }
 }
 
@@ -184,6 +192,19 @@ mod tests {
         let caught_up_at =
             (0..100).find(|tick| state_after(&mut peers, 1000 + 10 * tick, 20 * tick) == SyncState::CaughtUp);
         assert_eq!(caught_up_at, Some(90));
+    }
+
+    #[test]
+    fn on_slow_disks_a_node_may_lag_by_one_write() {
+        let mut commits = RecentCommits::default();
+        commits.set_write_ticks(24);
+        for index in 1..=100 {
+            commits.record(index);
+        }
+        assert_eq!(commits.oldest(), 77);
+        commits.set_write_ticks(0);
+        commits.record(101);
+        assert_eq!(commits.oldest(), 92);
     }
 
     #[test]

@@ -75,11 +75,16 @@ impl StallDetector {
         self.recent_syncs = [self.recent_syncs[1], ticks];
     }
 
-    /// Updates the health, and logs when a stall begins or ends.
-    pub(super) fn tick(&mut self, progress: DiskProgress) {
+    /// The ticks that one write can take at the disk's usual speed.
+    pub(super) fn write_ticks(&self) -> u32 {
         // One long fsync was a stall itself, and says nothing about the usual speed.
         let usual_sync = self.recent_syncs[0].min(self.recent_syncs[1]);
-        let ticks_max = usual_sync.saturating_mul(STALL_SYNCS).clamp(STALL_TICKS, STALL_TICKS_MAX);
+        usual_sync.saturating_mul(STALL_SYNCS).min(STALL_TICKS_MAX)
+    }
+
+    /// Updates the health, and logs when a stall begins or ends.
+    pub(super) fn tick(&mut self, progress: DiskProgress) {
+        let ticks_max = self.write_ticks().max(STALL_TICKS);
         let checkpoint_ticks_max = if progress.is_checkpoint_blocking {
             BLOCKING_CHECKPOINT_STALL_TICKS.max(ticks_max)
         } else {

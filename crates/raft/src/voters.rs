@@ -67,7 +67,8 @@ fn has_successor_with_space(raft: &RaftNode) -> bool {
 
 /// Whether the other voters can elect a leader and commit entries without this node.
 pub(super) fn others_have_quorum(raft: &RaftNode) -> bool {
-    candidates(raft).filter(|&node| raft.is_reachable(node)).count() > raft.config().voters.len() / 2
+    raft.config()
+        .is_quorum(|node| node != raft.id() && raft.is_reachable(node) && !raft.is_disk_stalled(node))
 }
 
 /// The free bytes that the disks of a majority of the voters have. `None` if too few are reachable and have
