@@ -25,7 +25,7 @@ use futures_util::TryFutureExt as _;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::ServiceExt as _;
@@ -190,9 +190,10 @@ impl Router {
                 Route::NoLeader => LEADER_WAIT,
                 Route::Deposed => LEADER_WAIT_IF_CUT_OFF,
             };
-            let has_changed = self.wait_for_route(started, wait);
+            let time_to_refuse = deadline::time_to_refuse(request.headers());
+            let has_changed = timeout(time_to_refuse, self.wait_for_route(started, wait));
             // Boxed to keep the future of every forwarded call small.
-            if !Box::pin(deadline::wait_within(request.headers_mut(), has_changed)).await? {
+            if Box::pin(deadline::wait_within(request.headers_mut(), has_changed)).await? != Ok(true) {
                 return Ok(retry_elsewhere_response(&no_leader(&self.cluster.no_leader_message().await)));
             }
         }

@@ -85,6 +85,13 @@ pub async fn wait_within<T>(headers: &mut HeaderMap, wait: impl Future<Output = 
     Ok(output)
 }
 
+/// The longest wait after which a refusal still reaches the caller before the call's deadline: nine tenths of the
+/// timeout. Unlike a timeout, a refusal tells the caller that the call was not applied.
+#[must_use]
+pub fn time_to_refuse(headers: &HeaderMap) -> Duration {
+    parse_timeout(headers).ok().flatten().map_or(Duration::MAX, |timeout| timeout / 10 * 9)
+}
+
 #[derive(Clone, Copy)]
 struct CallDeadline {
     at: Instant,

@@ -127,6 +127,25 @@ async fn a_killed_leader_is_replaced_and_nobody_is_told_to_force_a_new_cluster()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_call_whose_deadline_ends_during_an_election_is_told_of_the_election() {
+    let mut slow = SlowCluster::start([0; 3]).await;
+    let token = slow.cluster.profile.token.clone().unwrap();
+    let node = Raw::with_token(slow.cluster.node(2), &token).await;
+    // The election needs the vote of node 1, which answers but cannot save a vote.
+    let frozen = slow.volumes[1].freeze();
+    slow.cluster.node(0).signal(rustix::process::Signal::KILL);
+    eventually("a call is told of the election", async || {
+        let mut request = tonic::Request::new(proto::GetQueueRequest { name: "jobs".into() });
+        request.set_timeout(Duration::from_secs(5));
+        let error = node.admin.clone().get_queue(request).await.err()?;
+        error.message().contains("electing a leader").then_some(())
+    })
+    .await;
+    drop(frozen);
+    slow.cluster.until_exited(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_and_a_stop_of_the_leader_fail_no_call() {
     for sync_ms in sync_times() {
         let mut slow = SlowCluster::start(sync_ms).await;
@@ -143,6 +162,8 @@ async fn a_transfer_and_a_stop_of_the_leader_fail_no_call() {
         load.until_next_confirm().await;
         check_failover("a stop", sync_ms, started.elapsed());
         assert!(slow.cluster.until_exited(1).await.success());
+        // A start takes about 30 fsyncs, which at 2 s each is longer than the harness waits for a server.
+        slow.volumes[1].slow(Duration::from_millis(sync_ms[1].min(600)));
         slow.cluster.restart(1).await;
         load.until_confirmed().await;
         assert_eq!(load.errors(), Vec::<String>::new(), "{sync_ms:?}");

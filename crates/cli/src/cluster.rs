@@ -75,7 +75,7 @@ impl ClusterCall {
                 tokio::time::timeout(timeout.unwrap_or(Duration::MAX), wait_until_healthy(&client)).await;
             client.close().await;
             let status = status.context(
-                "the cluster is not ready after --timeout; `bbq cluster status` shows which node is missing",
+                "the cluster is not ready after --timeout; each node's log says what that node waits for",
             )??;
             return print_status(&status, &mut output);
         }
