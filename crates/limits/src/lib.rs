@@ -22,6 +22,5 @@ pub use semaphore::{FairSemaphore, Permit, ShareExhausted};
 pub use slots::{Slot, Slots};
 pub use stream_table::{FREE_STREAMS, SPARE_STREAMS, StreamPool, StreamTable, TableFull};
 pub use windows::{
-    ReceiveWindow, RequestMeter, SendWindow, UNREAD_UPLOADS_MAX, UNRESERVED_BYTES_MAX, WindowBounds,
-    WindowOwner, WindowPool,
+    ReceiveWindow, RequestMeter, SendWindow, UNREAD_UPLOADS_MAX, WindowBounds, WindowOwner, WindowPool,
 };

@@ -24,8 +24,6 @@ const PERIOD: Duration = Duration::from_secs(1);
 pub const UNREAD_UPLOADS_MAX: u64 = 8;
 /// A request of at most this many bytes is not an upload: it fits into any base window.
 const SMALL_REQUEST_BYTES: u64 = 8 << 10;
-/// How much of a request without a prefix is read before it may have to wait for memory.
-pub const UNRESERVED_BYTES_MAX: usize = 4 << 10;
 /// The size of gRPC's message prefix: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
@@ -185,6 +183,18 @@ impl ReceiveWindow {
         RequestMeter { window: Arc::clone(self), prefix: [0; PREFIX_BYTES], read_bytes: 0, claimed_bytes: 0 }
     }
 
+    /// Widens the window for an upload without a gRPC prefix, until the result is dropped. Call this only for a wait.
+    /// The upload's end is unknown, so room that it held while it was read would remain as unused credit.
+    #[must_use]
+    pub fn make_room_for_upload(self: &Arc<Self>) -> RequestMeter {
+        let mut state = lock(&self.state);
+        state.upload_bytes += self.stream_window;
+        self.adjust(&mut state, 0);
+        let mut meter = self.meter();
+        meter.claimed_bytes = self.stream_window;
+        meter
+    }
+
     fn room_for_uploads(&self, state: &ReceiveState, count: u64) -> u64 {
         with_headroom(state.upload_bytes.min(count * self.stream_window))
     }
@@ -226,12 +236,9 @@ impl RequestMeter {
         self.read_bytes += data.len() as u64;
         let [flags, length @ ..] = self.prefix;
         let declared_bytes = u64::from(u32::from_be_bytes(length)) + PREFIX_BYTES as u64;
-        let unread_bytes = match flags {
-            0 | 1 if declared_bytes > SMALL_REQUEST_BYTES => declared_bytes.saturating_sub(self.read_bytes),
-            // A unary call of the Connect protocol has no prefix, so its length is unknown here.
-            2.. if self.read_bytes > UNRESERVED_BYTES_MAX as u64 => u64::MAX,
-            _ => 0,
-        };
+        // A unary call of the Connect protocol has no prefix; see `ReceiveWindow::make_room_for_upload`.
+        let is_upload = flags <= 1 && declared_bytes > SMALL_REQUEST_BYTES;
+        let unread_bytes = if is_upload { declared_bytes.saturating_sub(self.read_bytes) } else { 0 };
         let claimed_bytes = unread_bytes.min(self.window.stream_window);
         let mut state = lock(&self.window.state);
         state.upload_bytes = state.upload_bytes - self.claimed_bytes + claimed_bytes;
@@ -394,6 +401,22 @@ mod tests {
             }
         }
         assert_eq!(size.load(Ordering::Relaxed), BOUNDS.base);
+        assert_eq!(lock(&pool.receive).held(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upload_without_a_prefix_has_room_while_it_waits_and_leaves_no_credit() {
+        let pool = WindowPool::new(MemoryBudget::MIN);
+        let (window, _) = receive_window(&pool, owner("shop"));
+        let mut upload = window.meter();
+        upload.record(&[b'{'; 5000]);
+        let room = window.make_room_for_upload();
+        assert!(lock(&pool.receive).held() > STREAM_WINDOW && window.has_room_for_uploads(1));
+        drop(room);
+        for _ in 0..256 {
+            sleep(PERIOD).await;
+            upload.record(&[b' '; 4096]);
+        }
         assert_eq!(lock(&pool.receive).held(), 0);
     }
 

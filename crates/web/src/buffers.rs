@@ -11,15 +11,18 @@ use std::time::Duration;
 use bbq_api::buffers::{BufferPool, RequestKind, Reservation, Upload};
 use bbq_api::rejection::Rejection;
 use bbq_auth::Authenticator;
-use bbq_limits::{Permit, ReceiveWindow, UNRESERVED_BYTES_MAX};
+use bbq_limits::{Permit, ReceiveWindow};
 use bbq_transport::PeerInfo;
 use bbq_types::Owner;
 use bytes::Bytes;
 use http::HeaderMap;
+use http::header::AUTHORIZATION;
 use http::request::Parts;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
+/// The largest request or response that needs no reservation, in bytes.
+pub(super) const UNRESERVED_BYTES_MAX: usize = 4 << 10;
 /// The size of the pieces in which a transport gets a large response.
 const CHUNK_BYTES: usize = 32 << 10;
 /// While other calls wait for memory, a client may pause for `STALL_TIMEOUT`, and must on average read a chunk
@@ -40,10 +43,11 @@ pub(super) struct CallBuffers {
 
 impl CallBuffers {
     pub(super) fn new(pool: Arc<BufferPool>, authenticator: Arc<Authenticator>, head: &Parts) -> Self {
+        let authorization = head.headers.get_all(AUTHORIZATION).iter();
         Self {
             pool,
             authenticator,
-            credentials: head.headers.clone(),
+            credentials: HeaderMap::from_iter(authorization.map(|value| (AUTHORIZATION, value.clone()))),
             kind: RequestKind::of(head.uri.path()),
             address: head.extensions.get::<PeerInfo>().and_then(|peer| peer.address),
             window: head.extensions.get().cloned(),
@@ -77,6 +81,7 @@ impl CallBuffers {
         if self.pool.try_reserve(&upload, bytes as u64)? {
             return Ok(bytes);
         }
+        let _room = self.window.as_ref().map(ReceiveWindow::make_room_for_upload);
         self.pool.reserve(&upload, bytes_after_wait as u64).await?;
         Ok(bytes_after_wait)
     }

@@ -10,7 +10,7 @@ use bbq_api::buffers::{Reservation, SMALL_REQUEST_BYTES};
 use bbq_api::local::PREFIX_LEN;
 use bbq_api::reason::Reason;
 use bbq_api::status::{InvalidField, oversize};
-use bbq_limits::{FairSemaphore, UNRESERVED_BYTES_MAX};
+use bbq_limits::FairSemaphore;
 use bbq_types::{FairShare, Owner};
 use bytes::Bytes;
 use futures_util::stream::try_unfold;
@@ -22,7 +22,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::bounds;
-use super::buffers::CallBuffers;
+use super::buffers::{CallBuffers, UNRESERVED_BYTES_MAX};
 use super::response::envelope;
 use super::schema::json_to_grpc_message;
 
