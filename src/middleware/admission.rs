@@ -19,7 +19,7 @@ use bbq_auth::identity::{Identity, Permission};
 use bbq_limits::{FairSemaphore, MemoryPressure, Permit, ShareExhausted, Slot, Slots, TableFull};
 use bbq_transport::ConnectionSlot;
 use bbq_transport::body::{Guarded, ResetSignal, guard_until_end};
-use bbq_transport::{PeerInfo, Transport};
+use bbq_transport::{PeerInfo, Transport, call_weight};
 use bbq_types::{DEFAULT_QUOTA_KEY, FairShare, Owner, Reloadable, TokenQuotas};
 use futures_util::TryFutureExt as _;
 use futures_util::future::{BoxFuture, Either};
@@ -204,17 +204,17 @@ impl CallPools {
         }
     }
 
-    fn acquire_unary(&self, owner: &Owner) -> Result<Permit<Owner>, ShareExhausted> {
-        self.unary.try_acquire(owner, 1).or_else(|unary| {
-            self.streams.try_acquire(owner, 1).map_err(|streams| ShareExhausted {
+    fn acquire_unary(&self, owner: &Owner, weight: u64) -> Result<Permit<Owner>, ShareExhausted> {
+        self.unary.try_acquire(owner, weight).or_else(|unary| {
+            self.streams.try_acquire(owner, weight).map_err(|streams| ShareExhausted {
                 held: unary.held + streams.held,
                 limit: unary.limit + streams.limit,
             })
         })
     }
 
-    fn acquire_settling(&self, owner: &Owner) -> Result<Permit<Owner>, ShareExhausted> {
-        self.settling.try_acquire(owner, 1).or_else(|_| self.acquire_unary(owner))
+    fn acquire_settling(&self, owner: &Owner, weight: u64) -> Result<Permit<Owner>, ShareExhausted> {
+        self.settling.try_acquire(owner, weight).or_else(|_| self.acquire_unary(owner, weight))
     }
 }
 
@@ -230,13 +230,14 @@ pub(crate) struct LoneCalls {
 impl LoneCalls {
     /// Takes calls from pools of `total` calls until one is refused.
     pub(crate) fn measure(total: usize) -> Self {
-        let count = |acquire: fn(&CallPools, &Owner) -> Result<Permit<Owner>, ShareExhausted>| {
+        let count = |acquire: fn(&CallPools, &Owner, u64) -> Result<Permit<Owner>, ShareExhausted>| {
             let pools = CallPools::new(total as u64, 0);
-            let permits: Vec<_> = std::iter::from_fn(|| acquire(&pools, &Owner::UnixSocket).ok()).collect();
+            let permits: Vec<_> =
+                std::iter::from_fn(|| acquire(&pools, &Owner::UnixSocket, 1).ok()).collect();
             permits.len() as u64
         };
         Self {
-            streams: count(|pools, owner| pools.streams.try_acquire(owner, 1)),
+            streams: count(|pools, owner, weight| pools.streams.try_acquire(owner, weight)),
             unary: count(CallPools::acquire_unary),
             settling: count(CallPools::acquire_settling),
         }
@@ -277,14 +278,15 @@ impl Admission {
                 usage: *usage,
             });
         }
+        let weight = call_weight(request.headers());
         let admitted = self
-            .acquire_call(path, owner, identity)
+            .acquire_call(path, weight, owner, identity)
             .and_then(|call| Ok((call, self.consumers.admit(request, owner)?)));
         let (call, consumer) = match admitted {
             Ok(permits) => permits,
             // Only the body tells whether a subscription resumes leases, so the service has the last word.
             Err(rejection) if path == SUBSCRIBE_PATH => {
-                let Ok(call) = self.calls.resuming.try_acquire(owner, 1) else {
+                let Ok(call) = self.calls.resuming.try_acquire(owner, weight) else {
                     return Err(rejection);
                 };
                 let consumer = self.consumers.admit_to_connection(request, owner)?;
@@ -332,19 +334,20 @@ impl Admission {
         }
     }
 
-    /// Sheds load: takes a permit from the caller's fair share of calls, or else from the admins' reserve.
+    /// Sheds load: takes `weight` permits from the caller's fair share of calls, or else from the admins' reserve.
     fn acquire_call(
         &self,
         path: &str,
+        weight: u64,
         owner: &Owner,
         identity: Option<&Identity>,
     ) -> Result<Permit<Owner>, Rejection> {
         let (limit, acquired) = if self.streaming_paths.contains(&path) {
-            (SharedLimit::STREAMS, self.calls.streams.try_acquire(owner, 1))
+            (SharedLimit::STREAMS, self.calls.streams.try_acquire(owner, weight))
         } else if SETTLING_PATHS.contains(&path) {
-            (SharedLimit::CALLS, self.calls.acquire_settling(owner))
+            (SharedLimit::CALLS, self.calls.acquire_settling(owner, weight))
         } else {
-            (SharedLimit::CALLS, self.calls.acquire_unary(owner))
+            (SharedLimit::CALLS, self.calls.acquire_unary(owner, weight))
         };
         let usage = match acquired {
             Ok(permit) => return Ok(permit),
@@ -352,7 +355,7 @@ impl Admission {
         };
         if path.starts_with(ADMIN_SERVICE_PREFIX)
             && identity.is_some_and(Identity::is_admin)
-            && let Ok(permit) = self.admin_calls.try_acquire(owner, 1)
+            && let Ok(permit) = self.admin_calls.try_acquire(owner, weight)
         {
             return Ok(permit);
         }
@@ -683,6 +686,28 @@ mod tests {
             held.push(response);
         }
         held
+    }
+
+    #[tokio::test]
+    async fn a_call_with_large_headers_counts_as_several() {
+        let many_fields = (0..420).map(|index| (format!("x{index}"), String::new())).collect();
+        let one_long_field = vec![("x".to_owned(), "a".repeat(15_000))];
+        let mut admitted = Vec::new();
+        for fields in [Vec::new(), one_long_field, many_fields] {
+            let layer = with_call_limit(560);
+            let mut streams = Vec::new();
+            loop {
+                let mut request = request("/bbq.v1.QueueService/Publish", "shop", Publish);
+                for (name, value) in &fields {
+                    let name = http::HeaderName::try_from(name).unwrap();
+                    request.headers_mut().insert(name, value.parse().unwrap());
+                }
+                let Ok(stream) = start(&layer, request).await else { break };
+                streams.push(stream);
+            }
+            admitted.push(streams.len());
+        }
+        assert_eq!(admitted, [245, 122, 35]);
     }
 
     #[tokio::test]

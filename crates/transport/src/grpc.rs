@@ -1,4 +1,4 @@
-//! gRPC's content type, and its status for an error of the service, on HTTP/3 and HTTP/2 alike.
+//! gRPC's content type, the weight of a call, and the status for an error of the service, on HTTP/3 and HTTP/2 alike.
 
 use http::{HeaderMap, Request, Response, header};
 use tonic::Status;
@@ -7,6 +7,20 @@ use tower::{BoxError, ServiceExt as _};
 use tower_service::Service;
 
 const GRPC_CONTENT_TYPE: &str = "application/grpc";
+
+/// The memory of an entry in a header map, beside its name and value, in bytes.
+const FIELD_BYTES: usize = 128;
+/// The memory for headers that the limits on calls allow for each call, in bytes.
+const HEADER_BYTES_PER_CALL: usize = 8 << 10;
+
+/// As how many calls a call with these headers counts: 1, unless its headers take much memory. A header list
+/// of 16 KiB can have 500 fields, and then takes four times its size.
+#[must_use]
+pub fn call_weight(headers: &HeaderMap) -> u64 {
+    let bytes: usize =
+        headers.iter().map(|(name, value)| FIELD_BYTES + name.as_str().len() + value.len()).sum();
+    1 + (bytes / HEADER_BYTES_PER_CALL) as u64
+}
 
 /// Whether the content type is `application/grpc`, alone or followed by a subtype (`+proto`) or parameters
 /// (`;`). `application/grpc-web` is a different protocol, and does not match.

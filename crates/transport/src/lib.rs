@@ -61,7 +61,7 @@ use std::sync::Arc;
 
 pub use bbq_limits::{StreamPool, WindowPool};
 pub use drain::{Drain, FinishSignal};
-pub use grpc::is_grpc;
+pub use grpc::{call_weight, is_grpc};
 pub use observer::{NoopObserver, TransportObserver};
 pub use peer::{PeerInfo, Transport};
 pub use slots::{ConnectionSlot, ConnectionSlots, WatchGuard};

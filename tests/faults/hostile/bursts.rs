@@ -9,6 +9,7 @@ use bbq_harness::memory::MemoryLimit;
 use bbq_harness::raw::{Raw, channel_at};
 use bbq_harness::{Server, Setup, eventually, frames, wire_h3, within};
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use http_body_util::{BodyExt as _, StreamBody};
 use prost::Message as _;
@@ -18,12 +19,13 @@ use tokio::task::JoinSet;
 use tokio_rustls::client::TlsStream;
 use tower::ServiceExt as _;
 
-use super::h2::{DATA, END_HEADERS, HEADERS, PING, SETTINGS, connect, frame, hpack};
+use super::h2::{DATA, END_HEADERS, HEADERS, PING, SETTINGS, connect, frame, goaway, hpack};
 use super::h3_streams::{PUBLISH, publish_to};
 use super::{EXCLUSIVE, scale, tenant};
 
 const CALLS: u32 = 1000;
 const END_STREAM: u8 = 1;
+const NO_ERROR: u32 = 0;
 /// The payload of a SETTINGS frame that sets `SETTINGS_INITIAL_WINDOW_SIZE` to 0.
 const NO_WINDOW: [u8; 6] = [0, 4, 0, 0, 0, 0];
 
@@ -87,6 +89,10 @@ enum Call {
     JsonPublish,
     /// A Connect stream that is refused, and for whose error the client grants no window.
     UnreadJsonStream,
+    /// A publish whose body never comes.
+    Stalled,
+    /// The same with 420 empty header fields, which take 70 kB when they are decoded.
+    ManyHeaders,
 }
 
 impl Call {
@@ -95,7 +101,9 @@ impl Call {
         let wait = Duration::from_secs(60).try_into().ok();
         let poll = proto::ReceiveRequest { queue: "greedy".into(), wait, ..Default::default() };
         let (path, content_type, body) = match self {
-            Self::Publish => (PUBLISH, "application/grpc", publish_to("greedy")),
+            Self::Publish | Self::Stalled | Self::ManyHeaders => {
+                (PUBLISH, "application/grpc", publish_to("greedy"))
+            }
             Self::Denied => (PUBLISH, "application/grpc", publish_to("honest")),
             Self::LongPoll => ("/bbq.v1.QueueService/Receive", "application/grpc", wire_h3::message(&poll)),
             Self::JsonPublish => {
@@ -109,6 +117,10 @@ impl Call {
         let mut fields = frames::fields(path);
         fields.retain(|(name, _)| *name != "content-type");
         fields.extend([("content-type", content_type), ("authorization", &token)]);
+        let names: Vec<_> = (0..420).map(|index| format!("x{index}")).collect();
+        if matches!(self, Self::ManyHeaders) {
+            fields.extend(names.iter().map(|name| (name.as_str(), "")));
+        }
         let block = hpack(&fields);
         let mut bytes = Vec::new();
         if matches!(self, Self::UnreadJsonStream) {
@@ -116,7 +128,9 @@ impl Call {
         }
         for stream in (1..2 * CALLS).step_by(2) {
             bytes.extend(frame(HEADERS, END_HEADERS, stream, &block));
-            bytes.extend(frame(DATA, END_STREAM, stream, &body));
+            if !matches!(self, Self::Stalled | Self::ManyHeaders) {
+                bytes.extend(frame(DATA, END_STREAM, stream, &body));
+            }
         }
         // Its ack shows that the server has read the burst.
         bytes.extend(frame(PING, 0, 0, &[0; 8]));
@@ -170,6 +184,19 @@ async fn bursts_of_denied_calls_do_not_lock_out_another_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_with_many_headers_stay_within_the_memory() {
+    attack("calls with many headers", Role::Leader, async |target: &Target| {
+        let burst = Call::ManyHeaders.burst(&target.secret);
+        let mut connections = Vec::new();
+        for _ in 0..4 {
+            connections.push(within("a burst", send_burst(connect(target.node).await, &burst)).await);
+        }
+        connections
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_whose_connection_is_replaced_after_a_burst_keeps_its_stream() {
     let server = Setup::new().args(&["--set=memory=128MiB", "--set=drain_timeout_ms=1"]).start().await;
     let (_, secret) = tenant(&server, "greedy").await;
@@ -180,13 +207,17 @@ async fn a_worker_whose_connection_is_replaced_after_a_burst_keeps_its_stream() 
         let mut worker = Raw::with_token(&server, &secret).await;
         let request = proto::SubscribeRequest { queue: "greedy".into(), ..Default::default() };
         let stream = worker.queues.subscribe(request).await.unwrap().into_inner();
-        let wait = Duration::from_millis(500).try_into().ok();
+        let wait = Duration::from_secs(60).try_into().ok();
         let poll = proto::ReceiveRequest { queue: "greedy".into(), wait, ..Default::default() };
-        within(
-            "a burst",
-            join_all((0..900).map(async |_| worker.queues.clone().receive(poll.clone()).await)),
-        )
-        .await;
+        let mut burst: Vec<_> =
+            (0..900).map(async |_| worker.queues.clone().receive(poll.clone()).await).map(Box::pin).collect();
+        for call in &mut burst {
+            _ = tokio::task::unconstrained(call).now_or_never();
+        }
+        // This call follows the others, so they have all been open at once when it returns.
+        let request = proto::GetQueueRequest { name: "greedy".into() };
+        _ = within("a burst", worker.admin.clone().get_queue(request)).await;
+        drop(burst);
         workers.push((worker, stream));
     }
     let before = connections().await;
@@ -195,6 +226,11 @@ async fn a_worker_whose_connection_is_replaced_after_a_burst_keeps_its_stream() 
         (connections().await > before).then_some(())
     })
     .await;
+    // The streams keep the share used up. Without a graceful GOAWAY, h2 would soon end this connection abruptly.
+    let mut refused = connect(&server).await;
+    refused.write_all(&Call::Stalled.burst(&secret)).await.unwrap();
+    assert_eq!(goaway(&mut refused).await, Some(NO_ERROR));
+
     server.client().await.publish_all("greedy", vec![bbq_client::Message::new("m"); 10]).await.unwrap();
     for (_, stream) in &mut workers {
         eventually("a delivery", async || stream.message().await.unwrap().unwrap().deliveries.pop()).await;
@@ -246,9 +282,14 @@ mod slow {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn bursts_over_http2_stay_within_the_memory() {
         for role in [Role::Leader, Role::Follower] {
-            for call in
-                [Call::Publish, Call::Denied, Call::LongPoll, Call::JsonPublish, Call::UnreadJsonStream]
-            {
+            for call in [
+                Call::Publish,
+                Call::Denied,
+                Call::LongPoll,
+                Call::JsonPublish,
+                Call::UnreadJsonStream,
+                Call::ManyHeaders,
+            ] {
                 bursts_over_http2(call, role).await;
             }
         }

@@ -42,7 +42,7 @@ use crate::observer::OpenConnectionGuard;
 use crate::peer::{PeerInfo, Transport};
 use crate::slots::ConnectionSlot;
 use crate::tcp_liveness::{PeerHost, SocketProgress, WatchedSocket};
-use crate::{BoxError, ListenerEnv, nodes};
+use crate::{BoxError, ListenerEnv, call_weight, nodes};
 
 /// `SETTINGS_MAX_HEADER_LIST_SIZE` (RFC 9113 §6.5.2); the same limit as for HTTP/3.
 const HEADER_LIST_MAX: u32 = 16 * 1024;
@@ -60,6 +60,11 @@ pub const STREAM_BYTES: u64 = 1400;
 const UNAUTHENTICATED_CALLS_MAX: usize = 32;
 /// How long a further call waits before it is refused. The first calls may be waiting for a JWT's key.
 const UNAUTHENTICATED_CALL_WAIT: Duration = Duration::from_secs(3);
+
+/// How many calls a full stream table may refuse before the connection is replaced. h2 remembers only 50 reset
+/// streams, and counts the late DATA of any others against a limit for the connection's whole life. That limit
+/// allows for one refused burst, and ends all calls when it is reached.
+const TABLE_REFUSALS_MAX: u64 = 50;
 
 /// The stream limit for a connection from another node.
 const NODE_STREAMS_MAX: u32 = 1 << 17;
@@ -169,6 +174,7 @@ where
             calls: calls.clone(),
             table,
             streams: 0,
+            table_refusals: 0,
             pacing,
             pending_window,
             unauthenticated_calls: Arc::new(Semaphore::new(UNAUTHENTICATED_CALLS_MAX)),
@@ -218,6 +224,8 @@ fn builder(settings: &H2Settings) -> h2::server::Builder {
         // HEADERS and RST_STREAM together. h2 must not mistake either for an attack.
         .data_frame_budget(streams_max.saturating_mul(4 * DATA_FRAME_COST))
         .max_pending_accept_reset_streams(streams_max)
+        // A refused burst causes a reset for each late DATA frame, and gRPC libraries send two for each call.
+        .max_local_error_reset_streams(Some(streams_max.saturating_mul(3)))
         .max_send_buffer_size(settings.send_buffer_bytes)
         .max_header_list_size(HEADER_LIST_MAX);
     builder
@@ -288,6 +296,8 @@ struct ServerConnection<IO, S> {
     table: Arc<StreamTable>,
     /// The most streams that h2 can hold now: the open calls when h2 had nothing left to do, and the calls since.
     streams: u64,
+    /// How many calls have found `table` full.
+    table_refusals: u64,
     pacing: Arc<Pacing>,
     pending_window: Arc<PendingWindow>,
     unauthenticated_calls: Arc<Semaphore>,
@@ -371,14 +381,28 @@ where
             };
             self.streams = (self.streams + 1).min(self.pacing.streams_max);
             if let Err(full) = self.table.grow_to(self.streams) {
+                self.table_refusals += 1;
+                if self.table_refusals == TABLE_REFUSALS_MAX {
+                    self.h2.graceful_shutdown();
+                }
                 if self.calls.len() as u64 >= full.streams + SPARE_STREAMS {
                     respond.send_reset(Reason::REFUSED_STREAM);
                     continue;
                 }
                 request.extensions_mut().insert(full);
             }
+            let has_large_headers = call_weight(request.headers()) > 1;
             let call = call::run(Arc::clone(&self.context), self.service.clone(), request, respond);
-            self.calls.spawn(call.map(move |()| drop(permit)));
+            let call = call.map(move |()| drop(permit));
+            if has_large_headers {
+                // Nothing accounts for a call until it has been admitted, which its first poll does.
+                let mut call = Box::pin(call);
+                if call.as_mut().now_or_never().is_none() {
+                    self.calls.spawn(call);
+                }
+            } else {
+                self.calls.spawn(call);
+            }
         }
     }
 

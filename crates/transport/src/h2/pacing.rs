@@ -4,11 +4,12 @@
 //! size. So the socket of such a connection yields one small piece at a time, and nothing while the peer does not read.
 //! That applies before the connection has authenticated, and while its caller's share of the stream tables is used up.
 //! In the second case, a peer that keeps its write buffers full is disconnected, because nobody is charged for those.
+//! Other connections are read in large pieces, which bound the decoded headers that wait inside h2.
 
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -18,6 +19,8 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 /// The size of a piece. HPACK can expand it to fifty calls.
 const PIECE_BYTES: usize = 512;
+/// The size of a piece on any other connection. HPACK can expand it to about 10 MiB of header maps.
+const LARGE_PIECE_BYTES: usize = 64 << 10;
 /// The rate at which an unauthenticated connection is read.
 const UNAUTHENTICATED_BYTES_PER_SECOND: usize = 256 << 10;
 
@@ -30,7 +33,8 @@ pub(super) struct Pacing {
     table: Arc<StreamTable>,
     /// The most streams that the peer can open.
     pub(super) streams_max: u64,
-    has_unprocessed_piece: AtomicBool,
+    /// The bytes that h2 has read, and whose calls may not have been accepted yet.
+    unprocessed_bytes: AtomicUsize,
     is_write_blocked: AtomicBool,
 }
 
@@ -40,14 +44,14 @@ impl Pacing {
             owner,
             table,
             streams_max: streams_max.into(),
-            has_unprocessed_piece: false.into(),
+            unprocessed_bytes: 0.into(),
             is_write_blocked: false.into(),
         })
     }
 
     /// Lets the socket read its next piece. Call this once everything that was read has been processed.
     pub(super) fn finish_piece(&self) {
-        self.has_unprocessed_piece.store(false, Ordering::Relaxed);
+        self.unprocessed_bytes.store(0, Ordering::Relaxed);
     }
 
     /// Whether the peer does not read. h2 then keeps the streams of the calls that have finished.
@@ -100,15 +104,20 @@ impl<IO: AsyncRead + Unpin> AsyncRead for PacedSocket<IO> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if !this.pacing.is_paced() {
-            return Pin::new(&mut this.io).poll_read(cx, buffer);
-        }
-        if this.pacing.is_write_blocked() {
+        let is_paced = this.pacing.is_paced();
+        if is_paced && this.pacing.is_write_blocked() {
             return Poll::Pending;
         }
-        if this.pacing.has_unprocessed_piece.load(Ordering::Relaxed) {
+        let unprocessed_bytes = this.pacing.unprocessed_bytes.load(Ordering::Relaxed);
+        if unprocessed_bytes > if is_paced { 0 } else { LARGE_PIECE_BYTES } {
             cx.waker().wake_by_ref();
             return Poll::Pending;
+        }
+        if !is_paced {
+            let remaining = buffer.remaining();
+            ready!(Pin::new(&mut this.io).poll_read(cx, buffer))?;
+            this.pacing.unprocessed_bytes.fetch_add(remaining - buffer.remaining(), Ordering::Relaxed);
+            return Poll::Ready(Ok(()));
         }
         let is_authenticated = this.pacing.owner.get().is_some();
         if !is_authenticated && this.read_bytes >= UNAUTHENTICATED_BYTES_PER_SECOND {
@@ -121,7 +130,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for PacedSocket<IO> {
         ready!(Pin::new(&mut this.io).poll_read(cx, &mut piece))?;
         buffer.put_slice(piece.filled());
         this.read_bytes = this.read_bytes.saturating_add(piece.filled().len());
-        this.pacing.has_unprocessed_piece.store(true, Ordering::Relaxed);
+        this.pacing.unprocessed_bytes.store(piece.filled().len(), Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }
@@ -188,5 +197,15 @@ mod tests {
         assert_eq!(socket.write_all(&[0]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         drop(other_connection);
         assert_eq!(read(&mut socket), Some(7 * PIECE_BYTES));
+
+        let mut total = 0;
+        while far.write_all(&[0; PIECE_BYTES]).await.is_ok()
+            && let Some(bytes) = read(&mut socket)
+        {
+            total += bytes;
+            assert!(total <= LARGE_PIECE_BYTES);
+        }
+        pacing.finish_piece();
+        assert_eq!(read(&mut socket), Some(PIECE_BYTES));
     }
 }
