@@ -28,8 +28,6 @@ SQS ?=
 # Seconds for each target of `make fuzz`, and which of them; all without names.
 TIME ?= 60
 TARGETS ?=
-# The Linux servers of `make packages` and `make test-packages`. BINARY stands for that of this machine's architecture.
-ARCHITECTURES ?= x86_64 aarch64
 # The clients that `make packages` builds beside the server. CLIENTS= builds none.
 CLIENTS ?= $(patsubst clients/%/package,%,$(wildcard clients/*/package))
 
@@ -63,8 +61,7 @@ STEP := @tools/step
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 DEBUG_BINARY := $(abspath $(or $(BINARY),$(TARGET)/debug/bbq))
 RELEASE_BINARY := $(abspath $(or $(BINARY),$(TARGET)/release/bbq))
-portable = $(or $(if $(filter $(1),$(shell uname -m)),$(BINARY)),$(TARGET)/portable/$(1)-unknown-linux-gnu/release/bbq)
-PORTABLE_BINARIES := $(foreach architecture,$(ARCHITECTURES),$(call portable,$(architecture)))
+PUBLISHED_BINARY := $(abspath $(or $(BINARY),target/packages/bbq))
 PREPARE := env BBQ_CLIENTS_TARGET=$(CURDIR)/target/clients
 SCENARIOS_BINARY := $(abspath $(TARGET)/debug/bbq-scenarios)
 # The selected packages decide the features of the dependencies. These are close to those of `cargo test`, so most of its build is reused.
@@ -171,8 +168,8 @@ test-sqs: $(DEBUG_BINARY) ## Run real SQS clients, such as Celery, Spring and Op
 test-release: $(DEBUG_BINARY) $(BUF) $(GRPCURL) $(ENVOY) ## Install and start the server's packages, and run the demo, the guides and an upgrade from BBQ_PREVIOUS_BINARY; needs root, Go, PostgreSQL and dpkg
 	@BBQ_ACCEPTANCE=1 tests/release/run $(DEBUG_BINARY)
 
-test-packages: ## Check the servers that `make packages` has built, and run the quick start on each under QEMU; needs micromamba, and qemu-user or root
-	@tests/packages/run target/packages/server $(ARCHITECTURES)
+test-packages: ## Check the server that `make packages` has packed, and run the quick start on it under QEMU with glibc 2.17; needs micromamba, and qemu-user or root
+	@tests/packages/run target/packages/server
 
 # Long runs, on the release build
 
@@ -210,19 +207,18 @@ crash-test: $(RELEASE_BINARY) ## Kill workers and servers under BBQ and Celery f
 	$(STEP) 'install Celery' benches/applications/install target/applications python
 	@exec target/applications/python/venv/bin/python -B tests/crash $(RELEASE_BINARY)
 
-bench-%: FORCE ## Run a benchmark; `make bench-help` lists them
+bench-%: FORCE ## Run a benchmark on the binary of `make release`; `make bench-help` lists them
 	@benches/run $* $(if $(BINARY),$(RELEASE_BINARY))
 
 # Releases; see docs/internals/releasing.md
 
-release: ## The binary to publish, target/packages/bbq: with LTO and PGO, with SBOM and checksums
-	@tools/provenance record target/packages/bbq tools/release target/packages/bbq
+release: $(PUBLISHED_BINARY) ## The binary for production, target/packages/bbq: with LTO and PGO, with SBOM and checksums; needs Python with pip, and curl
 	$(STEP) 'SBOM, checksums' tools/checksums
 
-packages: $(PORTABLE_BINARIES) ## Build the packages of the server, for x86-64 and Arm, and of the clients in target/packages; needs Linux, rustup, Python, readelf and dpkg-deb
+packages: $(PUBLISHED_BINARY) ## Pack the binary of `make release`, and build the clients' packages, in target/packages; needs Linux, readelf and dpkg-deb
 	$(STEP) 'Python tools' $(PREPARE) clients/python/conformance/prepare
 	@rm -rf target/packages/server
-	@for binary in $^; do tools/step 'package: server' tools/package-server $$binary target/packages/server; done
+	$(STEP) 'package: server' tools/package-server $(PUBLISHED_BINARY) target/packages/server
 	@for client in $(CLIENTS); do rm -rf target/packages/$$client; tools/step "package: $$client" $(PREPARE) \
 	bash -c "clients/$$client/conformance/prepare && clients/$$client/package target/packages/$$client"; done
 	$(STEP) 'SBOM, checksums' tools/checksums
@@ -243,10 +239,11 @@ $(DEBUG_BINARY): FORCE
 
 $(RELEASE_BINARY): FORCE
 	@tools/provenance record $@ cargo build --locked --release --no-default-features --bin bbq
-endif
 
-$(TARGET)/portable/%/release/bbq: FORCE
-	@tools/provenance record $@ tools/zigbuild build $* --release --target-dir $(TARGET)/portable
+# This build always starts afresh, so a binary of the committed sources is kept.
+$(PUBLISHED_BINARY): FORCE
+	@tools/provenance check $@ >/dev/null 2>&1 || tools/provenance record $@ tools/release $@
+endif
 
 $(SCENARIOS_BINARY): FORCE
 	$(STEP) 'build: interop' cargo build $(PACKAGES) --bin bbq-scenarios --test interop

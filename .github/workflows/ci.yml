@@ -75,7 +75,11 @@ jobs:
   packages:
     if: github.ref_type == 'tag'
     needs: [advisories, linux]
-    runs-on: ubuntu-24.04
+    # The build is trained on its own binary, so each architecture needs its own runner.
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
@@ -90,11 +94,10 @@ jobs:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends qemu-user
-      - run: make release
-      - run: make packages BINARY=target/packages/bbq CLIENTS=
+      - run: make packages CLIENTS=
       - run: make test-packages
       - uses: actions/upload-artifact@v4
         with:
-          name: packages
+          name: packages-${{ runner.arch }}
           path: target/packages
           if-no-files-found: error

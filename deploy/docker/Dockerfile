@@ -1,16 +1,15 @@
 # From the top of the repository: docker build -f deploy/docker/Dockerfile -t bbq:0.1.0 .
 FROM rust:1.95-bookworm AS build
+# The build installs its linker with pip.
+RUN apt-get update && apt-get install --yes --no-install-recommends python3-pip
 WORKDIR /source
 COPY . .
-RUN cargo build --locked --no-default-features --profile dist --bin bbq
-# A quarter of the size, but panics name no lines.
-RUN strip --strip-debug target/dist/bbq
+RUN make release
 
-# The same Debian as above, because the binary uses its C library.
 FROM debian:bookworm-slim
 # The public CAs, for an identity provider, a collector of traces, or a server with a public certificate.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
-COPY --from=build /source/target/dist/bbq /usr/local/bin/bbq
+COPY --from=build /source/target/packages/bbq /usr/local/bin/bbq
 COPY deploy/docker/bbq.toml /etc/bbq/
 COPY deploy/docker/healthcheck /usr/local/bin/
 # The checkout's modes depend on the builder's umask, and the server refuses settings that others can write.

@@ -1,6 +1,6 @@
 """The image and the compose files, on a real Docker. Run these under machines/docker.
 
-No image is pulled, so the Rust image is a stand-in whose `cargo` copies BBQ_BINARY, and whose only public CA is ours.
+No image is pulled, so the Rust image is a stand-in whose `make` copies BBQ_BINARY, and whose only public CA is ours.
 """
 
 import shutil
@@ -18,7 +18,7 @@ BUILD, RUN, CONNECT, BACKUP, COMPOSE, CLUSTER = blocks(
 RUST_IMAGE = r"""FROM debian:bookworm-slim
 COPY authority.pem /etc/ssl/certs/ca-certificates.crt
 COPY bbq /built
-RUN cd /usr/local/bin && ln -s /usr/bin/true strip && printf '#!/bin/sh\ninstall -D /built target/dist/bbq' >cargo && chmod +x cargo
+RUN cd /usr/local/bin && ln -s /usr/bin/true apt-get && printf '#!/bin/sh\ninstall -D /built target/packages/bbq' >make && chmod +x make
 """
 
 

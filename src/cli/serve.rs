@@ -106,7 +106,7 @@ fn banner(addresses: &Addresses, data_dir: &Path) -> String {
         let _ = writeln!(text, "SQS endpoint at {sqs}");
     }
     if cfg!(debug_assertions) {
-        text.push_str("this build is unoptimised; for production and for measuring, build with --release\n");
+        text.push_str("this build is unoptimised; for production and for measuring, run `make release`\n");
     }
     let profile = data_dir.join("client.toml");
     text.push_str("next, in another terminal:\n");

@@ -25,9 +25,9 @@ def package(pattern):
     return found[0]
 
 
-@pytest.fixture(scope="module", params=os.environ["BBQ_ARCHITECTURES"].split())
-def architecture(request):
-    return request.param
+@pytest.fixture(scope="module")
+def architecture():
+    return os.uname().machine
 
 
 @pytest.fixture(scope="module")

@@ -28,7 +28,7 @@ impl Bench {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         if cfg!(debug_assertions) {
             print_stderr(
-                "this build is unoptimised and several times slower; to measure, build with --release",
+                "this build is unoptimised and several times slower; to measure, run `make release`",
             );
         }
         let mut output = Output::new(global);
