@@ -61,6 +61,15 @@ pub(super) struct CallContext {
     pub(super) may_be_busy: AtomicBool,
 }
 
+impl CallContext {
+    /// Records that the client has cancelled a call before its response.
+    fn record_cancel(&self, opened_at: Instant) {
+        if self.early_cancels.record(opened_at, Instant::now()).is_err() {
+            self.cancel_rate_exceeded.cancel();
+        }
+    }
+}
+
 /// Serves one call. Ends promptly when the client or the connection is gone.
 pub(super) async fn run<S>(
     context: Arc<CallContext>,
@@ -89,12 +98,7 @@ pub(super) async fn run<S>(
         result = response => {
             result.unwrap_or_else(|_panic| Status::internal("the handler panicked").into_http())
         }
-        _ = poll_fn(|cx| respond.poll_reset(cx)) => {
-            if context.early_cancels.record(opened_at, Instant::now()).is_err() {
-                context.cancel_rate_exceeded.cancel();
-            }
-            return;
-        }
+        _ = poll_fn(|cx| respond.poll_reset(cx)) => return context.record_cancel(opened_at),
     };
     let (mut head, body) = response.into_parts();
     if let Some(alt_svc) = &context.alt_svc {
@@ -106,7 +110,10 @@ pub(super) async fn run<S>(
     let reset_signal = head.extensions.remove::<ResetSignal>();
     let is_complete = http_body::Body::is_end_stream(&body);
     let is_refusal = is_complete || !head.status.is_success();
-    let Ok(stream) = respond.send_response(Response::from_parts(head, ()), is_complete) else { return };
+    let Ok(stream) = respond.send_response(Response::from_parts(head, ()), is_complete) else {
+        // The handler saw the reset first, as an error of the request's body.
+        return context.record_cancel(opened_at);
+    };
     // Dropping an unfinished stream resets it.
     let write = write_body(stream, body, context.send_buffer_bytes, linger_time);
     if !is_refusal {
