@@ -129,7 +129,11 @@ async fn a_queue_asks_only_for_workers_that_its_settings_can_keep_busy() {
     server.run(&["queue", "create", "keys", "--ordering", "by-key"]).await.ok();
     let keyed = (0..40).map(|index| bbq_client::Message::new("m").ordering_key(format!("k{}", index % 3)));
     client.publish_all("keys", keyed.collect::<Vec<_>>()).await.unwrap();
-    let _held = client.receive("keys", 3, Duration::from_secs(5), Some(HOUR)).await.unwrap();
+    // One call for three messages would take them all from one key.
+    let mut held = Vec::new();
+    for _ in 0..3 {
+        held.extend(client.receive("keys", 1, Duration::from_secs(5), Some(HOUR)).await.unwrap());
+    }
     assert!(client.receive("keys", 1, Duration::ZERO, None).await.unwrap().is_empty());
     assert_eq!(workers("keys").await, 6);
 
