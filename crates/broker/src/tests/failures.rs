@@ -24,7 +24,7 @@ enum Link {
 enum Job {
     AckAfter(u64),
     FailAfter(u64),
-    SnoozeAfter(u64),
+    Snooze,
 }
 
 const HANG: Job = Job::AckAfter(1 << 40);
@@ -140,8 +140,11 @@ impl Farm {
                     let deliveries = self.fetch(index).await;
                     let worker = &mut self.workers[index];
                     for Delivery { receipt, .. } in deliveries {
-                        let job @ (Job::AckAfter(ms) | Job::FailAfter(ms) | Job::SnoozeAfter(ms)) =
-                            handler(index, receipt.sequence.0);
+                        let job = handler(index, receipt.sequence.0);
+                        let ms = match job {
+                            Job::AckAfter(ms) | Job::FailAfter(ms) => ms,
+                            Job::Snooze => 0,
+                        };
                         worker.running.push((self.now + ms, receipt, job));
                         worker.calls += 1;
                     }
@@ -152,7 +155,7 @@ impl Farm {
                     let (acked, failed): (Vec<_>, Vec<_>) =
                         ended.into_iter().partition(|(.., job)| matches!(job, Job::AckAfter(_)));
                     let (snoozed, failed): (Vec<_>, Vec<_>) =
-                        failed.into_iter().partition(|(.., job)| matches!(job, Job::SnoozeAfter(_)));
+                        failed.into_iter().partition(|(.., job)| matches!(job, Job::Snooze));
                     for (jobs, settlement) in [
                         (acked, Settlement::Ack),
                         (failed, nack(Retry::Backoff)),
@@ -249,7 +252,7 @@ async fn a_retry_that_the_other_worker_snoozes_returns_to_the_worker_that_failed
         farm.publish(1).await;
         farm.run(100, |_, _| Job::FailAfter(0)).await;
         assert_eq!(farm.workers[0].calls, 1);
-        farm.run(20_000, |worker, _| if worker == 0 { Job::AckAfter(0) } else { Job::SnoozeAfter(0) }).await;
+        farm.run(20_000, |worker, _| if worker == 0 { Job::AckAfter(0) } else { Job::Snooze }).await;
         assert_eq!(farm.outcome().await, (1, 0), "{ordering:?}");
     }
 }
