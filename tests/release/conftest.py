@@ -84,7 +84,7 @@ def build_go(directory, programs, modules=()):
     script = f"""
         go mod init guides
         go mod edit -replace 'bbq.internal/client={ROOT}/clients/go'
-        go get bbq.internal/client {" ".join(modules)}
+        go get bbq.internal/client@v0.1.0 {" ".join(modules)}
         go vet ./...
         go build -o bin/ ./...
     """
