@@ -27,7 +27,8 @@ const OPAQUE: [(&str, &str); 3] =
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=../../proto");
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    let descriptors = protox::compile(FILES, ["../../proto"])?;
+    let mut descriptors = protox::compile(FILES, ["../../proto"])?;
+    remove_go_package(&mut descriptors);
     fs::write(out.join("bbq.bin"), descriptors.encode_to_vec())?;
     let mut stubs = opaque(descriptors);
     let mut config = tonic_prost_build::Config::new();
@@ -44,6 +45,21 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     fs::write(out.join("stubs.bin"), stubs.encode_to_vec())?;
     Ok(())
+}
+
+/// `go_package` holds the repository's address. Without the option and its position in the source, the binary has
+/// the same checksum wherever the repository is hosted.
+fn remove_go_package(descriptors: &mut FileDescriptorSet) {
+    /// The number of `FileDescriptorProto.options`.
+    const OPTIONS: i32 = 8;
+    for file in &mut descriptors.file {
+        if let Some(options) = &mut file.options {
+            options.go_package = None;
+        }
+        if let Some(source) = &mut file.source_code_info {
+            source.location.retain(|location| location.path.first() != Some(&OPTIONS));
+        }
+    }
 }
 
 fn opaque(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
