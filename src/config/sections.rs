@@ -28,16 +28,17 @@ pub struct Config {
     /// The `host:port` at which clients and other nodes reach this server. Empty, the default, means
     /// `listen`.
     pub advertise: String,
-    /// Whether clients reach the server through a service mesh. It then serves no HTTP/3, which sidecars don't
-    /// intercept, and doesn't tell clients the addresses of the nodes. `plaintext.listen` may then be any address.
-    /// Default: false.
+    /// Whether clients reach the server through a service mesh. The server then serves no HTTP/3, which sidecars
+    /// don't intercept, and doesn't tell clients the addresses of the nodes. `plaintext.listen` may then be any
+    /// address. Default: false.
     pub mesh: bool,
-    /// The plain HTTP address for health and metrics. Default: `127.0.0.1:6790`. Empty or `off` disables it.
+    /// The plain HTTP address for health and metrics. Default: `127.0.0.1:6790`. Empty or `off` disables the
+    /// listener.
     pub operations_listen: Listen<SocketAddr>,
     /// The data directory, which only one server can use at a time. Default: `bbq-data`.
     pub data_dir: PathBuf,
-    /// The memory that the server may use: a size such as `512MiB` or `2GiB`, at least 128 MiB. `auto`, the
-    /// default, is the limit of the container or cgroup, and without one half of the machine's memory.
+    /// The memory that the server may use: a size such as `512MiB` or `2GiB`, at least 128 MiB. `auto`, the default,
+    /// is the limit of the container or cgroup, or half of the machine's memory if there is no such limit.
     pub memory: Memory,
     /// The amount that `memory` stands for.
     #[serde(skip)]
@@ -91,26 +92,26 @@ pub struct Config {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterSection {
-    /// The `host:port` of each node, including this one's `advertise`: none, or at least three. Servers with the
-    /// same list and secret form one cluster, and none of them serves alone.
+    /// The `host:port` of each node, including this node's `advertise`: an empty list, or at least three addresses.
+    /// Servers with the same list and secret form one cluster, and no server of the cluster serves alone.
     pub peers: Vec<String>,
-    /// A file with the secret that admits the `peers`: at least 32 bytes. It is read at each use. A server
+    /// A file with the secret that admits the `peers`: at least 32 bytes. The file is read at each use. A server
     /// without `peers` admits every server that has the secret, and refuses to start on an empty data directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_file: Option<PathBuf>,
-    /// Whether the `peers` found a cluster if none of them has one. Set it to false once the cluster exists, so
-    /// that the loss of all disks is an outage, and not a new, empty cluster. Default: true.
+    /// Create a new cluster if none of the `peers` belongs to a cluster. Set `bootstrap` to false once the cluster
+    /// exists, so that the loss of all disks causes an outage instead of a new, empty cluster. Default: true.
     pub may_found: bool,
-    /// Keeps the cluster version from rising above this number, so that the previous release can still run. It
-    /// works on a standalone server too, and in a cluster on any one node. It never lowers the version. A change in
-    /// the file needs no restart. Default: 0, which means no limit.
+    /// Keeps the cluster version from rising above this number, so that the previous release can still run. The
+    /// setting works on a standalone server too, and in a cluster on any single node. The setting never lowers the
+    /// version. A change in the file needs no restart. Default: 0, which means no limit.
     pub max_version: u32,
     /// The `max_version` in effect. The server sets it at its start and at each reload.
     #[serde(skip)]
     pub live_max_version: Reloadable<u32>,
     /// For how long all nodes must have run a newer release before the cluster version rises, in milliseconds. Until
     /// then, an upgrade can be rolled back. A restart only pauses this time, and `bbq cluster finalize-upgrade` ends
-    /// it. The leader's value counts. Default: 7 days.
+    /// the delay. The leader's value counts. Default: 7 days.
     pub version_delay_ms: u64,
 }
 
@@ -125,10 +126,10 @@ pub struct Tls {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<PathBuf>,
     /// A PEM file with a CA's self-signed certificate and its key, which a new server or cluster uses instead of
-    /// generating a CA. It has no effect later.
+    /// generating a CA. The file has no effect once the CA exists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
-    /// A PEM file with the CAs for client certificates. If unset, the server does not request one.
+    /// A PEM file with the CAs for client certificates. If unset, the server does not request a client certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_ca: Option<PathBuf>,
     /// A PEM file with certificate revocation lists for `client_ca`.
@@ -136,8 +137,8 @@ pub struct Tls {
     pub client_crl: Option<PathBuf>,
     /// Whether a client certificate is optional or required.
     pub client_auth: ClientAuth,
-    /// Host names and IP addresses to include in the generated certificate, besides the local ones. The
-    /// web and operations listeners accept them as `Host`.
+    /// Host names and IP addresses to include in the generated certificate, besides the local names. The web and
+    /// operations listeners accept these names as `Host`.
     pub names: Vec<String>,
 }
 
@@ -147,15 +148,16 @@ pub struct Tls {
 pub struct AuthSettings {
     /// The maximum lifetime of a new token with a secret, in milliseconds. Default: 0, which means no limit.
     pub token_ttl_max_ms: u64,
-    /// A file with the secret of the first admin token, which a new server or cluster uses instead of generating
-    /// one: `bbq_`, 12 hexadecimal digits, `_` and 43 random characters.
+    /// A file with the secret of the first admin token, which a new server or cluster uses instead of generating a
+    /// secret: `bbq_`, 12 hexadecimal digits, `_` and 43 random characters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub admin_token_file: Option<PathBuf>,
     /// A file like `admin_token_file`, for a first token named `app`, which has `manage` on every queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app_token_file: Option<PathBuf>,
-    /// Proxies whose `x-forwarded-client-cert` is trusted. Each can impersonate any certificate identity. A name from
-    /// the proxy's certificate applies to `listen`. An IP address, a network or `unix` applies only to `plaintext.listen`.
+    /// Proxies whose `x-forwarded-client-cert` is trusted. Each proxy can impersonate any certificate identity. A
+    /// name from the proxy's certificate applies to `listen`. An IP address, a network or `unix` applies only to
+    /// `plaintext.listen`.
     pub proxies: Vec<Proxy>,
 }
 
@@ -167,8 +169,9 @@ pub struct Quotas {
     pub namespaces: NamespaceQuotas,
     /// Limits on open `calls` and `streams`, by token name.
     pub tokens: TokenQuotas,
-    /// The budget for the outcomes and results of all jobs, beyond which the oldest are evicted: at least 1 MiB. The
-    /// leader's value is stored and replicated. 0 keeps the stored budget, which is at first a tenth of the disk.
+    /// The budget for the outcomes and results of all jobs, beyond which the oldest outcomes are evicted: at least 1
+    /// MiB. The leader's value is stored and replicated. 0 keeps the stored budget, which is at first a tenth of the
+    /// disk.
     pub outcome_bytes: u64,
 }
 
@@ -193,7 +196,7 @@ impl LiveQuotas {
 #[serde(default, deny_unknown_fields)]
 pub struct Plaintext {
     /// A loopback address or `unix:/path`. With `mesh`, any address. BBQ does not encrypt this listener's traffic.
-    /// Empty, the default, disables it.
+    /// Empty, the default, disables the listener.
     pub listen: Listen<PlaintextAddress>,
 }
 
@@ -201,9 +204,9 @@ pub struct Plaintext {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WebSection {
-    /// The address of the web listener. Default: `127.0.0.1:6791`. Empty or `off` disables the listener. It
-    /// uses TLS unless the address is loopback.
-    /// A cluster's later nodes default to their gRPC port + 2, as does a server that finds 6791 taken.
+    /// The address of the web listener. Default: `127.0.0.1:6791`. Empty or `off` disables the listener. The listener
+    /// uses TLS unless the address is loopback. A cluster's later nodes default to their gRPC port + 2, as does a
+    /// server that finds 6791 taken.
     pub listen: Listen<SocketAddr>,
     /// The maximum number of connections. At the limit, a new connection evicts an unauthenticated one.
     #[serde(skip)]
@@ -214,15 +217,15 @@ pub struct WebSection {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SqsSection {
-    /// The address of the SQS endpoint, such as `127.0.0.1:9324`. Empty, the default, disables it. It uses TLS
-    /// unless the address is loopback.
+    /// The address of the SQS endpoint, such as `127.0.0.1:9324`. Empty, the default, disables the listener. The
+    /// listener uses TLS unless the address is loopback.
     pub listen: Listen<SocketAddr>,
-    /// Serves the SQS endpoint without TLS on any address. The network then sees messages and access key IDs,
-    /// and can replay a request for 15 minutes, or a presigned URL until it expires. It never sees a secret.
+    /// Serves the SQS endpoint without TLS on any address. The network then sees messages and access key IDs, and can
+    /// replay a request for 15 minutes, or a presigned URL until the URL expires. The network never sees a secret.
     /// Default: false.
     pub plaintext: bool,
     /// Declares that the data directory and the backups are on encrypted disks, which BBQ cannot check. SQS queues
-    /// then accept and report `SqsManagedSseEnabled`. It encrypts nothing. Default: false.
+    /// then accept and report `SqsManagedSseEnabled`. The setting encrypts nothing. Default: false.
     pub encrypted_disk: bool,
 }
 

@@ -21,8 +21,8 @@ pub struct RequestLimits {
     /// The maximum number of messages or receipts per request. Default: 10,000. Larger batches delay other
     /// calls.
     pub batch_items: usize,
-    /// The idle time after which a stream sends an empty response to keep proxies from closing it, in
-    /// milliseconds. Default: 30 s. 0 sends none.
+    /// The idle time after which a stream sends an empty response to keep proxies from closing the stream, in
+    /// milliseconds. Default: 30 s. 0 disables the empty responses.
     pub stream_keep_alive_ms: u64,
     /// The maximum age of a connection, in milliseconds, with 10 % jitter. Reconnecting lets a load balancer
     /// rebalance long-lived streams. Default: 0, which means no limit.
@@ -32,7 +32,7 @@ pub struct RequestLimits {
     /// How long a client may take for its handshake, and for the headers of its first request, in milliseconds.
     /// Default: 10 s. A connection that has made no authenticated call after twice that time is closed.
     pub handshake_timeout_ms: u64,
-    /// How long an upload may stall before it is aborted, in milliseconds. Default: 30 s.
+    /// How long an upload may stall before the server aborts the call, in milliseconds. Default: 30 s.
     pub upload_idle_ms: u64,
     /// The largest `max_in_flight_bytes` that a subscriber may request. Default: 256 MiB.
     #[serde(skip)]

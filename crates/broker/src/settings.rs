@@ -74,19 +74,19 @@ pub struct BrokerSettings {
     /// loads up to a page. Default: 32.
     #[serde(skip)]
     pub concurrent_peeks: u64,
-    /// How long a consumer, with or without a session, keeps its leases after the server has ended its stream, in
-    /// milliseconds; 0 requeues them immediately. Raising it lets longer jobs of plain streams outlast a restart, and
-    /// delays the messages of a worker that has died meanwhile. Default: 15,000.
+    /// How long a consumer, with or without a session, keeps its leases after the server has ended the stream, in
+    /// milliseconds; 0 requeues the messages immediately. A larger value lets longer jobs of plain streams outlast a
+    /// restart, and delays the messages of a worker that has died meanwhile. Default: 15,000.
     pub session_grace_ms: u64,
-    /// How long a session keeps its leases after its stream was cancelled or its connection closed, in
-    /// milliseconds. After that the consumer is taken to have crashed. A larger value tolerates slower
-    /// reconnects, but delays redelivery after a real crash. Default: 3,000.
+    /// How long a session keeps its leases after the stream was cancelled or the connection closed, in milliseconds.
+    /// After this time, the consumer is taken to have crashed. A larger value tolerates slower reconnects, but delays
+    /// redelivery after a real crash. Default: 3,000.
     pub session_reconnect_ms: u64,
-    /// How long a running message keeps its lease after it was cancelled, in milliseconds. After that it counts as
-    /// cancelled, and a new message with its id can start beside a handler that has not stopped. Default: 30,000.
+    /// How long a running message keeps its lease after CancelMessage, in milliseconds. After this time, the message
+    /// counts as cancelled, and a new message with the same id can start beside a handler that has not stopped.
+    /// Default: 30,000.
     pub cancel_grace_ms: u64,
-    /// How many queues, in name order, have per-queue metrics. Each adds about 1 KB to a scrape. Default:
-    /// 1000.
+    /// How many queues, in name order, have per-queue metrics. Each queue adds about 1 KB to a scrape. Default: 1000.
     pub queues_in_metrics: usize,
     /// For tests: a file to which the state hash is written after each entry. Default: none.
     pub state_hashes: Option<PathBuf>,

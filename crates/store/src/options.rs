@@ -40,9 +40,9 @@ pub struct StoreOptions {
     /// Size of sled's cache, which sled can exceed several times over. 1 MiB to 1 TiB; default 64 MiB.
     #[serde(skip)]
     pub sled_cache_bytes: u64,
-    /// The state database is compacted once it exceeds this size and is four times larger than its live data,
-    /// provided that the live data is at most 256 MiB at startup or 64 MiB at runtime. 1 MiB to 1 TiB;
-    /// default 128 MiB.
+    /// The state database is compacted when the database exceeds this size and is four times larger than the live
+    /// data, provided that the live data is at most 256 MiB at startup or 64 MiB at runtime. 1 MiB to 1 TiB; default
+    /// 128 MiB.
     pub compaction_bytes: u64,
     /// Time between checks for compaction while anything changes. 10 ms to 1 day; default 1 minute.
     pub compaction_interval_ms: u64,
@@ -57,8 +57,8 @@ pub struct StoreOptions {
     /// Rounded down to whole segments. 0 retains none, and a standalone server never retains any. Default
     /// 1 GiB.
     pub journal_keep_bytes: u64,
-    /// The rate at which the scrub rereads the data directory to find damage. After each pass it rests twenty
-    /// times as long as the pass took, from 30 seconds to 6 hours. 0 turns it off. Default 8 MiB.
+    /// The rate at which the scrub rereads the data directory to find damage. After each pass, the scrub rests twenty
+    /// times as long as the pass took, from 30 seconds to 6 hours. 0 disables the scrub. Default 8 MiB.
     pub scrub_bytes_per_second: u64,
     /// The server's memory budget, which [`Self::fit`] sets. Unlimited by default.
     #[serde(skip)]

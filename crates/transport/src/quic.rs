@@ -46,15 +46,15 @@ const RESET_INTERVAL_MIN: Duration = Duration::from_micros(10);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuicSettings {
-    /// A connection is considered lost after this long without a packet, or after the client's idle timeout
-    /// if that is shorter. Then a stream without a session loses its messages, and a session keeps them until
-    /// their leases expire. Raising it delays the former.
+    /// A connection is considered lost after this long without a packet, or after the client's idle timeout if
+    /// shorter. A stream without a session then loses its messages, whereas a session keeps its messages until the
+    /// leases expire. A larger value delays the redelivery for streams without a session.
     pub idle_timeout_ms: u64,
-    /// How often an idle connection is pinged; keep it below a third of the idle timeout. Raising it saves
-    /// packets, but a lossy path is more likely to time out.
+    /// How often an idle connection is pinged; keep the interval below a third of the idle timeout. A larger value
+    /// saves packets, but a lossy path is more likely to time out.
     pub keep_alive_ms: u64,
-    /// How often a client with an open call, such as a worker, is sent a datagram of 9 bytes. If its process
-    /// is dead, its host answers with an ICMP error. Raising it saves packets, but a killed worker is noticed
+    /// How often a client with an open call, such as a worker, is sent a datagram of 9 bytes. If the client's process
+    /// is dead, the host answers with an ICMP error. A larger value saves packets, but a killed worker is noticed
     /// later.
     pub probe_interval_ms: u64,
     /// The receive window of a stream. Each stream may use this much memory.

@@ -24,11 +24,12 @@ pub struct H2Settings {
     /// longer.
     #[serde(skip)]
     pub handshake_timeout_ms: u64,
-    /// How often an idle connection is pinged. Raising it delays the detection of a silent client.
+    /// How often an idle connection is pinged. A larger value delays the detection of a silent client.
     pub keep_alive_ms: u64,
-    /// How long to wait for a ping's reply while no data moves. A worker without a session may be busy, so its host
-    /// only has to acknowledge TCP in this time. After that, it loses its messages, whereas a session keeps them until
-    /// their leases expire. Raising it delays the detection of a lost host.
+    /// How long to wait for a ping's reply while no data moves. A worker without a session may be busy, so the
+    /// worker's host only has to acknowledge TCP in this time. After the timeout, such a worker loses its messages,
+    /// whereas a session keeps its messages until the leases expire. A larger value delays the detection of a lost
+    /// host.
     pub keep_alive_timeout_ms: u64,
     /// The receive window of a stream. Each stream may use this much memory.
     #[serde(skip)]
@@ -49,7 +50,7 @@ pub struct H2Settings {
     /// The send buffer of a stream. Each stream may use this much memory.
     #[serde(skip)]
     pub send_buffer_bytes: usize,
-    /// How long calls in flight may take to finish when the server drains. Raising it delays the exit.
+    /// How long calls in flight may take to finish when the server drains. A larger value delays the exit.
     #[serde(skip)]
     pub drain_ms: u64,
     /// Whether a connection carries the calls of many clients, so that no caller is charged for its stream table.
