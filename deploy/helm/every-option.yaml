@@ -22,7 +22,7 @@ tls: { existingSecret: queue-tls, host: queue.example.com, ca: PEM, names: [queu
 mesh: true
 sqs: { enabled: true, plaintext: true, encryptedDisk: true }
 web: { expose: true }
-mayFound: false
+bootstrap: false
 nameOverride: queue
 fullnameOverride: queues
 clusterDomain: cluster.example

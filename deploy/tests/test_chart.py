@@ -118,7 +118,7 @@ def test_it_is_a_subchart_with_an_alias_and_a_condition(tmp_path):
     [
         ("nodes=2", "nodes"),
         ("existingSecret=mine", "requires `nodes`"),
-        ("mayFound=false", "needs nodes=3"),
+        ("bootstrap=false", "needs nodes=3"),
         ("config=[sqs]", "sqs.enabled=true"),
         ("serviceMonitor.enabled=true", "networkPolicy.metrics"),
         ("replicas=3", "replicas"),

@@ -156,7 +156,7 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
         .filter_map(|(address, reply)| Some(format!("{address} ({})", reply.as_ref().err()?)))
         .collect();
     let disagreeing = those(&|reply| reply.peers != own.peers);
-    let forbidding = those(&|reply| !reply.may_found);
+    let forbidding = those(&|reply| !reply.bootstrap);
     let with_data = those(&|reply| reply.has_data);
     // A single server that grows, or a restored backup, must be the founder to keep its data.
     let founder = with_data.first().copied().or(own.peers.first().map(String::as_str)).unwrap_or_default();
@@ -166,8 +166,8 @@ fn decide(address: &str, own: &PeerReply, others: &[Surveyed]) -> Step {
         format!("cluster.peers is different on {}; give all nodes the same list", disagreeing.join(", "))
     } else if !forbidding.is_empty() {
         format!(
-            "no peer has a cluster, and cluster.may_found is false on {}. To found one, empty or from a backup \
-             that is restored on one node, restart those nodes with cluster.may_found = true",
+            "no peer has a cluster, and cluster.bootstrap is false on {}. To create a cluster, empty or from a backup \
+             that is restored on one node, restart those nodes with cluster.bootstrap = true",
             forbidding.join(", ")
         )
     } else if with_data.len() > 1 {
@@ -357,7 +357,7 @@ mod tests {
             ("0:1", &empty, Ok(with_data.clone())),
             ("0:1", &with_data, Ok(with_data.clone())),
             ("0:1", &empty, Ok(PeerReply::new(&settings(5)))),
-            ("0:1", &empty, Ok(PeerReply { may_found: false, ..empty.clone() })),
+            ("0:1", &empty, Ok(PeerReply { bootstrap: false, ..empty.clone() })),
         ] {
             assert!(matches!(step(address, own, other.clone()), Step::Wait(_)), "{address} beside {other:?}");
         }

@@ -50,9 +50,9 @@ pub(super) struct PeerReply {
     /// Its `cluster.peers`, sorted.
     #[prost(string, repeated, tag = "3")]
     pub(super) peers: Vec<String>,
-    /// Its `cluster.may_found`.
+    /// Its `cluster.bootstrap`.
     #[prost(bool, tag = "4")]
-    pub(super) may_found: bool,
+    pub(super) bootstrap: bool,
     /// The members, if the sender has been admitted.
     #[prost(message, optional, tag = "5")]
     pub(super) members: Option<MemberList>,
@@ -75,6 +75,6 @@ impl PeerReply {
     pub(super) fn new(settings: &ClusterSection) -> Self {
         let mut peers = settings.peers.clone();
         peers.sort();
-        Self { peers, may_found: settings.may_found, ..Self::default() }
+        Self { peers, bootstrap: settings.bootstrap, ..Self::default() }
     }
 }

@@ -101,7 +101,7 @@ pub struct ClusterSection {
     pub secret_file: Option<PathBuf>,
     /// Create a new cluster if none of the `peers` belongs to a cluster. Set `bootstrap` to false once the cluster
     /// exists, so that the loss of all disks causes an outage instead of a new, empty cluster. Default: true.
-    pub may_found: bool,
+    pub bootstrap: bool,
     /// Keeps the cluster version from rising above this number, so that the previous release can still run. The
     /// setting works on a standalone server too, and in a cluster on any single node. The setting never lowers the
     /// version. A change in the file needs no restart. Default: 0, which means no limit.
@@ -371,7 +371,7 @@ impl Default for ClusterSection {
         Self {
             peers: Vec::new(),
             secret_file: None,
-            may_found: true,
+            bootstrap: true,
             max_version: 0,
             live_max_version: Reloadable::default(),
             version_delay_ms: 7 * 24 * 3_600_000,

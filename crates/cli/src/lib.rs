@@ -86,7 +86,7 @@ pub enum ClientCommand {
     /// Move dead-lettered messages back to their source queues
     Redrive(redrive::Redrive),
     /// Show the server's version and limits, and your token's permissions
-    Server(server_info::ServerInfoArgs),
+    Info(server_info::ServerInfoArgs),
     /// Open the server's web page, logged in with your token
     Web(web::WebArgs),
     /// Create and update queues, topics, bindings and schedules from a file
@@ -120,7 +120,7 @@ impl ClientCommand {
             Self::Explain(command) => Box::pin(command.run(global)),
             Self::Message(command) => Box::pin(command.run(global)),
             Self::Redrive(command) => Box::pin(command.run(global)),
-            Self::Server(command) => Box::pin(command.run(global)),
+            Self::Info(command) => Box::pin(command.run(global)),
             Self::Web(command) => Box::pin(command.run(global)),
             Self::Apply(command) => Box::pin(command.run(global)),
             Self::Backup(command) => Box::pin(command.run(global)),

@@ -1,4 +1,4 @@
-//! `bbq server`: shows the server's version and limits, and the grants of the caller's token.
+//! `bbq info`: shows the server's version and limits, and the grants of the caller's token.
 //!
 //! Not to be confused with `bbq serve`, which runs a server.
 

@@ -60,7 +60,7 @@ web:
 
 # Whether three nodes without data found a new cluster. Set it to false once the cluster exists, so that the loss of
 # all volumes is an outage, and not a new, empty cluster.
-mayFound: true
+bootstrap: true
 
 # Runs the pods without servers, for a restore or after the loss of a majority; see README.md.
 maintenance: false

@@ -21,10 +21,10 @@ async fn show_queue(server: &Server) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn server_limits_and_queue_descriptions_are_shown() {
     let server = Server::start().await;
-    let info = server.run(&["server", "--json"]).await.json().remove(0);
+    let info = server.run(&["info", "--json"]).await.json().remove(0);
     assert_eq!((&info["version"], &info["grants"]), (&json!(env!("CARGO_PKG_VERSION")), &json!(["admin"])));
     assert_eq!((&info["batch_items"], &info["message_bytes"]), (&json!(10_000), &json!(4000 << 10)));
-    let text = server.run(&["server"]).await.ok();
+    let text = server.run(&["info"]).await.ok();
     assert!(text.contains("message_bytes           3.91 MiB"), "{text}");
 
     server.run(&["queue", "create", "q", "--description", "resized images"]).await.ok();

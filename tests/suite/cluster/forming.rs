@@ -473,8 +473,8 @@ async fn the_secret_admits_only_a_listed_peer_in_an_empty_place_and_can_be_rotat
 async fn a_setting_forbids_the_founding() {
     let plan = Plan::new();
     let founder = plan.peer(0).launch();
-    let _others = [1, 2].map(|index| plan.peer(index).env("BBQ_CLUSTER__MAY_FOUND", "false").launch());
-    assert_waits(&founder, "cluster.may_found is false").await;
+    let _others = [1, 2].map(|index| plan.peer(index).env("BBQ_CLUSTER__BOOTSTRAP", "false").launch());
+    assert_waits(&founder, "cluster.bootstrap is false").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

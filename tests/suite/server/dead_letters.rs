@@ -791,7 +791,7 @@ async fn a_default_channel_takes_the_smallest_and_the_largest_message_also_as_de
     let dead = format!("{}/dead", "n".repeat(128));
     client.ensure_queue(&dead).await.unwrap();
     server.run(&["queue", "create", &queue, "--dead-letter-queue", &dead]).await.ok();
-    let limit = server.run(&["server", "--json"]).await.json()[0]["message_bytes"].as_u64().unwrap();
+    let limit = server.run(&["info", "--json"]).await.json()[0]["message_bytes"].as_u64().unwrap();
     let largest = proto::Message {
         body: vec![1; usize::try_from(limit).unwrap()].into(),
         attributes: (0..64).map(|n| (format!("{n:024}"), "v".repeat(1000))).collect(),

@@ -47,8 +47,8 @@ metadata:
 {{- fail "existingSecret requires `nodes`, 1 or 3: `helm template` can't see how many are running, and one too few stops a cluster" -}}
 {{- else if and $hasClaims (eq $nodes 1) -}}
 {{- fail (printf "%s has the claims of three nodes, and one node of a cluster can't serve alone; set nodes=3. If the other two have never joined, you can instead delete data-%s-1 and data-%s-2" $name $name $name) -}}
-{{- else if and (eq $nodes 1) (not .Values.mayFound) -}}
-{{- fail "mayFound=false needs nodes=3; a single node that has lost its volume always starts empty" -}}
+{{- else if and (eq $nodes 1) (not .Values.bootstrap) -}}
+{{- fail "bootstrap=false needs nodes=3; a single node that has lost its volume always starts empty" -}}
 {{- end -}}
 {{ $nodes }}
 {{- end }}
@@ -131,7 +131,7 @@ BBQ_AUTH__APP_TOKEN_FILE: /etc/bbq/secret/app.token
 BBQ_CLUSTER__SECRET_FILE: /etc/bbq/secret/cluster.secret
 {{- if eq (include "bbq.nodes" .) "3" }}
 BBQ_CLUSTER__PEERS: '["{{ $name }}-0.{{ $domain }}:6789", "{{ $name }}-1.{{ $domain }}:6789", "{{ $name }}-2.{{ $domain }}:6789"]'
-BBQ_CLUSTER__MAY_FOUND: "{{ .Values.mayFound }}"
+BBQ_CLUSTER__BOOTSTRAP: "{{ .Values.bootstrap }}"
 {{- end }}
 {{- if .Values.sqs.enabled }}
 BBQ_SQS__LISTEN: 0.0.0.0:9324
