@@ -44,7 +44,7 @@ enum CliCommand {
     /// Create, list, rotate and revoke bearer tokens
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Add and remove nodes, show the cluster's status, transfer leadership
+    /// Show the cluster's status, transfer leadership, remove nodes, finalize an upgrade
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Create a data directory from a backup

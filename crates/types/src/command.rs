@@ -1,4 +1,4 @@
-//! The commands that change the engine's state. Each log entry holds one.
+//! The commands that change the engine's state. Each log entry holds a batch of commands.
 //!
 //! The engine never reads message bodies, so a command carries every fact about its messages that
 //! `Engine::apply` needs, such as size and priority. `apply` validates each command against the current
