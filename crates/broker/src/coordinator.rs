@@ -22,7 +22,8 @@ use super::dispatch::streams::{self, Streams};
 use super::dispatch::unsent::UnsentShares;
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
-use super::inbox::{Request, SharedInbox};
+use super::handle::Request;
+use super::inbox::SharedInbox;
 use super::jobs::budget::OutcomeBudget;
 use super::jobs::held_acks::HeldAcks;
 use super::jobs::reports;
@@ -210,7 +211,7 @@ impl Coordinator {
     }
 
     /// Whether the inbox has a request, or a publish that may be admitted.
-    pub(crate) fn has_admissible_calls(&self, inbox: &SharedInbox) -> bool {
+    pub(crate) fn has_admissible_calls(&self, inbox: &SharedInbox<Request>) -> bool {
         inbox.has_next(|caller| {
             self.publisher.admits(&self.state, caller) && !self.faults.is_holding_up(caller)
         })
@@ -219,7 +220,7 @@ impl Coordinator {
     /// Takes the next publish that may go into `batch`.
     pub(crate) fn next_publish(
         &mut self,
-        inbox: &SharedInbox,
+        inbox: &SharedInbox<Request>,
         batch: &Batch,
     ) -> Option<(CallerName, PublishCall)> {
         self.publisher.admit_next(inbox, &self.state, batch, |caller| self.faults.is_holding_up(caller))

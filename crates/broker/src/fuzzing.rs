@@ -16,7 +16,8 @@ use bbq_types::{
 use tokio::sync::mpsc;
 
 use super::clock::ClockView;
-use super::inbox::{Handle, HandleState, QueuedRequest, Request, SharedInbox};
+use super::handle::{Handle, HandleState, Request};
+use super::inbox::{QueuedRequest, SharedInbox};
 use super::maintenance::attributes::dead_letter_source;
 use super::stats::snapshots::{QueueMetrics, StatsPublisher};
 use super::types::{
@@ -40,7 +41,7 @@ pub struct ConfiguredBounds {
 
 /// The receiving end of the stub broker's inbox.
 pub struct Listener {
-    inbox: Arc<SharedInbox>,
+    inbox: Arc<SharedInbox<Request>>,
     bounds: ConfiguredBounds,
     /// The number of requests received.
     pub request_count: usize,

@@ -1,6 +1,6 @@
 //! The broker: a single task that owns the engine and the store, and turns calls into log entries.
 //!
-//! Calls enter through a [`Handle`] (`inbox`). The `task` passes them to the `coordinator`, which decides
+//! Calls enter through a [`Handle`], and wait in the `inbox`. The `task` passes them to the `coordinator`, which decides
 //! without I/O and fills a `batch` by applying commands to the `state`. The task appends the batch as one log
 //! entry and fills the next one while the first is being committed, which amounts to group commit. The
 //! features are in `publish`, `dispatch`, `leases`, `jobs`, `paging`, `cron`, `admin`, `maintenance` and `stats`.
@@ -31,8 +31,10 @@ mod cron;
 mod dispatch;
 mod error;
 mod events;
+mod fair_queue;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod handle;
 mod in_flight;
 mod inbox;
 mod jobs;
@@ -70,7 +72,7 @@ pub use dispatch::heartbeat::{Heartbeat, HeartbeatResult};
 pub use dispatch::progress::ResponseNumber;
 pub use dispatch::unsent::UnsentCounters;
 pub use error::{BrokerError, Stopped};
-pub use inbox::Handle;
+pub use handle::Handle;
 pub use jobs::status::{JobState, JobStatus};
 pub use jobs::watchers::{Changed, WaitFor};
 pub use jobs::{Cancellation, JobRef};

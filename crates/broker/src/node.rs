@@ -15,7 +15,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::clock::Clock;
 use super::error::Stopped;
-use super::inbox::Handle;
+use super::handle::Handle;
 use super::settings::BrokerSettings;
 use super::stats::gauges;
 use super::task::{Broker, BrokerEnd, handle_store_event, recover};

@@ -19,7 +19,7 @@ use bbq_types::{
 use crate::admin::explain::example_of;
 use crate::batch::Batch;
 use crate::error::Stopped;
-use crate::inbox::Request;
+use crate::handle::Request;
 use crate::limits::{CallerName, Permit};
 use crate::paging::{Among, Fetch, Fetched, Pins, Selection};
 use crate::reads::Pending;

@@ -25,8 +25,9 @@ use super::coordinator::Coordinator;
 use super::dispatch::unsent::UnsentShares;
 use super::error::{BrokerError, Stopped};
 use super::events::BrokerEvent;
+use super::handle::{Handle, HandleState, Request};
 use super::in_flight::InFlight;
-use super::inbox::{Handle, HandleState, Inbox, QueuedRequest, SharedInbox};
+use super::inbox::{Inbox, QueuedRequest, SharedInbox};
 use super::settings::BrokerSettings;
 use super::stats::gauges::DiskSpaceReporter;
 use super::stats::snapshots::{QueueMetrics, QueueMetricsSender, StatsPublisher};
@@ -56,7 +57,7 @@ pub struct Broker {
     driver: RaftDriver,
     /// The Raft term in which this broker was started.
     term: Option<u64>,
-    inbox: Inbox,
+    inbox: Inbox<Request>,
     outbox: Outbox,
     in_flight: InFlight,
     /// Why the broker stopped; read by the handles.
@@ -563,7 +564,7 @@ async fn let_others_run() {
 
 /// Whether a caller is waiting for this step to end, either because it has a call in the inbox or because its
 /// entry may have just been committed.
-fn has_waiters(inbox: &Inbox, outbox: &Outbox, driver: &RaftDriver) -> bool {
+fn has_waiters(inbox: &Inbox<Request>, outbox: &Outbox, driver: &RaftDriver) -> bool {
     inbox.len() > 0 || !outbox.is_empty() && driver.has_store_events()
 }
 

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use bbq_types::{Millis, Timestamp};
 
-use crate::inbox::Request;
+use crate::handle::Request;
 use crate::limits::{CallerName, Permit};
 use crate::state::State;
 use crate::types::Settlement;

@@ -23,6 +23,7 @@ pub(super) use self::checks::check_envelopes;
 use self::checks::{check_limits, check_replacements, prepare, route, stale_receipt_error, uses_key_lanes};
 use super::batch::{Batch, Outgoing, prepare_response};
 use super::error::BrokerError;
+use super::handle::Request;
 use super::inbox::SharedInbox;
 use super::jobs::reports::PendingResults;
 use super::maintenance::trim::Trimmer;
@@ -97,7 +98,7 @@ impl Publisher {
     /// it does not delay their responses.
     pub(crate) fn admit_next(
         &mut self,
-        inbox: &SharedInbox,
+        inbox: &SharedInbox<Request>,
         state: &State,
         batch: &Batch,
         is_held_up: impl Fn(&CallerName) -> bool,
