@@ -11,7 +11,7 @@ use bbq_store::StoreOptions;
 use clap::Args;
 use serde_json::json;
 
-use crate::cluster::Membership;
+use crate::cluster::NodeIdentity;
 use crate::config::{AvailableMemory, Memory};
 
 #[derive(Debug, Args)]
@@ -60,7 +60,7 @@ impl Salvage {
         let cannot_write = || format!("cannot write {}", self.file.display());
         let mut output = PartialFile::create(&self.file, PRIVATE_MODE).with_context(cannot_write)?;
         let copy = bbq_store::ScratchCopy::create(&self.data_dir, &options)?;
-        let cluster_id = Membership::load(&self.data_dir)?.map_or(0, |membership| membership.cluster);
+        let cluster_id = NodeIdentity::load(&self.data_dir)?.map_or(0, |identity| identity.cluster);
         let opened = bbq_store::open(copy.path(), &options)?;
         let last_in_journal = opened.journal.last_id().index;
         let salvage = bbq_raft::Salvage { before, cluster_id, created_at: bbq_broker::wall_clock() };

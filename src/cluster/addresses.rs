@@ -6,8 +6,8 @@
 use anyhow::bail;
 use bbq_transport::nodes::{Dialer, Resolver};
 
+use super::identity::NodeIdentity;
 use super::members::Members;
-use super::membership::Membership;
 use super::open::NodeContext;
 
 /// Takes the address in the settings as this member's own.
@@ -17,7 +17,7 @@ use super::open::NodeContext;
 pub(super) async fn adopt_own(
     context: &NodeContext,
     members: &Members,
-    own: &Membership,
+    own: &NodeIdentity,
 ) -> anyhow::Result<()> {
     let has_peers = own.peers().next().is_some();
     let address = match context.advertised_address() {
@@ -25,7 +25,7 @@ pub(super) async fn adopt_own(
         Err(error) if has_peers => return Err(error),
         Ok(_) | Err(_) => return Ok(()),
     };
-    let Membership { node, address: old, key, .. } = own;
+    let NodeIdentity { node, address: old, key, .. } = own;
     if has_peers && context.config.cluster.peers.is_empty() {
         bail!(
             "node {node} is registered in the cluster at {old}, but its address is now {address}; start it at \

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::handle::Cluster;
-use super::membership::{FIRST_NODE_ID, Membership, new_cluster_id};
+use super::identity::{FIRST_NODE_ID, NodeIdentity, new_cluster_id};
 use super::open;
 use crate::service::{self, ClusterError, ClusterReply, RotationStep};
 
@@ -46,11 +46,11 @@ impl ClusterAdmin {
         }
         let ca = cluster.authority()?.to_pem().into();
         // An earlier attempt may have failed after it had saved the identity.
-        let membership = match cluster.peers.members.membership() {
-            Some(membership) => membership,
+        let identity = match cluster.peers.members.identity() {
+            Some(identity) => identity,
             None => {
                 let key = cluster.first_key.clone();
-                let new = Membership::with_key(
+                let new = NodeIdentity::with_key(
                     key,
                     new_cluster_id(),
                     FIRST_NODE_ID,
@@ -63,7 +63,7 @@ impl ClusterAdmin {
             }
         };
         let (reply, bootstrapped) = oneshot::channel();
-        let options = open::raft_options(&cluster.context.config.cluster, &membership, ca);
+        let options = open::raft_options(&cluster.context.config.cluster, &identity, ca);
         cluster.send_command(NodeCommand::Bootstrap(options, reply));
         match bootstrapped.await {
             Ok(Ok(())) => Ok(()),

@@ -36,7 +36,7 @@ pub(super) async fn answer_peer(cluster: Arc<Cluster>, remote: RemoteNode, seale
             .inspect_err(|error| members.log.refused(&remote, &format!("it cannot join: {error}")))
             .ok()?;
     }
-    let mut reply = PeerReply { cluster: members.membership()?.cluster, ..PeerReply::new(settings) };
+    let mut reply = PeerReply { cluster: members.identity()?.cluster, ..PeerReply::new(settings) };
     if cluster.broker_handle().is_some()
         && let Ok(status) = cluster.status().await
     {

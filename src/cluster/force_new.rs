@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use bbq_store::StoreOptions;
 
-use super::membership::{Membership, new_cluster_id};
+use super::identity::{NodeIdentity, new_cluster_id};
 use super::repair;
 
 /// The result of [`force_new_cluster`].
@@ -26,7 +26,7 @@ pub struct ForcedCluster {
 /// If the node is running, was never in a cluster, or its directory cannot be opened or written.
 pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Result<ForcedCluster> {
     let path = directory.display();
-    let Some(membership) = Membership::load(directory)? else {
+    let Some(identity) = NodeIdentity::load(directory)? else {
         let problem =
             if directory.is_dir() { "not the data directory of a cluster node" } else { "no such directory" };
         bail!("{path}: {problem}; pass the data directory of a stopped node");
@@ -34,22 +34,22 @@ pub fn force_new_cluster(directory: &Path, options: &StoreOptions) -> anyhow::Re
     if !bbq_store::has_cluster_config(directory) {
         bail!(
             "node {} has no journal, or never received the cluster's state; choose another node",
-            membership.node
+            identity.node
         );
     }
     // A lost tail stays damage until the configuration is rewritten. The node has its new key by then, so an
     // interruption cannot leave it voting in the old cluster.
     let opened = bbq_store::open(directory, &StoreOptions { accepts_lost_tail: true, ..options.clone() })?;
-    let node = membership.node;
+    let node = identity.node;
     let last_index = opened.journal.last_id().index;
     let cluster = new_cluster_id();
     // The new key makes this node and any returning old member reject each other's connections.
-    let membership = Membership {
+    let identity = NodeIdentity {
         is_rescued: true,
-        ..Membership::new(cluster, node, membership.address, membership.listen)
+        ..NodeIdentity::new(cluster, node, identity.address, identity.listen)
     };
-    membership.save(directory)?;
-    let member = membership.as_node();
+    identity.save(directory)?;
+    let member = identity.as_node();
     repair::cancel(directory).with_context(|| format!("cannot write to {path}"))?;
     bbq_raft::force_new_cluster(&opened.journal, cluster, member)
         .with_context(|| format!("cannot update the journal in {path}"))?;

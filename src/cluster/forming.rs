@@ -25,7 +25,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::handle::CONF_CHANGE_TIMEOUT;
-use super::membership::Membership;
+use super::identity::NodeIdentity;
 use super::open::{NodeContext, upgrade_settings};
 use super::query::{PeerReply, PeerRequest, Query};
 use super::secret::{Direction, Keys, Secret};
@@ -79,7 +79,7 @@ pub async fn form(context: &NodeContext, listener: &TcpListener) -> anyhow::Resu
     Secret::load(&config.cluster).await?;
     bbq_store::check_format_version(directory)?;
     // Zero stands for the cluster and the id, which the leader supplies.
-    let identity = Membership::new(0, 0, context.advertised_address()?, context.listen);
+    let identity = NodeIdentity::new(0, 0, context.advertised_address()?, context.listen);
     let own = PeerReply { has_data: bbq_store::has_data(directory), ..PeerReply::new(&config.cluster) };
     let candidate = Arc::new(Candidate { settings: config.cluster.clone(), identity, own });
     let (cluster, members) = tokio::select! {
@@ -93,7 +93,7 @@ pub async fn form(context: &NodeContext, listener: &TcpListener) -> anyhow::Resu
     let public_key = candidate.identity.key.public_key();
     let admitted = members.nodes.iter().find(|node| node.public_key == public_key);
     let node = admitted.context("the leader omitted this node")?.id;
-    let membership = Membership {
+    let identity = NodeIdentity {
         cluster,
         node,
         members: members.nodes,
@@ -101,16 +101,16 @@ pub async fn form(context: &NodeContext, listener: &TcpListener) -> anyhow::Resu
         ..candidate.identity.clone()
     };
     let config = Arc::clone(config);
-    spawn_blocking(move || initialize(&config, &membership)).await??;
+    spawn_blocking(move || initialize(&config, &identity)).await??;
     tracing::info!(node, "joined the cluster");
     Ok(Formed::Member)
 }
 
 /// Creates and locks the data directory, and stores the identity there. Blocks.
-fn initialize(config: &Config, membership: &Membership) -> anyhow::Result<()> {
+fn initialize(config: &Config, identity: &NodeIdentity) -> anyhow::Result<()> {
     bbq_store::init_directory(&config.data_dir, &config.store)?;
     let _lock = bbq_store::lock_directory(&config.data_dir)?;
-    membership.save(&config.data_dir)
+    identity.save(&config.data_dir)
 }
 
 /// Decides from what this server and all other listed peers have said.
@@ -217,7 +217,7 @@ fn describe_refusals(replies: &[Surveyed], peers: &[String]) -> String {
 /// A server that is not a member yet.
 struct Candidate {
     settings: ClusterSection,
-    identity: Membership,
+    identity: NodeIdentity,
     /// Its reply to the other peers.
     own: PeerReply,
 }
@@ -225,7 +225,7 @@ struct Candidate {
 impl Candidate {
     /// Asks the peers until a cluster has admitted this server, or this server is the founder.
     async fn until_decided(&self) -> anyhow::Result<Decision> {
-        let Membership { address, key, .. } = &self.identity;
+        let NodeIdentity { address, key, .. } = &self.identity;
         let dialer = Dialer::new(key.clone(), Resolver::default());
         let others: Vec<_> = self.settings.peers.iter().filter(|&peer| peer != address).cloned().collect();
         let mut log_at = Instant::now();

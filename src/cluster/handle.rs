@@ -109,7 +109,7 @@ impl Cluster {
 
     /// The key with which this server answers other nodes.
     pub(super) fn node_key(&self) -> NodeKey {
-        self.peers.members.membership().map_or_else(|| self.first_key.clone(), |own| own.key)
+        self.peers.members.identity().map_or_else(|| self.first_key.clone(), |own| own.key)
     }
 
     /// Has the streams and long polls that this node forwards finish early, so that they do not delay its shutdown.
@@ -128,12 +128,12 @@ impl Cluster {
 
     /// The error message for calls while this node is being repaired.
     pub(super) fn repair_message(&self, cause: Cause) -> String {
-        let Some(membership) = self.peers.members.membership() else {
+        let Some(identity) = self.peers.members.identity() else {
             return "this node is reloading its data; try again in a moment".into();
         };
         outage::explain_repair(
             cause,
-            &membership,
+            &identity,
             &self.repair_requests.recent(),
             &self.peers.members.log.unreachable(),
         )

@@ -147,8 +147,8 @@ impl Cluster {
     async fn wait_for_election(&self) {
         let started = Instant::now();
         while let Ok(status) = self.status().await {
-            let leads = status.leader.is_some()
-                && status.leader == self.peers.members.membership().map(|own| own.node);
+            let leads =
+                status.leader.is_some() && status.leader == self.peers.members.identity().map(|own| own.node);
             let has_ended = match *self.route.borrow() {
                 Route::Forward(_) => !leads,
                 Route::Local(_) | Route::Forming => leads,

@@ -37,7 +37,7 @@ impl NodeHandler for InboundNodes {
     fn key(&self) -> Option<NodeKey> {
         let members = &self.0.peers.members;
         let admits_peers = self.0.context.config.cluster.secret_file.is_some();
-        if members.membership().is_none() && !admits_peers {
+        if members.identity().is_none() && !admits_peers {
             members.log.warn_rarely(
                 "another node has dialed this server, which is standalone and has no cluster.secret_file. If it \
                  was a member and has lost its data, restart it with cluster.peers and an empty data directory",
@@ -81,7 +81,7 @@ impl NodeHandler for InboundNodes {
                 let reply = tokio::spawn(admission::answer_peer(Arc::clone(&self.0), remote, sealed));
                 return Some(reply.await.ok()??.encode_to_vec().into());
             }
-            let own_cluster = members.membership()?.cluster;
+            let own_cluster = members.identity()?.cluster;
             let Some(query) = query.filter(|query| query.cluster == own_cluster) else {
                 members.log.refused(&remote, "its query is malformed or meant for another cluster");
                 return None;

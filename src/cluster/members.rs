@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use super::membership::{Membership, removed_error};
+use super::identity::{NodeIdentity, removed_error};
 use super::peer_log::{Attempt, PeerLog};
 use super::query::Query;
 use super::trust::{MemberList, Trust};
@@ -50,7 +50,7 @@ pub(super) struct Members {
     listed: Vec<String>,
     trust: watch::Sender<Option<Trust>>,
     /// The identity as it was last saved. The lock serializes writes, and is taken only on blocking threads.
-    saved: Mutex<Option<Membership>>,
+    saved: Mutex<Option<NodeIdentity>>,
     resolver: Resolver,
     /// Whether each other member runs without `cluster.peers`, according to its latest query.
     peers_unset: watch::Sender<HashMap<u64, bool>>,
@@ -83,23 +83,23 @@ impl Members {
     ///
     /// # Errors
     /// If the identity cannot be read, another process uses it, or the node was removed.
-    pub(super) async fn open(self: &Arc<Self>) -> anyhow::Result<Option<Membership>> {
-        if let Some(membership) = self.membership() {
-            return Ok(Some(membership));
+    pub(super) async fn open(self: &Arc<Self>) -> anyhow::Result<Option<NodeIdentity>> {
+        if let Some(identity) = self.identity() {
+            return Ok(Some(identity));
         }
-        let Some(membership) = Membership::load_to_serve(&self.directory)? else { return Ok(None) };
+        let Some(identity) = NodeIdentity::load_to_serve(&self.directory)? else { return Ok(None) };
         let _lock = bbq_store::lock_directory(&self.directory)?;
-        self.adopt(membership.clone()).await?;
-        Ok(Some(membership))
+        self.adopt(identity.clone()).await?;
+        Ok(Some(identity))
     }
 
-    /// Saves `membership` and makes it this node's identity. Must succeed at most once.
-    pub(super) async fn adopt(self: &Arc<Self>, membership: Membership) -> anyhow::Result<()> {
-        let stored = membership.clone();
+    /// Saves and adopts this node's `identity`. Must succeed at most once.
+    pub(super) async fn adopt(self: &Arc<Self>, identity: NodeIdentity) -> anyhow::Result<()> {
+        let stored = identity.clone();
         let directory = self.directory.clone();
         spawn_blocking(move || stored.save(&directory)).await??;
-        self.resolver.restore(&membership.resolved);
-        self.trust.send_replace(Some(Trust::new(membership)));
+        self.resolver.restore(&identity.resolved);
+        self.trust.send_replace(Some(Trust::new(identity)));
         tokio::spawn(Arc::clone(self).keep_saving());
         tokio::spawn(Arc::clone(self).keep_asking());
         let has_asked = self.has_asked.clone();
@@ -121,7 +121,7 @@ impl Members {
             change(trust);
             if before.peers() != trust.peers() {
                 let peers: Vec<_> = trust.peers().iter().map(|peer| peer.id).collect();
-                let is_reported = !trust.peers().iter().eq(trust.membership().peers());
+                let is_reported = !trust.peers().iter().eq(trust.identity().peers());
                 let source = if is_reported { "other members" } else { "the log" };
                 tracing::info!(?peers, source, "the other members of the cluster have changed");
                 self.ask_soon();
@@ -130,8 +130,8 @@ impl Members {
         });
     }
 
-    pub(super) fn membership(&self) -> Option<Membership> {
-        self.read(|trust| trust.membership().clone())
+    pub(super) fn identity(&self) -> Option<NodeIdentity> {
+        self.read(|trust| trust.identity().clone())
     }
 
     /// The other nodes that count as members now.
@@ -159,14 +159,14 @@ impl Members {
 
     /// The key of the server that answers at `address`.
     pub(super) async fn identify(&self, address: &str) -> io::Result<Vec<u8>> {
-        let own = self.membership().ok_or_else(|| io::Error::other("this server is not in a cluster"))?;
+        let own = self.identity().ok_or_else(|| io::Error::other("this server is not in a cluster"))?;
         let dialer = Dialer::new(own.key, self.resolver.clone());
         let connected = timeout(ASK_TIMEOUT, dialer.open_query(address)).await;
         Ok(connected.map_err(io::Error::other)??.public_key)
     }
 
     /// Looks for members at the listed addresses, because they may have moved.
-    async fn locate(&self, own: &Membership) {
+    async fn locate(&self, own: &NodeIdentity) {
         let identify = async |address: &String| {
             if let Ok(public_key) = self.identify(address).await {
                 self.update(|trust| trust.on_located(&public_key, address));
@@ -178,14 +178,14 @@ impl Members {
     /// Takes the members from this node's committed configuration.
     pub(super) fn set_config(&self, config: &ClusterConfig) {
         self.update(|trust| {
-            if trust.membership().cluster == config.cluster_id {
+            if trust.identity().cluster == config.cluster_id {
                 trust.on_config(MemberList { index: config.index, nodes: config.nodes.clone() });
             }
         });
     }
 
     /// Changes the identity. It is saved in the background.
-    pub(super) fn edit(&self, change: impl FnOnce(&mut Membership)) {
+    pub(super) fn edit(&self, change: impl FnOnce(&mut NodeIdentity)) {
         self.update(|trust| trust.edit(change));
     }
 
@@ -194,7 +194,7 @@ impl Members {
         let this = Arc::clone(self);
         let write = spawn_blocking(move || {
             let mut saved = this.saved.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(current) = this.membership().filter(|current| saved.as_ref() != Some(current)) {
+            if let Some(current) = this.identity().filter(|current| saved.as_ref() != Some(current)) {
                 *saved = None;
                 current.save(&this.directory)?;
                 *saved = Some(current);
@@ -218,7 +218,7 @@ impl Members {
     /// Waits until this node was removed and has recorded that, and returns the error to exit with. Cancel
     /// safe.
     pub(super) async fn until_removed(self: &Arc<Self>) -> anyhow::Error {
-        self.until(|trust| trust.membership().is_removed).await;
+        self.until(|trust| trust.identity().is_removed).await;
         if let Err(error) = self.save().await {
             tracing::error!("{error:#}");
         }
@@ -280,7 +280,7 @@ impl Members {
 
     async fn dialer_for(&self, node: &Node) -> io::Result<Dialer> {
         self.has_asked.cancelled().await;
-        let key = self.read(|trust| trust.trusts(node).then(|| trust.membership().key.clone())).flatten();
+        let key = self.read(|trust| trust.trusts(node).then(|| trust.identity().key.clone())).flatten();
         let key = key.ok_or_else(|| io::Error::other("it is no longer a member"))?;
         Ok(Dialer::new(key, self.resolver.clone()))
     }
@@ -297,7 +297,7 @@ impl Members {
     /// that is not a member learns only the index, from which it can tell whether it was removed.
     pub(super) fn answer(&self, remote: &RemoteNode, index: u64) -> Option<MemberList> {
         let (mut list, is_member) = self.read(|trust| {
-            let Membership { members, members_index, .. } = trust.membership();
+            let NodeIdentity { members, members_index, .. } = trust.identity();
             let is_member = members.iter().any(|member| member.public_key == remote.public_key);
             (MemberList { index: *members_index, nodes: members.clone() }, is_member)
         })?;
@@ -329,7 +329,7 @@ impl Members {
 
     /// Whether the member `id`, which may be this node, is known to run without `cluster.peers`.
     pub(super) fn has_peers_unset(&self, id: u64) -> bool {
-        if self.read(|trust| trust.membership().node) == Some(id) {
+        if self.read(|trust| trust.identity().node) == Some(id) {
             return self.listed.is_empty();
         }
         self.peers_unset.borrow().get(&id) == Some(&true)
@@ -346,7 +346,7 @@ impl Members {
     }
 
     async fn keep_asking(self: Arc<Self>) {
-        while let Some(own) = self.membership().filter(|own| !own.is_removed) {
+        while let Some(own) = self.identity().filter(|own| !own.is_removed) {
             let answered = join_all(own.peers().map(|peer| self.ask(&own, peer))).await;
             self.has_asked.cancel();
             if answered.contains(&false) {
@@ -359,7 +359,7 @@ impl Members {
     }
 
     /// Returns whether `peer` has answered.
-    async fn ask(&self, own: &Membership, peer: &Node) -> bool {
+    async fn ask(&self, own: &NodeIdentity, peer: &Node) -> bool {
         let peer = &self.with_current_address(peer);
         let address = own.address.clone();
         let query = Query {
@@ -386,7 +386,7 @@ impl Members {
     }
 
     fn warn_about_reports(&self) {
-        let Some(trust) = self.read(Trust::clone).filter(|trust| !trust.membership().is_removed) else {
+        let Some(trust) = self.read(Trust::clone).filter(|trust| !trust.identity().is_removed) else {
             return;
         };
         if let Some((a, b)) = trust.contradiction() {

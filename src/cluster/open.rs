@@ -16,7 +16,7 @@ use bbq_types::{ClusterVersion, Epoch};
 use bytes::Bytes;
 
 use super::countdown;
-use super::membership::Membership;
+use super::identity::NodeIdentity;
 use super::peers::{PeerConnections, PeerTransport};
 use crate::config::{ClusterSection, Config};
 
@@ -81,10 +81,10 @@ impl NodeContext {
 }
 
 /// This node's [`RaftOptions`]. `ca` becomes the cluster's authority if the node is creating the cluster.
-pub(super) fn raft_options(settings: &ClusterSection, membership: &Membership, ca: Bytes) -> RaftOptions {
-    let config = ClusterConfig::new(membership.cluster, vec![membership.as_node()]);
+pub(super) fn raft_options(settings: &ClusterSection, identity: &NodeIdentity, ca: Bytes) -> RaftOptions {
+    let config = ClusterConfig::new(identity.cluster, vec![identity.as_node()]);
     RaftOptions {
-        id: membership.node,
+        id: identity.node,
         initial_config: ClusterConfig { ca, ..config },
         seed: rand::random(),
         listed_peers: settings.peers.len(),
@@ -101,28 +101,26 @@ pub(super) fn upgrade_settings(settings: &ClusterSection) -> bbq_raft::UpgradeSe
     }
 }
 
-/// Opens the store and recovers the node. Without a `membership`, the node is standalone.
+/// Opens the store and recovers the node. Without an `identity`, the node is standalone.
 pub(super) async fn open(
     context: &NodeContext,
     peers: &Arc<PeerConnections>,
-    membership: Option<Membership>,
+    identity: Option<NodeIdentity>,
 ) -> anyhow::Result<StartedNode> {
     let config = Arc::clone(&context.config);
     // If a crash has left a member without its first entry, the peers' offers are no longer known.
-    let founding_offer = context.founding_offer.or(membership.as_ref().map(|_| ClusterVersion::BASELINE));
+    let founding_offer = context.founding_offer.or(identity.as_ref().map(|_| ClusterVersion::BASELINE));
     let transport = PeerTransport { peers: Arc::clone(peers), limits: ReplicationLimits::new(config.budget) };
     let mailbox = Mailbox { transport: Arc::new(transport), inbound: peers.create_inbox() };
     let opened = tokio::task::spawn_blocking(move || {
         let opened =
-            retry_while_locked(|| bbq_store::open(&config.data_dir, &config.store), membership.is_some())?;
-        let options = match &membership {
-            Some(membership) => {
-                Some(raft_options(&config.cluster, membership, initial_ca(&config.data_dir)?))
-            }
+            retry_while_locked(|| bbq_store::open(&config.data_dir, &config.store), identity.is_some())?;
+        let options = match &identity {
+            Some(identity) => Some(raft_options(&config.cluster, identity, initial_ca(&config.data_dir)?)),
             None => None,
         };
         let is_new = opened.snapshot.engine.epoch == Epoch::default();
-        let begins_history = is_new || membership.as_ref().is_some_and(Membership::is_alone_after_rescue);
+        let begins_history = is_new || identity.as_ref().is_some_and(NodeIdentity::is_alone_after_rescue);
         let settings = bbq_broker::BrokerSettings {
             skipped_epochs: if begins_history { bbq_store::epochs_to_skip() } else { 0 },
             quotas: config.live_quotas.namespaces.clone(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bbq_raft::{ClusterStatus, Node};
 use tokio::time::Instant;
 
-use super::membership::Membership;
+use super::identity::NodeIdentity;
 use super::repair::Cause;
 use super::snapshot::SnapshotRequest;
 
@@ -83,7 +83,7 @@ pub(super) fn explain(status: &ClusterStatus, repairing: &[u64]) -> String {
 /// files. `repairing` lists the other members that are waiting for a repair.
 pub(super) fn explain_repair(
     cause: Cause,
-    membership: &Membership,
+    identity: &NodeIdentity,
     repairing: &[u64],
     unreachable: &[u64],
 ) -> String {
@@ -97,8 +97,8 @@ pub(super) fn explain_repair(
         format!("node {} ({}){state}", node.id, node.address)
     };
     let intact =
-        membership.peers().filter(|node| !repairing.contains(&node.id) && !unreachable.contains(&node.id));
-    let advice = if 2 * intact.count() > membership.peers().count() + 1 {
+        identity.peers().filter(|node| !repairing.contains(&node.id) && !unreachable.contains(&node.id));
+    let advice = if 2 * intact.count() > identity.peers().count() + 1 {
         "A majority answers".to_owned()
     } else {
         format!("Start those that are down. {FORCE_NEW_ADVICE}")
@@ -106,8 +106,8 @@ pub(super) fn explain_repair(
     format!(
         "node {} ({}) {problem}, and is waiting for a snapshot; try another node. The repair needs a \
          majority without this node. The others are: {}. {advice}",
-        membership.node,
-        membership.address,
-        membership.peers().map(describe).collect::<Vec<_>>().join("; ")
+        identity.node,
+        identity.address,
+        identity.peers().map(describe).collect::<Vec<_>>().join("; ")
     )
 }

@@ -139,7 +139,7 @@ impl PeerConnections {
         if purpose != Purpose::Raft {
             return Some((purpose, link));
         }
-        let own_id = self.members.membership()?.node;
+        let own_id = self.members.identity()?.node;
         let mut inbox_bytes = 0;
         let error = loop {
             let frame = match link.reader.receive().await {

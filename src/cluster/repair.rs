@@ -18,7 +18,7 @@ use bbq_store::{DirectoryLock, StoreOptions};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use super::membership::Membership;
+use super::identity::NodeIdentity;
 use super::open::{self, NodeContext, StartedNode};
 use super::peers::PeerConnections;
 use super::snapshot::{self, FetchError, Installed, RETRY_DELAY, Snapshot, SnapshotRequest};
@@ -87,9 +87,9 @@ pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyho
     let root = &context.config.data_dir;
     // Data of another format would look damaged, and a repair would replace it.
     bbq_store::check_format_version(root)?;
-    let membership = peers.members.open().await?;
-    let has_peers = membership.as_ref().is_some_and(|membership| membership.peers().next().is_some());
-    match &membership {
+    let identity = peers.members.open().await?;
+    let has_peers = identity.as_ref().is_some_and(|identity| identity.peers().next().is_some());
+    match &identity {
         None if bbq_store::has_cluster_config(root) => bail!(
             "{} holds the data of a cluster node, but not its identity, and must not serve alone. Remove the \
              node (`bbq cluster remove`) and let it join again with an empty data directory",
@@ -101,7 +101,7 @@ pub async fn start(context: &NodeContext, peers: &Arc<PeerConnections>) -> anyho
     if has_peers && let Some(repair) = Repair::due(root) {
         return Ok(Startup::NeedsRepair(repair));
     }
-    match open::open(context, peers, membership).await {
+    match open::open(context, peers, identity).await {
         Ok(started) => Ok(Startup::Recovered(Box::new(started))),
         Err(error) if has_peers && open::is_damage(&error) => {
             Ok(Startup::NeedsRepair(Repair::new(Cause::Damage, format!("{error:#}"))))
@@ -250,7 +250,7 @@ impl Repair {
             && let Some(target) = target.as_deref()
         {
             // With an identity, `bbq cluster force-new` can open the directory.
-            Membership::load(root)?.context("this server is not in a cluster")?.save(target)?;
+            NodeIdentity::load(root)?.context("this server is not in a cluster")?.save(target)?;
         }
         bbq_store::set_aside(root, target.as_deref(), options)?;
         // The snapshot is probably about as large as the old files.

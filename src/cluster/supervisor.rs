@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::forward::Forwarder;
 use super::handle::Cluster;
-use super::membership::Membership;
+use super::identity::NodeIdentity;
 use super::open::StartedNode;
 use super::repair::{self, Cause, Repair, Startup};
 use super::rotation::follow_authority;
@@ -341,7 +341,7 @@ impl Cluster {
     async fn commit_addresses(&self) -> Result<(), ClusterError> {
         let members = &self.peers.members;
         let config = self.config();
-        let own = members.membership().as_ref().map(Membership::as_node);
+        let own = members.identity().as_ref().map(NodeIdentity::as_node);
         let has_moved = |node: &Node| config.address(node.id).is_some_and(|old| old != node.address);
         for node in members.located().into_iter().chain(own).filter(has_moved) {
             self.commit_conf_change(&ConfChange::Address(node.clone())).await?;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_raft::Node;
 
-use super::membership::Membership;
+use super::identity::NodeIdentity;
 
 /// The members of a committed configuration.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -40,7 +40,7 @@ pub(super) fn is_same_node(a: &Node, b: &Node) -> bool {
 /// This node's identity, and what it knows about the members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Trust {
-    membership: Membership,
+    identity: NodeIdentity,
     /// The latest list of each known peer, if it is newer than this node's own. It is kept while the peer is
     /// silent, or a liar would only have to wait until the others are unreachable.
     reports: BTreeMap<u64, MemberList>,
@@ -50,14 +50,14 @@ pub(super) struct Trust {
 }
 
 impl Trust {
-    pub(super) fn new(membership: Membership) -> Self {
-        let mut trust = Self { membership, reports: BTreeMap::new(), located: Vec::new(), peers: Vec::new() };
+    pub(super) fn new(identity: NodeIdentity) -> Self {
+        let mut trust = Self { identity, reports: BTreeMap::new(), located: Vec::new(), peers: Vec::new() };
         trust.decide();
         trust
     }
 
-    pub(super) fn membership(&self) -> &Membership {
-        &self.membership
+    pub(super) fn identity(&self) -> &NodeIdentity {
+        &self.identity
     }
 
     /// The other nodes that count as members now.
@@ -70,30 +70,30 @@ impl Trust {
     }
 
     /// Changes the identity other than through the member list.
-    pub(super) fn edit(&mut self, change: impl FnOnce(&mut Membership)) {
-        change(&mut self.membership);
+    pub(super) fn edit(&mut self, change: impl FnOnce(&mut NodeIdentity)) {
+        change(&mut self.identity);
         self.decide();
     }
 
     /// Takes the members from this node's own committed configuration, unless it knows newer ones.
     pub(super) fn on_config(&mut self, list: MemberList) {
-        let membership = &mut self.membership;
-        if list.index < membership.members_index || membership.is_removed {
+        let identity = &mut self.identity;
+        if list.index < identity.members_index || identity.is_removed {
             return;
         }
-        membership.is_removed = list.nodes.iter().all(|node| node.id != membership.node);
-        membership.resolved.retain(|name, _| list.nodes.iter().any(|node| node.address == *name));
+        identity.is_removed = list.nodes.iter().all(|node| node.id != identity.node);
+        identity.resolved.retain(|name, _| list.nodes.iter().any(|node| node.address == *name));
         // An address that the configuration has changed is at least as new.
         let is_unchanged =
-            |id| list.nodes.iter().any(|node| node.id == id && membership.members.contains(node));
+            |id| list.nodes.iter().any(|node| node.id == id && identity.members.contains(node));
         self.located.retain(|node| is_unchanged(node.id));
-        (membership.members, membership.members_index) = (list.nodes, list.index);
+        (identity.members, identity.members_index) = (list.nodes, list.index);
         self.decide();
     }
 
     /// Notes that `public_key` was proved at `address`.
     pub(super) fn on_located(&mut self, public_key: &[u8], address: &str) {
-        let Some(member) = self.membership.peers().find(|peer| peer.public_key == public_key) else { return };
+        let Some(member) = self.identity.peers().find(|peer| peer.public_key == public_key) else { return };
         self.located.retain(|node| node.id != member.id);
         if member.address != address {
             self.located.push(Node { address: address.to_owned(), ..member.clone() });
@@ -124,7 +124,7 @@ impl Trust {
     /// Two peers of which each says that the other was removed. One of them lies.
     pub(super) fn contradiction(&self) -> Option<(u64, u64)> {
         let omits = |a: &Node, b: &Node| self.lists().any(|(from, list)| from == a.id && !list.contains(b));
-        let mut pairs = self.membership.peers().flat_map(|a| self.membership.peers().map(move |b| (a, b)));
+        let mut pairs = self.identity.peers().flat_map(|a| self.identity.peers().map(move |b| (a, b)));
         pairs.find(|(a, b)| a.id < b.id && omits(a, b) && omits(b, a)).map(|(a, b)| (a.id, b.id))
     }
 
@@ -133,13 +133,13 @@ impl Trust {
     }
 
     fn decide(&mut self) {
-        let own = &self.membership;
+        let own = &self.identity;
         self.reports
             .retain(|from, list| list.index > own.members_index && own.peers().any(|it| it.id == *from));
         if self.removal_reports().len() * 2 > own.peers().count() {
-            self.membership.is_removed = true;
+            self.identity.is_removed = true;
         }
-        let own = &self.membership;
+        let own = &self.identity;
         let distrusted = self.distrusted();
         let credible = self.lists().filter(|(from, _)| !distrusted.contains(from));
         let newest =
@@ -158,7 +158,7 @@ impl Trust {
                 let (with, without): (Vec<_>, Vec<_>) = others.partition(|(_, list)| list.contains(peer));
                 if without.is_empty() { None } else { without.len().checked_sub(with.len()) }
             };
-            let suspects = self.membership.peers().filter(|peer| !distrusted.contains(&peer.id));
+            let suspects = self.identity.peers().filter(|peer| !distrusted.contains(&peer.id));
             let margins: Vec<_> = suspects.filter_map(|peer| Some((margin(peer)?, peer.id))).collect();
             let Some(&(highest, _)) = margins.iter().max() else { return distrusted };
             distrusted.extend(margins.iter().filter(|(margin, _)| *margin == highest).map(|(_, id)| *id));
@@ -177,7 +177,8 @@ mod tests {
 
     /// Node 1, which knows `ids` as of index 10.
     fn knowing(ids: &[u8]) -> Trust {
-        let mut trust = Trust::new(Membership::new(7, 1, "node-1:1".into(), "127.0.0.1:1".parse().unwrap()));
+        let mut trust =
+            Trust::new(NodeIdentity::new(7, 1, "node-1:1".into(), "127.0.0.1:1".parse().unwrap()));
         trust.on_config(list(10, ids));
         trust
     }
@@ -194,7 +195,7 @@ mod tests {
         assert_eq!(trusted(&trust), [2, 3], "an older list and that of a non-member do not count");
         trust.on_report(2, list(20, &[1, 2, 4]));
         assert_eq!(trusted(&trust), [2, 4]);
-        assert_eq!(trust.membership().members, list(10, &[1, 2, 3]).nodes);
+        assert_eq!(trust.identity().members, list(10, &[1, 2, 3]).nodes);
         trust.on_config(list(15, &[1, 2, 3, 4]));
         assert_eq!(trusted(&trust), [2, 4]);
         trust.on_config(list(21, &[1, 2, 4, 5]));
@@ -234,14 +235,14 @@ mod tests {
         let mut trust = knowing(&[1, 2, 3]);
         trust.on_report(3, list(20, &[]));
         trust.on_report(2, list(9, &[]));
-        assert!(!trust.membership().is_removed, "node 2 may not have heard of this node yet");
+        assert!(!trust.identity().is_removed, "node 2 may not have heard of this node yet");
         assert_eq!((trusted(&trust), trust.removal_reports()), (vec![2, 3], vec![3]));
         trust.on_report(2, list(20, &[]));
         trust.on_config(list(30, &[1, 2, 3]));
-        assert!(trust.membership().is_removed && trust.peers().is_empty());
+        assert!(trust.identity().is_removed && trust.peers().is_empty());
 
         let mut trust = knowing(&[1, 2, 3]);
         trust.on_config(list(11, &[2, 3]));
-        assert!(trust.membership().is_removed && trust.peers().is_empty());
+        assert!(trust.identity().is_removed && trust.peers().is_empty());
     }
 }

@@ -11,7 +11,7 @@ use bbq_broker::Stopped;
 use rustix::io::Errno;
 use rustix::process::{getegid, geteuid};
 
-use crate::cluster::{self, Membership};
+use crate::cluster::{self, NodeIdentity};
 
 /// Whose data directory it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,9 +33,9 @@ impl DirectoryOwner {
         if !directory.is_dir() {
             return Self::Standalone;
         }
-        match Membership::load(directory) {
-            Ok(Some(membership)) if membership.is_removed => Self::UnknownMember,
-            Ok(Some(membership)) if membership.peers().next().is_some() => Self::Member,
+        match NodeIdentity::load(directory) {
+            Ok(Some(identity)) if identity.is_removed => Self::UnknownMember,
+            Ok(Some(identity)) if identity.peers().next().is_some() => Self::Member,
             Ok(Some(_)) => Self::OnlyMember,
             Ok(None) if !bbq_store::has_cluster_config(directory) => Self::Standalone,
             Ok(None) | Err(_) => Self::UnknownMember,

@@ -12,7 +12,7 @@ use prost::Message as _;
 
 use super::advice::DirectoryOwner;
 use super::first_start::PROFILE_FILE;
-use crate::cluster::{IDENTITY_ADVICE, Membership};
+use crate::cluster::{IDENTITY_ADVICE, NodeIdentity};
 
 const DERIVED_ADVICE: &str = "start the server, which writes that file again from its CA";
 const PROFILE_ADVICE: &str = "correct it, or delete it and get a new one with `bbq token recover`";
@@ -60,7 +60,7 @@ fn check_cluster_config(directory: &Path, report: &mut Report) {
 }
 
 fn check_identity(directory: &Path, report: &mut Report) {
-    let path = Membership::path(directory);
+    let path = NodeIdentity::path(directory);
     let problem = match MirroredFile::inspect(&path) {
         Ok(found) if found.value.is_none() && bbq_store::has_cluster_config(directory) => {
             "both copies are missing".to_owned()

@@ -54,8 +54,8 @@ pub use trial_start::trial_start;
 
 pub(crate) use crate::cluster::is_damage;
 use crate::cluster::{
-    self, BuildStack, Cause, Cluster, ClusterAdmin, Formed, Hooks, Membership, NodeContext, PeerConnections,
-    Route, Router, Startup,
+    self, BuildStack, Cause, Cluster, ClusterAdmin, Formed, Hooks, NodeContext, NodeIdentity,
+    PeerConnections, Route, Router, Startup,
 };
 pub use crate::cluster::{ForcedCluster, force_new_cluster};
 use crate::config::{Config, ConfigSources, PlaintextAddress};
@@ -132,9 +132,9 @@ pub async fn run(
         files::warn_if_readable(path);
     }
 
-    let membership = Membership::load_to_serve(&config.data_dir)?;
+    let node_identity = NodeIdentity::load_to_serve(&config.data_dir)?;
     // Bind first, so that a port conflict is reported before a possibly long recovery.
-    let (sockets, config) = ports::bind(config, membership.as_ref())?;
+    let (sockets, config) = ports::bind(config, node_identity.as_ref())?;
     let grpc_address = sockets.address()?;
     // A closed port makes clients fall back to HTTP/2 at once.
     let udp_socket = (!config.mesh).then_some(sockets.udp);
@@ -159,7 +159,7 @@ pub async fn run(
     let joining = async {
         context.check_listed()?;
         // A member restarts.
-        if membership.is_some() {
+        if node_identity.is_some() {
             return Ok(true);
         }
         // A single server, which may admit others later.

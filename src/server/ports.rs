@@ -8,32 +8,32 @@ use std::net::{SocketAddr, TcpListener};
 use bbq_transport::socket::bind_tcp;
 use bbq_transport::{BindError, BoundPair, bind_pair};
 
-use crate::cluster::{FIRST_NODE_ID, Membership};
+use crate::cluster::{FIRST_NODE_ID, NodeIdentity};
 use crate::config::{Config, Listen};
 
 /// Binds the gRPC port, and returns the configuration with the other addresses resolved.
 pub(super) fn bind(
     mut config: Config,
-    membership: Option<&Membership>,
+    identity: Option<&NodeIdentity>,
 ) -> Result<(BoundPair, Config), BindError> {
     let defaults = Config::default();
     let uses_default_listen = config.listen == defaults.listen;
-    if uses_default_listen && let Some(membership) = membership {
-        config.listen = membership.listen;
+    if uses_default_listen && let Some(identity) = identity {
+        config.listen = identity.listen;
     }
-    if let Some(membership) =
-        membership.filter(|membership| config.advertise.is_empty() && membership.listen == config.listen)
+    if let Some(identity) =
+        identity.filter(|identity| config.advertise.is_empty() && identity.listen == config.listen)
     {
         // The listen address is unchanged, so the advertised address is still valid.
-        config.advertise.clone_from(&membership.address);
+        config.advertise.clone_from(&identity.address);
     }
     let sockets = bind_pair(config.listen)?;
     if let Ok(grpc_address) = sockets.address()
-        && (membership.is_some() || !config.cluster.peers.is_empty())
+        && (identity.is_some() || !config.cluster.peers.is_empty())
     {
         // The first node keeps the default operations and web ports. The other nodes derive these ports from
         // their gRPC port, so the result does not depend on which nodes are running.
-        let is_first_node = membership.is_some_and(|membership| membership.node == FIRST_NODE_ID);
+        let is_first_node = identity.is_some_and(|identity| identity.node == FIRST_NODE_ID);
         // A peer on this machine may not have bound its port yet.
         let is_listed = |address: &SocketAddr| {
             config.cluster.peers.iter().any(|peer| peer.ends_with(&format!(":{}", address.port())))
@@ -84,12 +84,12 @@ mod tests {
         let mut joining = Config { listen: bbq_harness::ports::non_ephemeral_address(), ..Config::default() };
         joining.cluster.peers = vec![joining.listen.to_string()];
         let (bound, _) = bind(joining, None).unwrap();
-        let membership = Membership::new(1, 2, "a:1".into(), bound.address().unwrap());
+        let identity = NodeIdentity::new(1, 2, "a:1".into(), bound.address().unwrap());
         drop(bound);
-        let (bound, restarted) = bind(Config::default(), Some(&membership)).unwrap();
-        assert_eq!(bound.address().unwrap(), membership.listen);
+        let (bound, restarted) = bind(Config::default(), Some(&identity)).unwrap();
+        assert_eq!(bound.address().unwrap(), identity.listen);
         // 0 if another process has the derived port.
-        assert!([membership.listen.port() + 1, 0].contains(&restarted.operations_listen.0.unwrap().port()));
+        assert!([identity.listen.port() + 1, 0].contains(&restarted.operations_listen.0.unwrap().port()));
     }
 
     #[tokio::test]
@@ -98,11 +98,11 @@ mod tests {
             bind(Config { listen: "0.0.0.0:0".parse().unwrap(), ..Config::default() }, None).unwrap();
         let listen = SocketAddr::new("0.0.0.0".parse().unwrap(), bound.address().unwrap().port());
         drop(bound);
-        let membership = Membership::new(1, 2, "10.0.0.2:6789".into(), listen);
-        let (bound, config) = bind(Config::default(), Some(&membership)).unwrap();
+        let identity = NodeIdentity::new(1, 2, "10.0.0.2:6789".into(), listen);
+        let (bound, config) = bind(Config::default(), Some(&identity)).unwrap();
         assert_eq!((config.listen, &*config.advertise), (listen, "10.0.0.2:6789"));
         drop(bound);
         let moved = Config { listen: "0.0.0.0:0".parse().unwrap(), ..Config::default() };
-        assert_eq!(bind(moved, Some(&membership)).unwrap().1.advertise, "");
+        assert_eq!(bind(moved, Some(&identity)).unwrap().1.advertise, "");
     }
 }

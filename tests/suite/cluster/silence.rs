@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bbq::cluster::Membership;
+use bbq::cluster::NodeIdentity;
 use bbq_client::proto::QueueSettings;
 use bbq_harness::cluster::Cluster;
 use bbq_harness::ports::non_ephemeral_address;
@@ -54,7 +54,7 @@ impl Sidecar {
 
 /// Asks the leader for a snapshot with the key of a follower, and returns once the leader has begun to send it.
 async fn begin_snapshot(cluster: &Cluster) -> Link {
-    let identity = |index| Membership::load(&cluster.data(index)).unwrap().unwrap();
+    let identity = |index| NodeIdentity::load(&cluster.data(index)).unwrap().unwrap();
     let leader_index = cluster.leader().await;
     let leader = identity(leader_index).as_node();
     let dialer = Dialer::new(identity((leader_index + 1) % 3).key, Resolver::default());

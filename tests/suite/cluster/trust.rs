@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use bbq::cluster::Membership;
+use bbq::cluster::NodeIdentity;
 use bbq_client::proto::QueueSettings;
 use bbq_harness::cluster::Cluster;
 use bbq_harness::ports::non_ephemeral_address;
@@ -26,8 +26,8 @@ fn heartbeat(from: u64, to: u64) -> Vec<u8> {
     vec![0x08, 8, 0x10, to, 0x18, from, 0x20, 100, 0x40, 0xff, 0x7f]
 }
 
-fn identity(directory: &Path) -> Membership {
-    Membership::load(directory).unwrap().expect("the node has an identity")
+fn identity(directory: &Path) -> NodeIdentity {
+    NodeIdentity::load(directory).unwrap().expect("the node has an identity")
 }
 
 fn target(node: &Node) -> Target<'_> {
@@ -154,7 +154,7 @@ async fn a_node_that_crashed_before_it_stored_its_identity_joins_again() {
     assert_eq!(first.client().await.cluster().await.unwrap().nodes.len(), 2);
     assert!(node.stop().await.success());
 
-    let copies = MirroredFile::copies(&Membership::path(&data));
+    let copies = MirroredFile::copies(&NodeIdentity::path(&data));
     for copy in &copies {
         assert_eq!(std::fs::metadata(copy).unwrap().permissions().mode() & 0o777, 0o600);
     }

@@ -26,7 +26,7 @@ pub(super) fn new_cluster_id() -> u64 {
 
 /// A node's identity. Unknown fields are ignored, because a later release may have written it before a rollback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Membership {
+pub struct NodeIdentity {
     /// The cluster id.
     pub cluster: u64,
     /// This node's id.
@@ -49,7 +49,7 @@ pub struct Membership {
     pub(super) is_rescued: bool,
 }
 
-impl Membership {
+impl NodeIdentity {
     /// An identity with a new key, as the only member of `cluster`.
     #[must_use]
     pub fn new(cluster: u64, node: u64, address: String, listen: SocketAddr) -> Self {
@@ -63,7 +63,7 @@ impl Membership {
         address: String,
         listen: SocketAddr,
     ) -> Self {
-        let mut membership = Self {
+        let mut identity = Self {
             cluster,
             node,
             address,
@@ -75,8 +75,8 @@ impl Membership {
             is_removed: false,
             is_rescued: false,
         };
-        membership.members.push(membership.as_node());
-        membership
+        identity.members.push(identity.as_node());
+        identity
     }
 
     /// This node as the cluster configuration lists it.
@@ -109,20 +109,20 @@ impl Membership {
         bbq_store::check_format_version(directory)?;
         let path = Self::path(directory);
         let Some(json) = MirroredFile::inspect(&path).map_err(with_advice)?.value else { return Ok(None) };
-        let membership = serde_json::from_slice(&json);
-        membership.map(Some).with_context(|| {
+        let identity = serde_json::from_slice(&json);
+        identity.map(Some).with_context(|| {
             format!("cannot decode {}; use the version of bbq that wrote it", path.display())
         })
     }
 
-    /// Like [`Membership::load`], for a node that is about to start.
+    /// Like [`NodeIdentity::load`], for a node that is about to start.
     ///
     /// # Errors
     /// Also if the node was removed from its cluster.
     pub fn load_to_serve(directory: &Path) -> anyhow::Result<Option<Self>> {
         match Self::load(directory)? {
             Some(Self { is_removed: true, .. }) => Err(removed_error(directory)),
-            membership => Ok(membership),
+            identity => Ok(identity),
         }
     }
 
@@ -165,26 +165,26 @@ mod tests {
 
     #[test]
     fn an_identity_with_a_field_of_a_later_release_is_read() {
-        let membership = Membership::new(7, 2, "a:1".into(), "127.0.0.1:1".parse().unwrap());
+        let identity = NodeIdentity::new(7, 2, "a:1".into(), "127.0.0.1:1".parse().unwrap());
         let json =
-            serde_json::to_string(&membership).unwrap().replace(r#""address":"#, r#""zone":1,"address":"#);
-        assert_eq!(serde_json::from_str::<Membership>(&json).unwrap(), membership);
+            serde_json::to_string(&identity).unwrap().replace(r#""address":"#, r#""zone":1,"address":"#);
+        assert_eq!(serde_json::from_str::<NodeIdentity>(&json).unwrap(), identity);
     }
 
     #[test]
     fn the_identity_survives_one_bad_copy_and_is_never_mistaken_for_absent() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        assert_eq!(Membership::load(directory).unwrap(), None);
-        let membership = Membership::new(7, 2, "a:1".into(), "127.0.0.1:1".parse().unwrap());
-        membership.save(directory).unwrap();
-        let copies = MirroredFile::copies(&Membership::path(directory));
+        assert_eq!(NodeIdentity::load(directory).unwrap(), None);
+        let identity = NodeIdentity::new(7, 2, "a:1".into(), "127.0.0.1:1".parse().unwrap());
+        identity.save(directory).unwrap();
+        let copies = MirroredFile::copies(&NodeIdentity::path(directory));
         for copy in &copies {
             std::fs::write(copy, "damaged").unwrap();
-            assert_eq!(Membership::load(directory).unwrap().as_ref(), Some(&membership));
-            membership.save(directory).unwrap();
+            assert_eq!(NodeIdentity::load(directory).unwrap().as_ref(), Some(&identity));
+            identity.save(directory).unwrap();
         }
         copies.iter().for_each(|copy| std::fs::write(copy, "").unwrap());
-        assert!(Membership::load(directory).unwrap_err().to_string().ends_with(IDENTITY_ADVICE));
+        assert!(NodeIdentity::load(directory).unwrap_err().to_string().ends_with(IDENTITY_ADVICE));
     }
 }
