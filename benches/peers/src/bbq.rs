@@ -17,7 +17,7 @@ use crate::delay::DelayProxy;
 use crate::peer::{self, Peer};
 use crate::process::{Process, end_all, free_ports};
 use crate::run::{Run, Times, times};
-use crate::settings::Nodes;
+use crate::system::Nodes;
 
 const QUEUE: &str = "bench";
 /// The timeout for `bbq cluster` commands, including the wait for a complete cluster.

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use crate::settings::{Nodes, Settings};
-use crate::system::System;
+use crate::system::{Nodes, System};
 
 /// One kind of load. The page shows them in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -77,21 +76,5 @@ impl Case {
                 nodes == Nodes::One && (system.is_bbq() || matches!(system, System::Redis | System::RedisTls))
             }
         }
-    }
-
-    /// The workload of this case.
-    pub fn workload(self, settings: &Settings) -> Workload {
-        let Settings { producers, consumers, window, .. } = *settings;
-        let (size, rate, publishing) = match self {
-            Self::Batches | Self::Backlog => (1024, None, Publishing::Batches),
-            Self::Paced => (1024, Some(settings.rate), Publishing::Batches),
-            Self::Small => (64, None, Publishing::Batches),
-            Self::Large => (64 * 1024, None, Publishing::Batches),
-            Self::Awaited => (1024, None, Publishing::Awaited(settings.calls_in_flight())),
-            Self::Single => (1024, None, Publishing::SingleRequests(settings.calls_in_flight())),
-        };
-        let duration = Duration::from_secs_f64(settings.seconds);
-        let backlog = if self == Self::Backlog { settings.backlog } else { 0 };
-        Workload { duration, backlog, rate, size, publishing, producers, consumers, window }
     }
 }

@@ -5,8 +5,8 @@
 use std::fmt::Write as _;
 
 use crate::case::Case;
+use crate::numbers::{grouped, ms, rounded};
 use crate::outcome::{Outcome, find};
-use crate::report::{grouped, ms, rounded};
 use crate::settings::Settings;
 use crate::system::System;
 use crate::tables::title;

@@ -13,8 +13,8 @@ use crate::case::{Case, GROUPS, Workload};
 use crate::figures::Figures;
 use crate::outcome::Outcome;
 use crate::server::Server;
-use crate::settings::{Nodes, Settings};
-use crate::system::System;
+use crate::settings::Settings;
+use crate::system::{Nodes, System};
 use crate::tables::title;
 
 const WARM_UP: Duration = Duration::from_millis(500);
@@ -84,7 +84,7 @@ async fn turn(settings: &Settings, rows: &mut Vec<&mut Outcome>) -> Result<()> {
 }
 
 async fn run(settings: &Settings, server: &Server, row: &Outcome) -> Result<Figures> {
-    let workload = row.case.workload(settings);
+    let workload = settings.workload(row.case);
     server.measure(&Workload { duration: WARM_UP, backlog: 0, ..workload }).await?;
     server.measure(&workload).await
 }

@@ -2,8 +2,7 @@
 
 use crate::case::Case;
 use crate::figures::{Figures, Spread};
-use crate::settings::Nodes;
-use crate::system::System;
+use crate::system::{Nodes, System};
 
 /// Below this fraction of the target rate, latency reflects only the length of the run.
 const RATE_MIN: f64 = 0.9;

@@ -22,7 +22,7 @@ use tokio::process::Command;
 use crate::peer::{self, Peer};
 use crate::process::{Process, end_all, free_port};
 use crate::run::{Run, Times, times};
-use crate::settings::Nodes;
+use crate::system::Nodes;
 
 const QUEUE: &str = "bench";
 /// AMQP's delivery mode for persistent messages.

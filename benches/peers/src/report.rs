@@ -9,11 +9,12 @@ use clap::ValueEnum as _;
 
 use crate::case::Case;
 use crate::machine::Machine;
+use crate::numbers::{grouped, ms};
 use crate::outcome::Outcome;
 use crate::provenance::Build;
 use crate::run::LEAD_MAX;
-use crate::settings::{Nodes, Settings, command, fsync_delay_ms};
-use crate::system::System;
+use crate::settings::{Settings, command, fsync_delay_ms};
+use crate::system::{Nodes, System};
 use crate::{chart, tables, timeline};
 
 /// The fraction of CPU that other programs may use before the page warns. Kernel threads alone reach this
@@ -181,7 +182,7 @@ fn versions(settings: &Settings, outcomes: &[Outcome]) -> String {
     let mut text = "## Versions and settings\n\n| | version | settings |\n|---|---|---|\n".to_owned();
     for &system in System::value_variants() {
         if outcomes.iter().any(|outcome| outcome.system == system && !outcome.runs.is_empty()) {
-            let version = system.version(settings).unwrap_or_else(|_| "unknown".to_owned());
+            let version = settings.version(system).unwrap_or_else(|_| "unknown".to_owned());
             _ = writeln!(text, "| {} | {version} | {} |", system.name(), how(system));
         }
     }
@@ -219,50 +220,9 @@ fn machine_of(machine: &Machine) -> String {
     )
 }
 
-/// Microseconds as milliseconds.
-pub fn ms(us: f64) -> String {
-    rounded(us / 1000.0)
-}
-
-/// Formats a number with three significant digits, which is more than two runs agree on.
-pub fn rounded(number: f64) -> String {
-    if number >= 100.0 {
-        let unit = 10_f64.powf(number.log10().floor() - 2.0);
-        grouped((number / unit).round() * unit)
-    } else if number >= 10.0 {
-        format!("{number:.1}")
-    } else if number >= 0.1 {
-        format!("{number:.2}")
-    } else {
-        format!("{number:.3}")
-    }
-}
-
-/// Formats a number with thousands separators.
-pub fn grouped(number: f64) -> String {
-    let digits = format!("{number:.0}");
-    let mut text = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn numbers_are_readable() {
-        assert_eq!(grouped(38_412.4), "38,412");
-        assert_eq!(rounded(38_462.4), "38,500");
-        assert_eq!(grouped(640.0), "640");
-        assert_eq!(ms(1_234.0), "1.23");
-        assert_eq!(ms(152_340.0), "152");
-    }
 
     #[test]
     fn the_command_on_the_page_has_no_paths() {

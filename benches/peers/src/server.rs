@@ -14,8 +14,8 @@ use crate::peer::Peer as _;
 use crate::postgres::Postgres;
 use crate::rabbitmq::RabbitMq;
 use crate::redis::{Encryption, Redis};
-use crate::settings::{Nodes, Settings};
-use crate::system::System;
+use crate::settings::Settings;
+use crate::system::{Nodes, System};
 
 /// Time for the server to notice that the last run's consumers are gone.
 const PAUSE: Duration = Duration::from_millis(30);
@@ -35,7 +35,7 @@ pub enum Server {
 impl Server {
     /// Starts `system` in the empty directory `path`.
     pub async fn start(system: System, nodes: Nodes, settings: &Settings, path: &Path) -> Result<Self> {
-        let program = &system.program(settings)?;
+        let program = &settings.program(system)?;
         let bbq = |transport| Bbq::start(program, path, transport, nodes, settings.node_round_trip);
         let redis = |encryption| Redis::start(program, path, encryption);
         Ok(match system {

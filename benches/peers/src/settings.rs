@@ -1,13 +1,17 @@
-//! The command-line flags and their defaults.
+//! The command-line flags, and the workloads and programs that they select.
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use clap::{Parser, ValueEnum};
+use anyhow::{Context as _, Result, ensure};
+use clap::Parser;
 
-use crate::case::Case;
-use crate::system::System;
+use crate::case::{Case, Publishing, Workload};
+use crate::system::{Nodes, System};
+
+/// The packages in [`Settings::servers`], as lines of `name=version`.
+const PACKAGES: &str = include_str!("../../servers.txt");
 
 /// The directory of the project's own benchmark pages.
 pub const PUBLISHED_DIRECTORY: &str = "docs";
@@ -70,27 +74,6 @@ pub struct Settings {
     pub out: PathBuf,
 }
 
-/// How many nodes a system has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Nodes {
-    /// A standalone server.
-    #[value(name = "1")]
-    One,
-    /// A cluster in which each node has every message.
-    #[value(name = "3")]
-    Three,
-}
-
-impl Nodes {
-    /// The number of nodes.
-    pub fn count(self) -> u16 {
-        match self {
-            Self::One => 1,
-            Self::Three => 3,
-        }
-    }
-}
-
 impl Settings {
     /// The directory below which every system keeps its data.
     pub fn directory(&self) -> PathBuf {
@@ -110,6 +93,51 @@ impl Settings {
     /// Single calls in flight for each producer.
     pub fn calls_in_flight(&self) -> u16 {
         self.calls.min(self.window)
+    }
+
+    /// The workload of `case`.
+    pub fn workload(&self, case: Case) -> Workload {
+        let Self { producers, consumers, window, .. } = *self;
+        let (size, rate, publishing) = match case {
+            Case::Batches | Case::Backlog => (1024, None, Publishing::Batches),
+            Case::Paced => (1024, Some(self.rate), Publishing::Batches),
+            Case::Small => (64, None, Publishing::Batches),
+            Case::Large => (64 * 1024, None, Publishing::Batches),
+            Case::Awaited => (1024, None, Publishing::Awaited(self.calls_in_flight())),
+            Case::Single => (1024, None, Publishing::SingleRequests(self.calls_in_flight())),
+        };
+        let duration = Duration::from_secs_f64(self.seconds);
+        let backlog = if case == Case::Backlog { self.backlog } else { 0 };
+        Workload { duration, backlog, rate, size, publishing, producers, consumers, window }
+    }
+
+    /// The server program of `system`.
+    pub fn program(&self, system: System) -> Result<PathBuf> {
+        let program = match system {
+            System::BbqHttp3 | System::BbqHttp2 | System::BbqPlain => self.bbq.clone(),
+            System::Redis | System::RedisTls => self.servers.join("bin/redis-server"),
+            // The script in `bin` changes the working directory first.
+            System::Rabbitmq => self.servers.join("lib/rabbitmq/sbin/rabbitmq-server"),
+            System::Postgres => self.servers.join("bin/postgres"),
+        };
+        ensure!(program.is_file(), "{} is missing; `make bench-peers` provides it", program.display());
+        Ok(std::path::absolute(program)?)
+    }
+
+    /// The version of the server program of `system`.
+    pub fn version(&self, system: System) -> Result<String> {
+        let package = match system {
+            System::Redis | System::RedisTls => "redis-server=",
+            System::Rabbitmq => "rabbitmq-server=",
+            System::Postgres => "postgresql=",
+            System::BbqHttp3 | System::BbqHttp2 | System::BbqPlain => {
+                let output = Command::new(self.program(system)?).arg("--version").output()?;
+                let line = String::from_utf8(output.stdout)?;
+                return Ok(line.split_whitespace().nth(1).context("bbq prints no version")?.to_owned());
+            }
+        };
+        let version = PACKAGES.lines().find_map(|line| line.strip_prefix(package));
+        Ok(version.context("servers.txt does not list the package")?.to_owned())
     }
 }
 

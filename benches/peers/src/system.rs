@@ -1,15 +1,6 @@
-//! The systems under test: their names, executables and versions.
+//! The systems under test, and their numbers of nodes.
 
-use std::path::PathBuf;
-use std::process::Command;
-
-use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
-
-use crate::settings::{Nodes, Settings};
-
-/// The packages in [`Settings::servers`], as lines of `name=version`.
-const PACKAGES: &str = include_str!("../../servers.txt");
 
 /// A system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -46,33 +37,25 @@ impl System {
     pub fn runs_with(self, nodes: Nodes) -> bool {
         nodes == Nodes::One || self.is_bbq() || self == Self::Rabbitmq
     }
+}
 
-    /// Its server program.
-    pub fn program(self, settings: &Settings) -> Result<PathBuf> {
-        let program = match self {
-            Self::BbqHttp3 | Self::BbqHttp2 | Self::BbqPlain => settings.bbq.clone(),
-            Self::Redis | Self::RedisTls => settings.servers.join("bin/redis-server"),
-            // The script in `bin` changes the working directory first.
-            Self::Rabbitmq => settings.servers.join("lib/rabbitmq/sbin/rabbitmq-server"),
-            Self::Postgres => settings.servers.join("bin/postgres"),
-        };
-        ensure!(program.is_file(), "{} is missing; `make bench-peers` provides it", program.display());
-        Ok(std::path::absolute(program)?)
-    }
+/// How many nodes a system has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Nodes {
+    /// A standalone server.
+    #[value(name = "1")]
+    One,
+    /// A cluster in which each node has every message.
+    #[value(name = "3")]
+    Three,
+}
 
-    /// The version of its server program.
-    pub fn version(self, settings: &Settings) -> Result<String> {
-        let package = match self {
-            Self::Redis | Self::RedisTls => "redis-server=",
-            Self::Rabbitmq => "rabbitmq-server=",
-            Self::Postgres => "postgresql=",
-            Self::BbqHttp3 | Self::BbqHttp2 | Self::BbqPlain => {
-                let output = Command::new(self.program(settings)?).arg("--version").output()?;
-                let line = String::from_utf8(output.stdout)?;
-                return Ok(line.split_whitespace().nth(1).context("bbq prints no version")?.to_owned());
-            }
-        };
-        let version = PACKAGES.lines().find_map(|line| line.strip_prefix(package));
-        Ok(version.context("servers.txt does not list the package")?.to_owned())
+impl Nodes {
+    /// The number of nodes.
+    pub fn count(self) -> u16 {
+        match self {
+            Self::One => 1,
+            Self::Three => 3,
+        }
     }
 }

@@ -7,10 +7,10 @@ use std::fmt::Write as _;
 
 use crate::case::Case;
 use crate::figures::Figures;
+use crate::numbers::{grouped, ms, rounded};
 use crate::outcome::{Outcome, find};
-use crate::report::{grouped, ms, rounded};
-use crate::settings::{Nodes, Settings};
-use crate::system::System;
+use crate::settings::Settings;
+use crate::system::{Nodes, System};
 
 struct Column {
     head: &'static str,

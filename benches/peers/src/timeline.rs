@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use crate::chart::{OURS, begin, label};
+use crate::numbers::grouped;
 use crate::outcome::Outcome;
-use crate::report::grouped;
 use crate::settings::Settings;
 use crate::tables::title;
 
