@@ -95,6 +95,7 @@ lint: $(FORMATTERS) $(CARGO_DENY) ## Check formats, lints, licences and API comp
 	$(STEP) 'formats' tools/format check $(FORMATTERS)
 	$(STEP) 'lint: proto' $(BUF) lint proto
 	$(STEP) 'API as released' $(BUF) breaking proto --against proto/released.binpb
+	$(STEP) 'API check' tests/api-check $(BUF)
 	$(STEP) 'lock file: fuzz' cargo update --workspace --locked --manifest-path fuzz/Cargo.toml
 	$(STEP) 'shared build' tools/check-features
 	$(STEP) 'licences, sources' $(CARGO_DENY) --locked --workspace check bans licenses sources
@@ -223,9 +224,9 @@ packages: $(PUBLISHED_BINARY) ## Pack the binary of `make release`, and build th
 	bash -c "clients/$$client/conformance/prepare && clients/$$client/package target/packages/$$client"; done
 	$(STEP) 'SBOM, checksums' tools/checksums
 
-released: $(BUF) ## Record the API that later releases must support; refuses one that breaks the recorded API
+released: $(BUF) ## Record the stable API, which later releases must support; refuses an API that breaks the recorded API
 	$(BUF) breaking proto --against proto/released.binpb
-	$(BUF) build proto --exclude-source-info -o proto/released.binpb
+	tools/stable-api $(BUF) proto proto/released.binpb
 
 stored: $(DEBUG_BINARY) ## Record the data directories of the newest cluster version in tests/release/stored; never overwrites one
 	$(STEP) 'Python client' $(PREPARE) clients/python/conformance/prepare

@@ -8,5 +8,5 @@ breaking:
   use:
     - FILE
   except:
-    # go_package holds a placeholder for the Go client's module path; see docs/internals/releasing.md.
+    # go_package holds the repository's address, which tools/set-address changes.
     - FILE_SAME_GO_PACKAGE

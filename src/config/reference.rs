@@ -1,4 +1,4 @@
-//! Generates the table of settings in `docs/reference/settings.md`.
+//! Generates the tables of settings in `docs/reference/settings.md`.
 //!
 //! The descriptions are the doc comments of the sections' structs, the defaults those of [`Config`].
 
@@ -11,6 +11,11 @@ use super::Config;
 use crate::docgen::{check_or_update, root, server_files};
 
 const BEGIN: &str = "<!-- settings:begin -->\n";
+const TUNING: &str = "\n## Tuning\n\nThe defaults suit almost every server. Until 1.0, these settings \
+                      [may change in a minor release](compatibility.md#unstable-parts).\n\n";
+const TUNING_SECTIONS: [&str; 3] = ["store.", "quic.", "http2."];
+/// Settings that only BBQ's own tests use.
+const HIDDEN: [&str; 1] = ["broker.state_hashes"];
 const END: &str = "<!-- settings:end -->";
 /// More settings than this are more than an operator can survey. Derive a new limit from `memory` instead.
 const SETTINGS_MAX: usize = 70;
@@ -86,6 +91,18 @@ fn write_rows(rows: &mut Vec<String>, sources: &str, prefix: &str, fields: Vec<F
     }
 }
 
+fn has_key(row: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| row.starts_with(&format!("| `{prefix}")))
+}
+
+fn table(rows: &[String]) -> String {
+    let mut table = "| key | unit | default | meaning |\n|---|---|---|---|\n".to_owned();
+    for row in rows {
+        writeln!(table, "{row}").unwrap();
+    }
+    table
+}
+
 fn key_count(table: &Table) -> usize {
     table.values().map(|value| value.as_table().map_or(1, Table::len)).sum()
 }
@@ -98,14 +115,12 @@ fn the_settings_page_is_current_and_short() {
     let defaults = Table::try_from(Config::default()).unwrap();
     write_rows(&mut rows, &sources, "", fields_of(&sources, "Config").unwrap(), &defaults);
     assert!((key_count(&defaults)..=SETTINGS_MAX).contains(&rows.len()), "{} settings", rows.len());
-    let mut table = "| key | unit | default | meaning |\n|---|---|---|---|\n".to_owned();
-    for row in &rows {
-        writeln!(table, "{row}").unwrap();
-    }
+    rows.retain(|row| !has_key(row, &HIDDEN));
+    let (tuning, stable): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| has_key(row, &TUNING_SECTIONS));
 
     let path = "docs/reference/settings.md";
     let page = fs::read_to_string(root.join(path)).unwrap();
     let (before, rest) = page.split_once(BEGIN).expect("the start marker is missing");
     let (_, after) = rest.split_once(END).expect("the end marker is missing");
-    check_or_update(path, &[before, BEGIN, &table, END, after].concat());
+    check_or_update(path, &[before, BEGIN, &table(&stable), TUNING, &table(&tuning), END, after].concat());
 }
