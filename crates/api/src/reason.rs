@@ -104,7 +104,7 @@ reasons! {
         "A field is malformed or out of range." => "Fix the request.";
     UnknownField = "UNKNOWN_FIELD", InvalidArgument, No, None, ["field"],
         "The request has a field, enum value or mask path that the server does not know."
-            => "Leave it out, or upgrade every node.";
+            => "Check the spelling. If only a newer release has the name, upgrade every node.";
     DelayTooLong = "DELAY_TOO_LONG", InvalidArgument, No, None, ["queue", "field"],
         "The message would expire before its delay, or the queue's, ends." => "Shorten the delay.";
     DelayNotSupported = "DELAY_NOT_SUPPORTED", InvalidArgument, No, None, ["queue", "field"],

@@ -41,6 +41,11 @@ impl InvalidField {
         Self { reason: Reason::UnknownField, ..Self::new(field, problem) }
     }
 
+    /// The error for an unknown name in JSON, which is more often misspelled than new.
+    pub fn unknown_name(field: impl Into<String>, problem: impl Into<String>) -> Self {
+        Self { reason: Reason::UnknownField, ..Self::new(field, problem) }
+    }
+
     /// Prefixes the field path: `field` becomes `parent.field`.
     pub fn within(self, parent: &str) -> Self {
         Self { field: format!("{parent}.{}", self.field), ..self }

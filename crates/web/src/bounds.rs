@@ -4,29 +4,49 @@
 //! comma. An error about a string quotes it, in up to six times its size. The limit on a request bounds none of them.
 //!
 //! Invariant: only a `bytes` field may be as large as the request. The walk follows the descriptors, so a new field is
-//! covered without a change here. Other faults are left to the conversion.
+//! covered without a change here. The walk also finds unknown names, because the conversion's error doesn't say which
+//! message lacks the name. Other faults are left to the conversion.
 
 use std::cell::Cell;
 use std::fmt;
 
 use bbq_api::bounds::{STRING_BYTES_MAX, Violation};
+use bbq_api::reason::shortened;
 use bbq_api::status::{InvalidField, too_many_fields};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use tonic::Status;
 
-use crate::schema::invalid_json;
-
 /// The maximum number of values in a request.
 const VALUES_MAX: usize = 100_000;
 /// The maximum size of a JSON string that stands for something else, such as a field mask or a duration.
 const NOTATION_BYTES_MAX: usize = 4 << 10;
+/// An error quotes at most this much of an unknown name.
+const QUOTED_BYTES_MAX: usize = 64;
 
-/// Fails if `json` exceeds a limit, or is not JSON.
+/// Fails if a large `json` exceeds a limit, has an unknown name, or is not JSON. A small request is not walked.
 pub(super) fn check(descriptor: &MessageDescriptor, json: &[u8]) -> Result<(), Status> {
     if json.len() <= NOTATION_BYTES_MAX {
         return Ok(());
     }
+    walk(descriptor, json)
+}
+
+/// The status for `json`, whose conversion has failed with `error`.
+pub(super) fn explain(descriptor: &MessageDescriptor, json: &[u8], error: &serde_json::Error) -> Status {
+    walk(descriptor, json).err().unwrap_or_else(|| invalid_json(descriptor, error))
+}
+
+fn invalid_json(descriptor: &MessageDescriptor, error: &serde_json::Error) -> Status {
+    let name = descriptor.full_name();
+    let error = shortened(error.to_string());
+    let problem = format!(
+        "not valid JSON for {name}: {error}; send an object, with bytes in base64 and durations like \"90s\""
+    );
+    InvalidField::new("request", problem).into()
+}
+
+fn walk(descriptor: &MessageDescriptor, json: &[u8]) -> Result<(), Status> {
     let walk = Walk::default();
     let root = Expected { walk: &walk, name: "request", kind: &Kind::Message(descriptor.clone()) };
     let result = root.deserialize(&mut serde_json::Deserializer::from_slice(json));
@@ -43,7 +63,7 @@ struct Walk {
 impl Walk {
     fn fail<E: Error>(&self, violation: impl Into<Status>) -> E {
         self.violation.set(Some(violation.into()));
-        E::custom("over a limit")
+        E::custom("refused")
     }
 }
 
@@ -53,6 +73,15 @@ struct Expected<'a> {
     walk: &'a Walk,
     name: &'a str,
     kind: &'a Kind,
+}
+
+impl Expected<'_> {
+    /// Fails the walk. `lacks` is a text such as `bbq.v1.Message has no field`.
+    fn unknown_name<E: Error>(self, lacks: &str, name: &str, known: &[String]) -> E {
+        let name = &name[..name.floor_char_boundary(QUOTED_BYTES_MAX)];
+        let problem = format!("{lacks} {name:?}; use {}", known.join(", "));
+        self.walk.fail(InvalidField::unknown_name(self.name, problem))
+    }
 }
 
 impl<'de> DeserializeSeed<'de> for Expected<'_> {
@@ -81,6 +110,10 @@ impl<'de> Visitor<'de> for Expected<'_> {
                 Err(self.walk.fail(Violation::LongString { field: self.name.to_owned(), bytes }))
             }
             Kind::String | Kind::Bytes => Ok(()),
+            Kind::Enum(values) if values.get_value_by_name(text).is_none() => {
+                let known: Vec<_> = values.values().map(|value| value.name().to_owned()).collect();
+                Err(self.unknown_name(&format!("{} has no value", values.full_name()), text, &known))
+            }
             _ if bytes <= NOTATION_BYTES_MAX => Ok(()),
             _ => {
                 let problem = format!(
@@ -151,13 +184,17 @@ impl Visitor<'_> for Key<'_> {
 
     fn visit_str<E: Error>(self, key: &str) -> Result<Self::Value, E> {
         Expected { kind: &Kind::String, ..self.0 }.visit_str(key)?;
-        Ok(match self.0.kind {
-            Kind::Message(map) if map.is_map_entry() => Some(map.map_entry_value_field()),
-            Kind::Message(message) => {
-                message.get_field_by_json_name(key).or_else(|| message.get_field_by_name(key))
-            }
-            _ => None,
-        })
+        let Kind::Message(message) = self.0.kind else { return Ok(None) };
+        if message.is_map_entry() {
+            return Ok(Some(message.map_entry_value_field()));
+        }
+        let field = message.get_field_by_json_name(key).or_else(|| message.get_field_by_name(key));
+        // JSON has strings for the well-known types, so their fields are no help.
+        if field.is_none() && message.package_name() != "google.protobuf" {
+            let known: Vec<_> = message.fields().map(|field| field.json_name().to_owned()).collect();
+            return Err(self.0.unknown_name(&format!("{} has no field", message.full_name()), key, &known));
+        }
+        Ok(field)
     }
 }
 

@@ -1,8 +1,6 @@
 //! Converts any API message between protobuf and its canonical JSON form, using the descriptors.
 
 use bbq_api::proto;
-use bbq_api::reason::shortened;
-use bbq_api::status::InvalidField;
 use bytes::Bytes;
 use prost_reflect::{
     DescriptorError, DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
@@ -10,6 +8,7 @@ use prost_reflect::{
 use serde_json::Value;
 use tonic::Status;
 
+use crate::bounds;
 use crate::escape::DeferredEscapes;
 
 /// The descriptors of the services and of the error details.
@@ -50,7 +49,7 @@ impl Schema {
 /// An unknown name is refused in every call. It is usually a typing error, and without its number it could not be
 /// forwarded to a leader that knows it.
 pub(super) fn json_to_grpc_message(descriptor: &MessageDescriptor, json: Bytes) -> Result<Bytes, Status> {
-    let invalid = |error| invalid_json(descriptor, &error);
+    let invalid = |error| bounds::explain(descriptor, &json, &error);
     let mut parser = serde_json::Deserializer::from_slice(&json);
     let message = DynamicMessage::deserialize(descriptor.clone(), &mut parser).map_err(invalid)?;
     parser.end().map_err(invalid)?;
@@ -58,20 +57,6 @@ pub(super) fn json_to_grpc_message(descriptor: &MessageDescriptor, json: Bytes) 
     drop(parser);
     drop(json);
     Ok(bbq_api::local::encode(&message))
-}
-
-pub(super) fn invalid_json(descriptor: &MessageDescriptor, error: &serde_json::Error) -> Status {
-    let name = descriptor.full_name();
-    let error = shortened(error.to_string());
-    // Only the text tells prost-reflect's errors apart.
-    if let Some(unknown) = error.strip_prefix("unrecognized ") {
-        return InvalidField::unknown("request", &format!("the {unknown} of {name} (check its spelling)"))
-            .into();
-    }
-    let problem = format!(
-        "not valid JSON for {name}: {error}; send an object, with bytes in base64 and durations like \"90s\""
-    );
-    InvalidField::new("request", problem).into()
 }
 
 /// Converts a response to JSON with [`DeferredEscapes`]. The result starts with `prefix_len` zero bytes that
@@ -101,12 +86,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_name_in_json_is_refused() {
-        let method = Schema::new().unwrap().method("/bbq.v1.AdminService/CreateQueue").unwrap();
-        for json in [r#"{"settings": {"colour": 1}}"#, r#"{"settings": {"ordering": "colour"}}"#] {
-            let status = json_to_grpc_message(&method.input(), json.into()).unwrap_err();
-            assert_eq!(Reason::from_status(&status), Some(Reason::UnknownField), "{status}");
-            assert!(status.message().contains("colour"), "{status}");
+    fn an_unknown_name_in_json_is_refused_with_the_known_names() {
+        let schema = Schema::new().unwrap();
+        for (method, json, start) in [
+            (
+                "QueueService/Publish",
+                r#"{"queue": "jobs", "body": "aGk="}"#,
+                r#"request: bbq.v1.PublishRequest has no field "body"; use queue, topic, routingKey, messages, "#,
+            ),
+            (
+                "QueueService/Publish",
+                r#"{"messages": [{"attributes": {"any": "name"}}, {"data": ""}]}"#,
+                r#"messages: bbq.v1.Message has no field "data"; use body, attributes, "#,
+            ),
+            (
+                "AdminService/CreateQueue",
+                r#"{"settings": {"ordering": "FIFO"}}"#,
+                r#"ordering: bbq.v1.Ordering has no value "FIFO"; use ORDERING_UNSPECIFIED, ORDERING_UNORDERED, "#,
+            ),
+        ] {
+            let input = schema.method(&format!("/bbq.v1.{method}")).unwrap().input();
+            let small = json_to_grpc_message(&input, json.into()).unwrap_err();
+            let large = bounds::check(&input, format!("{json:10000}").as_bytes()).unwrap_err();
+            for status in [small, large] {
+                assert_eq!(Reason::from_status(&status), Some(Reason::UnknownField), "{status}");
+                assert!(status.message().starts_with(start), "{status}");
+            }
         }
     }
 }
