@@ -9,6 +9,7 @@
 //!
 //! `bbq-origin` is `<address>;<ms until the connection expires>;<space-separated certificate names>`.
 //! The first two fields may be empty. The third is omitted if the caller has no certificate.
+//! `bbq-origin-transport` names the caller's transport, and is only shown in listings.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -23,6 +24,7 @@ use super::peer::{PeerInfo, Transport};
 
 const FORWARDED_CERT_HEADER: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 const ORIGIN_HEADER: HeaderName = HeaderName::from_static("bbq-origin");
+const TRANSPORT_HEADER: HeaderName = HeaderName::from_static("bbq-origin-transport");
 const SIGNED_BY_HEADER: HeaderName = HeaderName::from_static("bbq-signed-by");
 
 /// Identifies a trusted proxy.
@@ -107,7 +109,7 @@ pub fn resolve<B>(request: &mut Request<B>, proxies: &[Proxy]) {
     }
 }
 
-/// Sets `bbq-origin` and `bbq-signed-by` before forwarding a request to another node. Removes identity
+/// Sets the `bbq-origin` headers and `bbq-signed-by` before forwarding a request to another node. Removes identity
 /// headers sent by the client.
 pub fn set_origin_header<B>(request: &mut Request<B>) {
     request.headers_mut().remove(FORWARDED_CERT_HEADER);
@@ -116,13 +118,15 @@ pub fn set_origin_header<B>(request: &mut Request<B>) {
         Some(id) => request.headers_mut().insert(SIGNED_BY_HEADER, id),
         None => request.headers_mut().remove(SIGNED_BY_HEADER),
     };
-    let Some(PeerInfo { address, expires_at, certificate, .. }) = request.extensions().get() else { return };
+    let Some(peer @ PeerInfo { address, expires_at, certificate, .. }) = request.extensions().get() else { return };
+    let transport = HeaderValue::from_static(peer.client_transport().as_str());
     let address = address.map(|address| address.to_string()).unwrap_or_default();
     let remaining =
         expires_at.map(|expiry| (expiry - Instant::now()).as_millis().to_string()).unwrap_or_default();
     let names = certificate.as_ref().map(|names| format!(";{names}")).unwrap_or_default();
     if let Ok(value) = HeaderValue::try_from(format!("{address};{remaining}{names}")) {
         request.headers_mut().insert(ORIGIN_HEADER, value);
+        request.headers_mut().insert(TRANSPORT_HEADER, transport);
     }
 }
 
@@ -136,6 +140,7 @@ fn origin_from_node(headers: &HeaderMap, node: &PeerInfo) -> Option<PeerInfo> {
         address,
         expires_at,
         certificate: parts.next().map(CertificateNames::parse),
+        forwarded_transport: headers.get(TRANSPORT_HEADER).and_then(|name| Transport::of_client(name.as_bytes())),
         ..node.clone()
     })
 }
@@ -274,5 +279,6 @@ mod tests {
         resolve(&mut request, &[]);
         let resolved = request.extensions().get::<PeerInfo>().unwrap();
         assert_eq!((resolved.address, &resolved.certificate), (client.address, &client.certificate));
+        assert_eq!((resolved.transport, resolved.client_transport()), (Transport::Node, Transport::H3));
     }
 }

@@ -43,6 +43,12 @@ impl Transport {
             Self::Node => "node",
         }
     }
+
+    /// The inverse of [`as_str`](Self::as_str), for the transports of clients.
+    pub(super) fn of_client(name: &[u8]) -> Option<Self> {
+        let all = [Self::H3, Self::H2, Self::H2c, Self::H1, Self::Web, Self::Sqs];
+        all.into_iter().find(|transport| transport.as_str().as_bytes() == name)
+    }
 }
 
 /// The peer of a call, in the extensions of its request. Cheap to clone.
@@ -51,6 +57,8 @@ pub struct PeerInfo {
     /// The peer's address when the connection was made; `None` on a unix socket.
     pub address: Option<SocketAddr>,
     pub transport: Transport,
+    /// For a call that another node has forwarded, the transport by which the client reached that node.
+    pub forwarded_transport: Option<Transport>,
     /// The peer's verified certificate, if it presented one.
     pub certificate: Option<CertificateNames>,
     /// When the server will drain the connection, at its maximum age or its certificate's expiry. Streaming
@@ -67,10 +75,17 @@ impl PeerInfo {
         Self {
             address,
             transport,
+            forwarded_transport: None,
             certificate: None,
             expires_at: None,
             disconnect: DisconnectCause::default(),
         }
+    }
+
+    /// The transport that the client uses, even if another node forwards the call.
+    #[must_use]
+    pub fn client_transport(&self) -> Transport {
+        self.forwarded_transport.unwrap_or(self.transport)
     }
 
     /// The address for logs and listings: `192.0.2.1:50000`, or `unix`.

@@ -231,7 +231,7 @@ fn consumer_options(
     let consumer = Consumer {
         name: validate::consumer_name(consumer_name)?,
         peer: caller.peer.address_text(),
-        transport: caller.peer.transport.as_str().to_owned(),
+        transport: caller.peer.client_transport().as_str().to_owned(),
         session: None,
     };
     let lease_duration = validate::lease_duration("lease_duration", lease_duration)?;
