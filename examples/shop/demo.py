@@ -83,13 +83,22 @@ with ExitStack() as cleanup:
     )
     print(f"place an order:  curl -d you http://127.0.0.1:{port}/orders")
     print(f"kill the leader: kill -9 {nodes[members[1]['address']].pid}")
-    print("Ctrl+C stops everything.\n", flush=True)
-    start(sys.executable, HERE / "web.py", str(port))
-    start(sys.executable, HERE / "payments.py")
-    start(sys.executable, "-m", "bbq_client.tasks", "office")
-    start("node", HERE / "mails.mjs")
+    # The shop's output would scroll these lines off the screen.
+    log = cleanup.enter_context(open(Path(directory, "shop.log"), "a"))
+    print(f"the shop's log:  tail -f {shlex.quote(log.name)}")
+    print("Ctrl+C stops everything.", flush=True)
+    output = {"stdout": log, "stderr": log}
+    shop = [
+        start(sys.executable, "-u", HERE / "web.py", str(port), **output),
+        start(sys.executable, "-u", HERE / "payments.py", **output),
+        start(sys.executable, "-u", "-m", "bbq_client.tasks", "office", **output),
+        start("node", HERE / "mails.mjs", **output),
+    ]
     for customer in itertools.cycle(["alice", "bob", "carol", "dave", "erin", "mallory"]):
         time.sleep(1)
+        # A negative status is a kill, which visitors are welcome to try.
+        if any((process.poll() or 0) > 0 for process in shop):
+            sys.exit(f"{Path(log.name).read_text()[-4000:]}\na program of the shop has failed")
         # The handler may still be starting.
         with suppress(ConnectionRefusedError), closing(HTTPConnection("127.0.0.1", port)) as connection:
             connection.request("POST", "/orders", customer)

@@ -17,7 +17,9 @@ from launcher import HOST, eventually, free_port
 def test_the_shop_survives_its_leader_and_leaves_nothing_behind(shell):
     demo = shell.start(f"cd '{ROOT}/target/demo'; exec venv/bin/python demo.py '{BINARY}'")
     shell.callback(demo.stop, signal.SIGINT)
-    eventually("the first mail", lambda: "to alice" in demo.output())
+    eventually("the instructions", lambda: "Ctrl+C" in demo.output())
+    log = Path(re.search(r"tail -f (\S+)", demo.output())[1]).read_text
+    eventually("the first mail", lambda: "to alice" in log())
     page, orders = re.findall(r"http://\S+", demo.output())
     fetch = build_opener(ProxyHandler({})).open
     children = Path(f"/proc/{demo.pid}/task/{demo.pid}/children").read_text().split()
@@ -25,8 +27,9 @@ def test_the_shop_survives_its_leader_and_leaves_nothing_behind(shell):
     assert fetch(orders, b"zoe").status == 202
     assert b"<title>" in fetch(page).read()
     eventually(
-        "the other mails", lambda: all(text in demo.output() for text in ("to zoe", "to bob", "newsletter"))
+        "the other mails", lambda: all(text in log() for text in ("to zoe", "to bob", "newsletter"))
     )
+    assert demo.output().endswith("Ctrl+C stops everything.\n")
     assert demo.stop(signal.SIGINT) == 0
     assert len(children) == 7 and not any(Path(f"/proc/{child}").exists() for child in children)
     assert not Path(re.search(r"--profile (\S+)/bbq-data", demo.output())[1]).exists()
