@@ -118,7 +118,9 @@ pub fn set_origin_header<B>(request: &mut Request<B>) {
         Some(id) => request.headers_mut().insert(SIGNED_BY_HEADER, id),
         None => request.headers_mut().remove(SIGNED_BY_HEADER),
     };
-    let Some(peer @ PeerInfo { address, expires_at, certificate, .. }) = request.extensions().get() else { return };
+    let Some(peer @ PeerInfo { address, expires_at, certificate, .. }) = request.extensions().get() else {
+        return;
+    };
     let transport = HeaderValue::from_static(peer.client_transport().as_str());
     let address = address.map(|address| address.to_string()).unwrap_or_default();
     let remaining =
@@ -140,7 +142,9 @@ fn origin_from_node(headers: &HeaderMap, node: &PeerInfo) -> Option<PeerInfo> {
         address,
         expires_at,
         certificate: parts.next().map(CertificateNames::parse),
-        forwarded_transport: headers.get(TRANSPORT_HEADER).and_then(|name| Transport::of_client(name.as_bytes())),
+        forwarded_transport: headers
+            .get(TRANSPORT_HEADER)
+            .and_then(|name| Transport::of_client(name.as_bytes())),
         ..node.clone()
     })
 }

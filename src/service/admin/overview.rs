@@ -80,12 +80,13 @@ impl Services {
             for range in caller.visible_ranges("") {
                 let page_request = PageRequest { from: String::new(), count: SUMMED_QUEUES_MAX };
                 let page = self.broker.list(page_request, range.prefix().to_owned()).await?;
-                let is_visible = |it: &&QueueRecord| {
-                    range.contains(it.name.as_str()) && caller.can_see_queue(&it.name, it.origin)
-                };
-                ids.extend(
-                    page.items.iter().map(|view| &view.record).filter(is_visible).map(|record| record.id),
-                );
+                for view in &page.items {
+                    let QueueRecord { id, name, origin, .. } = &view.record;
+                    let is_visible = range.contains(name.as_str()) && caller.can_see_queue(name, *origin);
+                    if is_visible && !view.is_dead_letter_queue {
+                        ids.push(*id);
+                    }
+                }
                 incomplete |= page.next.is_some_and(|next| range.contains(next.as_str()));
             }
             ids.sort_unstable();

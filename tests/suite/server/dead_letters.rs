@@ -73,6 +73,21 @@ async fn a_message_out_of_attempts_is_dead_lettered_and_can_be_redriven() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_history_of_all_queues_leaves_out_dead_letter_queues() {
+    let server = server().await;
+    let client = server.client().await;
+    server.run(&["publish", "jobs", "a", "b"]).await.ok();
+    nack_all(&client, "jobs", &Nack::dead_letter("poison")).await;
+    server.run(&["publish", "jobs", "c"]).await.ok();
+    server.until_counts("dead", 2, 0).await;
+    for (queue, published, depth) in [("", 3, 1), ("dead", 2, 2)] {
+        let intervals = client.stats_history(queue).await.unwrap().intervals;
+        let total: u64 = intervals.iter().map(|interval| interval.published).sum();
+        assert_eq!((total, intervals.last().unwrap().depth), (published, depth), "queue {queue:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_can_dead_letter_with_a_reason_after_a_restart() {
     let mut server = server().await;
     server.run(&["publish", "jobs", "a", "b", "c"]).await.ok();

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use bbq_engine::{Depth, Effects, Engine, Queue};
 use bbq_types::{Change, LimitExceeded, QueueId, Timestamp};
 
-use super::history::{Counts, History, StatsHistory};
+use super::history::{Counts, History, Recount, StatsHistory};
 use super::removals::Dropped;
 
 /// The maximum number of queues that one step of a [`DepthTotals`] refresh recounts. Recounting that many
@@ -66,7 +66,7 @@ impl Statistics {
         let mut statistics = Self::default();
         statistics.totals.history = History::starting_at(engine.record().now);
         for queue in engine.queues() {
-            statistics.totals.recount(queue.record().id, Some(queue.depth()), Activity::default());
+            statistics.totals.recount(engine, queue.record().id, Activity::default());
         }
         statistics
     }
@@ -91,7 +91,7 @@ impl Statistics {
         }
     }
 
-    /// The last hour of `queues`, which must be sorted, or of all queues.
+    /// The last hour of `queues`, which must be sorted, or of all queues except the dead-letter queues.
     pub(crate) fn history(
         &mut self,
         engine: &Engine,
@@ -103,7 +103,7 @@ impl Statistics {
             self.totals.refresh(engine, &self.activity);
         }
         let depth_of = |id| self.totals.counted.get(id).map_or(0, |counted| counted.depth.messages());
-        let depth = queues.map_or(self.totals.sum.messages(), |queues| queues.iter().map(depth_of).sum());
+        let depth = queues.map_or(self.totals.backlog, |queues| queues.iter().map(depth_of).sum());
         self.totals.history.read(now, queues, depth)
     }
 
@@ -139,6 +139,8 @@ impl Statistics {
 #[derive(Clone, Copy, Debug, Default)]
 struct Counted {
     depth: Depth,
+    /// The queue's part of [`DepthTotals::backlog`].
+    backlog: u64,
     published: u64,
     acked: u64,
     failed: u64,
@@ -154,6 +156,8 @@ struct DepthTotals {
     counted: HashMap<QueueId, Counted>,
     history: History,
     sum: Depth,
+    /// The number of messages outside the dead-letter queues.
+    backlog: u64,
     is_refreshing: bool,
 }
 
@@ -165,24 +169,30 @@ impl DepthTotals {
         }
     }
 
-    /// Updates the sum for one queue, and returns what has happened to it. `depth` is `None` if it is deleted.
-    fn recount(&mut self, id: QueueId, depth: Option<Depth>, activity: Activity) -> Counts {
+    /// Updates the sums for one queue, which may have been deleted, and returns the queue's activity since the last time.
+    fn recount(&mut self, engine: &Engine, id: QueueId, activity: Activity) -> Recount {
         let Activity { published, acked, failed, .. } = activity;
-        let new = Counted { depth: depth.unwrap_or_default(), published, acked, failed };
-        let old = if depth.is_some() { self.counted.insert(id, new) } else { self.counted.remove(&id) }
+        let queue = engine.queue(id);
+        let depth = queue.map(Queue::depth).unwrap_or_default();
+        let is_dead_letter_queue = queue.is_some_and(|queue| engine.is_dead_letter_queue(queue));
+        let backlog = if is_dead_letter_queue { 0 } else { depth.messages() };
+        let new = Counted { depth, backlog, published, acked, failed };
+        let old = if queue.is_some() { self.counted.insert(id, new) } else { self.counted.remove(&id) }
             .unwrap_or_default();
         self.sum = self.sum.minus(old.depth).plus(new.depth);
+        self.backlog = self.backlog - old.backlog + new.backlog;
         let growth = |old: u64, new: u64| u32::try_from(new.saturating_sub(old)).unwrap_or(u32::MAX);
-        let before = old.depth.messages();
-        let after = new.depth.messages();
-        Counts {
+        let change = |old, new| {
+            0_i32.saturating_add_unsigned(growth(old, new)).saturating_sub_unsigned(growth(new, old))
+        };
+        let own = Counts {
             published: growth(old.published, published),
             acked: growth(old.acked, acked),
             failed: growth(old.failed, failed),
-            depth_change: 0_i32
-                .saturating_add_unsigned(growth(before, after))
-                .saturating_sub_unsigned(growth(after, before)),
-        }
+            depth_change: change(old.depth.messages(), new.depth.messages()),
+        };
+        let rates = if is_dead_letter_queue { Counts::default() } else { own };
+        Recount { own, total: Counts { depth_change: change(old.backlog, new.backlog), ..rates } }
     }
 
     /// Recounts some of the changed queues, and returns whether none are left.
@@ -190,12 +200,8 @@ impl DepthTotals {
         self.last_changed = None;
         for _ in 0..QUEUES_PER_STEP {
             let Some(id) = self.changed.pop_first() else { break };
-            let counts = self.recount(
-                id,
-                engine.queue(id).map(Queue::depth),
-                activity.get(&id).copied().unwrap_or_default(),
-            );
-            self.history.record(engine.record().now, id, counts);
+            let recount = self.recount(engine, id, activity.get(&id).copied().unwrap_or_default());
+            self.history.record(engine.record().now, id, recount);
         }
         self.is_refreshing = !self.changed.is_empty();
         !self.is_refreshing

@@ -1,7 +1,8 @@
 //! The activity of the last hour, for charts. It exists only in the leader's memory.
 //!
-//! Each interval keeps the total of all queues, and the counts of the busiest ones. Depths are not stored: a
-//! reader works back from the current depth through each interval's change.
+//! Each interval keeps a total, and the counts of the busiest queues. The total leaves out dead-letter queues,
+//! whose messages no worker is expected to take. Depths are not stored: a reader works back from the current depth
+//! through each interval's change.
 //!
 //! Invariant: the past intervals take at most 1 MiB, however many queues there are.
 
@@ -42,6 +43,14 @@ impl Counts {
     }
 }
 
+/// The activity of one queue since the queue was last counted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Recount {
+    pub(crate) own: Counts,
+    /// The queue's contribution to the total.
+    pub(crate) total: Counts,
+}
+
 /// One interval of a [`StatsHistory`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryPoint {
@@ -78,6 +87,7 @@ pub(crate) struct History {
     past: VecDeque<PastInterval>,
     current_number: u64,
     current: HashMap<QueueId, Counts>,
+    current_total: Counts,
 }
 
 fn interval_number(at: Timestamp) -> u64 {
@@ -89,20 +99,21 @@ impl History {
         Self { first: interval_number(now), current_number: interval_number(now), ..Self::default() }
     }
 
-    pub(crate) fn record(&mut self, now: Timestamp, queue: QueueId, counts: Counts) {
+    pub(crate) fn record(&mut self, now: Timestamp, queue: QueueId, recount: Recount) {
         if interval_number(now) > self.current_number {
             self.end_interval();
             self.current_number = interval_number(now);
         }
-        if counts != Counts::default() {
+        self.current_total = self.current_total.plus(recount.total);
+        if recount.own != Counts::default() {
             let sum = self.current.entry(queue).or_default();
-            *sum = sum.plus(counts);
+            *sum = sum.plus(recount.own);
         }
     }
 
     fn end_interval(&mut self) {
         let mut queues: Vec<_> = std::mem::take(&mut self.current).into_iter().collect();
-        let total = queues.iter().map(|&(_, counts)| counts).fold(Counts::default(), Counts::plus);
+        let total = std::mem::take(&mut self.current_total);
         let is_truncated = queues.len() > QUEUES_MAX;
         if is_truncated {
             queues.select_nth_unstable_by_key(QUEUES_MAX, |(_, counts)| std::cmp::Reverse(counts.weight()));
@@ -113,12 +124,12 @@ impl History {
         self.past.push_back(PastInterval { number, total, queues: queues.into(), is_truncated });
     }
 
-    /// The sum of `queues`, which must be sorted, or of all queues. `depth` is their current depth.
+    /// The sum of `queues`, which must be sorted, or else the total. `depth` is the current depth of the same queues.
     pub(crate) fn read(&self, now: Timestamp, queues: Option<&[QueueId]>, mut depth: u64) -> StatsHistory {
         let is_selected = |id: &QueueId| queues.is_none_or(|queues| queues.binary_search(id).is_ok());
         let current = self.current.iter().filter(|(id, _)| is_selected(id)).map(|(_, &counts)| counts);
-        let mut by_number =
-            HashMap::from([(self.current_number, current.fold(Counts::default(), Counts::plus))]);
+        let current = queues.map_or(self.current_total, |_| current.fold(Counts::default(), Counts::plus));
+        let mut by_number = HashMap::from([(self.current_number, current)]);
         let last = interval_number(now);
         let mut history = StatsHistory::default();
         let first = self.first.max((last + 1).saturating_sub(INTERVALS_MAX));
@@ -152,8 +163,9 @@ impl History {
 mod tests {
     use super::*;
 
-    fn published(count: u16) -> Counts {
-        Counts { published: count.into(), depth_change: count.into(), ..Counts::default() }
+    fn published(count: u16) -> Recount {
+        let own = Counts { published: count.into(), depth_change: count.into(), ..Counts::default() };
+        Recount { own, total: own }
     }
 
     #[test]
