@@ -24,7 +24,6 @@ export class FailuresView {
   #groups = new Listing({
     load: (signal) => this.#scan(signal),
     interval: RESCAN_INTERVAL,
-    textOf: (group) => `${group.queue} ${summaryOf(group)}`,
     compare: (one, other) => lastFailedAt(other) - lastFailedAt(one),
   });
 
@@ -37,18 +36,13 @@ export class FailuresView {
   }
 
   keys() {
-    return { Escape: { description: "show all failures again", run: () => this.#showAll() } };
+    return { Escape: { description: "show all failures again", run: () => this.#filterBy(NO_FILTER) } };
   }
 
   #filterBy(change) {
     if (!isChange(this.#filter, change)) return;
     this.#filter = { ...this.#filter, ...change };
     this.#groups.restart();
-  }
-
-  #showAll() {
-    this.#groups.filter("");
-    this.#filterBy(NO_FILTER);
   }
 
   async #scan(signal) {
@@ -78,7 +72,6 @@ export class FailuresView {
     return html`
       <header class="bar">
         <h1>Failures</h1>
-        ${this.#groups.filterField("Filter by error or queue")}
         ${filterFields(this.#filter, (change) => this.#filterBy(change))}
         <span class="gap"></span>
         <span class="hint">${readAt ? `Scanned ${age(Date.now() - readAt)} ago` : nothing}</span>

@@ -134,7 +134,6 @@ for (const colorScheme of ["light", "dark"]) {
   await page.setViewportSize({ width: 1080, height: 910 });
   await take("failures");
   await page.setViewportSize({ width: 360, height: 720 });
-  await page.locator(".tabs").evaluate((tabs) => tabs.scrollIntoView());
   await take("phone");
   for (const [name, path, text, height] of [
     ["jobs", "queues/exports/jobs", "export-1038", 620],

@@ -2,7 +2,7 @@
 
 import test from "node:test";
 import assert from "node:assert/strict";
-import { button, open, row, waitForStatus } from "./browser.js";
+import { PHONE, button, open, row, waitForStatus } from "./browser.js";
 import {
   DEAD_LETTER,
   bodies,
@@ -97,6 +97,9 @@ test("all messages are deleted only after confirmation", async () => {
   await createQueue("purged");
   await publish("purged", "a", "b");
   await open("/queues/purged", async (page) => {
+    await button(page, "Pause").waitFor();
+    assert.equal(await button(page, "Delete all messages").count(), 0);
+    await page.getByRole("link", { name: "Settings" }).click();
     await button(page, "Delete all messages").click();
     await page.getByRole("dialog").getByText("2 messages will be deleted permanently.").waitFor();
     await page.keyboard.press("Escape");
@@ -132,6 +135,20 @@ test("a failing queue opens with one sentence and a button, and has the details 
     await page.getByRole("link", { name: "See the failures" }).click();
     await page.getByRole("button", { name: "no such mailbox" }).waitFor();
   });
+});
+
+test("on a phone, the first failure is on the first screen", async () => {
+  await createQueue("pocket");
+  await fail("pocket", "line is busy", ["a"]);
+  await fail("pocket", "line is busy", ["b"], DEAD_LETTER);
+  for (const path of ["/failures", "/queues/pocket/failures"]) {
+    await open(path, async (page) => {
+      await page.setViewportSize(PHONE);
+      await page.getByText("line is busy").first().waitFor();
+      const { y, height } = await page.locator("[data-open]").first().boundingBox();
+      assert.ok(y + height < PHONE.height, `${path}: the first failure ends at ${y + height} px`);
+    });
+  }
 });
 
 test("failures are grouped by error, searched, retried, and deleted only after confirmation", async () => {

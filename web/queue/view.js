@@ -269,18 +269,14 @@ export class QueueView {
     const button = (name, run) => html`<button type="button" @click=${() => run.call(this)}>${name}</button>`;
     return html`
       ${hasPermission("PUBLISH", this.name) ? button("Publish a message", this.#publish) : nothing}
-      ${
-        hasPermission("MANAGE", this.name)
-          ? html`${button(isPaused ? "Resume" : "Pause", this.#pause)}
-            ${button("Delete all messages", this.#purge)}`
-          : nothing
-      }
+      ${hasPermission("MANAGE", this.name) ? button(isPaused ? "Resume" : "Pause", this.#pause) : nothing}
     `;
   }
 
   #content() {
-    return html`
-      ${this.#status()} ${this.#statistics()} ${this.#chart.template()}
+    return html`<div class="queue-page">
+      ${this.#status()}
+      <div class="overview ${this.#section ? "medium" : ""}">${this.#statistics()} ${this.#chart.template()}</div>
       <nav class="tabs" aria-label="About this queue">
         ${Object.entries(SECTIONS).map(
           ([section, { name }]) =>
@@ -292,7 +288,7 @@ export class QueueView {
         )}
       </nav>
       <div class="tab">${this.#tab()}</div>
-    `;
+    </div>`;
   }
 
   /** Whether messages are delivered, and if not, why: a sentence, with the server's full text on request. */
@@ -380,7 +376,15 @@ export class QueueView {
 
   #tab() {
     if (this.#section !== "settings") return this.#tabs[this.#section].template(this.#stats);
-    return settingsTable(this.#queue, (queue) => ((this.#queue = queue), this.#refresh()));
+    return html`${settingsTable(this.#queue, (queue) => ((this.#queue = queue), this.#refresh()))}
+    ${hasPermission("MANAGE", this.name) ? this.#purgeBar() : nothing}`;
+  }
+
+  #purgeBar() {
+    return html`<div class="bar">
+      <button type="button" class="danger" @click=${() => this.#purge()}>Delete all messages</button>
+      <span class="hint">Leased messages and the queue itself stay.</span>
+    </div>`;
   }
 
   #statistics() {
@@ -410,7 +414,7 @@ export class QueueView {
   }
 }
 
-/** On a phone, the tabs start below the screen. */
+/** In a low window, the tabs start below the screen. */
 function scrollToTabs() {
   afterRender(() => {
     const tabs = document.querySelector(".tabs");
