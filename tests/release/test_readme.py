@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import subprocess
 
 from conftest import ROOT, blocks
 from launcher import eventually
@@ -20,14 +21,26 @@ def test_the_task_is_that_of_its_guide():
     assert [TASK, WORKER_COMMAND] == blocks("guides/tasks.md")[:2]
 
 
-def test_a_generated_client_acks_what_curl_and_grpcurl_have_published(shell):
+def test_git_ignores_the_files_that_the_readme_and_the_tutorial_create(tmp_path):
+    text = (ROOT / "README.md").read_text() + (ROOT / "docs/tutorial.md").read_text()
+    saved = set(re.findall(r"[Ss]ave \w+ as `(.*?)`", text))
+    assert {"worker.py", "mails.py"} <= saved
+    created = [*saved, "bbq-data/ca.pem", "bbq/v1/queue_pb2.py", "__pycache__/mails.pyc"]
+    shutil.copy(ROOT / ".gitignore", tmp_path)
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+    ignored = subprocess.check_output(["git", "check-ignore", *created], cwd=tmp_path, text=True)
+    assert ignored.split() == created
+
+
+def test_a_generated_client_acks_what_buf_grpcurl_and_curl_have_published(shell):
     shell.serve()
     (shell.directory / "bin/grpcurl").symlink_to(os.environ["BBQ_TEST_GRPCURL"])
+    (shell.directory / "bin/buf").symlink_to(os.environ["BBQ_TEST_BUF"])
     shutil.copytree(ROOT / "proto", shell.directory / "proto")
     address = shell.address.replace("127.0.0.1", "localhost")
     (shell.directory / "client.py").write_text(CLIENT.replace("localhost:6789", address))
     publish = GRPCURL.replace("localhost:6789", address)
-    shell.start(f"bbq queue create jobs\n{publish}{GENERATE}exec python client.py", until="hello\nhello\n")
+    shell.start(f"bbq queue create jobs\n{publish}{GENERATE}exec python client.py", until="hello\n" * 3)
     eventually(
         "the ack",
         lambda: (
