@@ -29,7 +29,7 @@ SQS ?=
 TIME ?= 60
 TARGETS ?=
 # The clients that `make packages` builds beside the server. CLIENTS= builds none.
-CLIENTS ?= $(patsubst clients/%/package,%,$(wildcard clients/*/package))
+CLIENTS ?= java python rust typescript
 
 CACHE_HOME := $(or $(XDG_CACHE_HOME),$(if $(HOME),$(HOME)/.cache,$(CURDIR)/.tools))
 export BBQ_TOOLS ?= $(CACHE_HOME)/bbq-tools
@@ -72,7 +72,7 @@ TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) ca
 OPTIMISED_TEST := BBQ_ACCEPTANCE=1 cargo test --locked --release --package bbq-faults --package bbq-simulation
 LONG_RUN := BBQ_BINARY=$(RELEASE_BINARY) $(OPTIMISED_TEST) --test faults -- --nocapture
 
-.PHONY: help demo docs format lint check-advisories check-macos check-workflows generate journal test-faults test-interop test-full test-network test-deploy test-sqs \
+.PHONY: help demo docs format lint check-advisories check-macos check-workflows generate generate-clients journal test-faults test-interop test-full test-network test-deploy test-sqs \
 	test-release test-packages test-upgrade sim powerloss cluster-test soak hostile fuzz crash-test release packages released stored FORCE
 
 help:
@@ -112,9 +112,11 @@ check-macos: ## Check that the server compiles for macOS
 check-workflows: $(ACTIONLINT) ## Check .github/workflows with actionlint; needs micromamba or Go
 	$(STEP) 'check: workflows' $(ACTIONLINT) .github/workflows/*.yml
 
-generate: $(BUF) $(DEBUG_BINARY) ## Format proto/, and generate the clients' code, docs/reference/api.md and docs/reference/cli.md again
-	$(BUF) format --write proto
+generate: generate-clients $(DEBUG_BINARY) ## Format proto/, and generate the clients' code, docs/reference/api.md and docs/reference/cli.md again
 	tools/reference $(DEBUG_BINARY) $(BUF)
+
+generate-clients: $(BUF)
+	$(BUF) format --write proto
 	@for template in clients/*/buf.gen.yaml; do language=$$(basename $$(dirname $$template)); \
 	$(PREPARE) clients/$$language/conformance/prepare || echo 'it may build once its code is generated'; \
 	clients/generate $$language || exit 1; done

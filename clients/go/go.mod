@@ -1,4 +1,4 @@
-// `clients/go/package OUT MODULE` makes the module under another path, to be published there.
+// `tools/set-address` replaces this placeholder with the public path.
 module bbq.internal/client
 
 // These are the oldest versions that work, because `go get` raises a program's own versions to them. What only
