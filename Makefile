@@ -28,6 +28,8 @@ SQS ?=
 # Seconds for each target of `make fuzz`, and which of them; all without names.
 TIME ?= 60
 TARGETS ?=
+# The runs of `make long-runs`; all without names.
+RUNS ?=
 # The clients that `make packages` builds beside the server. CLIENTS= builds none.
 CLIENTS ?= java python rust typescript
 
@@ -73,7 +75,7 @@ OPTIMISED_TEST := BBQ_ACCEPTANCE=1 cargo test --locked --release --package bbq-f
 LONG_RUN := BBQ_BINARY=$(RELEASE_BINARY) $(OPTIMISED_TEST) --test faults -- --nocapture
 
 .PHONY: help demo docs format lint check-advisories check-macos check-workflows generate generate-clients journal test-faults test-interop test-full test-network test-deploy test-sqs \
-	test-release test-packages test-upgrade sim powerloss cluster-test soak hostile fuzz crash-test release packages released stored FORCE
+	test-release test-packages test-upgrade sim powerloss cluster-test soak hostile fuzz crash-test profile release long-runs packages released stored FORCE
 
 help:
 	@sed -n 's/^\([a-z%-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | sed 's/-%/-NAME/' | expand -t 19
@@ -215,8 +217,14 @@ bench-%: FORCE ## Run a benchmark on the binary of `make release`; `make bench-h
 
 # Releases; see docs/internals/releasing.md
 
+profile: ## Record the profile with which `make release` optimises, in tools/profiles; needs Python with pip, and curl
+	@tools/release --profile
+
 release: $(PUBLISHED_BINARY) ## The binary for production, target/packages/bbq: with LTO and PGO, with SBOM and checksums; needs Python with pip, and curl
 	$(STEP) 'SBOM, checksums' tools/checksums
+
+long-runs: $(PUBLISHED_BINARY) ## Do and record each long run that the binary of `make release` has not passed; RUNS='sim soak' for some; needs BBQ_PREVIOUS_BINARY and BBQ_PREVIOUS_CHECKOUT
+	@tools/long-runs run $(PUBLISHED_BINARY) $(RUNS)
 
 packages: $(PUBLISHED_BINARY) ## Pack the binary of `make release`, and build the clients' packages, in target/packages; needs Linux, readelf and dpkg-deb
 	$(STEP) 'Python tools' $(PREPARE) clients/python/conformance/prepare

@@ -210,6 +210,7 @@ impl LoadedCluster {
         self.jobs.add_to(&mut tally);
         tally.add_events(&self.load.history.events());
         eprintln!("{tally}");
+        assert!(tally.count("confirmed") > 0, "there was no load");
         for index in self.cluster.indexes() {
             self.stop(index).await;
             Cli::new(&["check", self.cluster.data(index).to_str().unwrap()]).run().await.ok();

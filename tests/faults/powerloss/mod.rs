@@ -49,6 +49,7 @@ async fn confirmed_results_survive_power_cuts() {
         rounds -= count;
         seed += 1;
     }
+    assert!(tally.count("confirmed") > 0, "there was no load");
     jobs::assert_exercised(&tally, total);
 }
 
