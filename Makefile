@@ -75,7 +75,7 @@ OPTIMISED_TEST := BBQ_ACCEPTANCE=1 cargo test --locked --release --package bbq-f
 LONG_RUN := BBQ_BINARY=$(RELEASE_BINARY) $(OPTIMISED_TEST) --test faults -- --nocapture
 
 .PHONY: help demo docs format lint check-advisories check-macos check-workflows generate generate-clients journal test-faults test-interop test-full test-network test-deploy test-sqs \
-	test-release test-packages test-upgrade sim powerloss cluster-test soak hostile fuzz crash-test profile release long-runs packages released stored FORCE
+	test-release test-packages test-upgrade sim powerloss cluster-test soak hostile fuzz crash-test profile release long-runs packages client-packages released stored FORCE
 
 help:
 	@sed -n 's/^\([a-z%-]*\):[^#]*## \(.*\)/make \1	\2/p' Makefile | sed 's/-%/-NAME/' | expand -t 19
@@ -226,13 +226,15 @@ release: $(PUBLISHED_BINARY) ## The binary for production, target/packages/bbq: 
 long-runs: $(PUBLISHED_BINARY) ## Do and record each long run that the binary of `make release` has not passed; RUNS='sim soak' for some; needs BBQ_PREVIOUS_BINARY and BBQ_PREVIOUS_CHECKOUT
 	@tools/long-runs run $(PUBLISHED_BINARY) $(RUNS)
 
-packages: $(PUBLISHED_BINARY) ## Pack the binary of `make release`, and build the clients' packages, in target/packages; needs Linux, readelf and dpkg-deb
+packages: $(PUBLISHED_BINARY) client-packages ## Pack the binary of `make release`, and build the clients' packages, in target/packages; needs Linux, readelf and dpkg-deb
 	$(STEP) 'Python tools' $(PREPARE) clients/python/conformance/prepare
 	@rm -rf target/packages/server
 	$(STEP) 'package: server' tools/package-server $(PUBLISHED_BINARY) target/packages/server
+	$(STEP) 'SBOM, checksums' tools/checksums
+
+client-packages:
 	@for client in $(CLIENTS); do rm -rf target/packages/$$client; tools/step "package: $$client" $(PREPARE) \
 	bash -c "clients/$$client/conformance/prepare && clients/$$client/package target/packages/$$client"; done
-	$(STEP) 'SBOM, checksums' tools/checksums
 
 released: $(BUF) ## Record the stable API, which later releases must support; refuses an API that breaks the recorded API
 	$(BUF) breaking proto --against proto/released.binpb

@@ -13,8 +13,9 @@ permissions:
   contents: read
 
 env:
-  # The oldest version that BBQ supports: `rust-version` in Cargo.toml.
-  RUSTUP_TOOLCHAIN: "1.95"
+  # The oldest version that BBQ supports: `rust-version` in Cargo.toml. The stored profile, and so the
+  # published binary's checksum, depends on the patch version too.
+  RUSTUP_TOOLCHAIN: "1.95.0"
   CARGO_INCREMENTAL: "0"
 
 jobs:
@@ -71,11 +72,10 @@ jobs:
       # Other tests of the suite read /proc.
       - run: cargo test --locked --test suite -- the_quick_start three_nodes_on_one_machine
 
-  # Publishes nothing. The packages are kept with the run; see docs/internals/releasing.md.
-  packages:
+  # The remaining jobs publish a tag; see docs/internals/releasing.md.
+  server:
     if: github.ref_type == 'tag'
-    needs: [advisories, linux]
-    # The build is trained on its own binary, so each architecture needs its own runner.
+    # A profile is recorded by running the binary, so each architecture needs its own runner.
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
@@ -85,6 +85,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - name: The tag is the version in Cargo.toml
+        run: grep --line-regexp --fixed-strings "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - uses: actions/setup-python@v6
         with:
@@ -94,10 +96,69 @@ jobs:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends qemu-user
+      - run: make release
+      - name: The binary is the one that has passed the long runs
+        if: runner.arch == 'X64'
+        run: tools/long-runs check target/packages/bbq
       - run: make packages CLIENTS=
       - run: make test-packages
       - uses: actions/upload-artifact@v4
         with:
-          name: packages-${{ runner.arch }}
-          path: target/packages
+          name: server-${{ runner.arch }}
+          path: target/packages/server
           if-no-files-found: error
+
+  publish:
+    needs: [advisories, linux, server]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    permissions:
+      contents: write
+      packages: write
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "20"
+      - uses: docker/setup-qemu-action@v3
+      - uses: docker/setup-buildx-action@v3
+      - uses: actions/download-artifact@v5
+        with:
+          pattern: server-*
+          merge-multiple: true
+          path: target/packages/server
+      - run: make client-packages
+      - run: tools/publish target/packages
+        env:
+          GH_TOKEN: ${{ github.token }}
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: target/packages
+
+  registries:
+    needs: publish
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: actions/download-artifact@v5
+        with:
+          name: release
+          path: target/packages
+      - run: tools/upload-clients target/packages
+        env:
+          CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
+          MAVEN_CENTRAL_TOKEN: ${{ secrets.MAVEN_CENTRAL_TOKEN }}
+          MAVEN_SIGNING_KEY: ${{ secrets.MAVEN_SIGNING_KEY }}
+          NPM_TOKEN: ${{ secrets.NPM_TOKEN }}
+          PYPI_TOKEN: ${{ secrets.PYPI_TOKEN }}

@@ -1,15 +1,23 @@
 # From the top of the repository: docker build -f deploy/docker/Dockerfile -t bbq:0.1.0 .
-FROM rust:1.95-bookworm AS build
+FROM rust:1.95-bookworm AS toolchain
+
+FROM toolchain AS build
 # The build installs its linker with pip.
 RUN apt-get update && apt-get install --yes --no-install-recommends python3-pip
 WORKDIR /source
 COPY . .
 RUN make release
 
+# A release replaces this stage with the binaries that were tested, and so skips the build; see tools/publish.
+FROM scratch AS binaries
+ARG TARGETARCH
+COPY --from=build /source/target/packages/bbq /$TARGETARCH/bbq
+
 FROM debian:bookworm-slim
+ARG TARGETARCH
 # The public CAs, for an identity provider, a collector of traces, or a server with a public certificate.
-COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
-COPY --from=build /source/target/packages/bbq /usr/local/bin/bbq
+COPY --from=toolchain /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
+COPY --from=binaries /$TARGETARCH/bbq /usr/local/bin/bbq
 COPY deploy/docker/bbq.toml /etc/bbq/
 COPY deploy/docker/healthcheck /usr/local/bin/
 # The checkout's modes depend on the builder's umask, and the server refuses settings that others can write.

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 
 import pytest
+import yaml
 from certificates import Authority
 from pages import ROOT, blocks
 from readme import BINARY, bash, list_sqs_queues, log_in
@@ -125,6 +126,20 @@ def test_the_job_of_a_killed_worker_behind_a_published_port_does_not_wait_for_it
         worker.kill()
     assert b"hello" in line
     assert sh("docker exec bbq bbq subscribe jobs --count 1") == "hello"
+
+
+def test_a_service_container_needs_only_variables(sh):
+    [workflow] = blocks("deploy/README.md", "deploy", section="In your CI")
+    job = yaml.safe_load(workflow)["jobs"]["test"]
+    service = job["services"]["bbq"]
+    options = [f"-e {name}={value}" for name, value in service["env"].items()]
+    options += [f"-p {port}" for port in service["ports"]]
+    sh(f"docker run -d --name service {' '.join(options)} bbq:0.1.0")
+    sh.until("docker ps", "(healthy)")
+    sh("GITHUB_ENV=variables; " + job["steps"][0]["run"].replace("${{ job.services.bbq.id }}", "service"))
+    bbq = f"env $(cat variables) BBQ_URL={job['env']['BBQ_URL']} '{BINARY}'"
+    sh(f"{bbq} queue create jobs; {bbq} publish jobs hello")
+    assert sh(f"{bbq} subscribe jobs --count 1") == "hello"
 
 
 def test_compose_runs_a_server_and_a_worker(sh):

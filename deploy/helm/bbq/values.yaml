@@ -2,7 +2,7 @@
 # node, and an upgrade keeps what it finds. `helm template` can't see that, so `existingSecret` requires this value.
 nodes: null
 
-# Build it with deploy/docker/Dockerfile, and push it to your registry.
+# The published chart names the published image. In a checkout, name an image of deploy/docker/Dockerfile in your registry.
 image:
   repository: bbq
   # The chart's appVersion, if empty.
