@@ -30,16 +30,16 @@ type MessageState int32
 const (
 	// In a request, matches every state.
 	MessageState_MESSAGE_STATE_UNSPECIFIED MessageState = 0
-	// Available for delivery. In a BY_KEY queue, the message may still become blocked when delivery reaches it.
+	// Available for delivery. In a BY_KEY queue, the message may still become blocked when delivery reaches the
+	// message.
 	MessageState_MESSAGE_STATE_READY MessageState = 1
-	// Waiting for its own delay, the queue's `delay` or a snooze to end.
+	// Waiting for `Message.delay`, the queue's `delay` or a snooze to end.
 	MessageState_MESSAGE_STATE_SCHEDULED MessageState = 2
 	// Leased to a consumer.
 	MessageState_MESSAGE_STATE_LEASED MessageState = 3
-	// Waiting behind an earlier message with the same ordering key, or a running one with the same ID.
+	// Waiting behind an earlier message with the same ordering key, or a running message with the same ID.
 	MessageState_MESSAGE_STATE_BLOCKED MessageState = 4
-	// The message has died in the request's queue, whether or not it has been moved to the dead-letter
-	// queue yet.
+	// The message has died in the request's queue, whether or not the message has moved to the dead-letter queue yet.
 	MessageState_MESSAGE_STATE_DEAD MessageState = 5
 	// Waiting for the backoff after a failed attempt to end.
 	MessageState_MESSAGE_STATE_RETRYING MessageState = 6
@@ -94,17 +94,217 @@ func (MessageState) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{0}
 }
 
+// The reason why a selected message was not promoted or moved.
+type SkipReason int32
+
+const (
+	// Never sent.
+	SkipReason_SKIP_REASON_UNSPECIFIED SkipReason = 0
+	// A consumer holds the message, or the message left the queue during the call.
+	SkipReason_SKIP_REASON_LEASED SkipReason = 1
+	// The message is neither scheduled nor retrying, so there is no delay to end.
+	SkipReason_SKIP_REASON_NOT_DELAYED SkipReason = 2
+	// A newer or unfinished message has the same `id`.
+	SkipReason_SKIP_REASON_ID_CONFLICT SkipReason = 3
+	// The message is not a dead letter, and the request has no `target_queue`.
+	SkipReason_SKIP_REASON_NO_SOURCE SkipReason = 4
+	// The message's source queue has been deleted, and the request has no `target_queue`.
+	SkipReason_SKIP_REASON_SOURCE_DELETED SkipReason = 5
+	// Disk damage has destroyed the message's body.
+	SkipReason_SKIP_REASON_DISK_DAMAGE SkipReason = 6
+	// The message is scheduled, and the destination's `time_to_live` would end before the message's delay.
+	SkipReason_SKIP_REASON_WOULD_EXPIRE SkipReason = 7
+	// The queue's `delay` ends in publish order, and earlier scheduled messages are not selected.
+	SkipReason_SKIP_REASON_QUEUE_DELAY SkipReason = 8
+)
+
+// Enum value maps for SkipReason.
+var (
+	SkipReason_name = map[int32]string{
+		0: "SKIP_REASON_UNSPECIFIED",
+		1: "SKIP_REASON_LEASED",
+		2: "SKIP_REASON_NOT_DELAYED",
+		3: "SKIP_REASON_ID_CONFLICT",
+		4: "SKIP_REASON_NO_SOURCE",
+		5: "SKIP_REASON_SOURCE_DELETED",
+		6: "SKIP_REASON_DISK_DAMAGE",
+		7: "SKIP_REASON_WOULD_EXPIRE",
+		8: "SKIP_REASON_QUEUE_DELAY",
+	}
+	SkipReason_value = map[string]int32{
+		"SKIP_REASON_UNSPECIFIED":    0,
+		"SKIP_REASON_LEASED":         1,
+		"SKIP_REASON_NOT_DELAYED":    2,
+		"SKIP_REASON_ID_CONFLICT":    3,
+		"SKIP_REASON_NO_SOURCE":      4,
+		"SKIP_REASON_SOURCE_DELETED": 5,
+		"SKIP_REASON_DISK_DAMAGE":    6,
+		"SKIP_REASON_WOULD_EXPIRE":   7,
+		"SKIP_REASON_QUEUE_DELAY":    8,
+	}
+)
+
+func (x SkipReason) Enum() *SkipReason {
+	p := new(SkipReason)
+	*p = x
+	return p
+}
+
+func (x SkipReason) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (SkipReason) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_admin_service_proto_enumTypes[1].Descriptor()
+}
+
+func (SkipReason) Type() protoreflect.EnumType {
+	return &file_bbq_v1_admin_service_proto_enumTypes[1]
+}
+
+func (x SkipReason) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use SkipReason.Descriptor instead.
+func (SkipReason) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{1}
+}
+
+// The policy for a schedule's missed times.
+type MissedPolicy int32
+
+const (
+	// Selects the default, FIRE_ONCE.
+	MissedPolicy_MISSED_POLICY_UNSPECIFIED MissedPolicy = 0
+	// Publishes one message for all missed times, as soon as possible.
+	MissedPolicy_MISSED_POLICY_FIRE_ONCE MissedPolicy = 1
+	// Publishes nothing for missed times.
+	MissedPolicy_MISSED_POLICY_SKIP MissedPolicy = 2
+)
+
+// Enum value maps for MissedPolicy.
+var (
+	MissedPolicy_name = map[int32]string{
+		0: "MISSED_POLICY_UNSPECIFIED",
+		1: "MISSED_POLICY_FIRE_ONCE",
+		2: "MISSED_POLICY_SKIP",
+	}
+	MissedPolicy_value = map[string]int32{
+		"MISSED_POLICY_UNSPECIFIED": 0,
+		"MISSED_POLICY_FIRE_ONCE":   1,
+		"MISSED_POLICY_SKIP":        2,
+	}
+)
+
+func (x MissedPolicy) Enum() *MissedPolicy {
+	p := new(MissedPolicy)
+	*p = x
+	return p
+}
+
+func (x MissedPolicy) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (MissedPolicy) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_admin_service_proto_enumTypes[2].Descriptor()
+}
+
+func (MissedPolicy) Type() protoreflect.EnumType {
+	return &file_bbq_v1_admin_service_proto_enumTypes[2]
+}
+
+func (x MissedPolicy) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use MissedPolicy.Descriptor instead.
+func (MissedPolicy) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{2}
+}
+
+// A set of operations that a token allows.
+//
+// Every token may call GetServer, ListQueues, ListTopics and CreateWebLogin. Any permission on a queue allows
+// GetQueue, GetStatsHistory and WatchStats.
+type Permission int32
+
+const (
+	// Invalid.
+	Permission_PERMISSION_UNSPECIFIED Permission = 0
+	// Allows Publish and the publishes of Transact. Also allows GetMessage and CancelMessage for messages that
+	// a token of the same name published.
+	Permission_PERMISSION_PUBLISH Permission = 1
+	// Allows Subscribe, Receive, Ack, Nack, Extend, Heartbeat and the acks of Transact.
+	Permission_PERMISSION_CONSUME Permission = 2
+	// Includes PUBLISH and CONSUME. Allows GetMessage and CancelMessage for any message, and every call of AdminService
+	// that does not need ADMIN: the calls for queues, messages, consumers, topics, bindings and schedules. A binding
+	// needs MANAGE on both the queue and the topic, and RedriveMessages also needs PUBLISH on the target queues.
+	Permission_PERMISSION_MANAGE Permission = 3
+	// Includes MANAGE on every queue and topic (`queue_pattern` must be empty or `*`). Allows CreateToken,
+	// ListTokens, RotateToken, RevokeToken, Backup and every call of ClusterService.
+	Permission_PERMISSION_ADMIN Permission = 4
+)
+
+// Enum value maps for Permission.
+var (
+	Permission_name = map[int32]string{
+		0: "PERMISSION_UNSPECIFIED",
+		1: "PERMISSION_PUBLISH",
+		2: "PERMISSION_CONSUME",
+		3: "PERMISSION_MANAGE",
+		4: "PERMISSION_ADMIN",
+	}
+	Permission_value = map[string]int32{
+		"PERMISSION_UNSPECIFIED": 0,
+		"PERMISSION_PUBLISH":     1,
+		"PERMISSION_CONSUME":     2,
+		"PERMISSION_MANAGE":      3,
+		"PERMISSION_ADMIN":       4,
+	}
+)
+
+func (x Permission) Enum() *Permission {
+	p := new(Permission)
+	*p = x
+	return p
+}
+
+func (x Permission) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Permission) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_admin_service_proto_enumTypes[3].Descriptor()
+}
+
+func (Permission) Type() protoreflect.EnumType {
+	return &file_bbq_v1_admin_service_proto_enumTypes[3]
+}
+
+func (x Permission) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Permission.Descriptor instead.
+func (Permission) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{3}
+}
+
 // The reason why a message is not being delivered.
+//
+// Unstable: may change in a minor release before 1.0.
 type BlockedReason int32
 
 const (
 	// Never sent.
 	BlockedReason_BLOCKED_REASON_UNSPECIFIED BlockedReason = 0
-	// Not blocked: the message will be delivered soon, or the topic would route it.
+	// Not blocked: the message will be delivered soon, or the topic would route the message.
 	BlockedReason_BLOCKED_REASON_NONE BlockedReason = 1
 	// The queue is empty.
 	BlockedReason_BLOCKED_REASON_EMPTY BlockedReason = 2
-	// The message is not in the queue: it was acked, deleted, expired or dead-lettered, or never existed.
+	// The message is not in the queue: the message was acked, deleted, expired or dead-lettered, or never existed.
 	BlockedReason_BLOCKED_REASON_GONE BlockedReason = 3
 	// The queue is paused.
 	BlockedReason_BLOCKED_REASON_PAUSED BlockedReason = 4
@@ -115,7 +315,7 @@ const (
 	BlockedReason_BLOCKED_REASON_BUSY BlockedReason = 6
 	// The message is leased to a consumer.
 	BlockedReason_BLOCKED_REASON_LEASED BlockedReason = 7
-	// The message is waiting for its own delay, the queue's `delay` or a snooze to end.
+	// The message is waiting for `Message.delay`, the queue's `delay` or a snooze to end.
 	BlockedReason_BLOCKED_REASON_SCHEDULED BlockedReason = 8
 	// The message is waiting for the backoff after a failed attempt to end.
 	BlockedReason_BLOCKED_REASON_RETRYING BlockedReason = 9
@@ -131,7 +331,7 @@ const (
 	BlockedReason_BLOCKED_REASON_KEY_LIMIT BlockedReason = 14
 	// The queue's circuit is open or half-open.
 	BlockedReason_BLOCKED_REASON_CIRCUIT_OPEN BlockedReason = 15
-	// The queue is empty because its messages have just moved to the dead-letter queue.
+	// The queue is empty because the messages have just moved to the dead-letter queue.
 	BlockedReason_BLOCKED_REASON_DEAD_LETTERED BlockedReason = 16
 	// The queue is full and rejects publishes.
 	BlockedReason_BLOCKED_REASON_FULL BlockedReason = 17
@@ -139,15 +339,15 @@ const (
 	BlockedReason_BLOCKED_REASON_PRIORITY BlockedReason = 18
 	// No binding of the topic matches.
 	BlockedReason_BLOCKED_REASON_UNROUTABLE BlockedReason = 19
-	// Messages are delivered, but their handlers keep failing.
+	// Messages are delivered, but the handlers keep failing.
 	BlockedReason_BLOCKED_REASON_FAILING BlockedReason = 20
 	// A BY_KEY queue has used up its memory for blocked messages and failing keys, and looks no further.
 	BlockedReason_BLOCKED_REASON_LOOK_AHEAD BlockedReason = 21
-	// The only consumers with free credit are throttled, because they keep failing or have let a lease expire.
+	// The only consumers with free credit are throttled, after repeated failures or an expired lease.
 	BlockedReason_BLOCKED_REASON_WORKER_THROTTLED BlockedReason = 22
-	// Consumers have just disconnected while they held messages, and none is left.
+	// Consumers have just disconnected while holding messages, and no consumer is left.
 	BlockedReason_BLOCKED_REASON_CRASHING BlockedReason = 23
-	// The queue is empty because its messages have just expired, or were dropped or discarded.
+	// The queue is empty because the messages have just expired, or were dropped or discarded.
 	BlockedReason_BLOCKED_REASON_DROPPED BlockedReason = 24
 	// The queue has as many leased messages as `QueueSettings.max_in_flight` allows.
 	BlockedReason_BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT BlockedReason = 25
@@ -224,11 +424,11 @@ func (x BlockedReason) String() string {
 }
 
 func (BlockedReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_bbq_v1_admin_service_proto_enumTypes[1].Descriptor()
+	return file_bbq_v1_admin_service_proto_enumTypes[4].Descriptor()
 }
 
 func (BlockedReason) Type() protoreflect.EnumType {
-	return &file_bbq_v1_admin_service_proto_enumTypes[1]
+	return &file_bbq_v1_admin_service_proto_enumTypes[4]
 }
 
 func (x BlockedReason) Number() protoreflect.EnumNumber {
@@ -237,204 +437,6 @@ func (x BlockedReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use BlockedReason.Descriptor instead.
 func (BlockedReason) EnumDescriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{1}
-}
-
-// The reason why a selected message was not promoted or moved.
-type SkipReason int32
-
-const (
-	// Never sent.
-	SkipReason_SKIP_REASON_UNSPECIFIED SkipReason = 0
-	// A consumer holds the message, or it left the queue during the call.
-	SkipReason_SKIP_REASON_LEASED SkipReason = 1
-	// The message is neither scheduled nor retrying, so there is no delay to end.
-	SkipReason_SKIP_REASON_NOT_DELAYED SkipReason = 2
-	// A newer or unfinished message has the same `id`.
-	SkipReason_SKIP_REASON_ID_CONFLICT SkipReason = 3
-	// The message is no dead letter, and the request has no `target_queue`.
-	SkipReason_SKIP_REASON_NO_SOURCE SkipReason = 4
-	// The message's source queue has been deleted, and the request has no `target_queue`.
-	SkipReason_SKIP_REASON_SOURCE_DELETED SkipReason = 5
-	// Disk damage has destroyed the message's body.
-	SkipReason_SKIP_REASON_DISK_DAMAGE SkipReason = 6
-	// The message is scheduled, and the destination's `time_to_live` would end before its delay.
-	SkipReason_SKIP_REASON_WOULD_EXPIRE SkipReason = 7
-	// The queue's `delay` ends in publish order, and earlier scheduled messages are not selected.
-	SkipReason_SKIP_REASON_QUEUE_DELAY SkipReason = 8
-)
-
-// Enum value maps for SkipReason.
-var (
-	SkipReason_name = map[int32]string{
-		0: "SKIP_REASON_UNSPECIFIED",
-		1: "SKIP_REASON_LEASED",
-		2: "SKIP_REASON_NOT_DELAYED",
-		3: "SKIP_REASON_ID_CONFLICT",
-		4: "SKIP_REASON_NO_SOURCE",
-		5: "SKIP_REASON_SOURCE_DELETED",
-		6: "SKIP_REASON_DISK_DAMAGE",
-		7: "SKIP_REASON_WOULD_EXPIRE",
-		8: "SKIP_REASON_QUEUE_DELAY",
-	}
-	SkipReason_value = map[string]int32{
-		"SKIP_REASON_UNSPECIFIED":    0,
-		"SKIP_REASON_LEASED":         1,
-		"SKIP_REASON_NOT_DELAYED":    2,
-		"SKIP_REASON_ID_CONFLICT":    3,
-		"SKIP_REASON_NO_SOURCE":      4,
-		"SKIP_REASON_SOURCE_DELETED": 5,
-		"SKIP_REASON_DISK_DAMAGE":    6,
-		"SKIP_REASON_WOULD_EXPIRE":   7,
-		"SKIP_REASON_QUEUE_DELAY":    8,
-	}
-)
-
-func (x SkipReason) Enum() *SkipReason {
-	p := new(SkipReason)
-	*p = x
-	return p
-}
-
-func (x SkipReason) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (SkipReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_bbq_v1_admin_service_proto_enumTypes[2].Descriptor()
-}
-
-func (SkipReason) Type() protoreflect.EnumType {
-	return &file_bbq_v1_admin_service_proto_enumTypes[2]
-}
-
-func (x SkipReason) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use SkipReason.Descriptor instead.
-func (SkipReason) EnumDescriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{2}
-}
-
-// The policy for a schedule's missed times.
-type MissedPolicy int32
-
-const (
-	// Selects the default, FIRE_ONCE.
-	MissedPolicy_MISSED_POLICY_UNSPECIFIED MissedPolicy = 0
-	// Publishes one message for all missed times, as soon as that is possible.
-	MissedPolicy_MISSED_POLICY_FIRE_ONCE MissedPolicy = 1
-	// Publishes nothing for them.
-	MissedPolicy_MISSED_POLICY_SKIP MissedPolicy = 2
-)
-
-// Enum value maps for MissedPolicy.
-var (
-	MissedPolicy_name = map[int32]string{
-		0: "MISSED_POLICY_UNSPECIFIED",
-		1: "MISSED_POLICY_FIRE_ONCE",
-		2: "MISSED_POLICY_SKIP",
-	}
-	MissedPolicy_value = map[string]int32{
-		"MISSED_POLICY_UNSPECIFIED": 0,
-		"MISSED_POLICY_FIRE_ONCE":   1,
-		"MISSED_POLICY_SKIP":        2,
-	}
-)
-
-func (x MissedPolicy) Enum() *MissedPolicy {
-	p := new(MissedPolicy)
-	*p = x
-	return p
-}
-
-func (x MissedPolicy) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (MissedPolicy) Descriptor() protoreflect.EnumDescriptor {
-	return file_bbq_v1_admin_service_proto_enumTypes[3].Descriptor()
-}
-
-func (MissedPolicy) Type() protoreflect.EnumType {
-	return &file_bbq_v1_admin_service_proto_enumTypes[3]
-}
-
-func (x MissedPolicy) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use MissedPolicy.Descriptor instead.
-func (MissedPolicy) EnumDescriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{3}
-}
-
-// A set of operations that a token allows.
-//
-// Every token may call GetServer, ListQueues, ListTopics and CreateWebLogin. Any permission on a queue allows
-// GetQueue, GetStatsHistory and WatchStats.
-type Permission int32
-
-const (
-	// Invalid.
-	Permission_PERMISSION_UNSPECIFIED Permission = 0
-	// Allows Publish and the publishes of Transact. Also allows GetMessage and CancelMessage for messages that
-	// a token of the same name published.
-	Permission_PERMISSION_PUBLISH Permission = 1
-	// Allows Subscribe, Receive, Ack, Nack, Extend, Heartbeat and the acks of Transact.
-	Permission_PERMISSION_CONSUME Permission = 2
-	// Includes PUBLISH and CONSUME. Allows GetMessage and CancelMessage for any message, and every call of
-	// AdminService that does not need ADMIN: those for queues, their messages and consumers, topics, bindings
-	// and schedules. A binding needs it on both ends, and RedriveMessages also needs PUBLISH on its targets.
-	Permission_PERMISSION_MANAGE Permission = 3
-	// Includes MANAGE on every queue and topic (`queue_pattern` must be empty or `*`). Allows CreateToken,
-	// ListTokens, RotateToken, RevokeToken, Backup and every call of ClusterService.
-	Permission_PERMISSION_ADMIN Permission = 4
-)
-
-// Enum value maps for Permission.
-var (
-	Permission_name = map[int32]string{
-		0: "PERMISSION_UNSPECIFIED",
-		1: "PERMISSION_PUBLISH",
-		2: "PERMISSION_CONSUME",
-		3: "PERMISSION_MANAGE",
-		4: "PERMISSION_ADMIN",
-	}
-	Permission_value = map[string]int32{
-		"PERMISSION_UNSPECIFIED": 0,
-		"PERMISSION_PUBLISH":     1,
-		"PERMISSION_CONSUME":     2,
-		"PERMISSION_MANAGE":      3,
-		"PERMISSION_ADMIN":       4,
-	}
-)
-
-func (x Permission) Enum() *Permission {
-	p := new(Permission)
-	*p = x
-	return p
-}
-
-func (x Permission) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (Permission) Descriptor() protoreflect.EnumDescriptor {
-	return file_bbq_v1_admin_service_proto_enumTypes[4].Descriptor()
-}
-
-func (Permission) Type() protoreflect.EnumType {
-	return &file_bbq_v1_admin_service_proto_enumTypes[4]
-}
-
-func (x Permission) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use Permission.Descriptor instead.
-func (Permission) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{4}
 }
 
@@ -636,7 +638,7 @@ type CreateQueueRequest struct {
 	Settings *QueueSettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
 	// Dry run: returns the response or error that the call would produce now, and changes nothing.
 	ValidateOnly bool `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	// See `Queue.labels`. An existing queue must have these labels, and may have others.
+	// See `Queue.labels`. An existing queue must have these labels, and may have other labels.
 	Labels        map[string]string `protobuf:"bytes,4,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -963,15 +965,15 @@ type UpdateQueueRequest struct {
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,3,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	// Dry run: returns the response or error that the call would produce now, and changes nothing.
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	// The labels to add or replace; see `Queue.labels`. Other labels stay as they are.
+	// The labels to add or replace; see `Queue.labels`. Other labels are unchanged.
 	Labels map[string]string `protobuf:"bytes,5,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The keys of the labels to remove. Unknown keys are ignored, and `labels` takes precedence.
 	RemoveLabels []string `protobuf:"bytes,6,rep,name=remove_labels,json=removeLabels,proto3" json:"remove_labels,omitempty"`
-	// Makes the update conditional: it fails with ABORTED (LABEL_CHANGED) unless these labels have these values.
+	// Makes the update conditional: the call fails with ABORTED (LABEL_CHANGED) unless these labels have these values.
 	// An empty value also matches a missing label.
 	ExpectedLabels map[string]string `protobuf:"bytes,7,rep,name=expected_labels,json=expectedLabels,proto3" json:"expected_labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// If true, a queue that does not exist is created from all of `settings` and `labels`. The call then needs the
-	// MANAGE permission only if it changes something; otherwise any permission on the queue is enough.
+	// MANAGE permission only to change something; otherwise any permission on the queue is enough.
 	AllowMissing  bool `protobuf:"varint,8,opt,name=allow_missing,json=allowMissing,proto3" json:"allow_missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1281,14 +1283,14 @@ func (x *PurgeQueueResponse) GetPurged() uint64 {
 
 // Selects messages of the request's `queue`. A message must match every field that is set.
 //
-// Each call scans a bounded number of messages. Repeat it with the same selector until `next_page_token` is empty,
-// even after a page without a match. A scan covers only the messages that existed at its first call.
+// Each call scans a bounded number of messages. Repeat the call with the same selector until `next_page_token` is
+// empty, even after a page without a match. A scan covers only the messages that existed at the first call.
 type MessageSelector struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Matches only these sequence numbers: at most `ServerLimits.batch_items`.
 	Sequences []uint64 `protobuf:"varint,1,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
-	// Matches only messages in this state. A dead letter is READY in its dead-letter queue. It matches DEAD if the
-	// request names the queue that it came from, and reaches it through `failed` or `source_queue`.
+	// Matches only messages in this state. A dead letter is READY in the dead-letter queue. A dead letter matches DEAD
+	// if the request names the source queue, and selects the dead letter through `failed` or `source_queue`.
 	State MessageState `protobuf:"varint,2,opt,name=state,proto3,enum=bbq.v1.MessageState" json:"state,omitempty"`
 	// Matches only messages that have all of these attributes: at most 16 entries and 4 KiB in total.
 	Attributes map[string]string `protobuf:"bytes,3,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -1299,11 +1301,12 @@ type MessageSelector struct {
 	// Matches only messages whose last error, body or fairness key contains this text, ignoring the case of ASCII
 	// letters. At most 256 bytes.
 	Search string `protobuf:"bytes,6,opt,name=search,proto3" json:"search,omitempty"`
-	// Matches only dead letters from this queue. If that is the request's `queue`, the scan covers those that are
-	// still pending in it, and then its dead-letter queue. `sequences` are then numbers in the dead-letter queue.
+	// Matches only dead letters from this queue. If `source_queue` equals the request's `queue`, the scan covers the
+	// dead letters that are still pending in the queue, and then the dead-letter queue. `sequences` are then numbers in
+	// the dead-letter queue.
 	SourceQueue string `protobuf:"bytes,7,opt,name=source_queue,json=sourceQueue,proto3" json:"source_queue,omitempty"`
 	// Matches only messages that have failed and are not leased. Without `sequences`, the scan continues with the
-	// queue's dead letters in its dead-letter queue, if the caller may manage that.
+	// queue's dead letters in the dead-letter queue, if the caller may manage the dead-letter queue.
 	Failed        bool `protobuf:"varint,8,opt,name=failed,proto3" json:"failed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1538,18 +1541,18 @@ type PeekedMessage struct {
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// The current state.
 	State MessageState `protobuf:"varint,2,opt,name=state,proto3,enum=bbq.v1.MessageState" json:"state,omitempty"`
-	// The number of attempts counted so far. For a dead letter that has not been delivered from this queue, the
-	// number of attempts in the queue that it came from.
+	// The number of attempts counted so far. For a dead letter that has not been delivered from this queue, the number
+	// of attempts in the source queue.
 	Attempts uint32 `protobuf:"varint,3,opt,name=attempts,proto3" json:"attempts,omitempty"`
-	// When the server first accepted the message. Dead-lettering and redrive do not change it.
+	// When the server first accepted the message. Dead-lettering and redrive do not change this time.
 	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
 	// The message as published.
 	Message *Message `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`
-	// The message's most recent failed attempt. Unset if there was none.
+	// The message's most recent failed attempt. Unset if no attempt has failed.
 	LastFailure *Failure `protobuf:"bytes,6,opt,name=last_failure,json=lastFailure,proto3" json:"last_failure,omitempty"`
 	// Set if the message is a dead letter from another queue.
 	DeadLetter *DeadLetter `protobuf:"bytes,7,opt,name=dead_letter,json=deadLetter,proto3" json:"dead_letter,omitempty"`
-	// When the message's own delay, retry backoff or snooze ends. Unset if it has none.
+	// When the message's own delay, retry backoff or snooze ends. Unset if the message is not waiting for any of these.
 	ReadyAt       *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=ready_at,json=readyAt,proto3" json:"ready_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1641,16 +1644,16 @@ func (x *PeekedMessage) GetReadyAt() *timestamppb.Timestamp {
 	return nil
 }
 
-// The origin of a dead letter, and the reason why it died.
+// The origin of a dead letter, and the reason why the message died.
 type DeadLetter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue in which the message died.
 	SourceQueue string `protobuf:"bytes,1,opt,name=source_queue,json=sourceQueue,proto3" json:"source_queue,omitempty"`
-	// Its sequence number there.
+	// The message's sequence number in that queue.
 	SourceSequence uint64 `protobuf:"varint,2,opt,name=source_sequence,json=sourceSequence,proto3" json:"source_sequence,omitempty"`
 	// The `reason` of the last nack, or `max_attempts`, `nack`, `time_to_live` or `disk_damage`.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// The number of attempts that it used there.
+	// The number of attempts that the message used in the source queue.
 	Attempts      uint32 `protobuf:"varint,4,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1787,1126 +1790,6 @@ func (x *Failure) GetFailedAt() *timestamppb.Timestamp {
 	return nil
 }
 
-type ListOutcomesRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name.
-	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The maximum number of results: at most 1,000. 0 means 100. A page may be short without being the last.
-	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	// `next_page_token` from the previous response; empty for the first page.
-	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListOutcomesRequest) Reset() {
-	*x = ListOutcomesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListOutcomesRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListOutcomesRequest) ProtoMessage() {}
-
-func (x *ListOutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListOutcomesRequest.ProtoReflect.Descriptor instead.
-func (*ListOutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{21}
-}
-
-func (x *ListOutcomesRequest) GetQueue() string {
-	if x != nil {
-		return x.Queue
-	}
-	return ""
-}
-
-func (x *ListOutcomesRequest) GetPageSize() uint32 {
-	if x != nil {
-		return x.PageSize
-	}
-	return 0
-}
-
-func (x *ListOutcomesRequest) GetPageToken() string {
-	if x != nil {
-		return x.PageToken
-	}
-	return ""
-}
-
-type ListOutcomesResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// One page of outcomes, without their `result`. Messages that were purged before their first delivery are not
-	// listed.
-	Outcomes []*MessageStatus `protobuf:"bytes,1,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
-	// The `page_token` for the next page; empty on the last page.
-	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListOutcomesResponse) Reset() {
-	*x = ListOutcomesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListOutcomesResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListOutcomesResponse) ProtoMessage() {}
-
-func (x *ListOutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListOutcomesResponse.ProtoReflect.Descriptor instead.
-func (*ListOutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
-}
-
-func (x *ListOutcomesResponse) GetOutcomes() []*MessageStatus {
-	if x != nil {
-		return x.Outcomes
-	}
-	return nil
-}
-
-func (x *ListOutcomesResponse) GetNextPageToken() string {
-	if x != nil {
-		return x.NextPageToken
-	}
-	return ""
-}
-
-type ListLeasesRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name.
-	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The maximum number of results: at most 1,000. 0 means 100.
-	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	// `next_page_token` from the previous response; empty for the first page.
-	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListLeasesRequest) Reset() {
-	*x = ListLeasesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListLeasesRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListLeasesRequest) ProtoMessage() {}
-
-func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListLeasesRequest.ProtoReflect.Descriptor instead.
-func (*ListLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{23}
-}
-
-func (x *ListLeasesRequest) GetQueue() string {
-	if x != nil {
-		return x.Queue
-	}
-	return ""
-}
-
-func (x *ListLeasesRequest) GetPageSize() uint32 {
-	if x != nil {
-		return x.PageSize
-	}
-	return 0
-}
-
-func (x *ListLeasesRequest) GetPageToken() string {
-	if x != nil {
-		return x.PageToken
-	}
-	return ""
-}
-
-type ListLeasesResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// One page of leases, ordered by sequence number.
-	Leases []*Lease `protobuf:"bytes,1,rep,name=leases,proto3" json:"leases,omitempty"`
-	// The `page_token` for the next page; empty on the last page.
-	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListLeasesResponse) Reset() {
-	*x = ListLeasesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListLeasesResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListLeasesResponse) ProtoMessage() {}
-
-func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListLeasesResponse.ProtoReflect.Descriptor instead.
-func (*ListLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{24}
-}
-
-func (x *ListLeasesResponse) GetLeases() []*Lease {
-	if x != nil {
-		return x.Leases
-	}
-	return nil
-}
-
-func (x *ListLeasesResponse) GetNextPageToken() string {
-	if x != nil {
-		return x.NextPageToken
-	}
-	return ""
-}
-
-// A consumer's lease on one message.
-type Lease struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The sequence number of the message in its queue.
-	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// The attempt number, starting at 1.
-	Attempt uint32 `protobuf:"varint,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// The `consumer_name` from the consumer's request.
-	ConsumerName string `protobuf:"bytes,3,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
-	// The consumer's network address.
-	Peer string `protobuf:"bytes,4,opt,name=peer,proto3" json:"peer,omitempty"`
-	// The consumer's transport: `h3`, `h2`, `h2c`, `h1`, `web` or `sqs`; `node` if a follower forwards its calls.
-	Transport string `protobuf:"bytes,5,opt,name=transport,proto3" json:"transport,omitempty"`
-	// When the lease started.
-	LeasedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=leased_at,json=leasedAt,proto3" json:"leased_at,omitempty"`
-	// When the lease expires unless it is extended.
-	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	// True if the lease was acquired with Receive, and so is not tied to a stream.
-	ViaReceive bool `protobuf:"varint,8,opt,name=via_receive,json=viaReceive,proto3" json:"via_receive,omitempty"`
-	// The `Message.id`. Also empty if the message was not read: a call reads only about 4 MiB of messages, and none
-	// while the server has too many reads in progress.
-	Id string `protobuf:"bytes,9,opt,name=id,proto3" json:"id,omitempty"`
-	// The `Message.kind`. Also empty if the message was not read.
-	Kind          string `protobuf:"bytes,10,opt,name=kind,proto3" json:"kind,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Lease) Reset() {
-	*x = Lease{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Lease) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Lease) ProtoMessage() {}
-
-func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Lease.ProtoReflect.Descriptor instead.
-func (*Lease) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{25}
-}
-
-func (x *Lease) GetSequence() uint64 {
-	if x != nil {
-		return x.Sequence
-	}
-	return 0
-}
-
-func (x *Lease) GetAttempt() uint32 {
-	if x != nil {
-		return x.Attempt
-	}
-	return 0
-}
-
-func (x *Lease) GetConsumerName() string {
-	if x != nil {
-		return x.ConsumerName
-	}
-	return ""
-}
-
-func (x *Lease) GetPeer() string {
-	if x != nil {
-		return x.Peer
-	}
-	return ""
-}
-
-func (x *Lease) GetTransport() string {
-	if x != nil {
-		return x.Transport
-	}
-	return ""
-}
-
-func (x *Lease) GetLeasedAt() *timestamppb.Timestamp {
-	if x != nil {
-		return x.LeasedAt
-	}
-	return nil
-}
-
-func (x *Lease) GetExpiresAt() *timestamppb.Timestamp {
-	if x != nil {
-		return x.ExpiresAt
-	}
-	return nil
-}
-
-func (x *Lease) GetViaReceive() bool {
-	if x != nil {
-		return x.ViaReceive
-	}
-	return false
-}
-
-func (x *Lease) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *Lease) GetKind() string {
-	if x != nil {
-		return x.Kind
-	}
-	return ""
-}
-
-type ListConsumersRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name. Empty means all queues that the caller may manage.
-	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The maximum number of results: at most 1,000. 0 means 100.
-	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	// `next_page_token` from the previous response; empty for the first page.
-	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListConsumersRequest) Reset() {
-	*x = ListConsumersRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListConsumersRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListConsumersRequest) ProtoMessage() {}
-
-func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListConsumersRequest.ProtoReflect.Descriptor instead.
-func (*ListConsumersRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
-}
-
-func (x *ListConsumersRequest) GetQueue() string {
-	if x != nil {
-		return x.Queue
-	}
-	return ""
-}
-
-func (x *ListConsumersRequest) GetPageSize() uint32 {
-	if x != nil {
-		return x.PageSize
-	}
-	return 0
-}
-
-func (x *ListConsumersRequest) GetPageToken() string {
-	if x != nil {
-		return x.PageToken
-	}
-	return ""
-}
-
-type ListConsumersResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// One page of consumers.
-	Consumers []*Consumer `protobuf:"bytes,1,rep,name=consumers,proto3" json:"consumers,omitempty"`
-	// The `page_token` for the next page; empty on the last page.
-	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListConsumersResponse) Reset() {
-	*x = ListConsumersResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListConsumersResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListConsumersResponse) ProtoMessage() {}
-
-func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListConsumersResponse.ProtoReflect.Descriptor instead.
-func (*ListConsumersResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
-}
-
-func (x *ListConsumersResponse) GetConsumers() []*Consumer {
-	if x != nil {
-		return x.Consumers
-	}
-	return nil
-}
-
-func (x *ListConsumersResponse) GetNextPageToken() string {
-	if x != nil {
-		return x.NextPageToken
-	}
-	return ""
-}
-
-// A Subscribe stream, or a Receive call that is waiting.
-type Consumer struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name.
-	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The `consumer_name` from the consumer's request.
-	ConsumerName string `protobuf:"bytes,2,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
-	// The consumer's network address.
-	Peer string `protobuf:"bytes,3,opt,name=peer,proto3" json:"peer,omitempty"`
-	// The consumer's transport: `h3`, `h2`, `h2c`, `h1`, `web` or `sqs`; `node` if a follower forwards its calls.
-	Transport string `protobuf:"bytes,4,opt,name=transport,proto3" json:"transport,omitempty"`
-	// When the stream or call started.
-	ConnectedAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=connected_at,json=connectedAt,proto3" json:"connected_at,omitempty"`
-	// True for a Receive call.
-	ViaReceive bool `protobuf:"varint,6,opt,name=via_receive,json=viaReceive,proto3" json:"via_receive,omitempty"`
-	// The number of messages that the consumer has asked to hold at once.
-	MaxInFlight uint32 `protobuf:"varint,7,opt,name=max_in_flight,json=maxInFlight,proto3" json:"max_in_flight,omitempty"`
-	// The number of messages that it holds.
-	Leased uint32 `protobuf:"varint,8,opt,name=leased,proto3" json:"leased,omitempty"`
-	// Their total size, in bytes.
-	LeasedBytes uint64 `protobuf:"varint,9,opt,name=leased_bytes,json=leasedBytes,proto3" json:"leased_bytes,omitempty"`
-	// The sequence numbers of the first of them: at most 10.
-	Sequences []uint64 `protobuf:"varint,10,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
-	// True while its worker gets only a few messages, because it keeps failing or has let a lease expire.
-	Throttled     bool `protobuf:"varint,11,opt,name=throttled,proto3" json:"throttled,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Consumer) Reset() {
-	*x = Consumer{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Consumer) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Consumer) ProtoMessage() {}
-
-func (x *Consumer) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
-func (*Consumer) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
-}
-
-func (x *Consumer) GetQueue() string {
-	if x != nil {
-		return x.Queue
-	}
-	return ""
-}
-
-func (x *Consumer) GetConsumerName() string {
-	if x != nil {
-		return x.ConsumerName
-	}
-	return ""
-}
-
-func (x *Consumer) GetPeer() string {
-	if x != nil {
-		return x.Peer
-	}
-	return ""
-}
-
-func (x *Consumer) GetTransport() string {
-	if x != nil {
-		return x.Transport
-	}
-	return ""
-}
-
-func (x *Consumer) GetConnectedAt() *timestamppb.Timestamp {
-	if x != nil {
-		return x.ConnectedAt
-	}
-	return nil
-}
-
-func (x *Consumer) GetViaReceive() bool {
-	if x != nil {
-		return x.ViaReceive
-	}
-	return false
-}
-
-func (x *Consumer) GetMaxInFlight() uint32 {
-	if x != nil {
-		return x.MaxInFlight
-	}
-	return 0
-}
-
-func (x *Consumer) GetLeased() uint32 {
-	if x != nil {
-		return x.Leased
-	}
-	return 0
-}
-
-func (x *Consumer) GetLeasedBytes() uint64 {
-	if x != nil {
-		return x.LeasedBytes
-	}
-	return 0
-}
-
-func (x *Consumer) GetSequences() []uint64 {
-	if x != nil {
-		return x.Sequences
-	}
-	return nil
-}
-
-func (x *Consumer) GetThrottled() bool {
-	if x != nil {
-		return x.Throttled
-	}
-	return false
-}
-
-type ListFailuresRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name.
-	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Its `failed` is implied. Default: all failed messages.
-	Selector *MessageSelector `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
-	// `next_page_token` from the previous response; empty for the first call.
-	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListFailuresRequest) Reset() {
-	*x = ListFailuresRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListFailuresRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListFailuresRequest) ProtoMessage() {}
-
-func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListFailuresRequest.ProtoReflect.Descriptor instead.
-func (*ListFailuresRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{29}
-}
-
-func (x *ListFailuresRequest) GetQueue() string {
-	if x != nil {
-		return x.Queue
-	}
-	return ""
-}
-
-func (x *ListFailuresRequest) GetSelector() *MessageSelector {
-	if x != nil {
-		return x.Selector
-	}
-	return nil
-}
-
-func (x *ListFailuresRequest) GetPageToken() string {
-	if x != nil {
-		return x.PageToken
-	}
-	return ""
-}
-
-type ListFailuresResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The groups in the part that this call has scanned, largest first: at most 100. A group can recur on
-	// later pages; add up its counts by `id`.
-	Groups []*FailureGroup `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
-	// The `page_token` that continues the scan; empty once everything has been scanned.
-	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// The queue's dead-letter queue. Empty if it has none yet, or the caller may not manage it.
-	DeadLetterQueue string `protobuf:"bytes,3,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
-}
-
-func (x *ListFailuresResponse) Reset() {
-	*x = ListFailuresResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListFailuresResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListFailuresResponse) ProtoMessage() {}
-
-func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
-func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{30}
-}
-
-func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
-	if x != nil {
-		return x.Groups
-	}
-	return nil
-}
-
-func (x *ListFailuresResponse) GetNextPageToken() string {
-	if x != nil {
-		return x.NextPageToken
-	}
-	return ""
-}
-
-func (x *ListFailuresResponse) GetDeadLetterQueue() string {
-	if x != nil {
-		return x.DeadLetterQueue
-	}
-	return ""
-}
-
-// The failed messages whose errors have the same summary.
-type FailureGroup struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Identifies the group in a `MessageSelector`. It depends only on `summary`.
-	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The first line of the error, with `*` for the words that tend to vary, such as numbers and addresses.
-	Summary string `protobuf:"bytes,2,opt,name=summary,proto3" json:"summary,omitempty"`
-	// The number of messages that wait for a retry.
-	Retrying uint64 `protobuf:"varint,3,opt,name=retrying,proto3" json:"retrying,omitempty"`
-	// The number of dead letters.
-	Dead uint64 `protobuf:"varint,4,opt,name=dead,proto3" json:"dead,omitempty"`
-	// The messages that failed last, latest first: up to 3, or up to 50 if the selector has a `group_id`.
-	Examples      []*FailedMessage `protobuf:"bytes,5,rep,name=examples,proto3" json:"examples,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FailureGroup) Reset() {
-	*x = FailureGroup{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FailureGroup) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FailureGroup) ProtoMessage() {}
-
-func (x *FailureGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
-func (*FailureGroup) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{31}
-}
-
-func (x *FailureGroup) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *FailureGroup) GetSummary() string {
-	if x != nil {
-		return x.Summary
-	}
-	return ""
-}
-
-func (x *FailureGroup) GetRetrying() uint64 {
-	if x != nil {
-		return x.Retrying
-	}
-	return 0
-}
-
-func (x *FailureGroup) GetDead() uint64 {
-	if x != nil {
-		return x.Dead
-	}
-	return 0
-}
-
-func (x *FailureGroup) GetExamples() []*FailedMessage {
-	if x != nil {
-		return x.Examples
-	}
-	return nil
-}
-
-// A message that waits for a retry, or is a dead letter.
-type FailedMessage struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue that holds the message now, which can be the dead-letter queue.
-	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Its sequence number there.
-	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// True for a dead letter.
-	Dead bool `protobuf:"varint,3,opt,name=dead,proto3" json:"dead,omitempty"`
-	// The number of attempts that it has used.
-	Attempts uint32 `protobuf:"varint,4,opt,name=attempts,proto3" json:"attempts,omitempty"`
-	// The last failure, with the whole error text. For a message that expired, `error` is `time_to_live`.
-	Failure *Failure `protobuf:"bytes,5,opt,name=failure,proto3" json:"failure,omitempty"`
-	// When the backoff ends. Unset if it has ended, and for a dead letter.
-	RetryAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=retry_at,json=retryAt,proto3" json:"retry_at,omitempty"`
-	// The first 256 bytes of the body.
-	BodyPrefix []byte `protobuf:"bytes,7,opt,name=body_prefix,json=bodyPrefix,proto3" json:"body_prefix,omitempty"`
-	// The `Message.id`.
-	Id string `protobuf:"bytes,8,opt,name=id,proto3" json:"id,omitempty"`
-	// The `Message.kind`.
-	Kind          string `protobuf:"bytes,9,opt,name=kind,proto3" json:"kind,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FailedMessage) Reset() {
-	*x = FailedMessage{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FailedMessage) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FailedMessage) ProtoMessage() {}
-
-func (x *FailedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FailedMessage.ProtoReflect.Descriptor instead.
-func (*FailedMessage) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
-}
-
-func (x *FailedMessage) GetQueue() string {
-	if x != nil {
-		return x.Queue
-	}
-	return ""
-}
-
-func (x *FailedMessage) GetSequence() uint64 {
-	if x != nil {
-		return x.Sequence
-	}
-	return 0
-}
-
-func (x *FailedMessage) GetDead() bool {
-	if x != nil {
-		return x.Dead
-	}
-	return false
-}
-
-func (x *FailedMessage) GetAttempts() uint32 {
-	if x != nil {
-		return x.Attempts
-	}
-	return 0
-}
-
-func (x *FailedMessage) GetFailure() *Failure {
-	if x != nil {
-		return x.Failure
-	}
-	return nil
-}
-
-func (x *FailedMessage) GetRetryAt() *timestamppb.Timestamp {
-	if x != nil {
-		return x.RetryAt
-	}
-	return nil
-}
-
-func (x *FailedMessage) GetBodyPrefix() []byte {
-	if x != nil {
-		return x.BodyPrefix
-	}
-	return nil
-}
-
-func (x *FailedMessage) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *FailedMessage) GetKind() string {
-	if x != nil {
-		return x.Kind
-	}
-	return ""
-}
-
-type ExplainDeliveryRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue or topic to explain. Required.
-	//
-	// Types that are valid to be assigned to Target:
-	//
-	//	*ExplainDeliveryRequest_Queue
-	//	*ExplainDeliveryRequest_Topic
-	Target isExplainDeliveryRequest_Target `protobuf_oneof:"target"`
-	// The sequence number of the message. 0 explains the queue as a whole. For queues only.
-	Sequence uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// The routing key of the message. For topics only.
-	RoutingKey string `protobuf:"bytes,4,opt,name=routing_key,json=routingKey,proto3" json:"routing_key,omitempty"`
-	// The attributes of the message: at most 16 entries and 4 KiB in total. For topics only.
-	Attributes    map[string]string `protobuf:"bytes,5,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExplainDeliveryRequest) Reset() {
-	*x = ExplainDeliveryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExplainDeliveryRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExplainDeliveryRequest) ProtoMessage() {}
-
-func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExplainDeliveryRequest.ProtoReflect.Descriptor instead.
-func (*ExplainDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
-}
-
-func (x *ExplainDeliveryRequest) GetTarget() isExplainDeliveryRequest_Target {
-	if x != nil {
-		return x.Target
-	}
-	return nil
-}
-
-func (x *ExplainDeliveryRequest) GetQueue() string {
-	if x != nil {
-		if x, ok := x.Target.(*ExplainDeliveryRequest_Queue); ok {
-			return x.Queue
-		}
-	}
-	return ""
-}
-
-func (x *ExplainDeliveryRequest) GetTopic() string {
-	if x != nil {
-		if x, ok := x.Target.(*ExplainDeliveryRequest_Topic); ok {
-			return x.Topic
-		}
-	}
-	return ""
-}
-
-func (x *ExplainDeliveryRequest) GetSequence() uint64 {
-	if x != nil {
-		return x.Sequence
-	}
-	return 0
-}
-
-func (x *ExplainDeliveryRequest) GetRoutingKey() string {
-	if x != nil {
-		return x.RoutingKey
-	}
-	return ""
-}
-
-func (x *ExplainDeliveryRequest) GetAttributes() map[string]string {
-	if x != nil {
-		return x.Attributes
-	}
-	return nil
-}
-
-type isExplainDeliveryRequest_Target interface {
-	isExplainDeliveryRequest_Target()
-}
-
-type ExplainDeliveryRequest_Queue struct {
-	// The queue name.
-	Queue string `protobuf:"bytes,1,opt,name=queue,proto3,oneof"`
-}
-
-type ExplainDeliveryRequest_Topic struct {
-	// The topic name. Explains where it would route a message with `routing_key` and `attributes`.
-	Topic string `protobuf:"bytes,2,opt,name=topic,proto3,oneof"`
-}
-
-func (*ExplainDeliveryRequest_Queue) isExplainDeliveryRequest_Target() {}
-
-func (*ExplainDeliveryRequest_Topic) isExplainDeliveryRequest_Target() {}
-
-type ExplainDeliveryResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The reason why delivery is blocked.
-	BlockedReason BlockedReason `protobuf:"varint,1,opt,name=blocked_reason,json=blockedReason,proto3,enum=bbq.v1.BlockedReason" json:"blocked_reason,omitempty"`
-	// A human-readable description with the relevant names, counts and times, the last failure of a waiting
-	// message, and what has gone wrong in the queue in the last minutes. A new leader does not know the latter.
-	Explanation string `protobuf:"bytes,2,opt,name=explanation,proto3" json:"explanation,omitempty"`
-	// A suggested remedy; empty if no action is needed.
-	Advice        string `protobuf:"bytes,3,opt,name=advice,proto3" json:"advice,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExplainDeliveryResponse) Reset() {
-	*x = ExplainDeliveryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExplainDeliveryResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExplainDeliveryResponse) ProtoMessage() {}
-
-func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExplainDeliveryResponse.ProtoReflect.Descriptor instead.
-func (*ExplainDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
-}
-
-func (x *ExplainDeliveryResponse) GetBlockedReason() BlockedReason {
-	if x != nil {
-		return x.BlockedReason
-	}
-	return BlockedReason_BLOCKED_REASON_UNSPECIFIED
-}
-
-func (x *ExplainDeliveryResponse) GetExplanation() string {
-	if x != nil {
-		return x.Explanation
-	}
-	return ""
-}
-
-func (x *ExplainDeliveryResponse) GetAdvice() string {
-	if x != nil {
-		return x.Advice
-	}
-	return ""
-}
-
 type DeleteMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
@@ -2921,7 +1804,7 @@ type DeleteMessagesRequest struct {
 
 func (x *DeleteMessagesRequest) Reset() {
 	*x = DeleteMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2933,7 +1816,7 @@ func (x *DeleteMessagesRequest) String() string {
 func (*DeleteMessagesRequest) ProtoMessage() {}
 
 func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2946,7 +1829,7 @@ func (x *DeleteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DeleteMessagesRequest) GetQueue() string {
@@ -2974,9 +1857,10 @@ type DeleteMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of messages that this call deleted.
 	Deleted uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	// The `page_token` that continues the scan; empty once it is complete.
+	// The `page_token` that continues the scan; empty once the scan is complete.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Those of `selector.sequences` that this call did not find, or that do not match the selector's other fields.
+	// The numbers in `selector.sequences` that this call did not find, or that do not match the selector's other
+	// fields.
 	Missing       []uint64 `protobuf:"varint,3,rep,packed,name=missing,proto3" json:"missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2984,7 +1868,7 @@ type DeleteMessagesResponse struct {
 
 func (x *DeleteMessagesResponse) Reset() {
 	*x = DeleteMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2996,7 +1880,7 @@ func (x *DeleteMessagesResponse) String() string {
 func (*DeleteMessagesResponse) ProtoMessage() {}
 
 func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3009,7 +1893,7 @@ func (x *DeleteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*DeleteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DeleteMessagesResponse) GetDeleted() uint64 {
@@ -3037,7 +1921,7 @@ type PromoteMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Required, with at least one field set. Its `state` must be SCHEDULED, RETRYING or unset.
+	// Required, with at least one field set. `selector.state` must be SCHEDULED, RETRYING or unset.
 	Selector *MessageSelector `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
 	// `next_page_token` from the previous response; empty for the first call.
 	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
@@ -3047,7 +1931,7 @@ type PromoteMessagesRequest struct {
 
 func (x *PromoteMessagesRequest) Reset() {
 	*x = PromoteMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3059,7 +1943,7 @@ func (x *PromoteMessagesRequest) String() string {
 func (*PromoteMessagesRequest) ProtoMessage() {}
 
 func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3072,7 +1956,7 @@ func (x *PromoteMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMessagesRequest.ProtoReflect.Descriptor instead.
 func (*PromoteMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PromoteMessagesRequest) GetQueue() string {
@@ -3100,9 +1984,10 @@ type PromoteMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of messages that this call made ready.
 	Promoted uint64 `protobuf:"varint,1,opt,name=promoted,proto3" json:"promoted,omitempty"`
-	// The `page_token` that continues the scan; empty once it is complete.
+	// The `page_token` that continues the scan; empty once the scan is complete.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Those of `selector.sequences` that this call did not find, or that do not match the selector's other fields.
+	// The numbers in `selector.sequences` that this call did not find, or that do not match the selector's other
+	// fields.
 	Missing []uint64 `protobuf:"varint,3,rep,packed,name=missing,proto3" json:"missing,omitempty"`
 	// The selected messages that this call left unchanged, with one entry per reason.
 	Skipped       []*SkippedMessages `protobuf:"bytes,4,rep,name=skipped,proto3" json:"skipped,omitempty"`
@@ -3112,7 +1997,7 @@ type PromoteMessagesResponse struct {
 
 func (x *PromoteMessagesResponse) Reset() {
 	*x = PromoteMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3124,7 +2009,7 @@ func (x *PromoteMessagesResponse) String() string {
 func (*PromoteMessagesResponse) ProtoMessage() {}
 
 func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3137,7 +2022,7 @@ func (x *PromoteMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteMessagesResponse.ProtoReflect.Descriptor instead.
 func (*PromoteMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PromoteMessagesResponse) GetPromoted() uint64 {
@@ -3171,17 +2056,16 @@ func (x *PromoteMessagesResponse) GetSkipped() []*SkippedMessages {
 type RedriveMessagesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue to scan, usually a dead-letter queue. To move the dead letters of `jobs` back without naming its
-	// dead-letter queue, set both this and `selector.source_queue` to `jobs`.
+	// dead-letter queue, set both `queue` and `selector.source_queue` to `jobs`.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Default: all messages. With `failed` and no `target_queue`, the call retries the queue's failures: it ends
-	// their backoff, or moves them back if they are dead letters. Those whose backoff is already over are
-	// not counted.
+	// Default: all messages. With `failed` and no `target_queue`, the call retries the queue's failures: retrying
+	// messages become ready, and dead letters move back. Messages whose backoff is already over are not counted.
 	Selector *MessageSelector `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
 	// `next_page_token` from the previous response; empty for the first call.
 	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// The destination: another queue in the same namespace. Empty means each message's source queue.
 	TargetQueue string `protobuf:"bytes,4,opt,name=target_queue,json=targetQueue,proto3" json:"target_queue,omitempty"`
-	// The maximum number of messages that this call moves or promotes. 0 leaves that to the server.
+	// The maximum number of messages that this call moves or promotes. 0 lets the server choose.
 	MaxMessages   uint64 `protobuf:"varint,5,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3189,7 +2073,7 @@ type RedriveMessagesRequest struct {
 
 func (x *RedriveMessagesRequest) Reset() {
 	*x = RedriveMessagesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3201,7 +2085,7 @@ func (x *RedriveMessagesRequest) String() string {
 func (*RedriveMessagesRequest) ProtoMessage() {}
 
 func (x *RedriveMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3214,7 +2098,7 @@ func (x *RedriveMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveMessagesRequest.ProtoReflect.Descriptor instead.
 func (*RedriveMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RedriveMessagesRequest) GetQueue() string {
@@ -3256,18 +2140,19 @@ type RedriveMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of messages that this call moved.
 	Moved uint64 `protobuf:"varint,1,opt,name=moved,proto3" json:"moved,omitempty"`
-	// The `page_token` that continues the scan; empty once it is complete.
+	// The `page_token` that continues the scan; empty once the scan is complete.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Those of `selector.sequences` that this call did not find, or that do not match the selector's other fields.
+	// The numbers in `selector.sequences` that this call did not find, or that do not match the selector's other
+	// fields.
 	Missing []uint64 `protobuf:"varint,3,rep,packed,name=missing,proto3" json:"missing,omitempty"`
 	// The selected messages that this call left unchanged, with one entry per reason.
 	Skipped []*SkippedMessages `protobuf:"bytes,4,rep,name=skipped,proto3" json:"skipped,omitempty"`
-	// The number of failed messages that were still in their queue, and whose backoff this call ended.
+	// The number of failed messages that were still in the source queue, and whose backoff this call ended.
 	Promoted uint64 `protobuf:"varint,5,opt,name=promoted,proto3" json:"promoted,omitempty"`
-	// The queue that this call scanned last. Empty if that would be a dead-letter queue that does not exist yet.
+	// The queue that this call scanned last. Empty if the scan reached a dead-letter queue that does not exist yet.
 	Queue string `protobuf:"bytes,6,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Advice for a person, if the call looked for dead letters in a queue that is no dead-letter queue, and moved
-	// none. Otherwise empty. The wording may change.
+	// Advice for a person, if the call looked for dead letters in a queue that is not a dead-letter queue, and moved no
+	// message. Otherwise empty. The wording may change.
 	Advice        string `protobuf:"bytes,7,opt,name=advice,proto3" json:"advice,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3275,7 +2160,7 @@ type RedriveMessagesResponse struct {
 
 func (x *RedriveMessagesResponse) Reset() {
 	*x = RedriveMessagesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3287,7 +2172,7 @@ func (x *RedriveMessagesResponse) String() string {
 func (*RedriveMessagesResponse) ProtoMessage() {}
 
 func (x *RedriveMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3300,7 +2185,7 @@ func (x *RedriveMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveMessagesResponse.ProtoReflect.Descriptor instead.
 func (*RedriveMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RedriveMessagesResponse) GetMoved() uint64 {
@@ -3365,7 +2250,7 @@ type SkippedMessages struct {
 
 func (x *SkippedMessages) Reset() {
 	*x = SkippedMessages{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3377,7 +2262,7 @@ func (x *SkippedMessages) String() string {
 func (*SkippedMessages) ProtoMessage() {}
 
 func (x *SkippedMessages) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3390,7 +2275,7 @@ func (x *SkippedMessages) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkippedMessages.ProtoReflect.Descriptor instead.
 func (*SkippedMessages) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SkippedMessages) GetReason() SkipReason {
@@ -3407,7 +2292,7 @@ func (x *SkippedMessages) GetCount() uint64 {
 	return 0
 }
 
-// A topic, which copies published messages to the queues that are bound to it.
+// A topic, which copies published messages to the queues that have a matching binding.
 type Topic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The topic name, in the same format as a queue name.
@@ -3422,7 +2307,7 @@ type Topic struct {
 
 func (x *Topic) Reset() {
 	*x = Topic{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3434,7 +2319,7 @@ func (x *Topic) String() string {
 func (*Topic) ProtoMessage() {}
 
 func (x *Topic) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3447,7 +2332,7 @@ func (x *Topic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topic.ProtoReflect.Descriptor instead.
 func (*Topic) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Topic) GetName() string {
@@ -3487,7 +2372,7 @@ type Binding struct {
 
 func (x *Binding) Reset() {
 	*x = Binding{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3499,7 +2384,7 @@ func (x *Binding) String() string {
 func (*Binding) ProtoMessage() {}
 
 func (x *Binding) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3512,7 +2397,7 @@ func (x *Binding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Binding.ProtoReflect.Descriptor instead.
 func (*Binding) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Binding) GetQueue() string {
@@ -3546,7 +2431,7 @@ type CreateTopicRequest struct {
 
 func (x *CreateTopicRequest) Reset() {
 	*x = CreateTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3558,7 +2443,7 @@ func (x *CreateTopicRequest) String() string {
 func (*CreateTopicRequest) ProtoMessage() {}
 
 func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3571,7 +2456,7 @@ func (x *CreateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicRequest.ProtoReflect.Descriptor instead.
 func (*CreateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CreateTopicRequest) GetName() string {
@@ -3591,7 +2476,7 @@ type CreateTopicResponse struct {
 
 func (x *CreateTopicResponse) Reset() {
 	*x = CreateTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3603,7 +2488,7 @@ func (x *CreateTopicResponse) String() string {
 func (*CreateTopicResponse) ProtoMessage() {}
 
 func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3616,7 +2501,7 @@ func (x *CreateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopicResponse.ProtoReflect.Descriptor instead.
 func (*CreateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CreateTopicResponse) GetTopic() *Topic {
@@ -3638,7 +2523,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3650,7 +2535,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3663,7 +2548,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListTopicsRequest) GetPageSize() uint32 {
@@ -3692,7 +2577,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3704,7 +2589,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3717,7 +2602,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -3744,7 +2629,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3756,7 +2641,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3769,7 +2654,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -3787,7 +2672,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3799,7 +2684,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3812,7 +2697,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
 }
 
 type CreateBindingRequest struct {
@@ -3827,7 +2712,7 @@ type CreateBindingRequest struct {
 
 func (x *CreateBindingRequest) Reset() {
 	*x = CreateBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3839,7 +2724,7 @@ func (x *CreateBindingRequest) String() string {
 func (*CreateBindingRequest) ProtoMessage() {}
 
 func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3852,7 +2737,7 @@ func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingRequest.ProtoReflect.Descriptor instead.
 func (*CreateBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CreateBindingRequest) GetTopic() string {
@@ -3877,7 +2762,7 @@ type CreateBindingResponse struct {
 
 func (x *CreateBindingResponse) Reset() {
 	*x = CreateBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3889,7 +2774,7 @@ func (x *CreateBindingResponse) String() string {
 func (*CreateBindingResponse) ProtoMessage() {}
 
 func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3902,14 +2787,14 @@ func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingResponse.ProtoReflect.Descriptor instead.
 func (*CreateBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
 }
 
 type DeleteBindingRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The topic name.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The binding to delete, exactly as it was created.
+	// The binding to delete, exactly as created.
 	Binding       *Binding `protobuf:"bytes,2,opt,name=binding,proto3" json:"binding,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3917,7 +2802,7 @@ type DeleteBindingRequest struct {
 
 func (x *DeleteBindingRequest) Reset() {
 	*x = DeleteBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3929,7 +2814,7 @@ func (x *DeleteBindingRequest) String() string {
 func (*DeleteBindingRequest) ProtoMessage() {}
 
 func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3942,7 +2827,7 @@ func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingRequest.ProtoReflect.Descriptor instead.
 func (*DeleteBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DeleteBindingRequest) GetTopic() string {
@@ -3967,7 +2852,7 @@ type DeleteBindingResponse struct {
 
 func (x *DeleteBindingResponse) Reset() {
 	*x = DeleteBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3979,7 +2864,7 @@ func (x *DeleteBindingResponse) String() string {
 func (*DeleteBindingResponse) ProtoMessage() {}
 
 func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3992,35 +2877,35 @@ func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingResponse.ProtoReflect.Descriptor instead.
 func (*DeleteBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
 }
 
 // The configuration of a schedule.
 type ScheduleSpec struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Five fields: minute, hour, day of month, month and day of week (0 or 7 is Sunday). A sixth field in front
-	// gives the second. Aliases such as `@daily` work too. If both kinds of day are restricted, the day of week
-	// must start with `+`, and both must match. `@every 1h30m` is an interval of 1 s to 365 days, in the units `d`,
-	// `h`, `m` and `s`. It fires at the multiples of the interval since the Unix epoch, whatever the `time_zone`.
-	// At most 256 bytes. Required.
+	// Five fields: minute, hour, day of month, month and day of week (0 or 7 is Sunday). A sixth field in front gives
+	// the second. Aliases such as `@daily` work too. If both kinds of day are restricted, the day of week must start
+	// with `+`, and both must match. `@every 1h30m` is an interval of 1 s to 365 days, in the units `d`, `h`, `m` and
+	// `s`. The schedule then fires at the multiples of the interval since the Unix epoch, whatever the `time_zone`. At
+	// most 256 bytes. Required.
 	Cron string `protobuf:"bytes,1,opt,name=cron,proto3" json:"cron,omitempty"`
-	// An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field matches every hour, the
-	// schedule follows the clock through a change to or from summer time. Otherwise a time that the change
-	// skips fires at the moment of the change, and a time that it repeats fires only the first time.
+	// An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. If the hour field matches every hour, the schedule
+	// follows the clock through a change to or from summer time. Otherwise a time that the change skips fires at the
+	// moment of the change, and a time that the change repeats fires only the first time.
 	TimeZone string `protobuf:"bytes,2,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
-	// The queue to publish to. It must exist, and be in the namespace of the schedule. Required.
+	// The queue to publish to. The queue must exist, and be in the namespace of the schedule. Required.
 	Queue string `protobuf:"bytes,3,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The message to publish: at most 16 KiB, without a `deduplication_id` or `deliver_at`. The server adds the
 	// attributes `bbq-schedule` (the name) and `bbq-scheduled-at` (the time, in RFC 3339). With an `id`, runs never
-	// overlap: a time is skipped while the last run is unfinished or, with REPLACE, one run waits for it. Default:
-	// an empty message.
+	// overlap: a time is skipped while the last run is unfinished or, with REPLACE, one run waits for the unfinished
+	// run. Default: an empty message.
 	Message *Message `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
 	// The policy for missed times. Default: FIRE_ONCE.
 	Missed MissedPolicy `protobuf:"varint,5,opt,name=missed,proto3,enum=bbq.v1.MissedPolicy" json:"missed,omitempty"`
-	// A time is missed if its message could not be published for this long, because the server was down or the
-	// queue did not accept it. Until then, each time fires, however late. 1 s to 30 days. Default: 10 s.
+	// A time is missed if the message could not be published for this long, because the server was down or the queue
+	// refused the message. Until then, each time fires, however late. 1 s to 30 days. Default: 10 s.
 	MissedAfter *durationpb.Duration `protobuf:"bytes,6,opt,name=missed_after,json=missedAfter,proto3" json:"missed_after,omitempty"`
-	// If true, the schedule does not fire, and its times do not count as missed.
+	// If true, the schedule does not fire, and the skipped times do not count as missed.
 	Paused        bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4028,7 +2913,7 @@ type ScheduleSpec struct {
 
 func (x *ScheduleSpec) Reset() {
 	*x = ScheduleSpec{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4040,7 +2925,7 @@ func (x *ScheduleSpec) String() string {
 func (*ScheduleSpec) ProtoMessage() {}
 
 func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4053,7 +2938,7 @@ func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleSpec.ProtoReflect.Descriptor instead.
 func (*ScheduleSpec) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ScheduleSpec) GetCron() string {
@@ -4119,14 +3004,14 @@ type Schedule struct {
 	NextRuns []*timestamppb.Timestamp `protobuf:"bytes,4,rep,name=next_runs,json=nextRuns,proto3" json:"next_runs,omitempty"`
 	// The same times on the clock of the schedule's time zone, in RFC 3339.
 	NextRunsLocal []string `protobuf:"bytes,5,rep,name=next_runs_local,json=nextRunsLocal,proto3" json:"next_runs_local,omitempty"`
-	// When the schedule last published its message. Unset if it never has.
+	// When the schedule last published its message. Unset if that has never happened.
 	LastFiredAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=last_fired_at,json=lastFiredAt,proto3" json:"last_fired_at,omitempty"`
-	// The number of messages that it has published.
+	// The number of messages that the schedule has published.
 	Fired uint64 `protobuf:"varint,7,opt,name=fired,proto3" json:"fired,omitempty"`
-	// The number of times for which it has published nothing, because they were missed or the last run was
-	// unfinished. At most 100 are counted for one outage.
+	// The number of times for which the schedule has published nothing, because the time was missed or the last run was
+	// unfinished. At most 100 times are counted for one outage.
 	Skipped uint64 `protobuf:"varint,8,opt,name=skipped,proto3" json:"skipped,omitempty"`
-	// When the schedule last skipped a time. Unset if it never has.
+	// When the schedule last skipped a time. Unset if that has never happened.
 	LastSkippedAt *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=last_skipped_at,json=lastSkippedAt,proto3" json:"last_skipped_at,omitempty"`
 	// The reason why the schedule cannot publish, and the remedy. Empty if nothing is wrong.
 	Problem       string `protobuf:"bytes,10,opt,name=problem,proto3" json:"problem,omitempty"`
@@ -4136,7 +3021,7 @@ type Schedule struct {
 
 func (x *Schedule) Reset() {
 	*x = Schedule{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4148,7 +3033,7 @@ func (x *Schedule) String() string {
 func (*Schedule) ProtoMessage() {}
 
 func (x *Schedule) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4161,7 +3046,7 @@ func (x *Schedule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Schedule.ProtoReflect.Descriptor instead.
 func (*Schedule) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Schedule) GetName() string {
@@ -4248,7 +3133,7 @@ type CreateScheduleRequest struct {
 
 func (x *CreateScheduleRequest) Reset() {
 	*x = CreateScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4260,7 +3145,7 @@ func (x *CreateScheduleRequest) String() string {
 func (*CreateScheduleRequest) ProtoMessage() {}
 
 func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4273,7 +3158,7 @@ func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateScheduleRequest.ProtoReflect.Descriptor instead.
 func (*CreateScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *CreateScheduleRequest) GetName() string {
@@ -4307,7 +3192,7 @@ type CreateScheduleResponse struct {
 
 func (x *CreateScheduleResponse) Reset() {
 	*x = CreateScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4319,7 +3204,7 @@ func (x *CreateScheduleResponse) String() string {
 func (*CreateScheduleResponse) ProtoMessage() {}
 
 func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4332,7 +3217,7 @@ func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateScheduleResponse.ProtoReflect.Descriptor instead.
 func (*CreateScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *CreateScheduleResponse) GetSchedule() *Schedule {
@@ -4352,7 +3237,7 @@ type GetScheduleRequest struct {
 
 func (x *GetScheduleRequest) Reset() {
 	*x = GetScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4364,7 +3249,7 @@ func (x *GetScheduleRequest) String() string {
 func (*GetScheduleRequest) ProtoMessage() {}
 
 func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4377,7 +3262,7 @@ func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetScheduleRequest.ProtoReflect.Descriptor instead.
 func (*GetScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *GetScheduleRequest) GetName() string {
@@ -4397,7 +3282,7 @@ type GetScheduleResponse struct {
 
 func (x *GetScheduleResponse) Reset() {
 	*x = GetScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4409,7 +3294,7 @@ func (x *GetScheduleResponse) String() string {
 func (*GetScheduleResponse) ProtoMessage() {}
 
 func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4422,7 +3307,7 @@ func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetScheduleResponse.ProtoReflect.Descriptor instead.
 func (*GetScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GetScheduleResponse) GetSchedule() *Schedule {
@@ -4446,7 +3331,7 @@ type ListSchedulesRequest struct {
 
 func (x *ListSchedulesRequest) Reset() {
 	*x = ListSchedulesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4458,7 +3343,7 @@ func (x *ListSchedulesRequest) String() string {
 func (*ListSchedulesRequest) ProtoMessage() {}
 
 func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4471,7 +3356,7 @@ func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSchedulesRequest.ProtoReflect.Descriptor instead.
 func (*ListSchedulesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ListSchedulesRequest) GetPageSize() uint32 {
@@ -4507,7 +3392,7 @@ type ListSchedulesResponse struct {
 
 func (x *ListSchedulesResponse) Reset() {
 	*x = ListSchedulesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4519,7 +3404,7 @@ func (x *ListSchedulesResponse) String() string {
 func (*ListSchedulesResponse) ProtoMessage() {}
 
 func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4532,7 +3417,7 @@ func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSchedulesResponse.ProtoReflect.Descriptor instead.
 func (*ListSchedulesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ListSchedulesResponse) GetSchedules() []*Schedule {
@@ -4568,7 +3453,7 @@ type UpdateScheduleRequest struct {
 
 func (x *UpdateScheduleRequest) Reset() {
 	*x = UpdateScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4580,7 +3465,7 @@ func (x *UpdateScheduleRequest) String() string {
 func (*UpdateScheduleRequest) ProtoMessage() {}
 
 func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4593,7 +3478,7 @@ func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateScheduleRequest.ProtoReflect.Descriptor instead.
 func (*UpdateScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *UpdateScheduleRequest) GetName() string {
@@ -4641,7 +3526,7 @@ type UpdateScheduleResponse struct {
 
 func (x *UpdateScheduleResponse) Reset() {
 	*x = UpdateScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4653,7 +3538,7 @@ func (x *UpdateScheduleResponse) String() string {
 func (*UpdateScheduleResponse) ProtoMessage() {}
 
 func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4666,7 +3551,7 @@ func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateScheduleResponse.ProtoReflect.Descriptor instead.
 func (*UpdateScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *UpdateScheduleResponse) GetSchedule() *Schedule {
@@ -4686,7 +3571,7 @@ type DeleteScheduleRequest struct {
 
 func (x *DeleteScheduleRequest) Reset() {
 	*x = DeleteScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4698,7 +3583,7 @@ func (x *DeleteScheduleRequest) String() string {
 func (*DeleteScheduleRequest) ProtoMessage() {}
 
 func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4711,7 +3596,7 @@ func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteScheduleRequest.ProtoReflect.Descriptor instead.
 func (*DeleteScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *DeleteScheduleRequest) GetName() string {
@@ -4729,7 +3614,7 @@ type DeleteScheduleResponse struct {
 
 func (x *DeleteScheduleResponse) Reset() {
 	*x = DeleteScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4741,7 +3626,7 @@ func (x *DeleteScheduleResponse) String() string {
 func (*DeleteScheduleResponse) ProtoMessage() {}
 
 func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4754,7 +3639,7 @@ func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteScheduleResponse.ProtoReflect.Descriptor instead.
 func (*DeleteScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
 }
 
 type RunScheduleRequest struct {
@@ -4767,7 +3652,7 @@ type RunScheduleRequest struct {
 
 func (x *RunScheduleRequest) Reset() {
 	*x = RunScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4779,7 +3664,7 @@ func (x *RunScheduleRequest) String() string {
 func (*RunScheduleRequest) ProtoMessage() {}
 
 func (x *RunScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4792,7 +3677,7 @@ func (x *RunScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunScheduleRequest.ProtoReflect.Descriptor instead.
 func (*RunScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *RunScheduleRequest) GetName() string {
@@ -4806,8 +3691,8 @@ type RunScheduleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The sequence number of the message in the schedule's queue.
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// True if nothing was published, because the message with the schedule's `id` is unfinished. `sequence` is then
-	// that message's.
+	// True if nothing was published, because the message with the schedule's `id` is unfinished. `sequence` is then the
+	// unfinished message's sequence number.
 	Duplicate     bool `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4815,7 +3700,7 @@ type RunScheduleResponse struct {
 
 func (x *RunScheduleResponse) Reset() {
 	*x = RunScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4827,7 +3712,7 @@ func (x *RunScheduleResponse) String() string {
 func (*RunScheduleResponse) ProtoMessage() {}
 
 func (x *RunScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4840,7 +3725,7 @@ func (x *RunScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunScheduleResponse.ProtoReflect.Descriptor instead.
 func (*RunScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RunScheduleResponse) GetSequence() uint64 {
@@ -4857,415 +3742,6 @@ func (x *RunScheduleResponse) GetDuplicate() bool {
 	return false
 }
 
-type GetStatsHistoryRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name. Empty means the sum of all queues that the caller may access.
-	Queue         string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *GetStatsHistoryRequest) Reset() {
-	*x = GetStatsHistoryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GetStatsHistoryRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GetStatsHistoryRequest) ProtoMessage() {}
-
-func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GetStatsHistoryRequest.ProtoReflect.Descriptor instead.
-func (*GetStatsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
-}
-
-func (x *GetStatsHistoryRequest) GetQueue() string {
-	if x != nil {
-		return x.Queue
-	}
-	return ""
-}
-
-type GetStatsHistoryResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Consecutive intervals, oldest first: at most 360. The last is still in progress. The leader keeps the
-	// history in memory, so it begins again after a restart or a change of leader.
-	Intervals []*StatsInterval `protobuf:"bytes,1,rep,name=intervals,proto3" json:"intervals,omitempty"`
-	// The length of an interval: 10 s.
-	Interval *durationpb.Duration `protobuf:"bytes,2,opt,name=interval,proto3" json:"interval,omitempty"`
-	// True if some activity is missing, because more queues were active than the server keeps a history for.
-	Incomplete    bool `protobuf:"varint,3,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *GetStatsHistoryResponse) Reset() {
-	*x = GetStatsHistoryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GetStatsHistoryResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GetStatsHistoryResponse) ProtoMessage() {}
-
-func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GetStatsHistoryResponse.ProtoReflect.Descriptor instead.
-func (*GetStatsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
-}
-
-func (x *GetStatsHistoryResponse) GetIntervals() []*StatsInterval {
-	if x != nil {
-		return x.Intervals
-	}
-	return nil
-}
-
-func (x *GetStatsHistoryResponse) GetInterval() *durationpb.Duration {
-	if x != nil {
-		return x.Interval
-	}
-	return nil
-}
-
-func (x *GetStatsHistoryResponse) GetIncomplete() bool {
-	if x != nil {
-		return x.Incomplete
-	}
-	return false
-}
-
-// The activity during one interval.
-type StatsInterval struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// When the interval started.
-	StartedAt *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
-	// The number of messages published.
-	Published uint64 `protobuf:"varint,2,opt,name=published,proto3" json:"published,omitempty"`
-	// The number of messages acked.
-	Acked uint64 `protobuf:"varint,3,opt,name=acked,proto3" json:"acked,omitempty"`
-	// The number of failed attempts: nacks, expired leases, timeouts and crashes.
-	Failed uint64 `protobuf:"varint,4,opt,name=failed,proto3" json:"failed,omitempty"`
-	// The number of messages in any state at the end of the interval.
-	Depth         uint64 `protobuf:"varint,5,opt,name=depth,proto3" json:"depth,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StatsInterval) Reset() {
-	*x = StatsInterval{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StatsInterval) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StatsInterval) ProtoMessage() {}
-
-func (x *StatsInterval) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StatsInterval.ProtoReflect.Descriptor instead.
-func (*StatsInterval) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
-}
-
-func (x *StatsInterval) GetStartedAt() *timestamppb.Timestamp {
-	if x != nil {
-		return x.StartedAt
-	}
-	return nil
-}
-
-func (x *StatsInterval) GetPublished() uint64 {
-	if x != nil {
-		return x.Published
-	}
-	return 0
-}
-
-func (x *StatsInterval) GetAcked() uint64 {
-	if x != nil {
-		return x.Acked
-	}
-	return 0
-}
-
-func (x *StatsInterval) GetFailed() uint64 {
-	if x != nil {
-		return x.Failed
-	}
-	return 0
-}
-
-func (x *StatsInterval) GetDepth() uint64 {
-	if x != nil {
-		return x.Depth
-	}
-	return 0
-}
-
-type WatchStatsRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name. Empty means all queues that the caller may access.
-	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The time between reports: 100 ms to 1 h. Default: 1 s. The first report is sent immediately.
-	Interval *durationpb.Duration `protobuf:"bytes,2,opt,name=interval,proto3" json:"interval,omitempty"`
-	// Reports only queues whose name starts with this prefix. Cannot be combined with `queue`.
-	Prefix        string `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *WatchStatsRequest) Reset() {
-	*x = WatchStatsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *WatchStatsRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*WatchStatsRequest) ProtoMessage() {}
-
-func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use WatchStatsRequest.ProtoReflect.Descriptor instead.
-func (*WatchStatsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
-}
-
-func (x *WatchStatsRequest) GetQueue() string {
-	if x != nil {
-		return x.Queue
-	}
-	return ""
-}
-
-func (x *WatchStatsRequest) GetInterval() *durationpb.Duration {
-	if x != nil {
-		return x.Interval
-	}
-	return nil
-}
-
-func (x *WatchStatsRequest) GetPrefix() string {
-	if x != nil {
-		return x.Prefix
-	}
-	return ""
-}
-
-type WatchStatsResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// When the statistics were sampled.
-	SampledAt *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=sampled_at,json=sampledAt,proto3" json:"sampled_at,omitempty"`
-	// One report per queue, ordered by name: at most 1,000.
-	Queues []*QueueReport `protobuf:"bytes,2,rep,name=queues,proto3" json:"queues,omitempty"`
-	// True if more than 1,000 queues matched.
-	Truncated     bool `protobuf:"varint,3,opt,name=truncated,proto3" json:"truncated,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *WatchStatsResponse) Reset() {
-	*x = WatchStatsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *WatchStatsResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*WatchStatsResponse) ProtoMessage() {}
-
-func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use WatchStatsResponse.ProtoReflect.Descriptor instead.
-func (*WatchStatsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
-}
-
-func (x *WatchStatsResponse) GetSampledAt() *timestamppb.Timestamp {
-	if x != nil {
-		return x.SampledAt
-	}
-	return nil
-}
-
-func (x *WatchStatsResponse) GetQueues() []*QueueReport {
-	if x != nil {
-		return x.Queues
-	}
-	return nil
-}
-
-func (x *WatchStatsResponse) GetTruncated() bool {
-	if x != nil {
-		return x.Truncated
-	}
-	return false
-}
-
-// A queue's statistics, and its rates since the previous report. Rates are 0 in the first report.
-type QueueReport struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The queue name.
-	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The current statistics. When several queues are watched, `oldest_published_at` can be unset until it has
-	// been read from disk.
-	Stats *QueueStats `protobuf:"bytes,2,opt,name=stats,proto3" json:"stats,omitempty"`
-	// Messages published per second.
-	PublishedPerSecond float64 `protobuf:"fixed64,3,opt,name=published_per_second,json=publishedPerSecond,proto3" json:"published_per_second,omitempty"`
-	// Messages delivered per second, including redeliveries.
-	DeliveredPerSecond float64 `protobuf:"fixed64,4,opt,name=delivered_per_second,json=deliveredPerSecond,proto3" json:"delivered_per_second,omitempty"`
-	// Messages acked per second.
-	AckedPerSecond float64 `protobuf:"fixed64,5,opt,name=acked_per_second,json=ackedPerSecond,proto3" json:"acked_per_second,omitempty"`
-	// Messages redelivered per second.
-	RedeliveredPerSecond float64 `protobuf:"fixed64,6,opt,name=redelivered_per_second,json=redeliveredPerSecond,proto3" json:"redelivered_per_second,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
-}
-
-func (x *QueueReport) Reset() {
-	*x = QueueReport{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *QueueReport) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*QueueReport) ProtoMessage() {}
-
-func (x *QueueReport) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use QueueReport.ProtoReflect.Descriptor instead.
-func (*QueueReport) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
-}
-
-func (x *QueueReport) GetQueue() string {
-	if x != nil {
-		return x.Queue
-	}
-	return ""
-}
-
-func (x *QueueReport) GetStats() *QueueStats {
-	if x != nil {
-		return x.Stats
-	}
-	return nil
-}
-
-func (x *QueueReport) GetPublishedPerSecond() float64 {
-	if x != nil {
-		return x.PublishedPerSecond
-	}
-	return 0
-}
-
-func (x *QueueReport) GetDeliveredPerSecond() float64 {
-	if x != nil {
-		return x.DeliveredPerSecond
-	}
-	return 0
-}
-
-func (x *QueueReport) GetAckedPerSecond() float64 {
-	if x != nil {
-		return x.AckedPerSecond
-	}
-	return 0
-}
-
-func (x *QueueReport) GetRedeliveredPerSecond() float64 {
-	if x != nil {
-		return x.RedeliveredPerSecond
-	}
-	return 0
-}
-
 // A permission on a set of queues and topics.
 type Grant struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5279,7 +3755,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5291,7 +3767,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5304,7 +3780,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *Grant) GetPermission() Permission {
@@ -5324,7 +3800,7 @@ func (x *Grant) GetQueuePattern() string {
 // A token, without its secret.
 type Token struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The unique ID. It is not secret.
+	// The unique ID. The ID is not secret.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The name given at creation. Tokens with the same name share limits, sessions and idempotency IDs.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
@@ -5332,11 +3808,12 @@ type Token struct {
 	Grants []*Grant `protobuf:"bytes,3,rep,name=grants,proto3" json:"grants,omitempty"`
 	// When the token was created.
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	// When the token expires; unset if it never does.
+	// When the token expires; unset if the token never expires.
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	// The client certificate identity that the token applies to; empty for a token with a secret.
 	CertificateName string `protobuf:"bytes,6,opt,name=certificate_name,json=certificateName,proto3" json:"certificate_name,omitempty"`
-	// When a call last used the token; unset if none has. After a crash, this can be up to an hour out of date.
+	// When a call last used the token; unset if the token is unused. After a crash, this time can be up to an hour out
+	// of date.
 	LastUsedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=last_used_at,json=lastUsedAt,proto3" json:"last_used_at,omitempty"`
 	// Set if the token is an access key for the SQS endpoint.
 	Sqs           *SqsAccess `protobuf:"bytes,8,opt,name=sqs,proto3" json:"sqs,omitempty"`
@@ -5346,7 +3823,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5358,7 +3835,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5371,7 +3848,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Token) GetId() string {
@@ -5433,7 +3910,7 @@ func (x *Token) GetSqs() *SqsAccess {
 // Makes a token an access key, which signs requests to the SQS endpoint and works nowhere else.
 type SqsAccess struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The namespace whose queues the key uses: its queue `jobs` is `NAMESPACE/jobs`, also in grants. Empty means
+	// The namespace whose queues the key uses: the key's queue `jobs` is `NAMESPACE/jobs`, also in grants. Empty means
 	// the default namespace.
 	Namespace     string `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -5442,7 +3919,7 @@ type SqsAccess struct {
 
 func (x *SqsAccess) Reset() {
 	*x = SqsAccess{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5454,7 +3931,7 @@ func (x *SqsAccess) String() string {
 func (*SqsAccess) ProtoMessage() {}
 
 func (x *SqsAccess) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5467,7 +3944,7 @@ func (x *SqsAccess) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqsAccess.ProtoReflect.Descriptor instead.
 func (*SqsAccess) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SqsAccess) GetNamespace() string {
@@ -5483,7 +3960,7 @@ type CreateTokenRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The token's permissions: 1 to 100 grants.
 	Grants []*Grant `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
-	// The token's lifetime. Unset means the longest that `auth.token_ttl_max_ms` allows, which is unlimited by
+	// The token's lifetime. Unset means the longest lifetime that `auth.token_ttl_max_ms` allows, which is unlimited by
 	// default.
 	TimeToLive *durationpb.Duration `protobuf:"bytes,3,opt,name=time_to_live,json=timeToLive,proto3" json:"time_to_live,omitempty"`
 	// If set, the token has no secret and applies to clients whose certificate has this SPIFFE ID or DNS name.
@@ -5498,7 +3975,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5510,7 +3987,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5523,7 +4000,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *CreateTokenRequest) GetName() string {
@@ -5565,10 +4042,10 @@ type CreateTokenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new token.
 	Token *Token `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
-	// The value for the `authorization: Bearer <secret>` header. The server stores only its hash. For an SQS key,
-	// the secret access key.
+	// The value for the `authorization: Bearer <secret>` header. The server stores only a hash of the secret. For an
+	// SQS key, the secret access key.
 	Secret string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
-	// For an SQS key, the access key ID. The server stores only its hash, so it cannot show it again.
+	// For an SQS key, the access key ID. The server stores only a hash, and cannot show the ID again.
 	AccessKeyId   string `protobuf:"bytes,3,opt,name=access_key_id,json=accessKeyId,proto3" json:"access_key_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5576,7 +4053,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5588,7 +4065,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5601,7 +4078,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *CreateTokenResponse) GetToken() *Token {
@@ -5637,7 +4114,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5649,7 +4126,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5662,7 +4139,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ListTokensRequest) GetPageSize() uint32 {
@@ -5691,7 +4168,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5703,7 +4180,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5716,7 +4193,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListTokensResponse) GetTokens() []*Token {
@@ -5745,7 +4222,7 @@ type RotateTokenRequest struct {
 
 func (x *RotateTokenRequest) Reset() {
 	*x = RotateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5757,7 +4234,7 @@ func (x *RotateTokenRequest) String() string {
 func (*RotateTokenRequest) ProtoMessage() {}
 
 func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5770,7 +4247,7 @@ func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenRequest.ProtoReflect.Descriptor instead.
 func (*RotateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *RotateTokenRequest) GetId() string {
@@ -5791,7 +4268,7 @@ type RotateTokenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new token.
 	Token *Token `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
-	// The new token's secret. The server stores only its hash.
+	// The new token's secret. The server stores only a hash of the secret.
 	Secret string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
 	// For an SQS key, the new access key ID.
 	AccessKeyId   string `protobuf:"bytes,3,opt,name=access_key_id,json=accessKeyId,proto3" json:"access_key_id,omitempty"`
@@ -5801,7 +4278,7 @@ type RotateTokenResponse struct {
 
 func (x *RotateTokenResponse) Reset() {
 	*x = RotateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5813,7 +4290,7 @@ func (x *RotateTokenResponse) String() string {
 func (*RotateTokenResponse) ProtoMessage() {}
 
 func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5826,7 +4303,7 @@ func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenResponse.ProtoReflect.Descriptor instead.
 func (*RotateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *RotateTokenResponse) GetToken() *Token {
@@ -5860,7 +4337,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5872,7 +4349,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5885,7 +4362,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -5897,7 +4374,7 @@ func (x *RevokeTokenRequest) GetId() string {
 
 type RevokeTokenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The schedules that the token has last created or changed: at most 1,000. They keep publishing.
+	// The schedules that the token has last created or changed: at most 1,000. These schedules keep publishing.
 	Schedules     []string `protobuf:"bytes,1,rep,name=schedules,proto3" json:"schedules,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5905,7 +4382,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5917,7 +4394,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5930,7 +4407,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *RevokeTokenResponse) GetSchedules() []string {
@@ -5940,6 +4417,1654 @@ func (x *RevokeTokenResponse) GetSchedules() []string {
 	return nil
 }
 
+type BackupRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackupRequest) Reset() {
+	*x = BackupRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackupRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackupRequest) ProtoMessage() {}
+
+func (x *BackupRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
+func (*BackupRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
+}
+
+type BackupResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The next chunk of the backup file.
+	Data []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
+	// The current estimate of the file size, in bytes.
+	TotalBytes    uint64 `protobuf:"varint,2,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackupResponse) Reset() {
+	*x = BackupResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackupResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackupResponse) ProtoMessage() {}
+
+func (x *BackupResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackupResponse.ProtoReflect.Descriptor instead.
+func (*BackupResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
+}
+
+func (x *BackupResponse) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+func (x *BackupResponse) GetTotalBytes() uint64 {
+	if x != nil {
+		return x.TotalBytes
+	}
+	return 0
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ListLeasesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The maximum number of results: at most 1,000. 0 means 100.
+	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// `next_page_token` from the previous response; empty for the first page.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLeasesRequest) Reset() {
+	*x = ListLeasesRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLeasesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLeasesRequest) ProtoMessage() {}
+
+func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLeasesRequest.ProtoReflect.Descriptor instead.
+func (*ListLeasesRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
+}
+
+func (x *ListLeasesRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *ListLeasesRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListLeasesRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ListLeasesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One page of leases, ordered by sequence number.
+	Leases []*Lease `protobuf:"bytes,1,rep,name=leases,proto3" json:"leases,omitempty"`
+	// The `page_token` for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLeasesResponse) Reset() {
+	*x = ListLeasesResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLeasesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLeasesResponse) ProtoMessage() {}
+
+func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLeasesResponse.ProtoReflect.Descriptor instead.
+func (*ListLeasesResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
+}
+
+func (x *ListLeasesResponse) GetLeases() []*Lease {
+	if x != nil {
+		return x.Leases
+	}
+	return nil
+}
+
+func (x *ListLeasesResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+// A consumer's lease on one message.
+//
+// Unstable: may change in a minor release before 1.0.
+type Lease struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The sequence number of the message in its queue.
+	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// The attempt number, starting at 1.
+	Attempt uint32 `protobuf:"varint,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// The `consumer_name` from the consumer's request.
+	ConsumerName string `protobuf:"bytes,3,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
+	// The consumer's network address.
+	Peer string `protobuf:"bytes,4,opt,name=peer,proto3" json:"peer,omitempty"`
+	// The consumer's transport: `h3`, `h2`, `h2c`, `h1`, `web` or `sqs`.
+	Transport string `protobuf:"bytes,5,opt,name=transport,proto3" json:"transport,omitempty"`
+	// When the lease started.
+	LeasedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=leased_at,json=leasedAt,proto3" json:"leased_at,omitempty"`
+	// When the lease expires unless extended.
+	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	// True if the lease was acquired with Receive, and so is not tied to a stream.
+	ViaReceive bool `protobuf:"varint,8,opt,name=via_receive,json=viaReceive,proto3" json:"via_receive,omitempty"`
+	// The `Message.id`. Also empty if the message was not read: a call reads only about 4 MiB of messages, and no
+	// messages while the server has too many reads in progress.
+	Id string `protobuf:"bytes,9,opt,name=id,proto3" json:"id,omitempty"`
+	// The `Message.kind`. Also empty if the message was not read.
+	Kind          string `protobuf:"bytes,10,opt,name=kind,proto3" json:"kind,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Lease) Reset() {
+	*x = Lease{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Lease) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Lease) ProtoMessage() {}
+
+func (x *Lease) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Lease.ProtoReflect.Descriptor instead.
+func (*Lease) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
+}
+
+func (x *Lease) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *Lease) GetAttempt() uint32 {
+	if x != nil {
+		return x.Attempt
+	}
+	return 0
+}
+
+func (x *Lease) GetConsumerName() string {
+	if x != nil {
+		return x.ConsumerName
+	}
+	return ""
+}
+
+func (x *Lease) GetPeer() string {
+	if x != nil {
+		return x.Peer
+	}
+	return ""
+}
+
+func (x *Lease) GetTransport() string {
+	if x != nil {
+		return x.Transport
+	}
+	return ""
+}
+
+func (x *Lease) GetLeasedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LeasedAt
+	}
+	return nil
+}
+
+func (x *Lease) GetExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpiresAt
+	}
+	return nil
+}
+
+func (x *Lease) GetViaReceive() bool {
+	if x != nil {
+		return x.ViaReceive
+	}
+	return false
+}
+
+func (x *Lease) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Lease) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ListOutcomesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The maximum number of results: at most 1,000. 0 means 100. A page may be short without being the last.
+	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// `next_page_token` from the previous response; empty for the first page.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListOutcomesRequest) Reset() {
+	*x = ListOutcomesRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListOutcomesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListOutcomesRequest) ProtoMessage() {}
+
+func (x *ListOutcomesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListOutcomesRequest.ProtoReflect.Descriptor instead.
+func (*ListOutcomesRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
+}
+
+func (x *ListOutcomesRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *ListOutcomesRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListOutcomesRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ListOutcomesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One page of outcomes, without the `result` field. Messages that were purged before the first delivery are not
+	// listed.
+	Outcomes []*MessageStatus `protobuf:"bytes,1,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
+	// The `page_token` for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListOutcomesResponse) Reset() {
+	*x = ListOutcomesResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListOutcomesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListOutcomesResponse) ProtoMessage() {}
+
+func (x *ListOutcomesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListOutcomesResponse.ProtoReflect.Descriptor instead.
+func (*ListOutcomesResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
+}
+
+func (x *ListOutcomesResponse) GetOutcomes() []*MessageStatus {
+	if x != nil {
+		return x.Outcomes
+	}
+	return nil
+}
+
+func (x *ListOutcomesResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ListConsumersRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name. Empty means all queues that the caller may manage.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The maximum number of results: at most 1,000. 0 means 100.
+	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// `next_page_token` from the previous response; empty for the first page.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListConsumersRequest) Reset() {
+	*x = ListConsumersRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListConsumersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListConsumersRequest) ProtoMessage() {}
+
+func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListConsumersRequest.ProtoReflect.Descriptor instead.
+func (*ListConsumersRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
+}
+
+func (x *ListConsumersRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *ListConsumersRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListConsumersRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ListConsumersResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One page of consumers.
+	Consumers []*Consumer `protobuf:"bytes,1,rep,name=consumers,proto3" json:"consumers,omitempty"`
+	// The `page_token` for the next page; empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListConsumersResponse) Reset() {
+	*x = ListConsumersResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListConsumersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListConsumersResponse) ProtoMessage() {}
+
+func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListConsumersResponse.ProtoReflect.Descriptor instead.
+func (*ListConsumersResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
+}
+
+func (x *ListConsumersResponse) GetConsumers() []*Consumer {
+	if x != nil {
+		return x.Consumers
+	}
+	return nil
+}
+
+func (x *ListConsumersResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+// A Subscribe stream, or a Receive call that is waiting.
+//
+// Unstable: may change in a minor release before 1.0.
+type Consumer struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The `consumer_name` from the consumer's request.
+	ConsumerName string `protobuf:"bytes,2,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
+	// The consumer's network address.
+	Peer string `protobuf:"bytes,3,opt,name=peer,proto3" json:"peer,omitempty"`
+	// The consumer's transport: `h3`, `h2`, `h2c`, `h1`, `web` or `sqs`.
+	Transport string `protobuf:"bytes,4,opt,name=transport,proto3" json:"transport,omitempty"`
+	// When the stream or call started.
+	ConnectedAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=connected_at,json=connectedAt,proto3" json:"connected_at,omitempty"`
+	// True for a Receive call.
+	ViaReceive bool `protobuf:"varint,6,opt,name=via_receive,json=viaReceive,proto3" json:"via_receive,omitempty"`
+	// The number of messages that the consumer has asked to hold at once.
+	MaxInFlight uint32 `protobuf:"varint,7,opt,name=max_in_flight,json=maxInFlight,proto3" json:"max_in_flight,omitempty"`
+	// The number of messages that the consumer holds.
+	Leased uint32 `protobuf:"varint,8,opt,name=leased,proto3" json:"leased,omitempty"`
+	// The total size of the held messages, in bytes.
+	LeasedBytes uint64 `protobuf:"varint,9,opt,name=leased_bytes,json=leasedBytes,proto3" json:"leased_bytes,omitempty"`
+	// The sequence numbers of the first held messages: at most 10.
+	Sequences []uint64 `protobuf:"varint,10,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
+	// True while the consumer's worker gets only a few messages, because the worker keeps failing or has let a lease
+	// expire.
+	Throttled     bool `protobuf:"varint,11,opt,name=throttled,proto3" json:"throttled,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Consumer) Reset() {
+	*x = Consumer{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Consumer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Consumer) ProtoMessage() {}
+
+func (x *Consumer) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
+func (*Consumer) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
+}
+
+func (x *Consumer) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *Consumer) GetConsumerName() string {
+	if x != nil {
+		return x.ConsumerName
+	}
+	return ""
+}
+
+func (x *Consumer) GetPeer() string {
+	if x != nil {
+		return x.Peer
+	}
+	return ""
+}
+
+func (x *Consumer) GetTransport() string {
+	if x != nil {
+		return x.Transport
+	}
+	return ""
+}
+
+func (x *Consumer) GetConnectedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ConnectedAt
+	}
+	return nil
+}
+
+func (x *Consumer) GetViaReceive() bool {
+	if x != nil {
+		return x.ViaReceive
+	}
+	return false
+}
+
+func (x *Consumer) GetMaxInFlight() uint32 {
+	if x != nil {
+		return x.MaxInFlight
+	}
+	return 0
+}
+
+func (x *Consumer) GetLeased() uint32 {
+	if x != nil {
+		return x.Leased
+	}
+	return 0
+}
+
+func (x *Consumer) GetLeasedBytes() uint64 {
+	if x != nil {
+		return x.LeasedBytes
+	}
+	return 0
+}
+
+func (x *Consumer) GetSequences() []uint64 {
+	if x != nil {
+		return x.Sequences
+	}
+	return nil
+}
+
+func (x *Consumer) GetThrottled() bool {
+	if x != nil {
+		return x.Throttled
+	}
+	return false
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ListFailuresRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// `selector.failed` is implied. Default: all failed messages.
+	Selector *MessageSelector `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
+	// `next_page_token` from the previous response; empty for the first call.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListFailuresRequest) Reset() {
+	*x = ListFailuresRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListFailuresRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListFailuresRequest) ProtoMessage() {}
+
+func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListFailuresRequest.ProtoReflect.Descriptor instead.
+func (*ListFailuresRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
+}
+
+func (x *ListFailuresRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *ListFailuresRequest) GetSelector() *MessageSelector {
+	if x != nil {
+		return x.Selector
+	}
+	return nil
+}
+
+func (x *ListFailuresRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ListFailuresResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The groups in the part that this call has scanned, largest first: at most 100. A group can recur on later pages;
+	// add up the counts by `id`.
+	Groups []*FailureGroup `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
+	// The `page_token` that continues the scan; empty once everything has been scanned.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The queue's dead-letter queue. Empty if the dead-letter queue does not exist yet, or the caller may not manage
+	// the dead-letter queue.
+	DeadLetterQueue string `protobuf:"bytes,3,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *ListFailuresResponse) Reset() {
+	*x = ListFailuresResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListFailuresResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListFailuresResponse) ProtoMessage() {}
+
+func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
+func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
+}
+
+func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *ListFailuresResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *ListFailuresResponse) GetDeadLetterQueue() string {
+	if x != nil {
+		return x.DeadLetterQueue
+	}
+	return ""
+}
+
+// The failed messages whose errors have the same summary.
+//
+// Unstable: may change in a minor release before 1.0.
+type FailureGroup struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Identifies the group in a `MessageSelector`. The ID depends only on `summary`.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The first line of the error, with `*` for the words that tend to vary, such as numbers and addresses.
+	Summary string `protobuf:"bytes,2,opt,name=summary,proto3" json:"summary,omitempty"`
+	// The number of messages that wait for a retry.
+	Retrying uint64 `protobuf:"varint,3,opt,name=retrying,proto3" json:"retrying,omitempty"`
+	// The number of dead letters.
+	Dead uint64 `protobuf:"varint,4,opt,name=dead,proto3" json:"dead,omitempty"`
+	// The messages that failed last, latest first: up to 3, or up to 50 if the selector has a `group_id`.
+	Examples      []*FailedMessage `protobuf:"bytes,5,rep,name=examples,proto3" json:"examples,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailureGroup) Reset() {
+	*x = FailureGroup{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailureGroup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailureGroup) ProtoMessage() {}
+
+func (x *FailureGroup) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
+func (*FailureGroup) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
+}
+
+func (x *FailureGroup) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *FailureGroup) GetSummary() string {
+	if x != nil {
+		return x.Summary
+	}
+	return ""
+}
+
+func (x *FailureGroup) GetRetrying() uint64 {
+	if x != nil {
+		return x.Retrying
+	}
+	return 0
+}
+
+func (x *FailureGroup) GetDead() uint64 {
+	if x != nil {
+		return x.Dead
+	}
+	return 0
+}
+
+func (x *FailureGroup) GetExamples() []*FailedMessage {
+	if x != nil {
+		return x.Examples
+	}
+	return nil
+}
+
+// A message that waits for a retry, or is a dead letter.
+//
+// Unstable: may change in a minor release before 1.0.
+type FailedMessage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue that holds the message now, which can be the dead-letter queue.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The message's sequence number in that queue.
+	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// True for a dead letter.
+	Dead bool `protobuf:"varint,3,opt,name=dead,proto3" json:"dead,omitempty"`
+	// The number of attempts that the message has used.
+	Attempts uint32 `protobuf:"varint,4,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	// The last failure, with the whole error text. For a message that expired, `error` is `time_to_live`.
+	Failure *Failure `protobuf:"bytes,5,opt,name=failure,proto3" json:"failure,omitempty"`
+	// When the backoff ends. Unset if the backoff has ended, and for a dead letter.
+	RetryAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=retry_at,json=retryAt,proto3" json:"retry_at,omitempty"`
+	// The first 256 bytes of the body.
+	BodyPrefix []byte `protobuf:"bytes,7,opt,name=body_prefix,json=bodyPrefix,proto3" json:"body_prefix,omitempty"`
+	// The `Message.id`.
+	Id string `protobuf:"bytes,8,opt,name=id,proto3" json:"id,omitempty"`
+	// The `Message.kind`.
+	Kind          string `protobuf:"bytes,9,opt,name=kind,proto3" json:"kind,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailedMessage) Reset() {
+	*x = FailedMessage{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailedMessage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailedMessage) ProtoMessage() {}
+
+func (x *FailedMessage) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailedMessage.ProtoReflect.Descriptor instead.
+func (*FailedMessage) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
+}
+
+func (x *FailedMessage) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *FailedMessage) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *FailedMessage) GetDead() bool {
+	if x != nil {
+		return x.Dead
+	}
+	return false
+}
+
+func (x *FailedMessage) GetAttempts() uint32 {
+	if x != nil {
+		return x.Attempts
+	}
+	return 0
+}
+
+func (x *FailedMessage) GetFailure() *Failure {
+	if x != nil {
+		return x.Failure
+	}
+	return nil
+}
+
+func (x *FailedMessage) GetRetryAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.RetryAt
+	}
+	return nil
+}
+
+func (x *FailedMessage) GetBodyPrefix() []byte {
+	if x != nil {
+		return x.BodyPrefix
+	}
+	return nil
+}
+
+func (x *FailedMessage) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *FailedMessage) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type ExplainDeliveryRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue or topic to explain. Required.
+	//
+	// Types that are valid to be assigned to Target:
+	//
+	//	*ExplainDeliveryRequest_Queue
+	//	*ExplainDeliveryRequest_Topic
+	Target isExplainDeliveryRequest_Target `protobuf_oneof:"target"`
+	// The sequence number of the message. 0 explains the queue as a whole. For queues only.
+	Sequence uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// The routing key of the message. For topics only.
+	RoutingKey string `protobuf:"bytes,4,opt,name=routing_key,json=routingKey,proto3" json:"routing_key,omitempty"`
+	// The attributes of the message: at most 16 entries and 4 KiB in total. For topics only.
+	Attributes    map[string]string `protobuf:"bytes,5,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainDeliveryRequest) Reset() {
+	*x = ExplainDeliveryRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainDeliveryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainDeliveryRequest) ProtoMessage() {}
+
+func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainDeliveryRequest.ProtoReflect.Descriptor instead.
+func (*ExplainDeliveryRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
+}
+
+func (x *ExplainDeliveryRequest) GetTarget() isExplainDeliveryRequest_Target {
+	if x != nil {
+		return x.Target
+	}
+	return nil
+}
+
+func (x *ExplainDeliveryRequest) GetQueue() string {
+	if x != nil {
+		if x, ok := x.Target.(*ExplainDeliveryRequest_Queue); ok {
+			return x.Queue
+		}
+	}
+	return ""
+}
+
+func (x *ExplainDeliveryRequest) GetTopic() string {
+	if x != nil {
+		if x, ok := x.Target.(*ExplainDeliveryRequest_Topic); ok {
+			return x.Topic
+		}
+	}
+	return ""
+}
+
+func (x *ExplainDeliveryRequest) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *ExplainDeliveryRequest) GetRoutingKey() string {
+	if x != nil {
+		return x.RoutingKey
+	}
+	return ""
+}
+
+func (x *ExplainDeliveryRequest) GetAttributes() map[string]string {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
+type isExplainDeliveryRequest_Target interface {
+	isExplainDeliveryRequest_Target()
+}
+
+type ExplainDeliveryRequest_Queue struct {
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3,oneof"`
+}
+
+type ExplainDeliveryRequest_Topic struct {
+	// The topic name. Explains where the topic would route a message with `routing_key` and `attributes`.
+	Topic string `protobuf:"bytes,2,opt,name=topic,proto3,oneof"`
+}
+
+func (*ExplainDeliveryRequest_Queue) isExplainDeliveryRequest_Target() {}
+
+func (*ExplainDeliveryRequest_Topic) isExplainDeliveryRequest_Target() {}
+
+// Unstable: may change in a minor release before 1.0.
+type ExplainDeliveryResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The reason why delivery is blocked.
+	BlockedReason BlockedReason `protobuf:"varint,1,opt,name=blocked_reason,json=blockedReason,proto3,enum=bbq.v1.BlockedReason" json:"blocked_reason,omitempty"`
+	// A human-readable description with the relevant names, counts and times, the last failure of a waiting message,
+	// and the queue's problems of the last minutes. A new leader does not know the earlier problems.
+	Explanation string `protobuf:"bytes,2,opt,name=explanation,proto3" json:"explanation,omitempty"`
+	// A suggested remedy; empty if no action is needed.
+	Advice        string `protobuf:"bytes,3,opt,name=advice,proto3" json:"advice,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainDeliveryResponse) Reset() {
+	*x = ExplainDeliveryResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainDeliveryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainDeliveryResponse) ProtoMessage() {}
+
+func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainDeliveryResponse.ProtoReflect.Descriptor instead.
+func (*ExplainDeliveryResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
+}
+
+func (x *ExplainDeliveryResponse) GetBlockedReason() BlockedReason {
+	if x != nil {
+		return x.BlockedReason
+	}
+	return BlockedReason_BLOCKED_REASON_UNSPECIFIED
+}
+
+func (x *ExplainDeliveryResponse) GetExplanation() string {
+	if x != nil {
+		return x.Explanation
+	}
+	return ""
+}
+
+func (x *ExplainDeliveryResponse) GetAdvice() string {
+	if x != nil {
+		return x.Advice
+	}
+	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type GetStatsHistoryRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name. Empty means the sum of all queues that the caller may access, except dead-letter queues.
+	Queue         string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetStatsHistoryRequest) Reset() {
+	*x = GetStatsHistoryRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetStatsHistoryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetStatsHistoryRequest) ProtoMessage() {}
+
+func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetStatsHistoryRequest.ProtoReflect.Descriptor instead.
+func (*GetStatsHistoryRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
+}
+
+func (x *GetStatsHistoryRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type GetStatsHistoryResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Consecutive intervals, oldest first: at most 360. The last interval is still in progress. The leader keeps the
+	// history in memory, so the history begins again after a restart or a change of leader.
+	Intervals []*StatsInterval `protobuf:"bytes,1,rep,name=intervals,proto3" json:"intervals,omitempty"`
+	// The length of an interval: 10 s.
+	Interval *durationpb.Duration `protobuf:"bytes,2,opt,name=interval,proto3" json:"interval,omitempty"`
+	// True if some activity is missing, because more queues were active than the server keeps a history for.
+	Incomplete    bool `protobuf:"varint,3,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetStatsHistoryResponse) Reset() {
+	*x = GetStatsHistoryResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetStatsHistoryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetStatsHistoryResponse) ProtoMessage() {}
+
+func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetStatsHistoryResponse.ProtoReflect.Descriptor instead.
+func (*GetStatsHistoryResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
+}
+
+func (x *GetStatsHistoryResponse) GetIntervals() []*StatsInterval {
+	if x != nil {
+		return x.Intervals
+	}
+	return nil
+}
+
+func (x *GetStatsHistoryResponse) GetInterval() *durationpb.Duration {
+	if x != nil {
+		return x.Interval
+	}
+	return nil
+}
+
+func (x *GetStatsHistoryResponse) GetIncomplete() bool {
+	if x != nil {
+		return x.Incomplete
+	}
+	return false
+}
+
+// The activity during one interval.
+//
+// Unstable: may change in a minor release before 1.0.
+type StatsInterval struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// When the interval started.
+	StartedAt *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
+	// The number of messages published.
+	Published uint64 `protobuf:"varint,2,opt,name=published,proto3" json:"published,omitempty"`
+	// The number of messages acked.
+	Acked uint64 `protobuf:"varint,3,opt,name=acked,proto3" json:"acked,omitempty"`
+	// The number of failed attempts: nacks, expired leases, timeouts and crashes.
+	Failed uint64 `protobuf:"varint,4,opt,name=failed,proto3" json:"failed,omitempty"`
+	// The number of messages in any state at the end of the interval.
+	Depth         uint64 `protobuf:"varint,5,opt,name=depth,proto3" json:"depth,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatsInterval) Reset() {
+	*x = StatsInterval{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatsInterval) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatsInterval) ProtoMessage() {}
+
+func (x *StatsInterval) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatsInterval.ProtoReflect.Descriptor instead.
+func (*StatsInterval) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
+}
+
+func (x *StatsInterval) GetStartedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.StartedAt
+	}
+	return nil
+}
+
+func (x *StatsInterval) GetPublished() uint64 {
+	if x != nil {
+		return x.Published
+	}
+	return 0
+}
+
+func (x *StatsInterval) GetAcked() uint64 {
+	if x != nil {
+		return x.Acked
+	}
+	return 0
+}
+
+func (x *StatsInterval) GetFailed() uint64 {
+	if x != nil {
+		return x.Failed
+	}
+	return 0
+}
+
+func (x *StatsInterval) GetDepth() uint64 {
+	if x != nil {
+		return x.Depth
+	}
+	return 0
+}
+
+// Unstable: may change in a minor release before 1.0.
+type WatchStatsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name. Empty means all queues that the caller may access.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The time between reports: 100 ms to 1 h. Default: 1 s. The first report is sent immediately.
+	Interval *durationpb.Duration `protobuf:"bytes,2,opt,name=interval,proto3" json:"interval,omitempty"`
+	// Reports only queues whose name starts with this prefix. Cannot be combined with `queue`.
+	Prefix        string `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchStatsRequest) Reset() {
+	*x = WatchStatsRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchStatsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchStatsRequest) ProtoMessage() {}
+
+func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchStatsRequest.ProtoReflect.Descriptor instead.
+func (*WatchStatsRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
+}
+
+func (x *WatchStatsRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *WatchStatsRequest) GetInterval() *durationpb.Duration {
+	if x != nil {
+		return x.Interval
+	}
+	return nil
+}
+
+func (x *WatchStatsRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+// Unstable: may change in a minor release before 1.0.
+type WatchStatsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// When the statistics were sampled.
+	SampledAt *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=sampled_at,json=sampledAt,proto3" json:"sampled_at,omitempty"`
+	// One report per queue, ordered by name: at most 1,000.
+	Queues []*QueueReport `protobuf:"bytes,2,rep,name=queues,proto3" json:"queues,omitempty"`
+	// True if more than 1,000 queues matched.
+	Truncated     bool `protobuf:"varint,3,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchStatsResponse) Reset() {
+	*x = WatchStatsResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchStatsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchStatsResponse) ProtoMessage() {}
+
+func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchStatsResponse.ProtoReflect.Descriptor instead.
+func (*WatchStatsResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
+}
+
+func (x *WatchStatsResponse) GetSampledAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.SampledAt
+	}
+	return nil
+}
+
+func (x *WatchStatsResponse) GetQueues() []*QueueReport {
+	if x != nil {
+		return x.Queues
+	}
+	return nil
+}
+
+func (x *WatchStatsResponse) GetTruncated() bool {
+	if x != nil {
+		return x.Truncated
+	}
+	return false
+}
+
+// A queue's statistics, and its rates since the previous report. Rates are 0 in the first report.
+//
+// Unstable: may change in a minor release before 1.0.
+type QueueReport struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The queue name.
+	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// The current statistics. When several queues are watched, `oldest_published_at` can be unset until the value has
+	// been read from disk.
+	Stats *QueueStats `protobuf:"bytes,2,opt,name=stats,proto3" json:"stats,omitempty"`
+	// Messages published per second.
+	PublishedPerSecond float64 `protobuf:"fixed64,3,opt,name=published_per_second,json=publishedPerSecond,proto3" json:"published_per_second,omitempty"`
+	// Messages delivered per second, including redeliveries.
+	DeliveredPerSecond float64 `protobuf:"fixed64,4,opt,name=delivered_per_second,json=deliveredPerSecond,proto3" json:"delivered_per_second,omitempty"`
+	// Messages acked per second.
+	AckedPerSecond float64 `protobuf:"fixed64,5,opt,name=acked_per_second,json=ackedPerSecond,proto3" json:"acked_per_second,omitempty"`
+	// Messages redelivered per second.
+	RedeliveredPerSecond float64 `protobuf:"fixed64,6,opt,name=redelivered_per_second,json=redeliveredPerSecond,proto3" json:"redelivered_per_second,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
+}
+
+func (x *QueueReport) Reset() {
+	*x = QueueReport{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QueueReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QueueReport) ProtoMessage() {}
+
+func (x *QueueReport) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QueueReport.ProtoReflect.Descriptor instead.
+func (*QueueReport) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
+}
+
+func (x *QueueReport) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *QueueReport) GetStats() *QueueStats {
+	if x != nil {
+		return x.Stats
+	}
+	return nil
+}
+
+func (x *QueueReport) GetPublishedPerSecond() float64 {
+	if x != nil {
+		return x.PublishedPerSecond
+	}
+	return 0
+}
+
+func (x *QueueReport) GetDeliveredPerSecond() float64 {
+	if x != nil {
+		return x.DeliveredPerSecond
+	}
+	return 0
+}
+
+func (x *QueueReport) GetAckedPerSecond() float64 {
+	if x != nil {
+		return x.AckedPerSecond
+	}
+	return 0
+}
+
+func (x *QueueReport) GetRedeliveredPerSecond() float64 {
+	if x != nil {
+		return x.RedeliveredPerSecond
+	}
+	return 0
+}
+
+// Unstable: may change in a minor release before 1.0.
 type CreateWebLoginRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -5948,7 +6073,7 @@ type CreateWebLoginRequest struct {
 
 func (x *CreateWebLoginRequest) Reset() {
 	*x = CreateWebLoginRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5960,7 +6085,7 @@ func (x *CreateWebLoginRequest) String() string {
 func (*CreateWebLoginRequest) ProtoMessage() {}
 
 func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5973,20 +6098,22 @@ func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateWebLoginRequest.ProtoReflect.Descriptor instead.
 func (*CreateWebLoginRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
 }
 
+// Unstable: may change in a minor release before 1.0.
 type CreateWebLoginResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The address of the page, such as `http://127.0.0.1:6791`. To log in, open `<url>/#code=<code>`.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// The login code. It works once, within a minute, and only on this node. Empty if the caller has only a
+	// The login code. The code works once, within a minute, and only on this node. Empty if the caller has only a
 	// client certificate, which cannot log in to the page.
 	Code string `protobuf:"bytes,2,opt,name=code,proto3" json:"code,omitempty"`
-	// If true, `url` is a loopback address of another machine than the caller's. Forward its port before you
-	// open it, because any local program could be listening there.
+	// If true, `url` is a loopback address of another machine than the caller's. Forward the port before you open
+	// `url`, because any local program could be listening there.
 	NeedsTunnel bool `protobuf:"varint,3,opt,name=needs_tunnel,json=needsTunnel,proto3" json:"needs_tunnel,omitempty"`
-	// The name of the caller's token. The session has that token's grants, and ends when it does.
+	// The name of the caller's token. The session has that token's grants, and ends when the token expires or is
+	// revoked.
 	TokenName     string `protobuf:"bytes,4,opt,name=token_name,json=tokenName,proto3" json:"token_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5994,7 +6121,7 @@ type CreateWebLoginResponse struct {
 
 func (x *CreateWebLoginResponse) Reset() {
 	*x = CreateWebLoginResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6006,7 +6133,7 @@ func (x *CreateWebLoginResponse) String() string {
 func (*CreateWebLoginResponse) ProtoMessage() {}
 
 func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6019,7 +6146,7 @@ func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateWebLoginResponse.ProtoReflect.Descriptor instead.
 func (*CreateWebLoginResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *CreateWebLoginResponse) GetUrl() string {
@@ -6048,96 +6175,6 @@ func (x *CreateWebLoginResponse) GetTokenName() string {
 		return x.TokenName
 	}
 	return ""
-}
-
-type BackupRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *BackupRequest) Reset() {
-	*x = BackupRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *BackupRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*BackupRequest) ProtoMessage() {}
-
-func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
-func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
-}
-
-type BackupResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The next chunk of the backup file.
-	Data []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
-	// The current estimate of the file size, in bytes.
-	TotalBytes    uint64 `protobuf:"varint,2,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *BackupResponse) Reset() {
-	*x = BackupResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *BackupResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*BackupResponse) ProtoMessage() {}
-
-func (x *BackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use BackupResponse.ProtoReflect.Descriptor instead.
-func (*BackupResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
-}
-
-func (x *BackupResponse) GetData() []byte {
-	if x != nil {
-		return x.Data
-	}
-	return nil
-}
-
-func (x *BackupResponse) GetTotalBytes() uint64 {
-	if x != nil {
-		return x.TotalBytes
-	}
-	return 0
 }
 
 var File_bbq_v1_admin_service_proto protoreflect.FileDescriptor
@@ -6250,102 +6287,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12#\n" +
 	"\rconsumer_name\x18\x02 \x01(\tR\fconsumerName\x12\x12\n" +
 	"\x04peer\x18\x03 \x01(\tR\x04peer\x127\n" +
-	"\tfailed_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\bfailedAt\"g\n" +
-	"\x13ListOutcomesRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
-	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
-	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"q\n" +
-	"\x14ListOutcomesResponse\x121\n" +
-	"\boutcomes\x18\x01 \x03(\v2\x15.bbq.v1.MessageStatusR\boutcomes\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"e\n" +
-	"\x11ListLeasesRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
-	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
-	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"c\n" +
-	"\x12ListLeasesResponse\x12%\n" +
-	"\x06leases\x18\x01 \x03(\v2\r.bbq.v1.LeaseR\x06leases\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xcd\x02\n" +
-	"\x05Lease\x12\x1a\n" +
-	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x18\n" +
-	"\aattempt\x18\x02 \x01(\rR\aattempt\x12#\n" +
-	"\rconsumer_name\x18\x03 \x01(\tR\fconsumerName\x12\x12\n" +
-	"\x04peer\x18\x04 \x01(\tR\x04peer\x12\x1c\n" +
-	"\ttransport\x18\x05 \x01(\tR\ttransport\x127\n" +
-	"\tleased_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\bleasedAt\x129\n" +
-	"\n" +
-	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1f\n" +
-	"\vvia_receive\x18\b \x01(\bR\n" +
-	"viaReceive\x12\x0e\n" +
-	"\x02id\x18\t \x01(\tR\x02id\x12\x12\n" +
-	"\x04kind\x18\n" +
-	" \x01(\tR\x04kind\"h\n" +
-	"\x14ListConsumersRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
-	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
-	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"o\n" +
-	"\x15ListConsumersResponse\x12.\n" +
-	"\tconsumers\x18\x01 \x03(\v2\x10.bbq.v1.ConsumerR\tconsumers\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xf2\x02\n" +
-	"\bConsumer\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12#\n" +
-	"\rconsumer_name\x18\x02 \x01(\tR\fconsumerName\x12\x12\n" +
-	"\x04peer\x18\x03 \x01(\tR\x04peer\x12\x1c\n" +
-	"\ttransport\x18\x04 \x01(\tR\ttransport\x12=\n" +
-	"\fconnected_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vconnectedAt\x12\x1f\n" +
-	"\vvia_receive\x18\x06 \x01(\bR\n" +
-	"viaReceive\x12\"\n" +
-	"\rmax_in_flight\x18\a \x01(\rR\vmaxInFlight\x12\x16\n" +
-	"\x06leased\x18\b \x01(\rR\x06leased\x12!\n" +
-	"\fleased_bytes\x18\t \x01(\x04R\vleasedBytes\x12\x1c\n" +
-	"\tsequences\x18\n" +
-	" \x03(\x04R\tsequences\x12\x1c\n" +
-	"\tthrottled\x18\v \x01(\bR\tthrottled\"\x7f\n" +
-	"\x13ListFailuresRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x123\n" +
-	"\bselector\x18\x02 \x01(\v2\x17.bbq.v1.MessageSelectorR\bselector\x12\x1d\n" +
-	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"\x98\x01\n" +
-	"\x14ListFailuresResponse\x12,\n" +
-	"\x06groups\x18\x01 \x03(\v2\x14.bbq.v1.FailureGroupR\x06groups\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12*\n" +
-	"\x11dead_letter_queue\x18\x03 \x01(\tR\x0fdeadLetterQueue\"\x9b\x01\n" +
-	"\fFailureGroup\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
-	"\asummary\x18\x02 \x01(\tR\asummary\x12\x1a\n" +
-	"\bretrying\x18\x03 \x01(\x04R\bretrying\x12\x12\n" +
-	"\x04dead\x18\x04 \x01(\x04R\x04dead\x121\n" +
-	"\bexamples\x18\x05 \x03(\v2\x15.bbq.v1.FailedMessageR\bexamples\"\x98\x02\n" +
-	"\rFailedMessage\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
-	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x12\n" +
-	"\x04dead\x18\x03 \x01(\bR\x04dead\x12\x1a\n" +
-	"\battempts\x18\x04 \x01(\rR\battempts\x12)\n" +
-	"\afailure\x18\x05 \x01(\v2\x0f.bbq.v1.FailureR\afailure\x125\n" +
-	"\bretry_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\aretryAt\x12\x1f\n" +
-	"\vbody_prefix\x18\a \x01(\fR\n" +
-	"bodyPrefix\x12\x0e\n" +
-	"\x02id\x18\b \x01(\tR\x02id\x12\x12\n" +
-	"\x04kind\x18\t \x01(\tR\x04kind\"\x9e\x02\n" +
-	"\x16ExplainDeliveryRequest\x12\x16\n" +
-	"\x05queue\x18\x01 \x01(\tH\x00R\x05queue\x12\x16\n" +
-	"\x05topic\x18\x02 \x01(\tH\x00R\x05topic\x12\x1a\n" +
-	"\bsequence\x18\x03 \x01(\x04R\bsequence\x12\x1f\n" +
-	"\vrouting_key\x18\x04 \x01(\tR\n" +
-	"routingKey\x12N\n" +
-	"\n" +
-	"attributes\x18\x05 \x03(\v2..bbq.v1.ExplainDeliveryRequest.AttributesEntryR\n" +
-	"attributes\x1a=\n" +
-	"\x0fAttributesEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\b\n" +
-	"\x06target\"\x91\x01\n" +
-	"\x17ExplainDeliveryResponse\x12<\n" +
-	"\x0eblocked_reason\x18\x01 \x01(\x0e2\x15.bbq.v1.BlockedReasonR\rblockedReason\x12 \n" +
-	"\vexplanation\x18\x02 \x01(\tR\vexplanation\x12\x16\n" +
-	"\x06advice\x18\x03 \x01(\tR\x06advice\"\x81\x01\n" +
+	"\tfailed_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\bfailedAt\"\x81\x01\n" +
 	"\x15DeleteMessagesRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x123\n" +
 	"\bselector\x18\x02 \x01(\v2\x17.bbq.v1.MessageSelectorR\bselector\x12\x1d\n" +
@@ -6474,38 +6416,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"O\n" +
 	"\x13RunScheduleResponse\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x1c\n" +
-	"\tduplicate\x18\x02 \x01(\bR\tduplicate\".\n" +
-	"\x16GetStatsHistoryRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\"\xa5\x01\n" +
-	"\x17GetStatsHistoryResponse\x123\n" +
-	"\tintervals\x18\x01 \x03(\v2\x15.bbq.v1.StatsIntervalR\tintervals\x125\n" +
-	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x12\x1e\n" +
-	"\n" +
-	"incomplete\x18\x03 \x01(\bR\n" +
-	"incomplete\"\xac\x01\n" +
-	"\rStatsInterval\x129\n" +
-	"\n" +
-	"started_at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\tstartedAt\x12\x1c\n" +
-	"\tpublished\x18\x02 \x01(\x04R\tpublished\x12\x14\n" +
-	"\x05acked\x18\x03 \x01(\x04R\x05acked\x12\x16\n" +
-	"\x06failed\x18\x04 \x01(\x04R\x06failed\x12\x14\n" +
-	"\x05depth\x18\x05 \x01(\x04R\x05depth\"x\n" +
-	"\x11WatchStatsRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x125\n" +
-	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x12\x16\n" +
-	"\x06prefix\x18\x03 \x01(\tR\x06prefix\"\x9a\x01\n" +
-	"\x12WatchStatsResponse\x129\n" +
-	"\n" +
-	"sampled_at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\tsampledAt\x12+\n" +
-	"\x06queues\x18\x02 \x03(\v2\x13.bbq.v1.QueueReportR\x06queues\x12\x1c\n" +
-	"\ttruncated\x18\x03 \x01(\bR\ttruncated\"\x91\x02\n" +
-	"\vQueueReport\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12(\n" +
-	"\x05stats\x18\x02 \x01(\v2\x12.bbq.v1.QueueStatsR\x05stats\x120\n" +
-	"\x14published_per_second\x18\x03 \x01(\x01R\x12publishedPerSecond\x120\n" +
-	"\x14delivered_per_second\x18\x04 \x01(\x01R\x12deliveredPerSecond\x12(\n" +
-	"\x10acked_per_second\x18\x05 \x01(\x01R\x0eackedPerSecond\x124\n" +
-	"\x16redelivered_per_second\x18\x06 \x01(\x01R\x14redeliveredPerSecond\"`\n" +
+	"\tduplicate\x18\x02 \x01(\bR\tduplicate\"`\n" +
 	"\x05Grant\x122\n" +
 	"\n" +
 	"permission\x18\x01 \x01(\x0e2\x12.bbq.v1.PermissionR\n" +
@@ -6553,19 +6464,145 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x12RevokeTokenRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"3\n" +
 	"\x13RevokeTokenResponse\x12\x1c\n" +
-	"\tschedules\x18\x01 \x03(\tR\tschedules\"\x17\n" +
+	"\tschedules\x18\x01 \x03(\tR\tschedules\"\x0f\n" +
+	"\rBackupRequest\"E\n" +
+	"\x0eBackupResponse\x12\x12\n" +
+	"\x04data\x18\x01 \x01(\fR\x04data\x12\x1f\n" +
+	"\vtotal_bytes\x18\x02 \x01(\x04R\n" +
+	"totalBytes\"e\n" +
+	"\x11ListLeasesRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
+	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"c\n" +
+	"\x12ListLeasesResponse\x12%\n" +
+	"\x06leases\x18\x01 \x03(\v2\r.bbq.v1.LeaseR\x06leases\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xcd\x02\n" +
+	"\x05Lease\x12\x1a\n" +
+	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x18\n" +
+	"\aattempt\x18\x02 \x01(\rR\aattempt\x12#\n" +
+	"\rconsumer_name\x18\x03 \x01(\tR\fconsumerName\x12\x12\n" +
+	"\x04peer\x18\x04 \x01(\tR\x04peer\x12\x1c\n" +
+	"\ttransport\x18\x05 \x01(\tR\ttransport\x127\n" +
+	"\tleased_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\bleasedAt\x129\n" +
+	"\n" +
+	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1f\n" +
+	"\vvia_receive\x18\b \x01(\bR\n" +
+	"viaReceive\x12\x0e\n" +
+	"\x02id\x18\t \x01(\tR\x02id\x12\x12\n" +
+	"\x04kind\x18\n" +
+	" \x01(\tR\x04kind\"g\n" +
+	"\x13ListOutcomesRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
+	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"q\n" +
+	"\x14ListOutcomesResponse\x121\n" +
+	"\boutcomes\x18\x01 \x03(\v2\x15.bbq.v1.MessageStatusR\boutcomes\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"h\n" +
+	"\x14ListConsumersRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1b\n" +
+	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"o\n" +
+	"\x15ListConsumersResponse\x12.\n" +
+	"\tconsumers\x18\x01 \x03(\v2\x10.bbq.v1.ConsumerR\tconsumers\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xf2\x02\n" +
+	"\bConsumer\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12#\n" +
+	"\rconsumer_name\x18\x02 \x01(\tR\fconsumerName\x12\x12\n" +
+	"\x04peer\x18\x03 \x01(\tR\x04peer\x12\x1c\n" +
+	"\ttransport\x18\x04 \x01(\tR\ttransport\x12=\n" +
+	"\fconnected_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vconnectedAt\x12\x1f\n" +
+	"\vvia_receive\x18\x06 \x01(\bR\n" +
+	"viaReceive\x12\"\n" +
+	"\rmax_in_flight\x18\a \x01(\rR\vmaxInFlight\x12\x16\n" +
+	"\x06leased\x18\b \x01(\rR\x06leased\x12!\n" +
+	"\fleased_bytes\x18\t \x01(\x04R\vleasedBytes\x12\x1c\n" +
+	"\tsequences\x18\n" +
+	" \x03(\x04R\tsequences\x12\x1c\n" +
+	"\tthrottled\x18\v \x01(\bR\tthrottled\"\x7f\n" +
+	"\x13ListFailuresRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x123\n" +
+	"\bselector\x18\x02 \x01(\v2\x17.bbq.v1.MessageSelectorR\bselector\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"\x98\x01\n" +
+	"\x14ListFailuresResponse\x12,\n" +
+	"\x06groups\x18\x01 \x03(\v2\x14.bbq.v1.FailureGroupR\x06groups\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12*\n" +
+	"\x11dead_letter_queue\x18\x03 \x01(\tR\x0fdeadLetterQueue\"\x9b\x01\n" +
+	"\fFailureGroup\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
+	"\asummary\x18\x02 \x01(\tR\asummary\x12\x1a\n" +
+	"\bretrying\x18\x03 \x01(\x04R\bretrying\x12\x12\n" +
+	"\x04dead\x18\x04 \x01(\x04R\x04dead\x121\n" +
+	"\bexamples\x18\x05 \x03(\v2\x15.bbq.v1.FailedMessageR\bexamples\"\x98\x02\n" +
+	"\rFailedMessage\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
+	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x12\n" +
+	"\x04dead\x18\x03 \x01(\bR\x04dead\x12\x1a\n" +
+	"\battempts\x18\x04 \x01(\rR\battempts\x12)\n" +
+	"\afailure\x18\x05 \x01(\v2\x0f.bbq.v1.FailureR\afailure\x125\n" +
+	"\bretry_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\aretryAt\x12\x1f\n" +
+	"\vbody_prefix\x18\a \x01(\fR\n" +
+	"bodyPrefix\x12\x0e\n" +
+	"\x02id\x18\b \x01(\tR\x02id\x12\x12\n" +
+	"\x04kind\x18\t \x01(\tR\x04kind\"\x9e\x02\n" +
+	"\x16ExplainDeliveryRequest\x12\x16\n" +
+	"\x05queue\x18\x01 \x01(\tH\x00R\x05queue\x12\x16\n" +
+	"\x05topic\x18\x02 \x01(\tH\x00R\x05topic\x12\x1a\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\x12\x1f\n" +
+	"\vrouting_key\x18\x04 \x01(\tR\n" +
+	"routingKey\x12N\n" +
+	"\n" +
+	"attributes\x18\x05 \x03(\v2..bbq.v1.ExplainDeliveryRequest.AttributesEntryR\n" +
+	"attributes\x1a=\n" +
+	"\x0fAttributesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\b\n" +
+	"\x06target\"\x91\x01\n" +
+	"\x17ExplainDeliveryResponse\x12<\n" +
+	"\x0eblocked_reason\x18\x01 \x01(\x0e2\x15.bbq.v1.BlockedReasonR\rblockedReason\x12 \n" +
+	"\vexplanation\x18\x02 \x01(\tR\vexplanation\x12\x16\n" +
+	"\x06advice\x18\x03 \x01(\tR\x06advice\".\n" +
+	"\x16GetStatsHistoryRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\"\xa5\x01\n" +
+	"\x17GetStatsHistoryResponse\x123\n" +
+	"\tintervals\x18\x01 \x03(\v2\x15.bbq.v1.StatsIntervalR\tintervals\x125\n" +
+	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x12\x1e\n" +
+	"\n" +
+	"incomplete\x18\x03 \x01(\bR\n" +
+	"incomplete\"\xac\x01\n" +
+	"\rStatsInterval\x129\n" +
+	"\n" +
+	"started_at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\tstartedAt\x12\x1c\n" +
+	"\tpublished\x18\x02 \x01(\x04R\tpublished\x12\x14\n" +
+	"\x05acked\x18\x03 \x01(\x04R\x05acked\x12\x16\n" +
+	"\x06failed\x18\x04 \x01(\x04R\x06failed\x12\x14\n" +
+	"\x05depth\x18\x05 \x01(\x04R\x05depth\"x\n" +
+	"\x11WatchStatsRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x125\n" +
+	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x12\x16\n" +
+	"\x06prefix\x18\x03 \x01(\tR\x06prefix\"\x9a\x01\n" +
+	"\x12WatchStatsResponse\x129\n" +
+	"\n" +
+	"sampled_at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\tsampledAt\x12+\n" +
+	"\x06queues\x18\x02 \x03(\v2\x13.bbq.v1.QueueReportR\x06queues\x12\x1c\n" +
+	"\ttruncated\x18\x03 \x01(\bR\ttruncated\"\x91\x02\n" +
+	"\vQueueReport\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12(\n" +
+	"\x05stats\x18\x02 \x01(\v2\x12.bbq.v1.QueueStatsR\x05stats\x120\n" +
+	"\x14published_per_second\x18\x03 \x01(\x01R\x12publishedPerSecond\x120\n" +
+	"\x14delivered_per_second\x18\x04 \x01(\x01R\x12deliveredPerSecond\x12(\n" +
+	"\x10acked_per_second\x18\x05 \x01(\x01R\x0eackedPerSecond\x124\n" +
+	"\x16redelivered_per_second\x18\x06 \x01(\x01R\x14redeliveredPerSecond\"\x17\n" +
 	"\x15CreateWebLoginRequest\"\x80\x01\n" +
 	"\x16CreateWebLoginResponse\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x12\n" +
 	"\x04code\x18\x02 \x01(\tR\x04code\x12!\n" +
 	"\fneeds_tunnel\x18\x03 \x01(\bR\vneedsTunnel\x12\x1d\n" +
 	"\n" +
-	"token_name\x18\x04 \x01(\tR\ttokenName\"\x0f\n" +
-	"\rBackupRequest\"E\n" +
-	"\x0eBackupResponse\x12\x12\n" +
-	"\x04data\x18\x01 \x01(\fR\x04data\x12\x1f\n" +
-	"\vtotal_bytes\x18\x02 \x01(\x04R\n" +
-	"totalBytes*\xcc\x01\n" +
+	"token_name\x18\x04 \x01(\tR\ttokenName*\xcc\x01\n" +
 	"\fMessageState\x12\x1d\n" +
 	"\x19MESSAGE_STATE_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13MESSAGE_STATE_READY\x10\x01\x12\x1b\n" +
@@ -6573,7 +6610,29 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x14MESSAGE_STATE_LEASED\x10\x03\x12\x19\n" +
 	"\x15MESSAGE_STATE_BLOCKED\x10\x04\x12\x16\n" +
 	"\x12MESSAGE_STATE_DEAD\x10\x05\x12\x1a\n" +
-	"\x16MESSAGE_STATE_RETRYING\x10\x06*\x99\x06\n" +
+	"\x16MESSAGE_STATE_RETRYING\x10\x06*\x8e\x02\n" +
+	"\n" +
+	"SkipReason\x12\x1b\n" +
+	"\x17SKIP_REASON_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12SKIP_REASON_LEASED\x10\x01\x12\x1b\n" +
+	"\x17SKIP_REASON_NOT_DELAYED\x10\x02\x12\x1b\n" +
+	"\x17SKIP_REASON_ID_CONFLICT\x10\x03\x12\x19\n" +
+	"\x15SKIP_REASON_NO_SOURCE\x10\x04\x12\x1e\n" +
+	"\x1aSKIP_REASON_SOURCE_DELETED\x10\x05\x12\x1b\n" +
+	"\x17SKIP_REASON_DISK_DAMAGE\x10\x06\x12\x1c\n" +
+	"\x18SKIP_REASON_WOULD_EXPIRE\x10\a\x12\x1b\n" +
+	"\x17SKIP_REASON_QUEUE_DELAY\x10\b*b\n" +
+	"\fMissedPolicy\x12\x1d\n" +
+	"\x19MISSED_POLICY_UNSPECIFIED\x10\x00\x12\x1b\n" +
+	"\x17MISSED_POLICY_FIRE_ONCE\x10\x01\x12\x16\n" +
+	"\x12MISSED_POLICY_SKIP\x10\x02*\x85\x01\n" +
+	"\n" +
+	"Permission\x12\x1a\n" +
+	"\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12PERMISSION_PUBLISH\x10\x01\x12\x16\n" +
+	"\x12PERMISSION_CONSUME\x10\x02\x12\x15\n" +
+	"\x11PERMISSION_MANAGE\x10\x03\x12\x14\n" +
+	"\x10PERMISSION_ADMIN\x10\x04*\x99\x06\n" +
 	"\rBlockedReason\x12\x1e\n" +
 	"\x1aBLOCKED_REASON_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13BLOCKED_REASON_NONE\x10\x01\x12\x18\n" +
@@ -6601,29 +6660,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x1fBLOCKED_REASON_WORKER_THROTTLED\x10\x16\x12\x1b\n" +
 	"\x17BLOCKED_REASON_CRASHING\x10\x17\x12\x1a\n" +
 	"\x16BLOCKED_REASON_DROPPED\x10\x18\x12(\n" +
-	"$BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT\x10\x19*\x8e\x02\n" +
-	"\n" +
-	"SkipReason\x12\x1b\n" +
-	"\x17SKIP_REASON_UNSPECIFIED\x10\x00\x12\x16\n" +
-	"\x12SKIP_REASON_LEASED\x10\x01\x12\x1b\n" +
-	"\x17SKIP_REASON_NOT_DELAYED\x10\x02\x12\x1b\n" +
-	"\x17SKIP_REASON_ID_CONFLICT\x10\x03\x12\x19\n" +
-	"\x15SKIP_REASON_NO_SOURCE\x10\x04\x12\x1e\n" +
-	"\x1aSKIP_REASON_SOURCE_DELETED\x10\x05\x12\x1b\n" +
-	"\x17SKIP_REASON_DISK_DAMAGE\x10\x06\x12\x1c\n" +
-	"\x18SKIP_REASON_WOULD_EXPIRE\x10\a\x12\x1b\n" +
-	"\x17SKIP_REASON_QUEUE_DELAY\x10\b*b\n" +
-	"\fMissedPolicy\x12\x1d\n" +
-	"\x19MISSED_POLICY_UNSPECIFIED\x10\x00\x12\x1b\n" +
-	"\x17MISSED_POLICY_FIRE_ONCE\x10\x01\x12\x16\n" +
-	"\x12MISSED_POLICY_SKIP\x10\x02*\x85\x01\n" +
-	"\n" +
-	"Permission\x12\x1a\n" +
-	"\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x16\n" +
-	"\x12PERMISSION_PUBLISH\x10\x01\x12\x16\n" +
-	"\x12PERMISSION_CONSUME\x10\x02\x12\x15\n" +
-	"\x11PERMISSION_MANAGE\x10\x03\x12\x14\n" +
-	"\x10PERMISSION_ADMIN\x10\x042\xab\x15\n" +
+	"$BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT\x10\x192\xab\x15\n" +
 	"\fAdminService\x12E\n" +
 	"\tGetServer\x12\x18.bbq.v1.GetServerRequest\x1a\x19.bbq.v1.GetServerResponse\"\x03\x90\x02\x01\x12K\n" +
 	"\vCreateQueue\x12\x1a.bbq.v1.CreateQueueRequest\x1a\x1b.bbq.v1.CreateQueueResponse\"\x03\x90\x02\x02\x12B\n" +
@@ -6634,13 +6671,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\vDeleteQueue\x12\x1a.bbq.v1.DeleteQueueRequest\x1a\x1b.bbq.v1.DeleteQueueResponse\x12C\n" +
 	"\n" +
 	"PurgeQueue\x12\x19.bbq.v1.PurgeQueueRequest\x1a\x1a.bbq.v1.PurgeQueueResponse\x12N\n" +
-	"\fPeekMessages\x12\x1b.bbq.v1.PeekMessagesRequest\x1a\x1c.bbq.v1.PeekMessagesResponse\"\x03\x90\x02\x01\x12H\n" +
-	"\n" +
-	"ListLeases\x12\x19.bbq.v1.ListLeasesRequest\x1a\x1a.bbq.v1.ListLeasesResponse\"\x03\x90\x02\x01\x12N\n" +
-	"\fListOutcomes\x12\x1b.bbq.v1.ListOutcomesRequest\x1a\x1c.bbq.v1.ListOutcomesResponse\"\x03\x90\x02\x01\x12Q\n" +
-	"\rListConsumers\x12\x1c.bbq.v1.ListConsumersRequest\x1a\x1d.bbq.v1.ListConsumersResponse\"\x03\x90\x02\x01\x12N\n" +
-	"\fListFailures\x12\x1b.bbq.v1.ListFailuresRequest\x1a\x1c.bbq.v1.ListFailuresResponse\"\x03\x90\x02\x01\x12W\n" +
-	"\x0fExplainDelivery\x12\x1e.bbq.v1.ExplainDeliveryRequest\x1a\x1f.bbq.v1.ExplainDeliveryResponse\"\x03\x90\x02\x01\x12O\n" +
+	"\fPeekMessages\x12\x1b.bbq.v1.PeekMessagesRequest\x1a\x1c.bbq.v1.PeekMessagesResponse\"\x03\x90\x02\x01\x12O\n" +
 	"\x0eDeleteMessages\x12\x1d.bbq.v1.DeleteMessagesRequest\x1a\x1e.bbq.v1.DeleteMessagesResponse\x12R\n" +
 	"\x0fPromoteMessages\x12\x1e.bbq.v1.PromoteMessagesRequest\x1a\x1f.bbq.v1.PromoteMessagesResponse\x12R\n" +
 	"\x0fRedriveMessages\x12\x1e.bbq.v1.RedriveMessagesRequest\x1a\x1f.bbq.v1.RedriveMessagesResponse\x12K\n" +
@@ -6655,17 +6686,23 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\rListSchedules\x12\x1c.bbq.v1.ListSchedulesRequest\x1a\x1d.bbq.v1.ListSchedulesResponse\"\x03\x90\x02\x01\x12T\n" +
 	"\x0eUpdateSchedule\x12\x1d.bbq.v1.UpdateScheduleRequest\x1a\x1e.bbq.v1.UpdateScheduleResponse\"\x03\x90\x02\x02\x12O\n" +
 	"\x0eDeleteSchedule\x12\x1d.bbq.v1.DeleteScheduleRequest\x1a\x1e.bbq.v1.DeleteScheduleResponse\x12F\n" +
-	"\vRunSchedule\x12\x1a.bbq.v1.RunScheduleRequest\x1a\x1b.bbq.v1.RunScheduleResponse\x12W\n" +
-	"\x0fGetStatsHistory\x12\x1e.bbq.v1.GetStatsHistoryRequest\x1a\x1f.bbq.v1.GetStatsHistoryResponse\"\x03\x90\x02\x01\x12J\n" +
-	"\n" +
-	"WatchStats\x12\x19.bbq.v1.WatchStatsRequest\x1a\x1a.bbq.v1.WatchStatsResponse\"\x03\x90\x02\x010\x01\x12F\n" +
+	"\vRunSchedule\x12\x1a.bbq.v1.RunScheduleRequest\x1a\x1b.bbq.v1.RunScheduleResponse\x12F\n" +
 	"\vCreateToken\x12\x1a.bbq.v1.CreateTokenRequest\x1a\x1b.bbq.v1.CreateTokenResponse\x12H\n" +
 	"\n" +
 	"ListTokens\x12\x19.bbq.v1.ListTokensRequest\x1a\x1a.bbq.v1.ListTokensResponse\"\x03\x90\x02\x01\x12F\n" +
 	"\vRotateToken\x12\x1a.bbq.v1.RotateTokenRequest\x1a\x1b.bbq.v1.RotateTokenResponse\x12F\n" +
-	"\vRevokeToken\x12\x1a.bbq.v1.RevokeTokenRequest\x1a\x1b.bbq.v1.RevokeTokenResponse\x12T\n" +
-	"\x0eCreateWebLogin\x12\x1d.bbq.v1.CreateWebLoginRequest\x1a\x1e.bbq.v1.CreateWebLoginResponse\"\x03\x90\x02\x02\x12>\n" +
-	"\x06Backup\x12\x15.bbq.v1.BackupRequest\x1a\x16.bbq.v1.BackupResponse\"\x03\x90\x02\x010\x01Be\n" +
+	"\vRevokeToken\x12\x1a.bbq.v1.RevokeTokenRequest\x1a\x1b.bbq.v1.RevokeTokenResponse\x12>\n" +
+	"\x06Backup\x12\x15.bbq.v1.BackupRequest\x1a\x16.bbq.v1.BackupResponse\"\x03\x90\x02\x010\x01\x12H\n" +
+	"\n" +
+	"ListLeases\x12\x19.bbq.v1.ListLeasesRequest\x1a\x1a.bbq.v1.ListLeasesResponse\"\x03\x90\x02\x01\x12N\n" +
+	"\fListOutcomes\x12\x1b.bbq.v1.ListOutcomesRequest\x1a\x1c.bbq.v1.ListOutcomesResponse\"\x03\x90\x02\x01\x12Q\n" +
+	"\rListConsumers\x12\x1c.bbq.v1.ListConsumersRequest\x1a\x1d.bbq.v1.ListConsumersResponse\"\x03\x90\x02\x01\x12N\n" +
+	"\fListFailures\x12\x1b.bbq.v1.ListFailuresRequest\x1a\x1c.bbq.v1.ListFailuresResponse\"\x03\x90\x02\x01\x12W\n" +
+	"\x0fExplainDelivery\x12\x1e.bbq.v1.ExplainDeliveryRequest\x1a\x1f.bbq.v1.ExplainDeliveryResponse\"\x03\x90\x02\x01\x12W\n" +
+	"\x0fGetStatsHistory\x12\x1e.bbq.v1.GetStatsHistoryRequest\x1a\x1f.bbq.v1.GetStatsHistoryResponse\"\x03\x90\x02\x01\x12J\n" +
+	"\n" +
+	"WatchStats\x12\x19.bbq.v1.WatchStatsRequest\x1a\x1a.bbq.v1.WatchStatsResponse\"\x03\x90\x02\x010\x01\x12T\n" +
+	"\x0eCreateWebLogin\x12\x1d.bbq.v1.CreateWebLoginRequest\x1a\x1e.bbq.v1.CreateWebLoginResponse\"\x03\x90\x02\x02Be\n" +
 	"\x06bbq.v1B\x11AdminServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03BBQ\xaa\x02\x06Bbq.V1\xca\x02\x06Bbq\\V1\xea\x02\aBbq::V1b\x06proto3"
 
 var (
@@ -6684,10 +6721,10 @@ var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
 var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 95)
 var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(MessageState)(0),               // 0: bbq.v1.MessageState
-	(BlockedReason)(0),              // 1: bbq.v1.BlockedReason
-	(SkipReason)(0),                 // 2: bbq.v1.SkipReason
-	(MissedPolicy)(0),               // 3: bbq.v1.MissedPolicy
-	(Permission)(0),                 // 4: bbq.v1.Permission
+	(SkipReason)(0),                 // 1: bbq.v1.SkipReason
+	(MissedPolicy)(0),               // 2: bbq.v1.MissedPolicy
+	(Permission)(0),                 // 3: bbq.v1.Permission
+	(BlockedReason)(0),              // 4: bbq.v1.BlockedReason
 	(*GetServerRequest)(nil),        // 5: bbq.v1.GetServerRequest
 	(*GetServerResponse)(nil),       // 6: bbq.v1.GetServerResponse
 	(*ServerLimits)(nil),            // 7: bbq.v1.ServerLimits
@@ -6709,92 +6746,92 @@ var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(*PeekedMessage)(nil),           // 23: bbq.v1.PeekedMessage
 	(*DeadLetter)(nil),              // 24: bbq.v1.DeadLetter
 	(*Failure)(nil),                 // 25: bbq.v1.Failure
-	(*ListOutcomesRequest)(nil),     // 26: bbq.v1.ListOutcomesRequest
-	(*ListOutcomesResponse)(nil),    // 27: bbq.v1.ListOutcomesResponse
-	(*ListLeasesRequest)(nil),       // 28: bbq.v1.ListLeasesRequest
-	(*ListLeasesResponse)(nil),      // 29: bbq.v1.ListLeasesResponse
-	(*Lease)(nil),                   // 30: bbq.v1.Lease
-	(*ListConsumersRequest)(nil),    // 31: bbq.v1.ListConsumersRequest
-	(*ListConsumersResponse)(nil),   // 32: bbq.v1.ListConsumersResponse
-	(*Consumer)(nil),                // 33: bbq.v1.Consumer
-	(*ListFailuresRequest)(nil),     // 34: bbq.v1.ListFailuresRequest
-	(*ListFailuresResponse)(nil),    // 35: bbq.v1.ListFailuresResponse
-	(*FailureGroup)(nil),            // 36: bbq.v1.FailureGroup
-	(*FailedMessage)(nil),           // 37: bbq.v1.FailedMessage
-	(*ExplainDeliveryRequest)(nil),  // 38: bbq.v1.ExplainDeliveryRequest
-	(*ExplainDeliveryResponse)(nil), // 39: bbq.v1.ExplainDeliveryResponse
-	(*DeleteMessagesRequest)(nil),   // 40: bbq.v1.DeleteMessagesRequest
-	(*DeleteMessagesResponse)(nil),  // 41: bbq.v1.DeleteMessagesResponse
-	(*PromoteMessagesRequest)(nil),  // 42: bbq.v1.PromoteMessagesRequest
-	(*PromoteMessagesResponse)(nil), // 43: bbq.v1.PromoteMessagesResponse
-	(*RedriveMessagesRequest)(nil),  // 44: bbq.v1.RedriveMessagesRequest
-	(*RedriveMessagesResponse)(nil), // 45: bbq.v1.RedriveMessagesResponse
-	(*SkippedMessages)(nil),         // 46: bbq.v1.SkippedMessages
-	(*Topic)(nil),                   // 47: bbq.v1.Topic
-	(*Binding)(nil),                 // 48: bbq.v1.Binding
-	(*CreateTopicRequest)(nil),      // 49: bbq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),     // 50: bbq.v1.CreateTopicResponse
-	(*ListTopicsRequest)(nil),       // 51: bbq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),      // 52: bbq.v1.ListTopicsResponse
-	(*DeleteTopicRequest)(nil),      // 53: bbq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),     // 54: bbq.v1.DeleteTopicResponse
-	(*CreateBindingRequest)(nil),    // 55: bbq.v1.CreateBindingRequest
-	(*CreateBindingResponse)(nil),   // 56: bbq.v1.CreateBindingResponse
-	(*DeleteBindingRequest)(nil),    // 57: bbq.v1.DeleteBindingRequest
-	(*DeleteBindingResponse)(nil),   // 58: bbq.v1.DeleteBindingResponse
-	(*ScheduleSpec)(nil),            // 59: bbq.v1.ScheduleSpec
-	(*Schedule)(nil),                // 60: bbq.v1.Schedule
-	(*CreateScheduleRequest)(nil),   // 61: bbq.v1.CreateScheduleRequest
-	(*CreateScheduleResponse)(nil),  // 62: bbq.v1.CreateScheduleResponse
-	(*GetScheduleRequest)(nil),      // 63: bbq.v1.GetScheduleRequest
-	(*GetScheduleResponse)(nil),     // 64: bbq.v1.GetScheduleResponse
-	(*ListSchedulesRequest)(nil),    // 65: bbq.v1.ListSchedulesRequest
-	(*ListSchedulesResponse)(nil),   // 66: bbq.v1.ListSchedulesResponse
-	(*UpdateScheduleRequest)(nil),   // 67: bbq.v1.UpdateScheduleRequest
-	(*UpdateScheduleResponse)(nil),  // 68: bbq.v1.UpdateScheduleResponse
-	(*DeleteScheduleRequest)(nil),   // 69: bbq.v1.DeleteScheduleRequest
-	(*DeleteScheduleResponse)(nil),  // 70: bbq.v1.DeleteScheduleResponse
-	(*RunScheduleRequest)(nil),      // 71: bbq.v1.RunScheduleRequest
-	(*RunScheduleResponse)(nil),     // 72: bbq.v1.RunScheduleResponse
-	(*GetStatsHistoryRequest)(nil),  // 73: bbq.v1.GetStatsHistoryRequest
-	(*GetStatsHistoryResponse)(nil), // 74: bbq.v1.GetStatsHistoryResponse
-	(*StatsInterval)(nil),           // 75: bbq.v1.StatsInterval
-	(*WatchStatsRequest)(nil),       // 76: bbq.v1.WatchStatsRequest
-	(*WatchStatsResponse)(nil),      // 77: bbq.v1.WatchStatsResponse
-	(*QueueReport)(nil),             // 78: bbq.v1.QueueReport
-	(*Grant)(nil),                   // 79: bbq.v1.Grant
-	(*Token)(nil),                   // 80: bbq.v1.Token
-	(*SqsAccess)(nil),               // 81: bbq.v1.SqsAccess
-	(*CreateTokenRequest)(nil),      // 82: bbq.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 83: bbq.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 84: bbq.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 85: bbq.v1.ListTokensResponse
-	(*RotateTokenRequest)(nil),      // 86: bbq.v1.RotateTokenRequest
-	(*RotateTokenResponse)(nil),     // 87: bbq.v1.RotateTokenResponse
-	(*RevokeTokenRequest)(nil),      // 88: bbq.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 89: bbq.v1.RevokeTokenResponse
-	(*CreateWebLoginRequest)(nil),   // 90: bbq.v1.CreateWebLoginRequest
-	(*CreateWebLoginResponse)(nil),  // 91: bbq.v1.CreateWebLoginResponse
-	(*BackupRequest)(nil),           // 92: bbq.v1.BackupRequest
-	(*BackupResponse)(nil),          // 93: bbq.v1.BackupResponse
+	(*DeleteMessagesRequest)(nil),   // 26: bbq.v1.DeleteMessagesRequest
+	(*DeleteMessagesResponse)(nil),  // 27: bbq.v1.DeleteMessagesResponse
+	(*PromoteMessagesRequest)(nil),  // 28: bbq.v1.PromoteMessagesRequest
+	(*PromoteMessagesResponse)(nil), // 29: bbq.v1.PromoteMessagesResponse
+	(*RedriveMessagesRequest)(nil),  // 30: bbq.v1.RedriveMessagesRequest
+	(*RedriveMessagesResponse)(nil), // 31: bbq.v1.RedriveMessagesResponse
+	(*SkippedMessages)(nil),         // 32: bbq.v1.SkippedMessages
+	(*Topic)(nil),                   // 33: bbq.v1.Topic
+	(*Binding)(nil),                 // 34: bbq.v1.Binding
+	(*CreateTopicRequest)(nil),      // 35: bbq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),     // 36: bbq.v1.CreateTopicResponse
+	(*ListTopicsRequest)(nil),       // 37: bbq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),      // 38: bbq.v1.ListTopicsResponse
+	(*DeleteTopicRequest)(nil),      // 39: bbq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),     // 40: bbq.v1.DeleteTopicResponse
+	(*CreateBindingRequest)(nil),    // 41: bbq.v1.CreateBindingRequest
+	(*CreateBindingResponse)(nil),   // 42: bbq.v1.CreateBindingResponse
+	(*DeleteBindingRequest)(nil),    // 43: bbq.v1.DeleteBindingRequest
+	(*DeleteBindingResponse)(nil),   // 44: bbq.v1.DeleteBindingResponse
+	(*ScheduleSpec)(nil),            // 45: bbq.v1.ScheduleSpec
+	(*Schedule)(nil),                // 46: bbq.v1.Schedule
+	(*CreateScheduleRequest)(nil),   // 47: bbq.v1.CreateScheduleRequest
+	(*CreateScheduleResponse)(nil),  // 48: bbq.v1.CreateScheduleResponse
+	(*GetScheduleRequest)(nil),      // 49: bbq.v1.GetScheduleRequest
+	(*GetScheduleResponse)(nil),     // 50: bbq.v1.GetScheduleResponse
+	(*ListSchedulesRequest)(nil),    // 51: bbq.v1.ListSchedulesRequest
+	(*ListSchedulesResponse)(nil),   // 52: bbq.v1.ListSchedulesResponse
+	(*UpdateScheduleRequest)(nil),   // 53: bbq.v1.UpdateScheduleRequest
+	(*UpdateScheduleResponse)(nil),  // 54: bbq.v1.UpdateScheduleResponse
+	(*DeleteScheduleRequest)(nil),   // 55: bbq.v1.DeleteScheduleRequest
+	(*DeleteScheduleResponse)(nil),  // 56: bbq.v1.DeleteScheduleResponse
+	(*RunScheduleRequest)(nil),      // 57: bbq.v1.RunScheduleRequest
+	(*RunScheduleResponse)(nil),     // 58: bbq.v1.RunScheduleResponse
+	(*Grant)(nil),                   // 59: bbq.v1.Grant
+	(*Token)(nil),                   // 60: bbq.v1.Token
+	(*SqsAccess)(nil),               // 61: bbq.v1.SqsAccess
+	(*CreateTokenRequest)(nil),      // 62: bbq.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 63: bbq.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 64: bbq.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 65: bbq.v1.ListTokensResponse
+	(*RotateTokenRequest)(nil),      // 66: bbq.v1.RotateTokenRequest
+	(*RotateTokenResponse)(nil),     // 67: bbq.v1.RotateTokenResponse
+	(*RevokeTokenRequest)(nil),      // 68: bbq.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 69: bbq.v1.RevokeTokenResponse
+	(*BackupRequest)(nil),           // 70: bbq.v1.BackupRequest
+	(*BackupResponse)(nil),          // 71: bbq.v1.BackupResponse
+	(*ListLeasesRequest)(nil),       // 72: bbq.v1.ListLeasesRequest
+	(*ListLeasesResponse)(nil),      // 73: bbq.v1.ListLeasesResponse
+	(*Lease)(nil),                   // 74: bbq.v1.Lease
+	(*ListOutcomesRequest)(nil),     // 75: bbq.v1.ListOutcomesRequest
+	(*ListOutcomesResponse)(nil),    // 76: bbq.v1.ListOutcomesResponse
+	(*ListConsumersRequest)(nil),    // 77: bbq.v1.ListConsumersRequest
+	(*ListConsumersResponse)(nil),   // 78: bbq.v1.ListConsumersResponse
+	(*Consumer)(nil),                // 79: bbq.v1.Consumer
+	(*ListFailuresRequest)(nil),     // 80: bbq.v1.ListFailuresRequest
+	(*ListFailuresResponse)(nil),    // 81: bbq.v1.ListFailuresResponse
+	(*FailureGroup)(nil),            // 82: bbq.v1.FailureGroup
+	(*FailedMessage)(nil),           // 83: bbq.v1.FailedMessage
+	(*ExplainDeliveryRequest)(nil),  // 84: bbq.v1.ExplainDeliveryRequest
+	(*ExplainDeliveryResponse)(nil), // 85: bbq.v1.ExplainDeliveryResponse
+	(*GetStatsHistoryRequest)(nil),  // 86: bbq.v1.GetStatsHistoryRequest
+	(*GetStatsHistoryResponse)(nil), // 87: bbq.v1.GetStatsHistoryResponse
+	(*StatsInterval)(nil),           // 88: bbq.v1.StatsInterval
+	(*WatchStatsRequest)(nil),       // 89: bbq.v1.WatchStatsRequest
+	(*WatchStatsResponse)(nil),      // 90: bbq.v1.WatchStatsResponse
+	(*QueueReport)(nil),             // 91: bbq.v1.QueueReport
+	(*CreateWebLoginRequest)(nil),   // 92: bbq.v1.CreateWebLoginRequest
+	(*CreateWebLoginResponse)(nil),  // 93: bbq.v1.CreateWebLoginResponse
 	nil,                             // 94: bbq.v1.CreateQueueRequest.LabelsEntry
 	nil,                             // 95: bbq.v1.UpdateQueueRequest.LabelsEntry
 	nil,                             // 96: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
 	nil,                             // 97: bbq.v1.MessageSelector.AttributesEntry
-	nil,                             // 98: bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	nil,                             // 99: bbq.v1.Binding.AttributesEntry
+	nil,                             // 98: bbq.v1.Binding.AttributesEntry
+	nil,                             // 99: bbq.v1.ExplainDeliveryRequest.AttributesEntry
 	(*QueueSettings)(nil),           // 100: bbq.v1.QueueSettings
 	(*Queue)(nil),                   // 101: bbq.v1.Queue
 	(*fieldmaskpb.FieldMask)(nil),   // 102: google.protobuf.FieldMask
 	(*timestamppb.Timestamp)(nil),   // 103: google.protobuf.Timestamp
 	(*Message)(nil),                 // 104: bbq.v1.Message
-	(*MessageStatus)(nil),           // 105: bbq.v1.MessageStatus
-	(*durationpb.Duration)(nil),     // 106: google.protobuf.Duration
+	(*durationpb.Duration)(nil),     // 105: google.protobuf.Duration
+	(*MessageStatus)(nil),           // 106: bbq.v1.MessageStatus
 	(*QueueStats)(nil),              // 107: bbq.v1.QueueStats
 }
 var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	7,   // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
-	79,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
+	59,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
 	100, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
 	94,  // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
 	101, // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
@@ -6816,67 +6853,67 @@ var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	24,  // 20: bbq.v1.PeekedMessage.dead_letter:type_name -> bbq.v1.DeadLetter
 	103, // 21: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
 	103, // 22: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
-	105, // 23: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
-	30,  // 24: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
-	103, // 25: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
-	103, // 26: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
-	33,  // 27: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
-	103, // 28: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
-	20,  // 29: bbq.v1.ListFailuresRequest.selector:type_name -> bbq.v1.MessageSelector
-	36,  // 30: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
-	37,  // 31: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
-	25,  // 32: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
-	103, // 33: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
-	98,  // 34: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	1,   // 35: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
-	20,  // 36: bbq.v1.DeleteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
-	20,  // 37: bbq.v1.PromoteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
-	46,  // 38: bbq.v1.PromoteMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
-	20,  // 39: bbq.v1.RedriveMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
-	46,  // 40: bbq.v1.RedriveMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
-	2,   // 41: bbq.v1.SkippedMessages.reason:type_name -> bbq.v1.SkipReason
-	48,  // 42: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
-	103, // 43: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
-	99,  // 44: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
-	47,  // 45: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
-	47,  // 46: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
-	48,  // 47: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
-	48,  // 48: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
-	104, // 49: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
-	3,   // 50: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
-	106, // 51: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
-	59,  // 52: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
-	103, // 53: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
-	103, // 54: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
-	103, // 55: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
-	103, // 56: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
-	59,  // 57: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	60,  // 58: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	60,  // 59: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	60,  // 60: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
-	59,  // 61: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	102, // 62: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
-	60,  // 63: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	75,  // 64: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
-	106, // 65: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
-	103, // 66: bbq.v1.StatsInterval.started_at:type_name -> google.protobuf.Timestamp
-	106, // 67: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
-	103, // 68: bbq.v1.WatchStatsResponse.sampled_at:type_name -> google.protobuf.Timestamp
-	78,  // 69: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
-	107, // 70: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
-	4,   // 71: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
-	79,  // 72: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
-	103, // 73: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
-	103, // 74: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
-	103, // 75: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
-	81,  // 76: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
-	79,  // 77: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
-	106, // 78: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
-	81,  // 79: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
-	80,  // 80: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
-	80,  // 81: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
-	106, // 82: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
-	80,  // 83: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
+	20,  // 23: bbq.v1.DeleteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	20,  // 24: bbq.v1.PromoteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	32,  // 25: bbq.v1.PromoteMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
+	20,  // 26: bbq.v1.RedriveMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
+	32,  // 27: bbq.v1.RedriveMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
+	1,   // 28: bbq.v1.SkippedMessages.reason:type_name -> bbq.v1.SkipReason
+	34,  // 29: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
+	103, // 30: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
+	98,  // 31: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
+	33,  // 32: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
+	33,  // 33: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
+	34,  // 34: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
+	34,  // 35: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
+	104, // 36: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
+	2,   // 37: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
+	105, // 38: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
+	45,  // 39: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
+	103, // 40: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
+	103, // 41: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
+	103, // 42: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
+	103, // 43: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
+	45,  // 44: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	46,  // 45: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	46,  // 46: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	46,  // 47: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
+	45,  // 48: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	102, // 49: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
+	46,  // 50: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	3,   // 51: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
+	59,  // 52: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
+	103, // 53: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
+	103, // 54: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
+	103, // 55: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
+	61,  // 56: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
+	59,  // 57: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
+	105, // 58: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
+	61,  // 59: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
+	60,  // 60: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
+	60,  // 61: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
+	105, // 62: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
+	60,  // 63: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
+	74,  // 64: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
+	103, // 65: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
+	103, // 66: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
+	106, // 67: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
+	79,  // 68: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
+	103, // 69: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
+	20,  // 70: bbq.v1.ListFailuresRequest.selector:type_name -> bbq.v1.MessageSelector
+	82,  // 71: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
+	83,  // 72: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
+	25,  // 73: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
+	103, // 74: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
+	99,  // 75: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	4,   // 76: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
+	88,  // 77: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
+	105, // 78: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
+	103, // 79: bbq.v1.StatsInterval.started_at:type_name -> google.protobuf.Timestamp
+	105, // 80: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
+	103, // 81: bbq.v1.WatchStatsResponse.sampled_at:type_name -> google.protobuf.Timestamp
+	91,  // 82: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
+	107, // 83: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
 	5,   // 84: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
 	8,   // 85: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
 	10,  // 86: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
@@ -6885,33 +6922,33 @@ var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	16,  // 89: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
 	18,  // 90: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
 	21,  // 91: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
-	28,  // 92: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
-	26,  // 93: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
-	31,  // 94: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
-	34,  // 95: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
-	38,  // 96: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
-	40,  // 97: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
-	42,  // 98: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
-	44,  // 99: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
-	49,  // 100: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
-	51,  // 101: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
-	53,  // 102: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
-	55,  // 103: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
-	57,  // 104: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
-	61,  // 105: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
-	63,  // 106: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
-	65,  // 107: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
-	67,  // 108: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
-	69,  // 109: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
-	71,  // 110: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
-	73,  // 111: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
-	76,  // 112: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
-	82,  // 113: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
-	84,  // 114: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
-	86,  // 115: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
-	88,  // 116: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
-	90,  // 117: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
-	92,  // 118: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
+	26,  // 92: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
+	28,  // 93: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
+	30,  // 94: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
+	35,  // 95: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
+	37,  // 96: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
+	39,  // 97: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
+	41,  // 98: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
+	43,  // 99: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
+	47,  // 100: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
+	49,  // 101: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
+	51,  // 102: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
+	53,  // 103: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
+	55,  // 104: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
+	57,  // 105: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
+	62,  // 106: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
+	64,  // 107: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
+	66,  // 108: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
+	68,  // 109: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
+	70,  // 110: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
+	72,  // 111: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
+	75,  // 112: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
+	77,  // 113: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
+	80,  // 114: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
+	84,  // 115: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
+	86,  // 116: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
+	89,  // 117: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
+	92,  // 118: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
 	6,   // 119: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
 	9,   // 120: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
 	11,  // 121: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
@@ -6920,33 +6957,33 @@ var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	17,  // 124: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
 	19,  // 125: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
 	22,  // 126: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
-	29,  // 127: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
-	27,  // 128: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
-	32,  // 129: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
-	35,  // 130: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
-	39,  // 131: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
-	41,  // 132: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
-	43,  // 133: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
-	45,  // 134: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
-	50,  // 135: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
-	52,  // 136: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
-	54,  // 137: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
-	56,  // 138: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
-	58,  // 139: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
-	62,  // 140: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
-	64,  // 141: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
-	66,  // 142: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
-	68,  // 143: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
-	70,  // 144: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
-	72,  // 145: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
-	74,  // 146: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
-	77,  // 147: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
-	83,  // 148: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
-	85,  // 149: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
-	87,  // 150: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
-	89,  // 151: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
-	91,  // 152: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
-	93,  // 153: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
+	27,  // 127: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
+	29,  // 128: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
+	31,  // 129: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
+	36,  // 130: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
+	38,  // 131: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
+	40,  // 132: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
+	42,  // 133: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
+	44,  // 134: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
+	48,  // 135: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
+	50,  // 136: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
+	52,  // 137: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
+	54,  // 138: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
+	56,  // 139: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
+	58,  // 140: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
+	63,  // 141: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
+	65,  // 142: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
+	67,  // 143: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
+	69,  // 144: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
+	71,  // 145: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
+	73,  // 146: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
+	76,  // 147: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
+	78,  // 148: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
+	81,  // 149: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
+	85,  // 150: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
+	87,  // 151: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
+	90,  // 152: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
+	93,  // 153: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
 	119, // [119:154] is the sub-list for method output_type
 	84,  // [84:119] is the sub-list for method input_type
 	84,  // [84:84] is the sub-list for extension type_name
@@ -6961,7 +6998,7 @@ func file_bbq_v1_admin_service_proto_init() {
 	}
 	file_bbq_v1_message_proto_init()
 	file_bbq_v1_queue_proto_init()
-	file_bbq_v1_admin_service_proto_msgTypes[33].OneofWrappers = []any{
+	file_bbq_v1_admin_service_proto_msgTypes[79].OneofWrappers = []any{
 		(*ExplainDeliveryRequest_Queue)(nil),
 		(*ExplainDeliveryRequest_Topic)(nil),
 	}

@@ -23,6 +23,8 @@ const (
 )
 
 // The Raft role of a node.
+//
+// Unstable: may change in a minor release before 1.0.
 type NodeRole int32
 
 const (
@@ -79,6 +81,340 @@ func (NodeRole) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{0}
 }
 
+type TransferLeaderRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID of the new leader. 0 lets the current leader choose.
+	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TransferLeaderRequest) Reset() {
+	*x = TransferLeaderRequest{}
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TransferLeaderRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TransferLeaderRequest) ProtoMessage() {}
+
+func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
+func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *TransferLeaderRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+type TransferLeaderResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TransferLeaderResponse) Reset() {
+	*x = TransferLeaderResponse{}
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TransferLeaderResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TransferLeaderResponse) ProtoMessage() {}
+
+func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
+func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{1}
+}
+
+type RemoveNodeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID of the node to remove.
+	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemoveNodeRequest) Reset() {
+	*x = RemoveNodeRequest{}
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemoveNodeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemoveNodeRequest) ProtoMessage() {}
+
+func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
+func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *RemoveNodeRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+type RemoveNodeResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemoveNodeResponse) Reset() {
+	*x = RemoveNodeResponse{}
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemoveNodeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemoveNodeResponse) ProtoMessage() {}
+
+func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
+func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{3}
+}
+
+type RotateCaRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// False begins a rotation, and true finishes the rotation.
+	Finish        bool `protobuf:"varint,1,opt,name=finish,proto3" json:"finish,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RotateCaRequest) Reset() {
+	*x = RotateCaRequest{}
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RotateCaRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RotateCaRequest) ProtoMessage() {}
+
+func (x *RotateCaRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RotateCaRequest.ProtoReflect.Descriptor instead.
+func (*RotateCaRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *RotateCaRequest) GetFinish() bool {
+	if x != nil {
+		return x.Finish
+	}
+	return false
+}
+
+type RotateCaResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The new root certificate, which clients must trust, in PEM format.
+	Ca            string `protobuf:"bytes,1,opt,name=ca,proto3" json:"ca,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RotateCaResponse) Reset() {
+	*x = RotateCaResponse{}
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RotateCaResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RotateCaResponse) ProtoMessage() {}
+
+func (x *RotateCaResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RotateCaResponse.ProtoReflect.Descriptor instead.
+func (*RotateCaResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *RotateCaResponse) GetCa() string {
+	if x != nil {
+		return x.Ca
+	}
+	return ""
+}
+
+type FinalizeUpgradeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinalizeUpgradeRequest) Reset() {
+	*x = FinalizeUpgradeRequest{}
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalizeUpgradeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalizeUpgradeRequest) ProtoMessage() {}
+
+func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
+func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{6}
+}
+
+type FinalizeUpgradeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cluster version after the call.
+	ClusterVersion uint32 `protobuf:"varint,1,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *FinalizeUpgradeResponse) Reset() {
+	*x = FinalizeUpgradeResponse{}
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalizeUpgradeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalizeUpgradeResponse) ProtoMessage() {}
+
+func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
+func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *FinalizeUpgradeResponse) GetClusterVersion() uint32 {
+	if x != nil {
+		return x.ClusterVersion
+	}
+	return 0
+}
+
+// Unstable: may change in a minor release before 1.0.
 type GetClusterRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -87,7 +423,7 @@ type GetClusterRequest struct {
 
 func (x *GetClusterRequest) Reset() {
 	*x = GetClusterRequest{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[0]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -99,7 +435,7 @@ func (x *GetClusterRequest) String() string {
 func (*GetClusterRequest) ProtoMessage() {}
 
 func (x *GetClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[0]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -112,9 +448,10 @@ func (x *GetClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{0}
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{8}
 }
 
+// Unstable: may change in a minor release before 1.0.
 type GetClusterResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// All nodes, ordered by ID. Empty for a standalone server.
@@ -125,16 +462,16 @@ type GetClusterResponse struct {
 	DiskStalled bool `protobuf:"varint,3,opt,name=disk_stalled,json=diskStalled,proto3" json:"disk_stalled,omitempty"`
 	// True between the two steps of RotateCa.
 	CaRotationInProgress bool `protobuf:"varint,4,opt,name=ca_rotation_in_progress,json=caRotationInProgress,proto3" json:"ca_rotation_in_progress,omitempty"`
-	// The cluster version, which selects the features and the stored format. It rises seven days after all nodes
-	// were upgraded, or with FinalizeUpgrade, and never falls. A standalone server has one too.
+	// The cluster version, which selects the features and the stored format. The version rises seven days after all
+	// nodes were upgraded, or with FinalizeUpgrade, and never falls. A standalone server has a cluster version too.
 	ClusterVersion uint32 `protobuf:"varint,5,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
 	// The `max_cluster_version` of the leader, or of the standalone server.
 	MaxClusterVersion uint32 `protobuf:"varint,6,opt,name=max_cluster_version,json=maxClusterVersion,proto3" json:"max_cluster_version,omitempty"`
-	// When the cluster version will rise, or what holds it back, as text for people. Empty if no node is known to
-	// support a higher version.
+	// When the cluster version will rise, or why the version cannot rise, as text for people. Empty if no node is known
+	// to support a higher version.
 	PendingUpgrade string `protobuf:"bytes,7,opt,name=pending_upgrade,json=pendingUpgrade,proto3" json:"pending_upgrade,omitempty"`
-	// The least time until the cluster version rises by itself, which ends the chance of a rollback. Unset unless all
-	// nodes allow a higher version.
+	// The minimum time until the cluster version rises automatically. After the rise, a rollback is impossible. Unset
+	// unless all nodes allow a higher version.
 	RollbackWindow *durationpb.Duration `protobuf:"bytes,8,opt,name=rollback_window,json=rollbackWindow,proto3" json:"rollback_window,omitempty"`
 	// Which nodes have reached different states from the same log, and the remedy, as text for people. Empty if the
 	// leader has found no difference.
@@ -145,7 +482,7 @@ type GetClusterResponse struct {
 
 func (x *GetClusterResponse) Reset() {
 	*x = GetClusterResponse{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[1]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -157,7 +494,7 @@ func (x *GetClusterResponse) String() string {
 func (*GetClusterResponse) ProtoMessage() {}
 
 func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[1]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -170,7 +507,7 @@ func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{1}
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetClusterResponse) GetNodes() []*ClusterNode {
@@ -237,6 +574,8 @@ func (x *GetClusterResponse) GetInconsistency() string {
 }
 
 // A member of the cluster.
+//
+// Unstable: may change in a minor release before 1.0.
 type ClusterNode struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node ID. IDs are never reused.
@@ -259,19 +598,19 @@ type ClusterNode struct {
 	CatchingUp bool `protobuf:"varint,9,opt,name=catching_up,json=catchingUp,proto3" json:"catching_up,omitempty"`
 	// The version of the node's binary, such as `1.2.3`. Empty if the leader has not heard from the node.
 	Version string `protobuf:"bytes,10,opt,name=version,proto3" json:"version,omitempty"`
-	// How far the node's wall clock is ahead of the time that a majority agrees on. Negative if it is behind,
+	// How far the node's wall clock is ahead of the time that a majority agrees on. Negative if the clock is behind,
 	// and unset if unknown.
 	ClockOffset *durationpb.Duration `protobuf:"bytes,11,opt,name=clock_offset,json=clockOffset,proto3" json:"clock_offset,omitempty"`
 	// True if the queues' state needs more memory than the node has.
 	MemoryLow bool `protobuf:"varint,12,opt,name=memory_low,json=memoryLow,proto3" json:"memory_low,omitempty"`
-	// True if the node is one of several, and runs without the setting `cluster.peers`. After losing its data
-	// directory, it could not rejoin.
+	// True if the node has peers, but runs without the setting `cluster.peers`. After losing its data directory, the
+	// node could not rejoin.
 	PeersUnset bool `protobuf:"varint,13,opt,name=peers_unset,json=peersUnset,proto3" json:"peers_unset,omitempty"`
-	// The highest cluster version that the node's binary and its setting `cluster.max_version` allow, as it last
-	// reported. 0 if the leader has not heard from the node.
+	// The highest cluster version that the node's binary and `cluster.max_version` allow, as last reported by the node.
+	// 0 if the leader has not heard from the node.
 	MaxClusterVersion uint32 `protobuf:"varint,14,opt,name=max_cluster_version,json=maxClusterVersion,proto3" json:"max_cluster_version,omitempty"`
-	// The index of the journal entry after which the leader last found all of the node's state equal to its own. 0
-	// for the leader itself, for a node that differs, and for about a second after a restart or an election.
+	// The index of the journal entry after which the leader last found all of the node's state equal to the leader's
+	// state. 0 for the leader, for a node that differs, and for about a second after a restart or an election.
 	VerifiedIndex uint64 `protobuf:"varint,15,opt,name=verified_index,json=verifiedIndex,proto3" json:"verified_index,omitempty"`
 	// True if the node's state differs from the leader's. `inconsistency` says which side to replace.
 	Inconsistent bool `protobuf:"varint,16,opt,name=inconsistent,proto3" json:"inconsistent,omitempty"`
@@ -283,7 +622,7 @@ type ClusterNode struct {
 
 func (x *ClusterNode) Reset() {
 	*x = ClusterNode{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[2]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -295,7 +634,7 @@ func (x *ClusterNode) String() string {
 func (*ClusterNode) ProtoMessage() {}
 
 func (x *ClusterNode) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[2]
+	mi := &file_bbq_v1_cluster_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -308,7 +647,7 @@ func (x *ClusterNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterNode.ProtoReflect.Descriptor instead.
 func (*ClusterNode) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{2}
+	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ClusterNode) GetId() uint64 {
@@ -430,344 +769,24 @@ func (x *ClusterNode) GetUnverified() bool {
 	return false
 }
 
-type TransferLeaderRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The ID of the new leader. 0 lets the current leader choose.
-	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *TransferLeaderRequest) Reset() {
-	*x = TransferLeaderRequest{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *TransferLeaderRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*TransferLeaderRequest) ProtoMessage() {}
-
-func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[3]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
-func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{3}
-}
-
-func (x *TransferLeaderRequest) GetNodeId() uint64 {
-	if x != nil {
-		return x.NodeId
-	}
-	return 0
-}
-
-type TransferLeaderResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *TransferLeaderResponse) Reset() {
-	*x = TransferLeaderResponse{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *TransferLeaderResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*TransferLeaderResponse) ProtoMessage() {}
-
-func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
-func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{4}
-}
-
-type RemoveNodeRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The ID of the node to remove.
-	NodeId        uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RemoveNodeRequest) Reset() {
-	*x = RemoveNodeRequest{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RemoveNodeRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RemoveNodeRequest) ProtoMessage() {}
-
-func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
-func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *RemoveNodeRequest) GetNodeId() uint64 {
-	if x != nil {
-		return x.NodeId
-	}
-	return 0
-}
-
-type RemoveNodeResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RemoveNodeResponse) Reset() {
-	*x = RemoveNodeResponse{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RemoveNodeResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RemoveNodeResponse) ProtoMessage() {}
-
-func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
-func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{6}
-}
-
-type RotateCaRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// False begins a rotation, and true finishes it.
-	Finish        bool `protobuf:"varint,1,opt,name=finish,proto3" json:"finish,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RotateCaRequest) Reset() {
-	*x = RotateCaRequest{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[7]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RotateCaRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RotateCaRequest) ProtoMessage() {}
-
-func (x *RotateCaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[7]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RotateCaRequest.ProtoReflect.Descriptor instead.
-func (*RotateCaRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{7}
-}
-
-func (x *RotateCaRequest) GetFinish() bool {
-	if x != nil {
-		return x.Finish
-	}
-	return false
-}
-
-type RotateCaResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The new root certificate, which clients must trust, in PEM format.
-	Ca            string `protobuf:"bytes,1,opt,name=ca,proto3" json:"ca,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RotateCaResponse) Reset() {
-	*x = RotateCaResponse{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[8]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RotateCaResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RotateCaResponse) ProtoMessage() {}
-
-func (x *RotateCaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[8]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RotateCaResponse.ProtoReflect.Descriptor instead.
-func (*RotateCaResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{8}
-}
-
-func (x *RotateCaResponse) GetCa() string {
-	if x != nil {
-		return x.Ca
-	}
-	return ""
-}
-
-type FinalizeUpgradeRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FinalizeUpgradeRequest) Reset() {
-	*x = FinalizeUpgradeRequest{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[9]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FinalizeUpgradeRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FinalizeUpgradeRequest) ProtoMessage() {}
-
-func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[9]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
-func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{9}
-}
-
-type FinalizeUpgradeResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The cluster version after the call.
-	ClusterVersion uint32 `protobuf:"varint,1,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
-}
-
-func (x *FinalizeUpgradeResponse) Reset() {
-	*x = FinalizeUpgradeResponse{}
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[10]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FinalizeUpgradeResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FinalizeUpgradeResponse) ProtoMessage() {}
-
-func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_cluster_service_proto_msgTypes[10]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
-func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_cluster_service_proto_rawDescGZIP(), []int{10}
-}
-
-func (x *FinalizeUpgradeResponse) GetClusterVersion() uint32 {
-	if x != nil {
-		return x.ClusterVersion
-	}
-	return 0
-}
-
 var File_bbq_v1_cluster_service_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1cbbq/v1/cluster_service.proto\x12\x06bbq.v1\x1a\x1egoogle/protobuf/duration.proto\"\x13\n" +
+	"\x1cbbq/v1/cluster_service.proto\x12\x06bbq.v1\x1a\x1egoogle/protobuf/duration.proto\"0\n" +
+	"\x15TransferLeaderRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x18\n" +
+	"\x16TransferLeaderResponse\",\n" +
+	"\x11RemoveNodeRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x14\n" +
+	"\x12RemoveNodeResponse\")\n" +
+	"\x0fRotateCaRequest\x12\x16\n" +
+	"\x06finish\x18\x01 \x01(\bR\x06finish\"\"\n" +
+	"\x10RotateCaResponse\x12\x0e\n" +
+	"\x02ca\x18\x01 \x01(\tR\x02ca\"\x18\n" +
+	"\x16FinalizeUpgradeRequest\"B\n" +
+	"\x17FinalizeUpgradeResponse\x12'\n" +
+	"\x0fcluster_version\x18\x01 \x01(\rR\x0eclusterVersion\"\x13\n" +
 	"\x11GetClusterRequest\"\xa8\x03\n" +
 	"\x12GetClusterResponse\x12)\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x13.bbq.v1.ClusterNodeR\x05nodes\x12!\n" +
@@ -803,33 +822,20 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\finconsistent\x18\x10 \x01(\bR\finconsistent\x12\x1e\n" +
 	"\n" +
 	"unverified\x18\x11 \x01(\bR\n" +
-	"unverified\"0\n" +
-	"\x15TransferLeaderRequest\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x18\n" +
-	"\x16TransferLeaderResponse\",\n" +
-	"\x11RemoveNodeRequest\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x14\n" +
-	"\x12RemoveNodeResponse\")\n" +
-	"\x0fRotateCaRequest\x12\x16\n" +
-	"\x06finish\x18\x01 \x01(\bR\x06finish\"\"\n" +
-	"\x10RotateCaResponse\x12\x0e\n" +
-	"\x02ca\x18\x01 \x01(\tR\x02ca\"\x18\n" +
-	"\x16FinalizeUpgradeRequest\"B\n" +
-	"\x17FinalizeUpgradeResponse\x12'\n" +
-	"\x0fcluster_version\x18\x01 \x01(\rR\x0eclusterVersion*j\n" +
+	"unverified*j\n" +
 	"\bNodeRole\x12\x19\n" +
 	"\x15NODE_ROLE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10NODE_ROLE_LEADER\x10\x01\x12\x16\n" +
 	"\x12NODE_ROLE_FOLLOWER\x10\x02\x12\x15\n" +
 	"\x11NODE_ROLE_LEARNER\x10\x032\x88\x03\n" +
-	"\x0eClusterService\x12H\n" +
-	"\n" +
-	"GetCluster\x12\x19.bbq.v1.GetClusterRequest\x1a\x1a.bbq.v1.GetClusterResponse\"\x03\x90\x02\x01\x12O\n" +
+	"\x0eClusterService\x12O\n" +
 	"\x0eTransferLeader\x12\x1d.bbq.v1.TransferLeaderRequest\x1a\x1e.bbq.v1.TransferLeaderResponse\x12C\n" +
 	"\n" +
 	"RemoveNode\x12\x19.bbq.v1.RemoveNodeRequest\x1a\x1a.bbq.v1.RemoveNodeResponse\x12=\n" +
 	"\bRotateCa\x12\x17.bbq.v1.RotateCaRequest\x1a\x18.bbq.v1.RotateCaResponse\x12W\n" +
-	"\x0fFinalizeUpgrade\x12\x1e.bbq.v1.FinalizeUpgradeRequest\x1a\x1f.bbq.v1.FinalizeUpgradeResponse\"\x03\x90\x02\x02Bg\n" +
+	"\x0fFinalizeUpgrade\x12\x1e.bbq.v1.FinalizeUpgradeRequest\x1a\x1f.bbq.v1.FinalizeUpgradeResponse\"\x03\x90\x02\x02\x12H\n" +
+	"\n" +
+	"GetCluster\x12\x19.bbq.v1.GetClusterRequest\x1a\x1a.bbq.v1.GetClusterResponse\"\x03\x90\x02\x01Bg\n" +
 	"\x06bbq.v1B\x13ClusterServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03BBQ\xaa\x02\x06Bbq.V1\xca\x02\x06Bbq\\V1\xea\x02\aBbq::V1b\x06proto3"
 
 var (
@@ -848,34 +854,34 @@ var file_bbq_v1_cluster_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_bbq_v1_cluster_service_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_bbq_v1_cluster_service_proto_goTypes = []any{
 	(NodeRole)(0),                   // 0: bbq.v1.NodeRole
-	(*GetClusterRequest)(nil),       // 1: bbq.v1.GetClusterRequest
-	(*GetClusterResponse)(nil),      // 2: bbq.v1.GetClusterResponse
-	(*ClusterNode)(nil),             // 3: bbq.v1.ClusterNode
-	(*TransferLeaderRequest)(nil),   // 4: bbq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),  // 5: bbq.v1.TransferLeaderResponse
-	(*RemoveNodeRequest)(nil),       // 6: bbq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),      // 7: bbq.v1.RemoveNodeResponse
-	(*RotateCaRequest)(nil),         // 8: bbq.v1.RotateCaRequest
-	(*RotateCaResponse)(nil),        // 9: bbq.v1.RotateCaResponse
-	(*FinalizeUpgradeRequest)(nil),  // 10: bbq.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil), // 11: bbq.v1.FinalizeUpgradeResponse
+	(*TransferLeaderRequest)(nil),   // 1: bbq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),  // 2: bbq.v1.TransferLeaderResponse
+	(*RemoveNodeRequest)(nil),       // 3: bbq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),      // 4: bbq.v1.RemoveNodeResponse
+	(*RotateCaRequest)(nil),         // 5: bbq.v1.RotateCaRequest
+	(*RotateCaResponse)(nil),        // 6: bbq.v1.RotateCaResponse
+	(*FinalizeUpgradeRequest)(nil),  // 7: bbq.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil), // 8: bbq.v1.FinalizeUpgradeResponse
+	(*GetClusterRequest)(nil),       // 9: bbq.v1.GetClusterRequest
+	(*GetClusterResponse)(nil),      // 10: bbq.v1.GetClusterResponse
+	(*ClusterNode)(nil),             // 11: bbq.v1.ClusterNode
 	(*durationpb.Duration)(nil),     // 12: google.protobuf.Duration
 }
 var file_bbq_v1_cluster_service_proto_depIdxs = []int32{
-	3,  // 0: bbq.v1.GetClusterResponse.nodes:type_name -> bbq.v1.ClusterNode
+	11, // 0: bbq.v1.GetClusterResponse.nodes:type_name -> bbq.v1.ClusterNode
 	12, // 1: bbq.v1.GetClusterResponse.rollback_window:type_name -> google.protobuf.Duration
 	0,  // 2: bbq.v1.ClusterNode.role:type_name -> bbq.v1.NodeRole
 	12, // 3: bbq.v1.ClusterNode.clock_offset:type_name -> google.protobuf.Duration
-	1,  // 4: bbq.v1.ClusterService.GetCluster:input_type -> bbq.v1.GetClusterRequest
-	4,  // 5: bbq.v1.ClusterService.TransferLeader:input_type -> bbq.v1.TransferLeaderRequest
-	6,  // 6: bbq.v1.ClusterService.RemoveNode:input_type -> bbq.v1.RemoveNodeRequest
-	8,  // 7: bbq.v1.ClusterService.RotateCa:input_type -> bbq.v1.RotateCaRequest
-	10, // 8: bbq.v1.ClusterService.FinalizeUpgrade:input_type -> bbq.v1.FinalizeUpgradeRequest
-	2,  // 9: bbq.v1.ClusterService.GetCluster:output_type -> bbq.v1.GetClusterResponse
-	5,  // 10: bbq.v1.ClusterService.TransferLeader:output_type -> bbq.v1.TransferLeaderResponse
-	7,  // 11: bbq.v1.ClusterService.RemoveNode:output_type -> bbq.v1.RemoveNodeResponse
-	9,  // 12: bbq.v1.ClusterService.RotateCa:output_type -> bbq.v1.RotateCaResponse
-	11, // 13: bbq.v1.ClusterService.FinalizeUpgrade:output_type -> bbq.v1.FinalizeUpgradeResponse
+	1,  // 4: bbq.v1.ClusterService.TransferLeader:input_type -> bbq.v1.TransferLeaderRequest
+	3,  // 5: bbq.v1.ClusterService.RemoveNode:input_type -> bbq.v1.RemoveNodeRequest
+	5,  // 6: bbq.v1.ClusterService.RotateCa:input_type -> bbq.v1.RotateCaRequest
+	7,  // 7: bbq.v1.ClusterService.FinalizeUpgrade:input_type -> bbq.v1.FinalizeUpgradeRequest
+	9,  // 8: bbq.v1.ClusterService.GetCluster:input_type -> bbq.v1.GetClusterRequest
+	2,  // 9: bbq.v1.ClusterService.TransferLeader:output_type -> bbq.v1.TransferLeaderResponse
+	4,  // 10: bbq.v1.ClusterService.RemoveNode:output_type -> bbq.v1.RemoveNodeResponse
+	6,  // 11: bbq.v1.ClusterService.RotateCa:output_type -> bbq.v1.RotateCaResponse
+	8,  // 12: bbq.v1.ClusterService.FinalizeUpgrade:output_type -> bbq.v1.FinalizeUpgradeResponse
+	10, // 13: bbq.v1.ClusterService.GetCluster:output_type -> bbq.v1.GetClusterResponse
 	9,  // [9:14] is the sub-list for method output_type
 	4,  // [4:9] is the sub-list for method input_type
 	4,  // [4:4] is the sub-list for extension type_name

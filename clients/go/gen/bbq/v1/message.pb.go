@@ -29,12 +29,12 @@ type IfExists int32
 const (
 	// The same as KEEP.
 	IfExists_IF_EXISTS_UNSPECIFIED IfExists = 0
-	// The existing message stays. The new one is not stored, and its result says `duplicate`.
+	// The existing message stays. The new message is not stored, and `PublishResult.duplicate` is true.
 	IfExists_IF_EXISTS_KEEP IfExists = 1
-	// The new message is stored, and a waiting one is removed. A running one may finish, but gets no further attempt;
-	// the new one waits until then. In an UNORDERED queue, a message without a delay takes the place of a ready one with
-	// the same priority and fairness key. Otherwise it goes to the end. Replacing the message of another token name
-	// needs the MANAGE permission.
+	// The new message is stored, and a waiting message with the ID is removed. A running message may finish, but gets
+	// no further attempt; the new message waits for the running message to end. In an UNORDERED queue, a message
+	// without a delay takes the place of a ready message with the same priority and fairness key. Otherwise the new
+	// message goes to the end of the queue. Replacing the message of another token name needs the MANAGE permission.
 	IfExists_IF_EXISTS_REPLACE IfExists = 2
 )
 
@@ -85,26 +85,26 @@ type JobState int32
 const (
 	// Never sent.
 	JobState_JOB_STATE_UNSPECIFIED JobState = 0
-	// Waiting for its delay, the queue's `delay` or a snooze to end.
+	// Waiting for the message's delay, the queue's `delay` or a snooze to end.
 	JobState_JOB_STATE_SCHEDULED JobState = 1
 	// Waiting for a consumer, or for an earlier message with the same ID or ordering key.
 	JobState_JOB_STATE_READY JobState = 2
 	// Leased to a consumer.
 	JobState_JOB_STATE_RUNNING JobState = 3
-	// Waiting for the next attempt after a failed one.
+	// Waiting for the next attempt after a failed attempt.
 	JobState_JOB_STATE_RETRYING JobState = 4
-	// Acked. In an AT_MOST_ONCE queue, it only means that a consumer has taken the message.
+	// Acked. In an AT_MOST_ONCE queue, SUCCEEDED only means that a consumer has taken the message.
 	JobState_JOB_STATE_SUCCEEDED JobState = 5
-	// It became a dead letter. A redrive makes it READY again.
+	// The message became a dead letter. A redrive makes the message READY again.
 	JobState_JOB_STATE_DEAD JobState = 6
 	// Removed by CancelMessage.
 	JobState_JOB_STATE_CANCELLED JobState = 7
-	// Its time to live passed.
+	// The message's time to live passed.
 	JobState_JOB_STATE_EXPIRED JobState = 8
 	// Removed by a purge, a deletion, a move to another queue or DROP_OLDEST; see `MessageStatus.drop_reason`.
 	JobState_JOB_STATE_DROPPED JobState = 9
-	// A newer message with the same ID took its place. GetMessage reports this only if the newer message was removed
-	// while this one was running, and this one then failed.
+	// A newer message with the same ID replaced the message. GetMessage reports this state only if the newer message
+	// was removed while the older message was running, and the older message then failed.
 	JobState_JOB_STATE_REPLACED JobState = 10
 )
 
@@ -171,13 +171,13 @@ type DropReason int32
 const (
 	// The message is not DROPPED.
 	DropReason_DROP_REASON_UNSPECIFIED DropReason = 0
-	// Its queue was purged.
+	// The queue was purged.
 	DropReason_DROP_REASON_PURGED DropReason = 1
-	// It was deleted from its queue.
+	// The message was deleted from the queue.
 	DropReason_DROP_REASON_DELETED DropReason = 2
-	// A redrive moved it to another queue.
+	// A redrive moved the message to another queue.
 	DropReason_DROP_REASON_MOVED DropReason = 3
-	// Its queue was full, and dropped it for a newer message.
+	// The queue was full, and dropped the message to make room for a newer message.
 	DropReason_DROP_REASON_OVERFLOW DropReason = 4
 )
 
@@ -240,7 +240,7 @@ const (
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_GONE ReceiptFailureReason = 3
 	// The receipt is malformed, belongs to another queue, or was never issued.
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_INVALID ReceiptFailureReason = 4
-	// The message has become a dead letter, for example because the lease of its last attempt ended.
+	// The message has become a dead letter, for example because the lease of the last attempt ended.
 	ReceiptFailureReason_RECEIPT_FAILURE_REASON_DEAD_LETTERED ReceiptFailureReason = 5
 	// The queue's `processing_timeout` has ended the lease. A late Ack still succeeds until the message is
 	// leased again.
@@ -296,7 +296,7 @@ func (ReceiptFailureReason) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_message_proto_rawDescGZIP(), []int{3}
 }
 
-// A message as a producer publishes it and a consumer receives it.
+// A message, as published by a producer and received by a consumer.
 type Message struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The payload, which is opaque to the server and may be empty. At most `limits.message_bytes` (4,000 KiB by
@@ -312,34 +312,35 @@ type Message struct {
 	// 0 (the default) to 9. Higher priorities are delivered first. FIFO and BY_KEY queues reject a priority
 	// above 0 with PRIORITY_NOT_SUPPORTED.
 	Priority uint32 `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`
-	// The time before the message becomes ready: at most 10 years, and less than its time to live. Unset, zero
-	// or negative means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues
-	// reject a delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
+	// The time before the message becomes ready: at most 10 years, and less than the time to live. Unset, zero or
+	// negative means no delay. If the queue has a `delay` too, the longer delay applies. FIFO and BY_KEY queues reject
+	// a delay with DELAY_NOT_SUPPORTED, and ignore the field if the message comes through a topic.
 	Delay *durationpb.Duration `protobuf:"bytes,5,opt,name=delay,proto3" json:"delay,omitempty"`
 	// The time from the publish until the message expires. Must be positive, and can only shorten the queue's
 	// `time_to_live`. Unset means the queue's setting.
 	TimeToLive *durationpb.Duration `protobuf:"bytes,6,opt,name=time_to_live,json=timeToLive,proto3" json:"time_to_live,omitempty"`
-	// Messages with the same ID within the queue's `deduplication_window` are stored once. At most 256 bytes;
-	// empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED. The ID
-	// is forgotten if its message is purged, deleted, dropped or discarded, or expires.
+	// Messages with the same ID within the queue's `deduplication_window` are stored once. At most 256 bytes; empty
+	// disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED. The server forgets
+	// the ID if the message is purged, deleted, dropped or discarded, or expires.
 	DeduplicationId string `protobuf:"bytes,7,opt,name=deduplication_id,json=deduplicationId,proto3" json:"deduplication_id,omitempty"`
-	// In an UNORDERED queue, a key with many waiting messages does not delay the keys with few, which may go in
-	// publish order among themselves. Typically a tenant or customer ID; see also
+	// In an UNORDERED queue, a key with many waiting messages does not delay keys with few messages. Messages of the
+	// light keys may be delivered in publish order. Typically a tenant or customer ID; see also
 	// `QueueSettings.max_in_flight_per_key`. At most 256 bytes. FIFO and BY_KEY queues reject a key with
-	// FAIRNESS_KEY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
+	// FAIRNESS_KEY_NOT_SUPPORTED, and ignore the field if the message comes through a topic.
 	FairnessKey string `protobuf:"bytes,8,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
-	// Names the message within its queue, for GetMessage and CancelMessage: at most 256 bytes. Optional. The
-	// message keeps it through retries, dead-lettering and redrive. Two messages with one ID are never leased at the
-	// same time, except as dead letters, whose IDs have no effect in their dead-letter queue. An ID can be used again
-	// once its message has finished.
+	// Names the message within its queue, for GetMessage and CancelMessage: at most 256 bytes. Optional. The message
+	// keeps the ID through retries, dead-lettering and redrive. Two messages with the same ID are never leased at the
+	// same time, except in a dead-letter queue, where IDs have no effect. An ID can be reused after the message has
+	// finished.
 	Id string `protobuf:"bytes,9,opt,name=id,proto3" json:"id,omitempty"`
 	// The action to take if an unfinished message of the queue has the same `id`. Requires `id`. Default: KEEP.
 	IfExists IfExists `protobuf:"varint,10,opt,name=if_exists,json=ifExists,proto3,enum=bbq.v1.IfExists" json:"if_exists,omitempty"`
-	// When the message becomes ready, on the server's clock: at most 10 years ahead. A time in the past means no
-	// delay. Cannot be combined with `delay`, and otherwise follows its rules.
+	// When the message becomes ready, on the server's clock: at most 10 years ahead. A time in the past means no delay.
+	// Cannot be combined with `delay`, and otherwise follows the rules of `delay`.
 	DeliverAt *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=deliver_at,json=deliverAt,proto3" json:"deliver_at,omitempty"`
-	// The type of the job, such as `send_invoice`, for a queue that carries several. At most 128 bytes, without control
-	// characters. Optional. It has no effect on delivery, and is shown in lists, failures, leases and outcomes.
+	// The type of the job, such as `send_invoice`, for a queue that carries several types. At most 128 bytes, without
+	// control characters. Optional. The kind has no effect on delivery, and is shown in lists, failures, leases and
+	// outcomes.
 	Kind          string `protobuf:"bytes,12,opt,name=kind,proto3" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -459,35 +460,35 @@ func (x *Message) GetKind() string {
 	return ""
 }
 
-// The state of a message with an ID or, once it has finished, its outcome.
+// The state of a message with an ID, or the outcome of a finished message.
 type MessageStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The `Message.id`.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The current state.
 	State JobState `protobuf:"varint,2,opt,name=state,proto3,enum=bbq.v1.JobState" json:"state,omitempty"`
-	// The sequence number of the message in its queue. A redrive or a replacement changes it.
+	// The sequence number of the message in its queue. A redrive or a replacement changes the number.
 	Sequence uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// When the server first accepted the message.
 	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
-	// When a SCHEDULED or RETRYING message becomes ready. Unset if it is ready already.
+	// When a SCHEDULED or RETRYING message becomes ready. Unset if the message is already ready.
 	ReadyAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=ready_at,json=readyAt,proto3" json:"ready_at,omitempty"`
-	// When the running attempt began, or the one that ended the message. Otherwise unset.
+	// The start of the running attempt, or of the attempt that ended the message. Otherwise unset.
 	StartedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
-	// When the message finished. Unset before that.
+	// When the message finished. Unset until then.
 	FinishedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
-	// The number of attempts so far, including a running one.
+	// The number of attempts so far, including a running attempt.
 	Attempts uint32 `protobuf:"varint,8,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	// The reason why the latest failed attempt failed, or why the message is dead. Empty if no attempt has failed.
 	LastError string `protobuf:"bytes,9,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
-	// The latest progress that the running attempt has reported. A restart or a change of leader clears it.
+	// The latest progress that the running attempt has reported. A restart or a change of leader clears the progress.
 	Progress []byte `protobuf:"bytes,10,opt,name=progress,proto3" json:"progress,omitempty"`
-	// The result that came with the ack of a SUCCEEDED message. Empty if there was none.
+	// The result that came with the ack of a SUCCEEDED message. Empty if the ack had no result.
 	Result []byte `protobuf:"bytes,11,opt,name=result,proto3" json:"result,omitempty"`
-	// True if the ack had a result that was not kept: it exceeded 16 KiB, the server had no room for it, or disk
-	// damage has destroyed it.
+	// True if the ack had a result that was not kept: the result exceeded 16 KiB, the server had no room, or disk
+	// damage has destroyed the result.
 	ResultDropped bool `protobuf:"varint,12,opt,name=result_dropped,json=resultDropped,proto3" json:"result_dropped,omitempty"`
-	// True if the message is RUNNING, and its consumer has been asked to stop.
+	// True if the message is RUNNING, and the consumer has been asked to stop.
 	CancelRequested bool `protobuf:"varint,13,opt,name=cancel_requested,json=cancelRequested,proto3" json:"cancel_requested,omitempty"`
 	// The reason why the message is DROPPED. Unset in every other state.
 	DropReason DropReason `protobuf:"varint,14,opt,name=drop_reason,json=dropReason,proto3,enum=bbq.v1.DropReason" json:"drop_reason,omitempty"`
@@ -641,33 +642,33 @@ func (x *MessageStatus) GetKind() string {
 	return ""
 }
 
-// A message that is leased to one consumer until it is settled (acked or nacked) or the lease ends.
+// A message that is leased to one consumer until the message is settled (acked or nacked) or the lease ends.
 type Delivery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Identifies this delivery in Ack, Nack and Extend. Opaque. Empty if it is from a Receive call to an
-	// AT_MOST_ONCE queue.
+	// Identifies this delivery in Ack, Nack and Extend. Opaque. Empty for a Receive call to an AT_MOST_ONCE queue.
 	Receipt string `protobuf:"bytes,1,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// The sequence number of the message in its queue. Starts at 1 and follows publish order.
 	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// The attempt number, starting at 1. A snooze, a shutdown and a delivery that was never started are not
 	// counted, so a number can repeat.
 	Attempt uint32 `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// When the server first accepted the message. Dead-lettering and redrive do not change it.
+	// When the server first accepted the message. Dead-lettering and redrive do not change this time.
 	PublishedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=published_at,json=publishedAt,proto3" json:"published_at,omitempty"`
-	// When the lease expires unless it is extended, on the server's clock. Unset without a receipt.
+	// When the lease expires unless extended, on the server's clock. Unset without a receipt.
 	LeaseExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=lease_expires_at,json=leaseExpiresAt,proto3" json:"lease_expires_at,omitempty"`
-	// The message as published. Always set, even if it is empty.
+	// The message as published. Always set, even for an empty message.
 	Message *Message `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"`
-	// The time left on the lease when the server sent this delivery. Measure it from arrival with a monotonic
-	// clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset without a receipt.
+	// The time left on the lease when the server sent this delivery. Measure the time from the delivery's arrival, with
+	// a monotonic clock. Unlike `lease_expires_at`, this duration is not affected by clock skew. Unset without a
+	// receipt.
 	LeaseRemaining *durationpb.Duration `protobuf:"bytes,7,opt,name=lease_remaining,json=leaseRemaining,proto3" json:"lease_remaining,omitempty"`
-	// True if the queue's `max_attempts` allows no further attempt. A circuit breaker can still repeat this one,
-	// so act on a final failure in a consumer of the dead-letter queue.
+	// True if the queue's `max_attempts` allows no further attempt. A circuit breaker can still repeat this attempt, so
+	// act on a final failure in a consumer of the dead-letter queue.
 	LastAttempt bool `protobuf:"varint,8,opt,name=last_attempt,json=lastAttempt,proto3" json:"last_attempt,omitempty"`
-	// The length of the lease. Extend it by this much, about three times per lease. Unset without a receipt.
+	// The length of the lease. Extend the lease by this much, about three times per lease. Unset without a receipt.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,9,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
-	// Set in an AT_MOST_ONCE queue, on a stream that was opened with `status`. Ack the message when you are ready to
-	// process it, and process it only if the ack succeeds. Until then it is leased, and can be given back.
+	// Set in an AT_MOST_ONCE queue, on a stream that was opened with `status`. Ack the message just before processing,
+	// and process the message only if the ack succeeds. Until the ack, the message is leased and can be given back.
 	AckFirst      bool `protobuf:"varint,10,opt,name=ack_first,json=ackFirst,proto3" json:"ack_first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

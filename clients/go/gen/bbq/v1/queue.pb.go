@@ -29,8 +29,8 @@ type Ordering int32
 const (
 	// Selects the default, UNORDERED.
 	Ordering_ORDERING_UNSPECIFIED Ordering = 0
-	// No guarantee. Within a priority, messages go roughly in the order in which they became ready, unless they
-	// have fairness keys.
+	// No guarantee. Within a priority, messages without fairness keys are delivered roughly in the order of becoming
+	// ready.
 	Ordering_ORDERING_UNORDERED Ordering = 1
 	// All messages are delivered in publish order.
 	Ordering_ORDERING_FIFO Ordering = 2
@@ -87,10 +87,10 @@ type DeliveryMode int32
 const (
 	// Selects the default, AT_LEAST_ONCE.
 	DeliveryMode_DELIVERY_MODE_UNSPECIFIED DeliveryMode = 0
-	// A message is redelivered until it is acked.
+	// A message is redelivered until acked.
 	DeliveryMode_DELIVERY_MODE_AT_LEAST_ONCE DeliveryMode = 1
-	// A message is never delivered again once its consumer may have started on it, and is lost if that fails. A stream
-	// must still ack or nack it to get the next. See also `Delivery.ack_first`.
+	// A message is never delivered again once a consumer may have started processing, and is lost if the processing
+	// fails. A stream must still ack or nack each message to get the next. See also `Delivery.ack_first`.
 	DeliveryMode_DELIVERY_MODE_AT_MOST_ONCE DeliveryMode = 2
 )
 
@@ -195,10 +195,10 @@ type Overflow int32
 const (
 	// Selects the default, REJECT.
 	Overflow_OVERFLOW_UNSPECIFIED Overflow = 0
-	// A publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL). Dead letters wait in their source queue.
+	// A publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL). Dead letters wait in the source queue.
 	Overflow_OVERFLOW_REJECT Overflow = 1
-	// New messages are always accepted. The oldest ready messages of the lowest priority are dropped to make
-	// room, but never more than came in, and never the only ready message. A redrive stops at the limit.
+	// New messages are always accepted. The oldest ready messages of the lowest priority are dropped to make room, but
+	// never more messages than were published, and never the only ready message. A redrive stops at the limit.
 	Overflow_OVERFLOW_DROP_OLDEST Overflow = 2
 )
 
@@ -244,6 +244,8 @@ func (Overflow) EnumDescriptor() ([]byte, []int) {
 }
 
 // The state of a queue's circuit breaker.
+//
+// Unstable: may change in a minor release before 1.0.
 type CircuitState int32
 
 const (
@@ -253,8 +255,8 @@ const (
 	CircuitState_CIRCUIT_STATE_CLOSED CircuitState = 1
 	// Nothing is delivered until the next probe is due. Failures use no attempts.
 	CircuitState_CIRCUIT_STATE_OPEN CircuitState = 2
-	// The circuit was open for `max_open`. Messages are delivered as usual, and the breaker does not act again
-	// before one is acked.
+	// The circuit was open for `max_open`. Messages are delivered as usual, and the breaker does not act again before a
+	// message is acked.
 	CircuitState_CIRCUIT_STATE_TIMED_OUT CircuitState = 3
 	// A probe has been delivered, and has not failed yet. Failures use no attempts.
 	CircuitState_CIRCUIT_STATE_HALF_OPEN CircuitState = 4
@@ -314,7 +316,7 @@ type RetryBackoff struct {
 	Initial *durationpb.Duration `protobuf:"bytes,1,opt,name=initial,proto3" json:"initial,omitempty"`
 	// The factor between consecutive delays: 1 to 1,000, in steps of 0.001. 0 means 2.
 	Multiplier float64 `protobuf:"fixed64,2,opt,name=multiplier,proto3" json:"multiplier,omitempty"`
-	// The upper bound on the delay: `initial` to 30 days. Default: 1 h, or `initial` if that is longer.
+	// The upper bound on the delay: `initial` to 30 days. Default: 1 h, or `initial` if longer.
 	Max           *durationpb.Duration `protobuf:"bytes,3,opt,name=max,proto3" json:"max,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -437,77 +439,6 @@ func (x *RateLimit) GetBurst() uint32 {
 	return 0
 }
 
-// Protects messages from an outage of whatever their handler depends on. After a run of failures the circuit
-// opens: delivery stops, and failures use no attempts. After a pause it is half-open, and delivers the next
-// message as a probe. The ack of a probe closes the circuit, and its failure opens it again.
-type CircuitBreaker struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of different messages that must fail in a row, without an ack between them: 1 to 10,000.
-	// Required. A failure is a nack, an expired lease or a processing timeout.
-	Failures uint32 `protobuf:"varint,1,opt,name=failures,proto3" json:"failures,omitempty"`
-	// The longest pause between a failed probe and the next: 1 ms to 1 h. Pauses double from 100 ms up to this. A
-	// probe without a result is followed by another after this time, or after 5 s if that is longer. Default: 1
-	// s.
-	MaxProbeInterval *durationpb.Duration `protobuf:"bytes,2,opt,name=max_probe_interval,json=maxProbeInterval,proto3" json:"max_probe_interval,omitempty"`
-	// The longest outage in which no message becomes a dead letter. After this long without an ack, the messages
-	// are taken to be at fault: delivery resumes and failures count again, until the next ack. 1 s to 30 days.
-	// Default: 1 h.
-	MaxOpen       *durationpb.Duration `protobuf:"bytes,3,opt,name=max_open,json=maxOpen,proto3" json:"max_open,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *CircuitBreaker) Reset() {
-	*x = CircuitBreaker{}
-	mi := &file_bbq_v1_queue_proto_msgTypes[2]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *CircuitBreaker) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*CircuitBreaker) ProtoMessage() {}
-
-func (x *CircuitBreaker) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_proto_msgTypes[2]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use CircuitBreaker.ProtoReflect.Descriptor instead.
-func (*CircuitBreaker) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{2}
-}
-
-func (x *CircuitBreaker) GetFailures() uint32 {
-	if x != nil {
-		return x.Failures
-	}
-	return 0
-}
-
-func (x *CircuitBreaker) GetMaxProbeInterval() *durationpb.Duration {
-	if x != nil {
-		return x.MaxProbeInterval
-	}
-	return nil
-}
-
-func (x *CircuitBreaker) GetMaxOpen() *durationpb.Duration {
-	if x != nil {
-		return x.MaxOpen
-	}
-	return nil
-}
-
 // The configuration of a queue. An unset field takes its default.
 type QueueSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -517,22 +448,22 @@ type QueueSettings struct {
 	Delivery DeliveryMode `protobuf:"varint,2,opt,name=delivery,proto3,enum=bbq.v1.DeliveryMode" json:"delivery,omitempty"`
 	// The point at which a publish is confirmed. Default: SYNCED.
 	Durability Durability `protobuf:"varint,3,opt,name=durability,proto3,enum=bbq.v1.Durability" json:"durability,omitempty"`
-	// How long the server waits for a consumer that it does not hear from (visibility timeout): 1 s to 12 h.
-	// Unset means 30 s for sessions and Receive. A stream without a session then keeps its leases while it is open, up
-	// to the `processing_timeout` or else 30 minutes. The server reports an unset value as unset.
+	// How long the server waits for a silent consumer (visibility timeout): 1 s to 12 h. Unset means 30 s for sessions
+	// and Receive. A stream without a session then keeps its leases while the stream is open, up to the
+	// `processing_timeout` or else 30 minutes. The server reports an unset value as unset.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,4,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	// The number of attempts after which a message is dead-lettered. 0 means no limit. Default: 25 in an
 	// UNORDERED queue, and no limit in FIFO and BY_KEY queues, where giving up would break the order.
 	MaxAttempts *uint32 `protobuf:"varint,5,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
 	// The delay between attempts. Default: 1 s, doubling up to 1 h.
 	RetryBackoff *RetryBackoff `protobuf:"bytes,6,opt,name=retry_backoff,json=retryBackoff,proto3" json:"retry_backoff,omitempty"`
-	// The queue that receives dead letters. Must be in the same namespace, and the caller needs the PUBLISH or
-	// MANAGE permission on it. Empty means `NAME.dead`, which the server creates when it is first needed, and
-	// which the grants for this queue cover.
+	// The queue that receives dead letters. Must be in the same namespace, and the caller needs the PUBLISH or MANAGE
+	// permission on the dead-letter queue. Empty means `NAME.dead`, which the server creates on first use. The grants
+	// for this queue cover `NAME.dead`.
 	DeadLetterQueue string `protobuf:"bytes,7,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
-	// The time from the publish until a message expires, including any time that the server is down. It does
-	// not cut a lease short. An expired message is never delivered, but may count in the statistics and limits
-	// until a background sweep has found it. Default: no limit.
+	// The time from the publish until a message expires, including any time that the server is down. Expiry does not
+	// cut a lease short. An expired message is never delivered, but may count in the statistics and limits until a
+	// background sweep has found the message. Default: no limit.
 	TimeToLive *durationpb.Duration `protobuf:"bytes,8,opt,name=time_to_live,json=timeToLive,proto3" json:"time_to_live,omitempty"`
 	// The maximum number of messages in the queue. 0 means no limit.
 	MaxMessages uint64 `protobuf:"varint,9,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
@@ -542,35 +473,38 @@ type QueueSettings struct {
 	Overflow Overflow `protobuf:"varint,11,opt,name=overflow,proto3,enum=bbq.v1.Overflow" json:"overflow,omitempty"`
 	// How long deduplication IDs are remembered: at most 24 h. Default: deduplication is disabled.
 	DeduplicationWindow *durationpb.Duration `protobuf:"bytes,12,opt,name=deduplication_window,json=deduplicationWindow,proto3" json:"deduplication_window,omitempty"`
-	// If true, only one consumer receives messages at a time and the others are on standby.
+	// If true, only one consumer receives messages at a time and the other consumers are on standby.
 	SingleActiveConsumer bool `protobuf:"varint,13,opt,name=single_active_consumer,json=singleActiveConsumer,proto3" json:"single_active_consumer,omitempty"`
 	// If true, the queue accepts publishes but delivers nothing.
 	Paused bool `protobuf:"varint,14,opt,name=paused,proto3" json:"paused,omitempty"`
 	// Free text: at most 256 bytes.
 	Description string `protobuf:"bytes,15,opt,name=description,proto3" json:"description,omitempty"`
-	// The longest time from a delivery to its ack or nack: 1 s to 30 days. After it the attempt fails, however
+	// The longest time from a delivery to the ack or nack: 1 s to 30 days. After this time the attempt fails, however
 	// often the lease was extended. Default: no limit.
 	ProcessingTimeout *durationpb.Duration `protobuf:"bytes,16,opt,name=processing_timeout,json=processingTimeout,proto3" json:"processing_timeout,omitempty"`
-	// The time from the publish until a message becomes ready: at most 30 days. It applies to every message, so
-	// it keeps the order of FIFO and BY_KEY queues. A change applies to the messages that it still holds back,
-	// except that a message with a `fairness_key` may keep the delay that it was published under. Default: none.
+	// The time from the publish until a message becomes ready: at most 30 days. The delay applies to every message, so
+	// FIFO and BY_KEY queues keep their order. A change also applies to messages that are still delayed, except that a
+	// message with a `fairness_key` may keep the delay in force at the publish. Default: none.
 	Delay *durationpb.Duration `protobuf:"bytes,17,opt,name=delay,proto3" json:"delay,omitempty"`
 	// If true, dead letters are deleted instead of kept. Cannot be combined with `dead_letter_queue`.
 	DiscardDeadLetters bool `protobuf:"varint,18,opt,name=discard_dead_letters,json=discardDeadLetters,proto3" json:"discard_dead_letters,omitempty"`
-	// If true, a message whose time to live has passed becomes a dead letter. By default it is deleted.
+	// If true, a message whose time to live has passed becomes a dead letter. By default the message is deleted.
 	DeadLetterExpired bool `protobuf:"varint,19,opt,name=dead_letter_expired,json=deadLetterExpired,proto3" json:"dead_letter_expired,omitempty"`
 	// Limits the rate of deliveries. Default: no limit.
 	RateLimit *RateLimit `protobuf:"bytes,20,opt,name=rate_limit,json=rateLimit,proto3" json:"rate_limit,omitempty"`
 	// The maximum number of leased messages with the same `fairness_key`. Only for UNORDERED, AT_LEAST_ONCE
 	// queues. Messages without a key are not limited. 0 means no limit.
 	MaxInFlightPerKey uint32 `protobuf:"varint,21,opt,name=max_in_flight_per_key,json=maxInFlightPerKey,proto3" json:"max_in_flight_per_key,omitempty"`
-	// Not for FIFO or AT_MOST_ONCE queues. Changing it closes the circuit. Default: none.
+	// Not for FIFO or AT_MOST_ONCE queues. Changing the breaker closes the circuit. Default: none.
+	//
+	// Unstable: may change in a minor release before 1.0.
 	CircuitBreaker *CircuitBreaker `protobuf:"bytes,22,opt,name=circuit_breaker,json=circuitBreaker,proto3" json:"circuit_breaker,omitempty"`
 	// How long GetMessage knows the outcome of a finished message with an `id`: 1 s to 365 days. The oldest outcomes
-	// go earlier if they exceed the server's `quotas.outcome_bytes`, or their namespace's quota. Default: 3 days.
+	// are evicted earlier if all outcomes exceed the server's `quotas.outcome_bytes`, or the namespace's quota.
+	// Default: 3 days.
 	OutcomeRetention *durationpb.Duration `protobuf:"bytes,23,opt,name=outcome_retention,json=outcomeRetention,proto3" json:"outcome_retention,omitempty"`
 	// The maximum number of leased messages across all consumers, whereas `SubscribeRequest.max_in_flight` limits one
-	// stream. Lowering it ends no lease. Not for AT_MOST_ONCE queues. Needs cluster version 19. 0 means no limit.
+	// stream. Lowering the limit ends no lease. Not for AT_MOST_ONCE queues. 0 means no limit.
 	MaxInFlight   uint32 `protobuf:"varint,24,opt,name=max_in_flight,json=maxInFlight,proto3" json:"max_in_flight,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -578,7 +512,7 @@ type QueueSettings struct {
 
 func (x *QueueSettings) Reset() {
 	*x = QueueSettings{}
-	mi := &file_bbq_v1_queue_proto_msgTypes[3]
+	mi := &file_bbq_v1_queue_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -590,7 +524,7 @@ func (x *QueueSettings) String() string {
 func (*QueueSettings) ProtoMessage() {}
 
 func (x *QueueSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_proto_msgTypes[3]
+	mi := &file_bbq_v1_queue_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -603,7 +537,7 @@ func (x *QueueSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueSettings.ProtoReflect.Descriptor instead.
 func (*QueueSettings) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{3}
+	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *QueueSettings) GetOrdering() Ordering {
@@ -785,11 +719,11 @@ type Queue struct {
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	// The current statistics.
 	Stats *QueueStats `protobuf:"bytes,4,opt,name=stats,proto3" json:"stats,omitempty"`
-	// Free-form text by key, which has no effect on the queue. At most 128 labels and 32 KiB, where each label
-	// counts 8 bytes more than its key and value. A key has 1 to 512 bytes. The SQS endpoint keeps its queue
-	// attributes under keys that start with `sqs:`, and shows all other labels as tags.
+	// Free-form text by key, which has no effect on the queue. At most 128 labels and 32 KiB, where each label counts 8
+	// bytes more than the key and value. A key has 1 to 512 bytes. The SQS endpoint keeps its queue attributes under
+	// keys that start with `sqs:`, and shows all other labels as tags.
 	Labels map[string]string `protobuf:"bytes,5,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Whether the server created this queue for dead letters, or another queue names it as its `dead_letter_queue`.
+	// Whether the server created this queue for dead letters, or another queue names this queue as `dead_letter_queue`.
 	IsDeadLetterQueue bool `protobuf:"varint,6,opt,name=is_dead_letter_queue,json=isDeadLetterQueue,proto3" json:"is_dead_letter_queue,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -797,7 +731,7 @@ type Queue struct {
 
 func (x *Queue) Reset() {
 	*x = Queue{}
-	mi := &file_bbq_v1_queue_proto_msgTypes[4]
+	mi := &file_bbq_v1_queue_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -809,7 +743,7 @@ func (x *Queue) String() string {
 func (*Queue) ProtoMessage() {}
 
 func (x *Queue) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_proto_msgTypes[4]
+	mi := &file_bbq_v1_queue_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -822,7 +756,7 @@ func (x *Queue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Queue.ProtoReflect.Descriptor instead.
 func (*Queue) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{4}
+	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Queue) GetName() string {
@@ -872,7 +806,7 @@ type QueueStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of messages available for delivery.
 	Ready uint64 `protobuf:"varint,1,opt,name=ready,proto3" json:"ready,omitempty"`
-	// The number of messages waiting for their own delay, the queue's `delay` or a snooze to end.
+	// The number of messages waiting for `Message.delay`, the queue's `delay` or a snooze to end.
 	Scheduled uint64 `protobuf:"varint,2,opt,name=scheduled,proto3" json:"scheduled,omitempty"`
 	// The number of messages waiting for the backoff after a failed attempt to end.
 	Retrying uint64 `protobuf:"varint,3,opt,name=retrying,proto3" json:"retrying,omitempty"`
@@ -882,24 +816,28 @@ type QueueStats struct {
 	Bytes uint64 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The number of Subscribe streams and waiting Receive calls.
 	Consumers uint64 `protobuf:"varint,6,opt,name=consumers,proto3" json:"consumers,omitempty"`
-	// When the oldest waiting message was published or, if it was scheduled, became due. A message waits if it
-	// is ready, blocked or retrying. Unset if there is no such message. Only GetQueue and WatchStats set this
+	// When the oldest waiting message was published or, for a scheduled message, became due. Ready, blocked and
+	// retrying messages count as waiting. Unset if there is no such message. Only GetQueue and WatchStats set this
 	// field.
 	OldestPublishedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=oldest_published_at,json=oldestPublishedAt,proto3" json:"oldest_published_at,omitempty"`
-	// The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue is
-	// full, missing or cannot be created; ExplainDelivery gives the cause and the remedy. Dead letters that
-	// have moved count in the statistics of the dead-letter queue instead.
+	// The number of messages waiting to be moved to the dead-letter queue. The messages stay in this queue while the
+	// dead-letter queue is full, missing or cannot be created; ExplainDelivery gives the cause and the remedy. Dead
+	// letters that have moved count in the statistics of the dead-letter queue instead.
 	DeadLetterPending uint64 `protobuf:"varint,8,opt,name=dead_letter_pending,json=deadLetterPending,proto3" json:"dead_letter_pending,omitempty"`
 	// The number of messages waiting behind an earlier message with the same ordering key, in a BY_KEY queue,
 	// or behind a running message with the same ID.
 	Blocked uint64 `protobuf:"varint,9,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	// The state of the circuit breaker.
+	//
+	// Unstable: may change in a minor release before 1.0.
 	CircuitState CircuitState `protobuf:"varint,10,opt,name=circuit_state,json=circuitState,proto3,enum=bbq.v1.CircuitState" json:"circuit_state,omitempty"`
-	// When the circuit opened. Unset unless it is OPEN, HALF_OPEN or TIMED_OUT.
+	// When the circuit opened. Unset unless the circuit is OPEN, HALF_OPEN or TIMED_OUT.
+	//
+	// Unstable: may change in a minor release before 1.0.
 	CircuitOpenedAt *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=circuit_opened_at,json=circuitOpenedAt,proto3" json:"circuit_opened_at,omitempty"`
-	// The number of fairness keys that have waiting messages and a turn of their own. Delayed messages count too.
-	// Beyond 128 with ready messages, or 384 in all, only keys at `max_in_flight_per_key` get one, so this is a lower
-	// bound on the keys that wait.
+	// The number of fairness keys that have waiting messages and a separate turn in the rotation. Delayed messages
+	// count too. Beyond 128 keys with ready messages, or 384 keys in all, only keys at `max_in_flight_per_key` get a
+	// separate turn, so this number is a lower bound.
 	WaitingKeys   uint64 `protobuf:"varint,12,opt,name=waiting_keys,json=waitingKeys,proto3" json:"waiting_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -907,7 +845,7 @@ type QueueStats struct {
 
 func (x *QueueStats) Reset() {
 	*x = QueueStats{}
-	mi := &file_bbq_v1_queue_proto_msgTypes[5]
+	mi := &file_bbq_v1_queue_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -919,7 +857,7 @@ func (x *QueueStats) String() string {
 func (*QueueStats) ProtoMessage() {}
 
 func (x *QueueStats) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_queue_proto_msgTypes[5]
+	mi := &file_bbq_v1_queue_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -932,7 +870,7 @@ func (x *QueueStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueStats.ProtoReflect.Descriptor instead.
 func (*QueueStats) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{5}
+	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *QueueStats) GetReady() uint64 {
@@ -1019,6 +957,78 @@ func (x *QueueStats) GetWaitingKeys() uint64 {
 	return 0
 }
 
+// Protects messages from an outage of a service that the handler depends on. After a run of failures the circuit
+// opens: delivery stops, and failures use no attempts. After a pause the circuit is half-open, and delivers the next
+// message as a probe. The ack of a probe closes the circuit, and the failure of a probe opens the circuit again.
+//
+// Unstable: may change in a minor release before 1.0.
+type CircuitBreaker struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of different messages that must fail in a row, without an ack in between: 1 to 10,000. Required. A
+	// failure is a nack, an expired lease or a processing timeout.
+	Failures uint32 `protobuf:"varint,1,opt,name=failures,proto3" json:"failures,omitempty"`
+	// The longest pause between a failed probe and the next: 1 ms to 1 h. Pauses double from 100 ms up to this limit. A
+	// probe without a result is followed by another probe after this time, or after 5 s if longer. Default: 1 s.
+	MaxProbeInterval *durationpb.Duration `protobuf:"bytes,2,opt,name=max_probe_interval,json=maxProbeInterval,proto3" json:"max_probe_interval,omitempty"`
+	// The longest outage in which no message becomes a dead letter. After this long without an ack, the messages
+	// are taken to be at fault: delivery resumes and failures count again, until the next ack. 1 s to 30 days.
+	// Default: 1 h.
+	MaxOpen       *durationpb.Duration `protobuf:"bytes,3,opt,name=max_open,json=maxOpen,proto3" json:"max_open,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CircuitBreaker) Reset() {
+	*x = CircuitBreaker{}
+	mi := &file_bbq_v1_queue_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CircuitBreaker) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CircuitBreaker) ProtoMessage() {}
+
+func (x *CircuitBreaker) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_queue_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CircuitBreaker.ProtoReflect.Descriptor instead.
+func (*CircuitBreaker) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_queue_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *CircuitBreaker) GetFailures() uint32 {
+	if x != nil {
+		return x.Failures
+	}
+	return 0
+}
+
+func (x *CircuitBreaker) GetMaxProbeInterval() *durationpb.Duration {
+	if x != nil {
+		return x.MaxProbeInterval
+	}
+	return nil
+}
+
+func (x *CircuitBreaker) GetMaxOpen() *durationpb.Duration {
+	if x != nil {
+		return x.MaxOpen
+	}
+	return nil
+}
+
 var File_bbq_v1_queue_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_queue_proto_rawDesc = "" +
@@ -1033,11 +1043,7 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\tRateLimit\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\rR\bmessages\x121\n" +
 	"\x06period\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06period\x12\x14\n" +
-	"\x05burst\x18\x03 \x01(\rR\x05burst\"\xab\x01\n" +
-	"\x0eCircuitBreaker\x12\x1a\n" +
-	"\bfailures\x18\x01 \x01(\rR\bfailures\x12G\n" +
-	"\x12max_probe_interval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x10maxProbeInterval\x124\n" +
-	"\bmax_open\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\amaxOpen\"\xdc\t\n" +
+	"\x05burst\x18\x03 \x01(\rR\x05burst\"\xdc\t\n" +
 	"\rQueueSettings\x12,\n" +
 	"\bordering\x18\x01 \x01(\x0e2\x10.bbq.v1.OrderingR\bordering\x120\n" +
 	"\bdelivery\x18\x02 \x01(\x0e2\x14.bbq.v1.DeliveryModeR\bdelivery\x122\n" +
@@ -1094,7 +1100,11 @@ const file_bbq_v1_queue_proto_rawDesc = "" +
 	"\rcircuit_state\x18\n" +
 	" \x01(\x0e2\x14.bbq.v1.CircuitStateR\fcircuitState\x12F\n" +
 	"\x11circuit_opened_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\x0fcircuitOpenedAt\x12!\n" +
-	"\fwaiting_keys\x18\f \x01(\x04R\vwaitingKeys*d\n" +
+	"\fwaiting_keys\x18\f \x01(\x04R\vwaitingKeys\"\xab\x01\n" +
+	"\x0eCircuitBreaker\x12\x1a\n" +
+	"\bfailures\x18\x01 \x01(\rR\bfailures\x12G\n" +
+	"\x12max_probe_interval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x10maxProbeInterval\x124\n" +
+	"\bmax_open\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\amaxOpen*d\n" +
 	"\bOrdering\x12\x18\n" +
 	"\x14ORDERING_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12ORDERING_UNORDERED\x10\x01\x12\x11\n" +
@@ -1144,10 +1154,10 @@ var file_bbq_v1_queue_proto_goTypes = []any{
 	(CircuitState)(0),             // 4: bbq.v1.CircuitState
 	(*RetryBackoff)(nil),          // 5: bbq.v1.RetryBackoff
 	(*RateLimit)(nil),             // 6: bbq.v1.RateLimit
-	(*CircuitBreaker)(nil),        // 7: bbq.v1.CircuitBreaker
-	(*QueueSettings)(nil),         // 8: bbq.v1.QueueSettings
-	(*Queue)(nil),                 // 9: bbq.v1.Queue
-	(*QueueStats)(nil),            // 10: bbq.v1.QueueStats
+	(*QueueSettings)(nil),         // 7: bbq.v1.QueueSettings
+	(*Queue)(nil),                 // 8: bbq.v1.Queue
+	(*QueueStats)(nil),            // 9: bbq.v1.QueueStats
+	(*CircuitBreaker)(nil),        // 10: bbq.v1.CircuitBreaker
 	nil,                           // 11: bbq.v1.Queue.LabelsEntry
 	(*durationpb.Duration)(nil),   // 12: google.protobuf.Duration
 	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
@@ -1156,28 +1166,28 @@ var file_bbq_v1_queue_proto_depIdxs = []int32{
 	12, // 0: bbq.v1.RetryBackoff.initial:type_name -> google.protobuf.Duration
 	12, // 1: bbq.v1.RetryBackoff.max:type_name -> google.protobuf.Duration
 	12, // 2: bbq.v1.RateLimit.period:type_name -> google.protobuf.Duration
-	12, // 3: bbq.v1.CircuitBreaker.max_probe_interval:type_name -> google.protobuf.Duration
-	12, // 4: bbq.v1.CircuitBreaker.max_open:type_name -> google.protobuf.Duration
-	0,  // 5: bbq.v1.QueueSettings.ordering:type_name -> bbq.v1.Ordering
-	1,  // 6: bbq.v1.QueueSettings.delivery:type_name -> bbq.v1.DeliveryMode
-	2,  // 7: bbq.v1.QueueSettings.durability:type_name -> bbq.v1.Durability
-	12, // 8: bbq.v1.QueueSettings.lease_duration:type_name -> google.protobuf.Duration
-	5,  // 9: bbq.v1.QueueSettings.retry_backoff:type_name -> bbq.v1.RetryBackoff
-	12, // 10: bbq.v1.QueueSettings.time_to_live:type_name -> google.protobuf.Duration
-	3,  // 11: bbq.v1.QueueSettings.overflow:type_name -> bbq.v1.Overflow
-	12, // 12: bbq.v1.QueueSettings.deduplication_window:type_name -> google.protobuf.Duration
-	12, // 13: bbq.v1.QueueSettings.processing_timeout:type_name -> google.protobuf.Duration
-	12, // 14: bbq.v1.QueueSettings.delay:type_name -> google.protobuf.Duration
-	6,  // 15: bbq.v1.QueueSettings.rate_limit:type_name -> bbq.v1.RateLimit
-	7,  // 16: bbq.v1.QueueSettings.circuit_breaker:type_name -> bbq.v1.CircuitBreaker
-	12, // 17: bbq.v1.QueueSettings.outcome_retention:type_name -> google.protobuf.Duration
-	8,  // 18: bbq.v1.Queue.settings:type_name -> bbq.v1.QueueSettings
-	13, // 19: bbq.v1.Queue.created_at:type_name -> google.protobuf.Timestamp
-	10, // 20: bbq.v1.Queue.stats:type_name -> bbq.v1.QueueStats
-	11, // 21: bbq.v1.Queue.labels:type_name -> bbq.v1.Queue.LabelsEntry
-	13, // 22: bbq.v1.QueueStats.oldest_published_at:type_name -> google.protobuf.Timestamp
-	4,  // 23: bbq.v1.QueueStats.circuit_state:type_name -> bbq.v1.CircuitState
-	13, // 24: bbq.v1.QueueStats.circuit_opened_at:type_name -> google.protobuf.Timestamp
+	0,  // 3: bbq.v1.QueueSettings.ordering:type_name -> bbq.v1.Ordering
+	1,  // 4: bbq.v1.QueueSettings.delivery:type_name -> bbq.v1.DeliveryMode
+	2,  // 5: bbq.v1.QueueSettings.durability:type_name -> bbq.v1.Durability
+	12, // 6: bbq.v1.QueueSettings.lease_duration:type_name -> google.protobuf.Duration
+	5,  // 7: bbq.v1.QueueSettings.retry_backoff:type_name -> bbq.v1.RetryBackoff
+	12, // 8: bbq.v1.QueueSettings.time_to_live:type_name -> google.protobuf.Duration
+	3,  // 9: bbq.v1.QueueSettings.overflow:type_name -> bbq.v1.Overflow
+	12, // 10: bbq.v1.QueueSettings.deduplication_window:type_name -> google.protobuf.Duration
+	12, // 11: bbq.v1.QueueSettings.processing_timeout:type_name -> google.protobuf.Duration
+	12, // 12: bbq.v1.QueueSettings.delay:type_name -> google.protobuf.Duration
+	6,  // 13: bbq.v1.QueueSettings.rate_limit:type_name -> bbq.v1.RateLimit
+	10, // 14: bbq.v1.QueueSettings.circuit_breaker:type_name -> bbq.v1.CircuitBreaker
+	12, // 15: bbq.v1.QueueSettings.outcome_retention:type_name -> google.protobuf.Duration
+	7,  // 16: bbq.v1.Queue.settings:type_name -> bbq.v1.QueueSettings
+	13, // 17: bbq.v1.Queue.created_at:type_name -> google.protobuf.Timestamp
+	9,  // 18: bbq.v1.Queue.stats:type_name -> bbq.v1.QueueStats
+	11, // 19: bbq.v1.Queue.labels:type_name -> bbq.v1.Queue.LabelsEntry
+	13, // 20: bbq.v1.QueueStats.oldest_published_at:type_name -> google.protobuf.Timestamp
+	4,  // 21: bbq.v1.QueueStats.circuit_state:type_name -> bbq.v1.CircuitState
+	13, // 22: bbq.v1.QueueStats.circuit_opened_at:type_name -> google.protobuf.Timestamp
+	12, // 23: bbq.v1.CircuitBreaker.max_probe_interval:type_name -> google.protobuf.Duration
+	12, // 24: bbq.v1.CircuitBreaker.max_open:type_name -> google.protobuf.Duration
 	25, // [25:25] is the sub-list for method output_type
 	25, // [25:25] is the sub-list for method input_type
 	25, // [25:25] is the sub-list for extension type_name
@@ -1190,7 +1200,7 @@ func file_bbq_v1_queue_proto_init() {
 	if File_bbq_v1_queue_proto != nil {
 		return
 	}
-	file_bbq_v1_queue_proto_msgTypes[3].OneofWrappers = []any{}
+	file_bbq_v1_queue_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -28,12 +28,12 @@ type WorkerState int32
 const (
 	// Not allowed.
 	WorkerState_WORKER_STATE_UNSPECIFIED WorkerState = 0
-	// It takes new messages.
+	// The worker takes new messages.
 	WorkerState_WORKER_STATE_WORKING WorkerState = 1
-	// It keeps its leases, and gets no new messages on this stream.
+	// The worker keeps its leases, and gets no new messages on this stream.
 	WorkerState_WORKER_STATE_DRAINING WorkerState = 2
-	// It ends its session. Its remaining messages are ready at once, no attempt is counted, and its stream ends
-	// with OK.
+	// The worker ends its session. The remaining messages become ready immediately, no attempt is counted, and the
+	// stream ends with OK.
 	WorkerState_WORKER_STATE_LEAVING WorkerState = 3
 )
 
@@ -80,21 +80,21 @@ func (WorkerState) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_queue_service_proto_rawDescGZIP(), []int{0}
 }
 
-// The action that a nack applies to its messages.
+// The action that a nack applies to the messages.
 type NackAction int32
 
 const (
 	// The same as RETRY.
 	NackAction_NACK_ACTION_UNSPECIFIED NackAction = 0
-	// The attempt has failed. The messages come back after `delay`, if they have attempts left.
+	// The attempt has failed. The messages are delivered again after `delay`, if attempts are left.
 	NackAction_NACK_ACTION_RETRY NackAction = 1
-	// The messages are dead-lettered, even if they have attempts left.
+	// The messages are dead-lettered, even if attempts are left.
 	NackAction_NACK_ACTION_DEAD_LETTER NackAction = 2
-	// The messages did not fail, but cannot be processed yet. They come back after `delay`, and the attempt is not
-	// counted.
+	// The messages did not fail, but cannot be processed yet. The messages are delivered again after `delay`, and the
+	// attempt is not counted.
 	NackAction_NACK_ACTION_SNOOZE NackAction = 3
-	// The consumer has not started to process the messages. They are ready immediately, and the attempt is not
-	// counted.
+	// The consumer has not started to process the messages. The messages become ready immediately, and the attempt is
+	// not counted.
 	NackAction_NACK_ACTION_UNSTARTED NackAction = 4
 )
 
@@ -149,10 +149,10 @@ type CancelResult int32
 const (
 	// Never sent.
 	CancelResult_CANCEL_RESULT_UNSPECIFIED CancelResult = 0
-	// The message is cancelled, by this call or an earlier one, and will not be delivered.
+	// The message is cancelled, by this call or an earlier call, and will not be delivered.
 	CancelResult_CANCEL_RESULT_CANCELLED CancelResult = 1
-	// A message with the ID is running. Its consumer is asked to stop, and it gets no further attempt. It can still
-	// succeed.
+	// A message with the ID is running. The consumer is asked to stop, and the message gets no further attempt. The
+	// running attempt can still succeed.
 	CancelResult_CANCEL_RESULT_REQUESTED CancelResult = 2
 	// The message had already finished in another way. Nothing has changed.
 	CancelResult_CANCEL_RESULT_TOO_LATE CancelResult = 3
@@ -214,27 +214,27 @@ type PublishRequest struct {
 	RoutingKey string `protobuf:"bytes,3,opt,name=routing_key,json=routingKey,proto3" json:"routing_key,omitempty"`
 	// 1 to 10,000 messages (`limits.batch_items`). The whole request must fit in `ServerLimits.request_bytes`.
 	Messages []*Message `protobuf:"bytes,4,rep,name=messages,proto3" json:"messages,omitempty"`
-	// Makes the publish idempotent: a random ID of at most 64 bytes that the producer generates at startup. A
-	// request with the same `producer_id` and `request_sequence` as an earlier one stores nothing and returns
-	// the original result. The server remembers a producer for 10 minutes after its last request. Empty
-	// disables this.
+	// Makes the publish idempotent: a random ID of at most 64 bytes that the producer generates at startup. A request
+	// with the same `producer_id` and `request_sequence` as an earlier request stores nothing and returns the original
+	// result. The server remembers a producer for 10 minutes after the producer's last request. Empty disables
+	// idempotence.
 	ProducerId string `protobuf:"bytes,5,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
 	// The producer's sequence number for this request, starting at 1. A retry uses the same number. Required
 	// with `producer_id`, otherwise 0. Reusing a number for different content fails with SEQUENCE_REUSED.
 	RequestSequence uint64 `protobuf:"varint,6,opt,name=request_sequence,json=requestSequence,proto3" json:"request_sequence,omitempty"`
-	// The lowest `request_sequence` that the producer is still waiting for or may retry. The server discards
-	// the results of earlier requests, and rejects their retries with SEQUENCE_TOO_OLD. Must be at most
-	// `request_sequence`, and less than 10,000 below it. 0 means 1.
+	// The lowest `request_sequence` that the producer is still waiting for or may retry. The server discards the
+	// results of earlier requests, and rejects retries of earlier requests with SEQUENCE_TOO_OLD. Must be at most
+	// `request_sequence`, and less than 10,000 below `request_sequence`. 0 means 1.
 	FirstUnconfirmedSequence uint64 `protobuf:"varint,7,opt,name=first_unconfirmed_sequence,json=firstUnconfirmedSequence,proto3" json:"first_unconfirmed_sequence,omitempty"`
-	// If true, each message is stored or refused as if it had been published alone, and a refusal is in its
-	// result's `error`. A refused message also refuses the later ones with its `ordering_key`. The call itself
-	// fails only for a reason that applies to every message. A retry with the same `request_sequence` returns
-	// the same refusals. If a topic's messages would make too many copies for one call, the last ones get
-	// BATCH_FULL; send them again in a new request. Not allowed in a transaction.
+	// If true, each message is stored or refused separately, and `PublishResult.error` reports a refusal. After a
+	// refusal, later messages with the same `ordering_key` are refused too. The whole call fails only for a reason that
+	// applies to every message. A retry with the same `request_sequence` returns the same refusals. If a topic's
+	// messages would make too many copies for one call, the last messages get BATCH_FULL; send these messages again in
+	// a new request. Not allowed in a transaction.
 	Independent bool `protobuf:"varint,8,opt,name=independent,proto3" json:"independent,omitempty"`
-	// If true, the first refused message also refuses all later ones, with EARLIER_MESSAGE_REFUSED or, after
-	// BATCH_FULL, with BATCH_FULL. The stored messages are then a prefix of the request, so an ordered queue gets
-	// no gap. Requires `independent`.
+	// If true, all messages after the first refused message are refused too, with EARLIER_MESSAGE_REFUSED or, after
+	// BATCH_FULL, with BATCH_FULL. The stored messages are then a prefix of the request, so an ordered queue gets no
+	// gap. Requires `independent`.
 	StopAtRefusal bool `protobuf:"varint,9,opt,name=stop_at_refusal,json=stopAtRefusal,proto3" json:"stop_at_refusal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -413,8 +413,8 @@ type PublishResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The sequence number of the message in its queue; 0 for a publish to a topic.
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// True if the message was not stored, because its `deduplication_id` was already known, or an unfinished
-	// message with its `id` was kept. `sequence` is then that of the original.
+	// True if the message was not stored, because its `deduplication_id` was already known, or an unfinished message
+	// with the same `id` was kept. `sequence` is then the original message's sequence number.
 	Duplicate bool `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
 	// For a publish to a topic, the queues that received the message. Empty if no binding matched.
 	Routed []*RoutedMessage `protobuf:"bytes,3,rep,name=routed,proto3" json:"routed,omitempty"`
@@ -482,7 +482,7 @@ func (x *PublishResult) GetError() *PublishError {
 	return nil
 }
 
-// The reason why one message was refused: the error that a publish of it alone would have had.
+// The reason why a message was refused. A publish of only this message would have failed with the same error.
 type PublishError struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of the gRPC status code, such as 8 for RESOURCE_EXHAUSTED.
@@ -614,44 +614,44 @@ type SubscribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The queue name.
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`). 0
-	// means `concurrency`, or 1 if that is 0 too. `QueueSettings.max_in_flight` limits all consumers together.
+	// The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`). 0 means
+	// `concurrency`, or 1 if `concurrency` is 0 too. `QueueSettings.max_in_flight` limits all consumers together.
 	MaxInFlight uint32 `protobuf:"varint,2,opt,name=max_in_flight,json=maxInFlight,proto3" json:"max_in_flight,omitempty"`
-	// The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB. 0 means 16 MiB. A
-	// single message is always allowed, whatever its size.
+	// The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB. 0 means 16 MiB. A single
+	// message is always allowed, however large.
 	MaxInFlightBytes uint64 `protobuf:"varint,3,opt,name=max_in_flight_bytes,json=maxInFlightBytes,proto3" json:"max_in_flight_bytes,omitempty"`
-	// The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`. If that is unset too, it is
-	// 30 s with a `session`, and otherwise the queue's `processing_timeout` or 30 minutes.
+	// The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`. If the queue sets none, a
+	// lease lasts 30 s with a `session`, and otherwise the queue's `processing_timeout` or 30 minutes.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,4,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	// A label that ListLeases shows: at most 128 bytes. Optional.
 	ConsumerName string `protobuf:"bytes,5,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
-	// The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer
-	// receives the next message of the queue or key only after it has settled the previous one. In a queue with
-	// a `processing_timeout`, a `rate_limit` or a `max_in_flight` of its own, it holds at most this many messages,
-	// so that each starts when it is delivered.
+	// The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer receives
+	// the next message of the queue or key only after settling the previous message. If the queue has a
+	// `processing_timeout`, `rate_limit` or `max_in_flight`, the consumer holds at most `concurrency` messages, so that
+	// each message starts on delivery.
 	//
-	// 0 means that the consumer itself processes ordered messages sequentially.
+	// 0 means that the consumer is responsible for processing ordered messages sequentially.
 	Concurrency uint32 `protobuf:"varint,6,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
-	// A random ID of at most 64 bytes that the consumer generates at startup. The session owns the leases, and
-	// a new stream with the same session takes them over. Until then they last:
+	// A random ID of at most 64 bytes that the consumer generates at startup. The session owns the leases, and a new
+	// stream with the same session takes over the leases. While the session has no stream, the leases last:
 	//
 	// - `broker.session_reconnect_ms` (3 s), if the stream was cancelled or its connection closed;
 	// - `broker.session_grace_ms` (15 s), if the server ended the stream, restarted or changed its leader;
 	// - until they expire, if the connection fell silent.
 	//
-	// A worker of several queues uses one session for all, so that its crash is judged as one event. Empty means no
-	// session.
+	// A worker of several queues uses the same session for all queues, so that a crash of the worker counts once. Empty
+	// means no session.
 	Session string `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
-	// Requires `session`. The receipts from earlier streams that the consumer still holds: at most 10,000. It
-	// keeps these leases, even expired ones, unless their messages were leased again. The session's other
-	// messages are requeued immediately, without counting an attempt.
+	// Requires `session`. The receipts from earlier streams that the consumer still holds: at most 10,000. The consumer
+	// keeps these leases, even after expiry, unless the messages were leased again. The session's other messages are
+	// requeued immediately, without counting an attempt.
 	Receipts []string `protobuf:"bytes,8,rep,name=receipts,proto3" json:"receipts,omitempty"`
-	// The number of messages that the server may send beyond `max_in_flight` while the consumer settles quickly. It
-	// sends enough to cover the round trip and about 15 ms of work, and only when no other consumer has room within
-	// its `max_in_flight`. See also `SubscribeResponse.recall`. The sum is cut to `limits.in_flight_messages`. 0
-	// means none.
+	// The number of messages that the server may send beyond `max_in_flight` while the consumer settles quickly. The
+	// server sends enough messages to cover the round trip and about 15 ms of work, and only when no other consumer has
+	// room within `max_in_flight`. See also `SubscribeResponse.recall`. The sum of both fields is capped at
+	// `limits.in_flight_messages`. 0 means none.
 	MaxPrefetch uint32 `protobuf:"varint,9,opt,name=max_prefetch,json=maxPrefetch,proto3" json:"max_prefetch,omitempty"`
-	// Requires `session`. Set by a consumer that calls Heartbeat. Its stream begins with a response without
+	// Requires `session`. Set by a consumer that calls Heartbeat. The stream then begins with a response without
 	// deliveries. LEAVING is not allowed here.
 	Status        *WorkerStatus `protobuf:"bytes,10,opt,name=status,proto3" json:"status,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -763,8 +763,8 @@ type WorkerStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Required.
 	State WorkerState `protobuf:"varint,1,opt,name=state,proto3,enum=bbq.v1.WorkerState" json:"state,omitempty"`
-	// The number of this queue's handlers that still run although their lease has ended. It is subtracted from
-	// `max_in_flight`.
+	// The number of this queue's handlers that still run although the lease has ended. The server subtracts this number
+	// from `max_in_flight`.
 	BusySlots     uint32 `protobuf:"varint,2,opt,name=busy_slots,json=busySlots,proto3" json:"busy_slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -818,18 +818,18 @@ func (x *WorkerStatus) GetBusySlots() uint32 {
 // open.
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// New deliveries. Their encoded size is below 4 MiB, unless `limits.message_bytes` was raised.
+	// New deliveries. The encoded size is below 4 MiB, unless `limits.message_bytes` was raised.
 	Deliveries []*Delivery `protobuf:"bytes,1,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
-	// Unsettled deliveries whose lease the consumer has lost. It should stop processing them.
+	// Unsettled deliveries whose lease the consumer has lost. The consumer should stop processing these messages.
 	Lost []*ReceiptFailure `protobuf:"bytes,2,rep,name=lost,proto3" json:"lost,omitempty"`
 	// For `HeartbeatRequest.last_response`. Opaque, and increasing within a stream. 0 in a response without
 	// deliveries, and in a stream that was opened without `status`.
 	Number uint64 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
-	// If true, messages have waited about 50 ms for a slot. The consumer should nack as UNSTARTED all that it
-	// has not started. Sent only to a stream that was opened with `status`.
+	// If true, messages have waited about 50 ms for a slot. The consumer should nack all unstarted messages with
+	// UNSTARTED. Sent only to a stream that was opened with `status`.
 	Recall bool `protobuf:"varint,4,opt,name=recall,proto3" json:"recall,omitempty"`
-	// The receipts of messages for which CancelMessage was called. The consumer keeps their leases, and should stop
-	// processing them and settle: an ack still counts, and any nack ends them as cancelled.
+	// The receipts of messages for which CancelMessage was called. The consumer keeps the leases, and should stop
+	// processing and settle the messages. An ack still counts, and any nack ends a message as cancelled.
 	Cancelled     []string `protobuf:"bytes,5,rep,name=cancelled,proto3" json:"cancelled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -906,22 +906,22 @@ type HeartbeatRequest struct {
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The `SubscribeRequest.session`. Required.
 	Session string `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
-	// Increases with each heartbeat of the session. The server ignores the `status` of a heartbeat that a later one
-	// has overtaken, unless it is LEAVING.
+	// Increases with each heartbeat of the session. The server ignores the `status` of a heartbeat that arrives after a
+	// later heartbeat, unless the state is LEAVING.
 	Number uint64 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
 	// Required.
 	Status *WorkerStatus `protobuf:"bytes,4,opt,name=status,proto3" json:"status,omitempty"`
-	// The latest `SubscribeResponse.number` other than 0 that the current stream has brought, or 0.
+	// The latest `SubscribeResponse.number` other than 0 received on the current stream, or 0.
 	LastResponse uint64 `protobuf:"varint,5,opt,name=last_response,json=lastResponse,proto3" json:"last_response,omitempty"`
 	// The receipts to ack. Acks, nacks and renewals may total 20,000 receipts.
 	Acks []string `protobuf:"bytes,6,rep,name=acks,proto3" json:"acks,omitempty"`
-	// At most 1,000 nacks. Their `queue` and `leave` are ignored.
+	// At most 1,000 nacks. The fields `queue` and `leave` of each nack are ignored.
 	Nacks []*NackRequest `protobuf:"bytes,7,rep,name=nacks,proto3" json:"nacks,omitempty"`
-	// Set to renew leases, at the latest after `HeartbeatResponse.renew_after`, even if the worker holds none.
+	// Set to renew leases, at the latest after `HeartbeatResponse.renew_after`, even if the worker holds no lease.
 	Renewal *Renewal `protobuf:"bytes,8,opt,name=renewal,proto3" json:"renewal,omitempty"`
 	// As in `AckRequest`, for `acks`.
 	Results map[string][]byte `protobuf:"bytes,9,rep,name=results,proto3" json:"results,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// By receipt, the progress of running messages; see `ExtendRequest.progress`. A larger one is ignored.
+	// By receipt, the progress of running messages; see `ExtendRequest.progress`. Progress above 1 KiB is ignored.
 	Progress      map[string][]byte `protobuf:"bytes,10,rep,name=progress,proto3" json:"progress,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1027,8 +1027,8 @@ func (x *HeartbeatRequest) GetProgress() map[string][]byte {
 	return nil
 }
 
-// Renews the leases that a worker holds, and those of the deliveries after `last_response`, which are still on
-// their way to it. No lease is shortened.
+// Renews the leases that a worker holds, and the leases of the deliveries after `last_response`, which are still in
+// transit. No lease is shortened.
 type Renewal struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The receipts of the messages that the worker has not settled.
@@ -1085,15 +1085,15 @@ func (x *Renewal) GetLeaseDuration() *durationpb.Duration {
 
 type HeartbeatResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The receipts that had no effect. All others succeeded.
+	// The receipts that had no effect. All other receipts succeeded.
 	Failures []*ReceiptFailure `protobuf:"bytes,1,rep,name=failures,proto3" json:"failures,omitempty"`
-	// How long the renewed leases last, and those of later deliveries. Measure it from the sending of the request.
-	// Set if the request had a `renewal`.
+	// The duration of the renewed leases, and of the leases of later deliveries, measured from when the request was
+	// sent. Set if the request had a `renewal`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,2,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	// The time until the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s.
 	// Set if the request had a `renewal`.
 	RenewAfter *durationpb.Duration `protobuf:"bytes,3,opt,name=renew_after,json=renewAfter,proto3" json:"renew_after,omitempty"`
-	// Those receipts of the `renewal` whose messages are to be cancelled; see `SubscribeResponse.cancelled`.
+	// The receipts in `renewal` whose messages are being cancelled; see `SubscribeResponse.cancelled`.
 	Cancelled     []string `protobuf:"bytes,4,rep,name=cancelled,proto3" json:"cancelled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1290,17 +1290,19 @@ type AckRequest struct {
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// 1 to 10,000 receipts (`limits.batch_items`).
 	Receipts []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
-	// By receipt, the results for GetMessage: at most 16 KiB each. An ack never fails over its result; see
+	// By receipt, the results for GetMessage: at most 16 KiB each. An ack never fails because of a result; see
 	// `MessageStatus.result_dropped`. The result of a message without an `id` is ignored.
 	Results map[string][]byte `protobuf:"bytes,3,rep,name=results,proto3" json:"results,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Deletes a message even if it has been delivered again since its receipt was issued, as Amazon SQS does. By
-	// default, such a receipt fails as SUPERSEDED. It still does in an ordered or AT_MOST_ONCE queue, and if a restart
-	// or an election lies between the two deliveries. Not allowed with `results`, or in Transact.
+	// Deletes a message even if the message has been delivered again since the receipt was issued, as Amazon SQS does.
+	// By default, such a receipt fails as SUPERSEDED. Even with `any_attempt`, the receipt fails in an ordered or
+	// AT_MOST_ONCE queue, and if a restart or an election lies between the two deliveries. Not allowed with `results`,
+	// or in Transact.
 	AnyAttempt bool `protobuf:"varint,4,opt,name=any_attempt,json=anyAttempt,proto3" json:"any_attempt,omitempty"`
-	// Ends the deliveries to each stream that holds one of the receipts, before their slots are free. Such a stream
-	// ends with OK once it holds nothing. Set it when a worker shuts down, or this ack brings it the next message. It
-	// has no effect on a receipt from Receive, one whose stream has ended, or one that a later attempt has replaced.
-	// In Transact, it holds even if the transaction fails. Default: false.
+	// Stops deliveries to each stream that holds any of the receipts, before the ack frees a slot. The stream ends with
+	// OK when all its messages are settled. Set `leave` when a worker shuts down; otherwise this ack makes the server
+	// deliver the next message. `leave` has no effect if the receipt is from Receive, if the receipt's stream has
+	// ended, or if a later attempt has replaced the receipt. In Transact, `leave` applies even if the transaction
+	// fails. Default: false.
 	Leave         bool `protobuf:"varint,5,opt,name=leave,proto3" json:"leave,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1373,7 +1375,7 @@ func (x *AckRequest) GetLeave() bool {
 
 type AckResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The receipts that had no effect. All others succeeded.
+	// The receipts that had no effect. All other receipts succeeded.
 	Failures      []*ReceiptFailure `protobuf:"bytes,1,rep,name=failures,proto3" json:"failures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1428,8 +1430,8 @@ type NackRequest struct {
 	// The action to apply to the messages. A number that the server does not know means RETRY, so that a newer client's
 	// nack is not refused.
 	Action NackAction `protobuf:"varint,4,opt,name=action,proto3,enum=bbq.v1.NackAction" json:"action,omitempty"`
-	// The reason why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. It is shown as the
-	// message's last failure, and stored with a dead letter. Ignored with SNOOZE and UNSTARTED.
+	// The reason why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. The reason is
+	// shown as the message's last failure, and stored with a dead letter. Ignored with SNOOZE and UNSTARTED.
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	// As in `AckRequest`.
 	Leave         bool `protobuf:"varint,6,opt,name=leave,proto3" json:"leave,omitempty"`
@@ -1511,7 +1513,7 @@ func (x *NackRequest) GetLeave() bool {
 
 type NackResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The receipts that had no effect. All others succeeded.
+	// The receipts that had no effect. All other receipts succeeded.
 	Failures      []*ReceiptFailure `protobuf:"bytes,1,rep,name=failures,proto3" json:"failures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1560,12 +1562,12 @@ type ExtendRequest struct {
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// 1 to 10,000 receipts (`limits.batch_items`).
 	Receipts []string `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
-	// The new duration of each lease, measured from now, clamped to the range from 1 s to 12 h. Unset means the
-	// queue's `lease_duration`. If that is unset too, it is 30 s, or the lease's original length for a stream without
-	// a session. A lease never outlasts the queue's `processing_timeout`.
+	// The new duration of each lease, measured from now, clamped to the range from 1 s to 12 h. Unset means the queue's
+	// `lease_duration`. If the queue sets none, the duration is 30 s, or the lease's original length for a stream
+	// without a session. A lease never outlasts the queue's `processing_timeout`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,3,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
-	// By receipt, the progress for GetMessage: at most 1 KiB each. Only the latest is kept, in memory. The progress
-	// of a message without an `id` is ignored.
+	// By receipt, the progress for GetMessage: at most 1 KiB each. Only the latest progress is kept, in memory. The
+	// progress of a message without an `id` is ignored.
 	Progress      map[string][]byte `protobuf:"bytes,4,rep,name=progress,proto3" json:"progress,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1631,7 +1633,7 @@ func (x *ExtendRequest) GetProgress() map[string][]byte {
 
 type ExtendResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The receipts that had no effect. All others succeeded.
+	// The receipts that had no effect. All other receipts succeeded.
 	Failures []*ReceiptFailure `protobuf:"bytes,1,rep,name=failures,proto3" json:"failures,omitempty"`
 	// The receipts whose messages are to be cancelled; see `SubscribeResponse.cancelled`.
 	Cancelled     []string `protobuf:"bytes,2,rep,name=cancelled,proto3" json:"cancelled,omitempty"`
@@ -1685,7 +1687,7 @@ func (x *ExtendResponse) GetCancelled() []string {
 
 type TransactRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The messages to ack. One stale receipt aborts the transaction, even if its message has already been
+	// The messages to ack. One stale receipt aborts the transaction, even if the receipt's message has already been
 	// acked.
 	Acks []*AckRequest `protobuf:"bytes,1,rep,name=acks,proto3" json:"acks,omitempty"`
 	// The messages to publish, without a `producer_id`. Messages and receipts total at most 10,000
@@ -1818,12 +1820,13 @@ type GetMessageRequest struct {
 	Queue string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The `Message.id`. Required.
 	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
-	// How long to wait for the message to finish: at most 60 s. After that, the response has its current state.
+	// How long to wait for the message to finish: at most 60 s. When the wait ends, the response has the current state.
 	// Unset, zero or negative returns immediately.
 	Wait *durationpb.Duration `protobuf:"bytes,3,opt,name=wait,proto3" json:"wait,omitempty"`
-	// If not 0, the wait also ends as soon as `MessageStatus.version` differs from this, for example by a progress.
+	// If not 0, the wait also ends as soon as `MessageStatus.version` differs from this value, for example after a
+	// progress report.
 	Version uint64 `protobuf:"fixed64,4,opt,name=version,proto3" json:"version,omitempty"`
-	// Also returns the message itself. Default: false.
+	// Also returns the message's body and attributes. Default: false.
 	IncludeMessage bool `protobuf:"varint,5,opt,name=include_message,json=includeMessage,proto3" json:"include_message,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1898,16 +1901,16 @@ type GetMessageResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The state or outcome.
 	Status *MessageStatus `protobuf:"bytes,1,opt,name=status,proto3" json:"status,omitempty"`
-	// Set if the call could not wait, because too many of the token or the connection (500) already do, or because
-	// a node stops or hands over its leadership. Pause this long before the next call.
+	// Set if the call could not wait, because too many calls of the token or the connection (500) are already waiting,
+	// or because a node stops or hands over its leadership. Pause this long before the next call.
 	RetryAfter *durationpb.Duration `protobuf:"bytes,2,opt,name=retry_after,json=retryAfter,proto3" json:"retry_after,omitempty"`
-	// The message, with `include_message` and while it exists: in its queue, or as a dead letter. The attributes that
-	// the server has added are left out unless the caller may manage the queue.
+	// Set with `include_message`, while the message exists in its queue or as a dead letter. The attributes that the
+	// server has added are left out unless the caller may manage the queue.
 	Message *Message `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
-	// The queue that holds the dead letter of a DEAD message: its own queue, until it has moved. Empty if there is
-	// none, or the caller may not see it.
+	// The queue that holds the dead letter of a DEAD message. Until the dead letter has moved, this is the source
+	// queue. Empty if there is no dead letter, or the caller may not see the queue.
 	DeadLetterQueue string `protobuf:"bytes,4,opt,name=dead_letter_queue,json=deadLetterQueue,proto3" json:"dead_letter_queue,omitempty"`
-	// The dead letter's sequence number in `dead_letter_queue`, for RedriveMessages. 0 if that is empty.
+	// The dead letter's sequence number in `dead_letter_queue`, for RedriveMessages. 0 if `dead_letter_queue` is empty.
 	DeadLetterSequence uint64 `protobuf:"varint,5,opt,name=dead_letter_sequence,json=deadLetterSequence,proto3" json:"dead_letter_sequence,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache

@@ -21,6 +21,32 @@ class MessageState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     MESSAGE_STATE_DEAD: _ClassVar[MessageState]
     MESSAGE_STATE_RETRYING: _ClassVar[MessageState]
 
+class SkipReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SKIP_REASON_UNSPECIFIED: _ClassVar[SkipReason]
+    SKIP_REASON_LEASED: _ClassVar[SkipReason]
+    SKIP_REASON_NOT_DELAYED: _ClassVar[SkipReason]
+    SKIP_REASON_ID_CONFLICT: _ClassVar[SkipReason]
+    SKIP_REASON_NO_SOURCE: _ClassVar[SkipReason]
+    SKIP_REASON_SOURCE_DELETED: _ClassVar[SkipReason]
+    SKIP_REASON_DISK_DAMAGE: _ClassVar[SkipReason]
+    SKIP_REASON_WOULD_EXPIRE: _ClassVar[SkipReason]
+    SKIP_REASON_QUEUE_DELAY: _ClassVar[SkipReason]
+
+class MissedPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    MISSED_POLICY_UNSPECIFIED: _ClassVar[MissedPolicy]
+    MISSED_POLICY_FIRE_ONCE: _ClassVar[MissedPolicy]
+    MISSED_POLICY_SKIP: _ClassVar[MissedPolicy]
+
+class Permission(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    PERMISSION_UNSPECIFIED: _ClassVar[Permission]
+    PERMISSION_PUBLISH: _ClassVar[Permission]
+    PERMISSION_CONSUME: _ClassVar[Permission]
+    PERMISSION_MANAGE: _ClassVar[Permission]
+    PERMISSION_ADMIN: _ClassVar[Permission]
+
 class BlockedReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     BLOCKED_REASON_UNSPECIFIED: _ClassVar[BlockedReason]
@@ -49,32 +75,6 @@ class BlockedReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     BLOCKED_REASON_CRASHING: _ClassVar[BlockedReason]
     BLOCKED_REASON_DROPPED: _ClassVar[BlockedReason]
     BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT: _ClassVar[BlockedReason]
-
-class SkipReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    SKIP_REASON_UNSPECIFIED: _ClassVar[SkipReason]
-    SKIP_REASON_LEASED: _ClassVar[SkipReason]
-    SKIP_REASON_NOT_DELAYED: _ClassVar[SkipReason]
-    SKIP_REASON_ID_CONFLICT: _ClassVar[SkipReason]
-    SKIP_REASON_NO_SOURCE: _ClassVar[SkipReason]
-    SKIP_REASON_SOURCE_DELETED: _ClassVar[SkipReason]
-    SKIP_REASON_DISK_DAMAGE: _ClassVar[SkipReason]
-    SKIP_REASON_WOULD_EXPIRE: _ClassVar[SkipReason]
-    SKIP_REASON_QUEUE_DELAY: _ClassVar[SkipReason]
-
-class MissedPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    MISSED_POLICY_UNSPECIFIED: _ClassVar[MissedPolicy]
-    MISSED_POLICY_FIRE_ONCE: _ClassVar[MissedPolicy]
-    MISSED_POLICY_SKIP: _ClassVar[MissedPolicy]
-
-class Permission(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    PERMISSION_UNSPECIFIED: _ClassVar[Permission]
-    PERMISSION_PUBLISH: _ClassVar[Permission]
-    PERMISSION_CONSUME: _ClassVar[Permission]
-    PERMISSION_MANAGE: _ClassVar[Permission]
-    PERMISSION_ADMIN: _ClassVar[Permission]
 MESSAGE_STATE_UNSPECIFIED: MessageState
 MESSAGE_STATE_READY: MessageState
 MESSAGE_STATE_SCHEDULED: MessageState
@@ -82,6 +82,23 @@ MESSAGE_STATE_LEASED: MessageState
 MESSAGE_STATE_BLOCKED: MessageState
 MESSAGE_STATE_DEAD: MessageState
 MESSAGE_STATE_RETRYING: MessageState
+SKIP_REASON_UNSPECIFIED: SkipReason
+SKIP_REASON_LEASED: SkipReason
+SKIP_REASON_NOT_DELAYED: SkipReason
+SKIP_REASON_ID_CONFLICT: SkipReason
+SKIP_REASON_NO_SOURCE: SkipReason
+SKIP_REASON_SOURCE_DELETED: SkipReason
+SKIP_REASON_DISK_DAMAGE: SkipReason
+SKIP_REASON_WOULD_EXPIRE: SkipReason
+SKIP_REASON_QUEUE_DELAY: SkipReason
+MISSED_POLICY_UNSPECIFIED: MissedPolicy
+MISSED_POLICY_FIRE_ONCE: MissedPolicy
+MISSED_POLICY_SKIP: MissedPolicy
+PERMISSION_UNSPECIFIED: Permission
+PERMISSION_PUBLISH: Permission
+PERMISSION_CONSUME: Permission
+PERMISSION_MANAGE: Permission
+PERMISSION_ADMIN: Permission
 BLOCKED_REASON_UNSPECIFIED: BlockedReason
 BLOCKED_REASON_NONE: BlockedReason
 BLOCKED_REASON_EMPTY: BlockedReason
@@ -108,23 +125,6 @@ BLOCKED_REASON_WORKER_THROTTLED: BlockedReason
 BLOCKED_REASON_CRASHING: BlockedReason
 BLOCKED_REASON_DROPPED: BlockedReason
 BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT: BlockedReason
-SKIP_REASON_UNSPECIFIED: SkipReason
-SKIP_REASON_LEASED: SkipReason
-SKIP_REASON_NOT_DELAYED: SkipReason
-SKIP_REASON_ID_CONFLICT: SkipReason
-SKIP_REASON_NO_SOURCE: SkipReason
-SKIP_REASON_SOURCE_DELETED: SkipReason
-SKIP_REASON_DISK_DAMAGE: SkipReason
-SKIP_REASON_WOULD_EXPIRE: SkipReason
-SKIP_REASON_QUEUE_DELAY: SkipReason
-MISSED_POLICY_UNSPECIFIED: MissedPolicy
-MISSED_POLICY_FIRE_ONCE: MissedPolicy
-MISSED_POLICY_SKIP: MissedPolicy
-PERMISSION_UNSPECIFIED: Permission
-PERMISSION_PUBLISH: Permission
-PERMISSION_CONSUME: Permission
-PERMISSION_MANAGE: Permission
-PERMISSION_ADMIN: Permission
 
 class GetServerRequest(_message.Message):
     __slots__ = ()
@@ -365,197 +365,6 @@ class Failure(_message.Message):
     peer: str
     failed_at: _timestamp_pb2.Timestamp
     def __init__(self, error: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., failed_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
-
-class ListOutcomesRequest(_message.Message):
-    __slots__ = ("queue", "page_size", "page_token")
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
-    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
-    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    queue: str
-    page_size: int
-    page_token: str
-    def __init__(self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
-
-class ListOutcomesResponse(_message.Message):
-    __slots__ = ("outcomes", "next_page_token")
-    OUTCOMES_FIELD_NUMBER: _ClassVar[int]
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    outcomes: _containers.RepeatedCompositeFieldContainer[_message_pb2.MessageStatus]
-    next_page_token: str
-    def __init__(self, outcomes: _Optional[_Iterable[_Union[_message_pb2.MessageStatus, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
-
-class ListLeasesRequest(_message.Message):
-    __slots__ = ("queue", "page_size", "page_token")
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
-    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
-    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    queue: str
-    page_size: int
-    page_token: str
-    def __init__(self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
-
-class ListLeasesResponse(_message.Message):
-    __slots__ = ("leases", "next_page_token")
-    LEASES_FIELD_NUMBER: _ClassVar[int]
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    leases: _containers.RepeatedCompositeFieldContainer[Lease]
-    next_page_token: str
-    def __init__(self, leases: _Optional[_Iterable[_Union[Lease, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
-
-class Lease(_message.Message):
-    __slots__ = ("sequence", "attempt", "consumer_name", "peer", "transport", "leased_at", "expires_at", "via_receive", "id", "kind")
-    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
-    CONSUMER_NAME_FIELD_NUMBER: _ClassVar[int]
-    PEER_FIELD_NUMBER: _ClassVar[int]
-    TRANSPORT_FIELD_NUMBER: _ClassVar[int]
-    LEASED_AT_FIELD_NUMBER: _ClassVar[int]
-    EXPIRES_AT_FIELD_NUMBER: _ClassVar[int]
-    VIA_RECEIVE_FIELD_NUMBER: _ClassVar[int]
-    ID_FIELD_NUMBER: _ClassVar[int]
-    KIND_FIELD_NUMBER: _ClassVar[int]
-    sequence: int
-    attempt: int
-    consumer_name: str
-    peer: str
-    transport: str
-    leased_at: _timestamp_pb2.Timestamp
-    expires_at: _timestamp_pb2.Timestamp
-    via_receive: bool
-    id: str
-    kind: str
-    def __init__(self, sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., leased_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: bool = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
-
-class ListConsumersRequest(_message.Message):
-    __slots__ = ("queue", "page_size", "page_token")
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
-    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
-    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    queue: str
-    page_size: int
-    page_token: str
-    def __init__(self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
-
-class ListConsumersResponse(_message.Message):
-    __slots__ = ("consumers", "next_page_token")
-    CONSUMERS_FIELD_NUMBER: _ClassVar[int]
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    consumers: _containers.RepeatedCompositeFieldContainer[Consumer]
-    next_page_token: str
-    def __init__(self, consumers: _Optional[_Iterable[_Union[Consumer, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
-
-class Consumer(_message.Message):
-    __slots__ = ("queue", "consumer_name", "peer", "transport", "connected_at", "via_receive", "max_in_flight", "leased", "leased_bytes", "sequences", "throttled")
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
-    CONSUMER_NAME_FIELD_NUMBER: _ClassVar[int]
-    PEER_FIELD_NUMBER: _ClassVar[int]
-    TRANSPORT_FIELD_NUMBER: _ClassVar[int]
-    CONNECTED_AT_FIELD_NUMBER: _ClassVar[int]
-    VIA_RECEIVE_FIELD_NUMBER: _ClassVar[int]
-    MAX_IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
-    LEASED_FIELD_NUMBER: _ClassVar[int]
-    LEASED_BYTES_FIELD_NUMBER: _ClassVar[int]
-    SEQUENCES_FIELD_NUMBER: _ClassVar[int]
-    THROTTLED_FIELD_NUMBER: _ClassVar[int]
-    queue: str
-    consumer_name: str
-    peer: str
-    transport: str
-    connected_at: _timestamp_pb2.Timestamp
-    via_receive: bool
-    max_in_flight: int
-    leased: int
-    leased_bytes: int
-    sequences: _containers.RepeatedScalarFieldContainer[int]
-    throttled: bool
-    def __init__(self, queue: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., connected_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: bool = ..., max_in_flight: _Optional[int] = ..., leased: _Optional[int] = ..., leased_bytes: _Optional[int] = ..., sequences: _Optional[_Iterable[int]] = ..., throttled: bool = ...) -> None: ...
-
-class ListFailuresRequest(_message.Message):
-    __slots__ = ("queue", "selector", "page_token")
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
-    SELECTOR_FIELD_NUMBER: _ClassVar[int]
-    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    queue: str
-    selector: MessageSelector
-    page_token: str
-    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
-
-class ListFailuresResponse(_message.Message):
-    __slots__ = ("groups", "next_page_token", "dead_letter_queue")
-    GROUPS_FIELD_NUMBER: _ClassVar[int]
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    DEAD_LETTER_QUEUE_FIELD_NUMBER: _ClassVar[int]
-    groups: _containers.RepeatedCompositeFieldContainer[FailureGroup]
-    next_page_token: str
-    dead_letter_queue: str
-    def __init__(self, groups: _Optional[_Iterable[_Union[FailureGroup, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., dead_letter_queue: _Optional[str] = ...) -> None: ...
-
-class FailureGroup(_message.Message):
-    __slots__ = ("id", "summary", "retrying", "dead", "examples")
-    ID_FIELD_NUMBER: _ClassVar[int]
-    SUMMARY_FIELD_NUMBER: _ClassVar[int]
-    RETRYING_FIELD_NUMBER: _ClassVar[int]
-    DEAD_FIELD_NUMBER: _ClassVar[int]
-    EXAMPLES_FIELD_NUMBER: _ClassVar[int]
-    id: str
-    summary: str
-    retrying: int
-    dead: int
-    examples: _containers.RepeatedCompositeFieldContainer[FailedMessage]
-    def __init__(self, id: _Optional[str] = ..., summary: _Optional[str] = ..., retrying: _Optional[int] = ..., dead: _Optional[int] = ..., examples: _Optional[_Iterable[_Union[FailedMessage, _Mapping]]] = ...) -> None: ...
-
-class FailedMessage(_message.Message):
-    __slots__ = ("queue", "sequence", "dead", "attempts", "failure", "retry_at", "body_prefix", "id", "kind")
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
-    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
-    DEAD_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
-    FAILURE_FIELD_NUMBER: _ClassVar[int]
-    RETRY_AT_FIELD_NUMBER: _ClassVar[int]
-    BODY_PREFIX_FIELD_NUMBER: _ClassVar[int]
-    ID_FIELD_NUMBER: _ClassVar[int]
-    KIND_FIELD_NUMBER: _ClassVar[int]
-    queue: str
-    sequence: int
-    dead: bool
-    attempts: int
-    failure: Failure
-    retry_at: _timestamp_pb2.Timestamp
-    body_prefix: bytes
-    id: str
-    kind: str
-    def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ..., dead: bool = ..., attempts: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., retry_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., body_prefix: _Optional[bytes] = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
-
-class ExplainDeliveryRequest(_message.Message):
-    __slots__ = ("queue", "topic", "sequence", "routing_key", "attributes")
-    class AttributesEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: str
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
-    TOPIC_FIELD_NUMBER: _ClassVar[int]
-    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
-    ROUTING_KEY_FIELD_NUMBER: _ClassVar[int]
-    ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
-    queue: str
-    topic: str
-    sequence: int
-    routing_key: str
-    attributes: _containers.ScalarMap[str, str]
-    def __init__(self, queue: _Optional[str] = ..., topic: _Optional[str] = ..., sequence: _Optional[int] = ..., routing_key: _Optional[str] = ..., attributes: _Optional[_Mapping[str, str]] = ...) -> None: ...
-
-class ExplainDeliveryResponse(_message.Message):
-    __slots__ = ("blocked_reason", "explanation", "advice")
-    BLOCKED_REASON_FIELD_NUMBER: _ClassVar[int]
-    EXPLANATION_FIELD_NUMBER: _ClassVar[int]
-    ADVICE_FIELD_NUMBER: _ClassVar[int]
-    blocked_reason: BlockedReason
-    explanation: str
-    advice: str
-    def __init__(self, blocked_reason: _Optional[_Union[BlockedReason, str]] = ..., explanation: _Optional[str] = ..., advice: _Optional[str] = ...) -> None: ...
 
 class DeleteMessagesRequest(_message.Message):
     __slots__ = ("queue", "selector", "page_token")
@@ -860,72 +669,6 @@ class RunScheduleResponse(_message.Message):
     duplicate: bool
     def __init__(self, sequence: _Optional[int] = ..., duplicate: bool = ...) -> None: ...
 
-class GetStatsHistoryRequest(_message.Message):
-    __slots__ = ("queue",)
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
-    queue: str
-    def __init__(self, queue: _Optional[str] = ...) -> None: ...
-
-class GetStatsHistoryResponse(_message.Message):
-    __slots__ = ("intervals", "interval", "incomplete")
-    INTERVALS_FIELD_NUMBER: _ClassVar[int]
-    INTERVAL_FIELD_NUMBER: _ClassVar[int]
-    INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
-    intervals: _containers.RepeatedCompositeFieldContainer[StatsInterval]
-    interval: _duration_pb2.Duration
-    incomplete: bool
-    def __init__(self, intervals: _Optional[_Iterable[_Union[StatsInterval, _Mapping]]] = ..., interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., incomplete: bool = ...) -> None: ...
-
-class StatsInterval(_message.Message):
-    __slots__ = ("started_at", "published", "acked", "failed", "depth")
-    STARTED_AT_FIELD_NUMBER: _ClassVar[int]
-    PUBLISHED_FIELD_NUMBER: _ClassVar[int]
-    ACKED_FIELD_NUMBER: _ClassVar[int]
-    FAILED_FIELD_NUMBER: _ClassVar[int]
-    DEPTH_FIELD_NUMBER: _ClassVar[int]
-    started_at: _timestamp_pb2.Timestamp
-    published: int
-    acked: int
-    failed: int
-    depth: int
-    def __init__(self, started_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., published: _Optional[int] = ..., acked: _Optional[int] = ..., failed: _Optional[int] = ..., depth: _Optional[int] = ...) -> None: ...
-
-class WatchStatsRequest(_message.Message):
-    __slots__ = ("queue", "interval", "prefix")
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
-    INTERVAL_FIELD_NUMBER: _ClassVar[int]
-    PREFIX_FIELD_NUMBER: _ClassVar[int]
-    queue: str
-    interval: _duration_pb2.Duration
-    prefix: str
-    def __init__(self, queue: _Optional[str] = ..., interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., prefix: _Optional[str] = ...) -> None: ...
-
-class WatchStatsResponse(_message.Message):
-    __slots__ = ("sampled_at", "queues", "truncated")
-    SAMPLED_AT_FIELD_NUMBER: _ClassVar[int]
-    QUEUES_FIELD_NUMBER: _ClassVar[int]
-    TRUNCATED_FIELD_NUMBER: _ClassVar[int]
-    sampled_at: _timestamp_pb2.Timestamp
-    queues: _containers.RepeatedCompositeFieldContainer[QueueReport]
-    truncated: bool
-    def __init__(self, sampled_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueReport, _Mapping]]] = ..., truncated: bool = ...) -> None: ...
-
-class QueueReport(_message.Message):
-    __slots__ = ("queue", "stats", "published_per_second", "delivered_per_second", "acked_per_second", "redelivered_per_second")
-    QUEUE_FIELD_NUMBER: _ClassVar[int]
-    STATS_FIELD_NUMBER: _ClassVar[int]
-    PUBLISHED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
-    DELIVERED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
-    ACKED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
-    REDELIVERED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
-    queue: str
-    stats: _queue_pb2.QueueStats
-    published_per_second: float
-    delivered_per_second: float
-    acked_per_second: float
-    redelivered_per_second: float
-    def __init__(self, queue: _Optional[str] = ..., stats: _Optional[_Union[_queue_pb2.QueueStats, _Mapping]] = ..., published_per_second: _Optional[float] = ..., delivered_per_second: _Optional[float] = ..., acked_per_second: _Optional[float] = ..., redelivered_per_second: _Optional[float] = ...) -> None: ...
-
 class Grant(_message.Message):
     __slots__ = ("permission", "queue_pattern")
     PERMISSION_FIELD_NUMBER: _ClassVar[int]
@@ -1030,6 +773,275 @@ class RevokeTokenResponse(_message.Message):
     schedules: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, schedules: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class BackupRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class BackupResponse(_message.Message):
+    __slots__ = ("data", "total_bytes")
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    data: bytes
+    total_bytes: int
+    def __init__(self, data: _Optional[bytes] = ..., total_bytes: _Optional[int] = ...) -> None: ...
+
+class ListLeasesRequest(_message.Message):
+    __slots__ = ("queue", "page_size", "page_token")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    page_size: int
+    page_token: str
+    def __init__(self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class ListLeasesResponse(_message.Message):
+    __slots__ = ("leases", "next_page_token")
+    LEASES_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    leases: _containers.RepeatedCompositeFieldContainer[Lease]
+    next_page_token: str
+    def __init__(self, leases: _Optional[_Iterable[_Union[Lease, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+
+class Lease(_message.Message):
+    __slots__ = ("sequence", "attempt", "consumer_name", "peer", "transport", "leased_at", "expires_at", "via_receive", "id", "kind")
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_NAME_FIELD_NUMBER: _ClassVar[int]
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    TRANSPORT_FIELD_NUMBER: _ClassVar[int]
+    LEASED_AT_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_AT_FIELD_NUMBER: _ClassVar[int]
+    VIA_RECEIVE_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    sequence: int
+    attempt: int
+    consumer_name: str
+    peer: str
+    transport: str
+    leased_at: _timestamp_pb2.Timestamp
+    expires_at: _timestamp_pb2.Timestamp
+    via_receive: bool
+    id: str
+    kind: str
+    def __init__(self, sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., leased_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: bool = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
+
+class ListOutcomesRequest(_message.Message):
+    __slots__ = ("queue", "page_size", "page_token")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    page_size: int
+    page_token: str
+    def __init__(self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class ListOutcomesResponse(_message.Message):
+    __slots__ = ("outcomes", "next_page_token")
+    OUTCOMES_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    outcomes: _containers.RepeatedCompositeFieldContainer[_message_pb2.MessageStatus]
+    next_page_token: str
+    def __init__(self, outcomes: _Optional[_Iterable[_Union[_message_pb2.MessageStatus, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+
+class ListConsumersRequest(_message.Message):
+    __slots__ = ("queue", "page_size", "page_token")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    page_size: int
+    page_token: str
+    def __init__(self, queue: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class ListConsumersResponse(_message.Message):
+    __slots__ = ("consumers", "next_page_token")
+    CONSUMERS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    consumers: _containers.RepeatedCompositeFieldContainer[Consumer]
+    next_page_token: str
+    def __init__(self, consumers: _Optional[_Iterable[_Union[Consumer, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+
+class Consumer(_message.Message):
+    __slots__ = ("queue", "consumer_name", "peer", "transport", "connected_at", "via_receive", "max_in_flight", "leased", "leased_bytes", "sequences", "throttled")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_NAME_FIELD_NUMBER: _ClassVar[int]
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    TRANSPORT_FIELD_NUMBER: _ClassVar[int]
+    CONNECTED_AT_FIELD_NUMBER: _ClassVar[int]
+    VIA_RECEIVE_FIELD_NUMBER: _ClassVar[int]
+    MAX_IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
+    LEASED_FIELD_NUMBER: _ClassVar[int]
+    LEASED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCES_FIELD_NUMBER: _ClassVar[int]
+    THROTTLED_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    consumer_name: str
+    peer: str
+    transport: str
+    connected_at: _timestamp_pb2.Timestamp
+    via_receive: bool
+    max_in_flight: int
+    leased: int
+    leased_bytes: int
+    sequences: _containers.RepeatedScalarFieldContainer[int]
+    throttled: bool
+    def __init__(self, queue: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., connected_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: bool = ..., max_in_flight: _Optional[int] = ..., leased: _Optional[int] = ..., leased_bytes: _Optional[int] = ..., sequences: _Optional[_Iterable[int]] = ..., throttled: bool = ...) -> None: ...
+
+class ListFailuresRequest(_message.Message):
+    __slots__ = ("queue", "selector", "page_token")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    SELECTOR_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    selector: MessageSelector
+    page_token: str
+    def __init__(self, queue: _Optional[str] = ..., selector: _Optional[_Union[MessageSelector, _Mapping]] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class ListFailuresResponse(_message.Message):
+    __slots__ = ("groups", "next_page_token", "dead_letter_queue")
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTER_QUEUE_FIELD_NUMBER: _ClassVar[int]
+    groups: _containers.RepeatedCompositeFieldContainer[FailureGroup]
+    next_page_token: str
+    dead_letter_queue: str
+    def __init__(self, groups: _Optional[_Iterable[_Union[FailureGroup, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., dead_letter_queue: _Optional[str] = ...) -> None: ...
+
+class FailureGroup(_message.Message):
+    __slots__ = ("id", "summary", "retrying", "dead", "examples")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_FIELD_NUMBER: _ClassVar[int]
+    RETRYING_FIELD_NUMBER: _ClassVar[int]
+    DEAD_FIELD_NUMBER: _ClassVar[int]
+    EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    summary: str
+    retrying: int
+    dead: int
+    examples: _containers.RepeatedCompositeFieldContainer[FailedMessage]
+    def __init__(self, id: _Optional[str] = ..., summary: _Optional[str] = ..., retrying: _Optional[int] = ..., dead: _Optional[int] = ..., examples: _Optional[_Iterable[_Union[FailedMessage, _Mapping]]] = ...) -> None: ...
+
+class FailedMessage(_message.Message):
+    __slots__ = ("queue", "sequence", "dead", "attempts", "failure", "retry_at", "body_prefix", "id", "kind")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    DEAD_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    RETRY_AT_FIELD_NUMBER: _ClassVar[int]
+    BODY_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    sequence: int
+    dead: bool
+    attempts: int
+    failure: Failure
+    retry_at: _timestamp_pb2.Timestamp
+    body_prefix: bytes
+    id: str
+    kind: str
+    def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ..., dead: bool = ..., attempts: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., retry_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., body_prefix: _Optional[bytes] = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
+
+class ExplainDeliveryRequest(_message.Message):
+    __slots__ = ("queue", "topic", "sequence", "routing_key", "attributes")
+    class AttributesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    ROUTING_KEY_FIELD_NUMBER: _ClassVar[int]
+    ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    topic: str
+    sequence: int
+    routing_key: str
+    attributes: _containers.ScalarMap[str, str]
+    def __init__(self, queue: _Optional[str] = ..., topic: _Optional[str] = ..., sequence: _Optional[int] = ..., routing_key: _Optional[str] = ..., attributes: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
+class ExplainDeliveryResponse(_message.Message):
+    __slots__ = ("blocked_reason", "explanation", "advice")
+    BLOCKED_REASON_FIELD_NUMBER: _ClassVar[int]
+    EXPLANATION_FIELD_NUMBER: _ClassVar[int]
+    ADVICE_FIELD_NUMBER: _ClassVar[int]
+    blocked_reason: BlockedReason
+    explanation: str
+    advice: str
+    def __init__(self, blocked_reason: _Optional[_Union[BlockedReason, str]] = ..., explanation: _Optional[str] = ..., advice: _Optional[str] = ...) -> None: ...
+
+class GetStatsHistoryRequest(_message.Message):
+    __slots__ = ("queue",)
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    def __init__(self, queue: _Optional[str] = ...) -> None: ...
+
+class GetStatsHistoryResponse(_message.Message):
+    __slots__ = ("intervals", "interval", "incomplete")
+    INTERVALS_FIELD_NUMBER: _ClassVar[int]
+    INTERVAL_FIELD_NUMBER: _ClassVar[int]
+    INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    intervals: _containers.RepeatedCompositeFieldContainer[StatsInterval]
+    interval: _duration_pb2.Duration
+    incomplete: bool
+    def __init__(self, intervals: _Optional[_Iterable[_Union[StatsInterval, _Mapping]]] = ..., interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., incomplete: bool = ...) -> None: ...
+
+class StatsInterval(_message.Message):
+    __slots__ = ("started_at", "published", "acked", "failed", "depth")
+    STARTED_AT_FIELD_NUMBER: _ClassVar[int]
+    PUBLISHED_FIELD_NUMBER: _ClassVar[int]
+    ACKED_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    DEPTH_FIELD_NUMBER: _ClassVar[int]
+    started_at: _timestamp_pb2.Timestamp
+    published: int
+    acked: int
+    failed: int
+    depth: int
+    def __init__(self, started_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., published: _Optional[int] = ..., acked: _Optional[int] = ..., failed: _Optional[int] = ..., depth: _Optional[int] = ...) -> None: ...
+
+class WatchStatsRequest(_message.Message):
+    __slots__ = ("queue", "interval", "prefix")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    INTERVAL_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    interval: _duration_pb2.Duration
+    prefix: str
+    def __init__(self, queue: _Optional[str] = ..., interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., prefix: _Optional[str] = ...) -> None: ...
+
+class WatchStatsResponse(_message.Message):
+    __slots__ = ("sampled_at", "queues", "truncated")
+    SAMPLED_AT_FIELD_NUMBER: _ClassVar[int]
+    QUEUES_FIELD_NUMBER: _ClassVar[int]
+    TRUNCATED_FIELD_NUMBER: _ClassVar[int]
+    sampled_at: _timestamp_pb2.Timestamp
+    queues: _containers.RepeatedCompositeFieldContainer[QueueReport]
+    truncated: bool
+    def __init__(self, sampled_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueReport, _Mapping]]] = ..., truncated: bool = ...) -> None: ...
+
+class QueueReport(_message.Message):
+    __slots__ = ("queue", "stats", "published_per_second", "delivered_per_second", "acked_per_second", "redelivered_per_second")
+    QUEUE_FIELD_NUMBER: _ClassVar[int]
+    STATS_FIELD_NUMBER: _ClassVar[int]
+    PUBLISHED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    DELIVERED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    ACKED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    REDELIVERED_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    queue: str
+    stats: _queue_pb2.QueueStats
+    published_per_second: float
+    delivered_per_second: float
+    acked_per_second: float
+    redelivered_per_second: float
+    def __init__(self, queue: _Optional[str] = ..., stats: _Optional[_Union[_queue_pb2.QueueStats, _Mapping]] = ..., published_per_second: _Optional[float] = ..., delivered_per_second: _Optional[float] = ..., acked_per_second: _Optional[float] = ..., redelivered_per_second: _Optional[float] = ...) -> None: ...
+
 class CreateWebLoginRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
@@ -1045,15 +1057,3 @@ class CreateWebLoginResponse(_message.Message):
     needs_tunnel: bool
     token_name: str
     def __init__(self, url: _Optional[str] = ..., code: _Optional[str] = ..., needs_tunnel: bool = ..., token_name: _Optional[str] = ...) -> None: ...
-
-class BackupRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
-
-class BackupResponse(_message.Message):
-    __slots__ = ("data", "total_bytes")
-    DATA_FIELD_NUMBER: _ClassVar[int]
-    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
-    data: bytes
-    total_bytes: int
-    def __init__(self, data: _Optional[bytes] = ..., total_bytes: _Optional[int] = ...) -> None: ...

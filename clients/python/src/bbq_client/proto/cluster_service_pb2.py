@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&bbq_client/proto/cluster_service.proto\x12\x10\x62\x62q_client.proto\x1a\x1egoogle/protobuf/duration.proto\"\x13\n\x11GetClusterRequest\"\xb2\x03\n\x12GetClusterResponse\x12\x33\n\x05nodes\x18\x01 \x03(\x0b\x32\x1d.bbq_client.proto.ClusterNodeR\x05nodes\x12!\n\x0c\x63ommit_index\x18\x02 \x01(\x04R\x0b\x63ommitIndex\x12!\n\x0c\x64isk_stalled\x18\x03 \x01(\x08R\x0b\x64iskStalled\x12\x35\n\x17\x63\x61_rotation_in_progress\x18\x04 \x01(\x08R\x14\x63\x61RotationInProgress\x12\'\n\x0f\x63luster_version\x18\x05 \x01(\rR\x0e\x63lusterVersion\x12.\n\x13max_cluster_version\x18\x06 \x01(\rR\x11maxClusterVersion\x12\'\n\x0fpending_upgrade\x18\x07 \x01(\tR\x0ependingUpgrade\x12\x42\n\x0frollback_window\x18\x08 \x01(\x0b\x32\x19.google.protobuf.DurationR\x0erollbackWindow\x12$\n\rinconsistency\x18\t \x01(\tR\rinconsistency\"\xe0\x04\n\x0b\x43lusterNode\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n\x07\x61\x64\x64ress\x18\x02 \x01(\tR\x07\x61\x64\x64ress\x12.\n\x04role\x18\x03 \x01(\x0e\x32\x1a.bbq_client.proto.NodeRoleR\x04role\x12\x1c\n\treachable\x18\x04 \x01(\x08R\treachable\x12\x1f\n\x0bmatch_index\x18\x05 \x01(\x04R\nmatchIndex\x12&\n\x0f\x64isk_free_bytes\x18\x06 \x01(\x04R\rdiskFreeBytes\x12\x19\n\x08\x64isk_low\x18\x07 \x01(\x08R\x07\x64iskLow\x12!\n\x0c\x64isk_stalled\x18\x08 \x01(\x08R\x0b\x64iskStalled\x12\x1f\n\x0b\x63\x61tching_up\x18\t \x01(\x08R\ncatchingUp\x12\x18\n\x07version\x18\n \x01(\tR\x07version\x12<\n\x0c\x63lock_offset\x18\x0b \x01(\x0b\x32\x19.google.protobuf.DurationR\x0b\x63lockOffset\x12\x1d\n\nmemory_low\x18\x0c \x01(\x08R\tmemoryLow\x12\x1f\n\x0bpeers_unset\x18\r \x01(\x08R\npeersUnset\x12.\n\x13max_cluster_version\x18\x0e \x01(\rR\x11maxClusterVersion\x12%\n\x0everified_index\x18\x0f \x01(\x04R\rverifiedIndex\x12\"\n\x0cinconsistent\x18\x10 \x01(\x08R\x0cinconsistent\x12\x1e\n\nunverified\x18\x11 \x01(\x08R\nunverified\"0\n\x15TransferLeaderRequest\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\"\x18\n\x16TransferLeaderResponse\",\n\x11RemoveNodeRequest\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\"\x14\n\x12RemoveNodeResponse\")\n\x0fRotateCaRequest\x12\x16\n\x06\x66inish\x18\x01 \x01(\x08R\x06\x66inish\"\"\n\x10RotateCaResponse\x12\x0e\n\x02\x63\x61\x18\x01 \x01(\tR\x02\x63\x61\"\x18\n\x16\x46inalizeUpgradeRequest\"B\n\x17\x46inalizeUpgradeResponse\x12\'\n\x0f\x63luster_version\x18\x01 \x01(\rR\x0e\x63lusterVersion*j\n\x08NodeRole\x12\x19\n\x15NODE_ROLE_UNSPECIFIED\x10\x00\x12\x14\n\x10NODE_ROLE_LEADER\x10\x01\x12\x16\n\x12NODE_ROLE_FOLLOWER\x10\x02\x12\x15\n\x11NODE_ROLE_LEARNER\x10\x03\x32\xec\x03\n\x0e\x43lusterService\x12\\\n\nGetCluster\x12#.bbq_client.proto.GetClusterRequest\x1a$.bbq_client.proto.GetClusterResponse\"\x03\x90\x02\x01\x12\x63\n\x0eTransferLeader\x12\'.bbq_client.proto.TransferLeaderRequest\x1a(.bbq_client.proto.TransferLeaderResponse\x12W\n\nRemoveNode\x12#.bbq_client.proto.RemoveNodeRequest\x1a$.bbq_client.proto.RemoveNodeResponse\x12Q\n\x08RotateCa\x12!.bbq_client.proto.RotateCaRequest\x1a\".bbq_client.proto.RotateCaResponse\x12k\n\x0f\x46inalizeUpgrade\x12(.bbq_client.proto.FinalizeUpgradeRequest\x1a).bbq_client.proto.FinalizeUpgradeResponse\"\x03\x90\x02\x02\x42g\n\x06\x62\x62q.v1B\x13\x43lusterServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03\x42\x42Q\xaa\x02\x06\x42\x62q.V1\xca\x02\x06\x42\x62q\\V1\xea\x02\x07\x42\x62q::V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&bbq_client/proto/cluster_service.proto\x12\x10\x62\x62q_client.proto\x1a\x1egoogle/protobuf/duration.proto\"0\n\x15TransferLeaderRequest\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\"\x18\n\x16TransferLeaderResponse\",\n\x11RemoveNodeRequest\x12\x17\n\x07node_id\x18\x01 \x01(\x04R\x06nodeId\"\x14\n\x12RemoveNodeResponse\")\n\x0fRotateCaRequest\x12\x16\n\x06\x66inish\x18\x01 \x01(\x08R\x06\x66inish\"\"\n\x10RotateCaResponse\x12\x0e\n\x02\x63\x61\x18\x01 \x01(\tR\x02\x63\x61\"\x18\n\x16\x46inalizeUpgradeRequest\"B\n\x17\x46inalizeUpgradeResponse\x12\'\n\x0f\x63luster_version\x18\x01 \x01(\rR\x0e\x63lusterVersion\"\x13\n\x11GetClusterRequest\"\xb2\x03\n\x12GetClusterResponse\x12\x33\n\x05nodes\x18\x01 \x03(\x0b\x32\x1d.bbq_client.proto.ClusterNodeR\x05nodes\x12!\n\x0c\x63ommit_index\x18\x02 \x01(\x04R\x0b\x63ommitIndex\x12!\n\x0c\x64isk_stalled\x18\x03 \x01(\x08R\x0b\x64iskStalled\x12\x35\n\x17\x63\x61_rotation_in_progress\x18\x04 \x01(\x08R\x14\x63\x61RotationInProgress\x12\'\n\x0f\x63luster_version\x18\x05 \x01(\rR\x0e\x63lusterVersion\x12.\n\x13max_cluster_version\x18\x06 \x01(\rR\x11maxClusterVersion\x12\'\n\x0fpending_upgrade\x18\x07 \x01(\tR\x0ependingUpgrade\x12\x42\n\x0frollback_window\x18\x08 \x01(\x0b\x32\x19.google.protobuf.DurationR\x0erollbackWindow\x12$\n\rinconsistency\x18\t \x01(\tR\rinconsistency\"\xe0\x04\n\x0b\x43lusterNode\x12\x0e\n\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n\x07\x61\x64\x64ress\x18\x02 \x01(\tR\x07\x61\x64\x64ress\x12.\n\x04role\x18\x03 \x01(\x0e\x32\x1a.bbq_client.proto.NodeRoleR\x04role\x12\x1c\n\treachable\x18\x04 \x01(\x08R\treachable\x12\x1f\n\x0bmatch_index\x18\x05 \x01(\x04R\nmatchIndex\x12&\n\x0f\x64isk_free_bytes\x18\x06 \x01(\x04R\rdiskFreeBytes\x12\x19\n\x08\x64isk_low\x18\x07 \x01(\x08R\x07\x64iskLow\x12!\n\x0c\x64isk_stalled\x18\x08 \x01(\x08R\x0b\x64iskStalled\x12\x1f\n\x0b\x63\x61tching_up\x18\t \x01(\x08R\ncatchingUp\x12\x18\n\x07version\x18\n \x01(\tR\x07version\x12<\n\x0c\x63lock_offset\x18\x0b \x01(\x0b\x32\x19.google.protobuf.DurationR\x0b\x63lockOffset\x12\x1d\n\nmemory_low\x18\x0c \x01(\x08R\tmemoryLow\x12\x1f\n\x0bpeers_unset\x18\r \x01(\x08R\npeersUnset\x12.\n\x13max_cluster_version\x18\x0e \x01(\rR\x11maxClusterVersion\x12%\n\x0everified_index\x18\x0f \x01(\x04R\rverifiedIndex\x12\"\n\x0cinconsistent\x18\x10 \x01(\x08R\x0cinconsistent\x12\x1e\n\nunverified\x18\x11 \x01(\x08R\nunverified*j\n\x08NodeRole\x12\x19\n\x15NODE_ROLE_UNSPECIFIED\x10\x00\x12\x14\n\x10NODE_ROLE_LEADER\x10\x01\x12\x16\n\x12NODE_ROLE_FOLLOWER\x10\x02\x12\x15\n\x11NODE_ROLE_LEARNER\x10\x03\x32\xec\x03\n\x0e\x43lusterService\x12\x63\n\x0eTransferLeader\x12\'.bbq_client.proto.TransferLeaderRequest\x1a(.bbq_client.proto.TransferLeaderResponse\x12W\n\nRemoveNode\x12#.bbq_client.proto.RemoveNodeRequest\x1a$.bbq_client.proto.RemoveNodeResponse\x12Q\n\x08RotateCa\x12!.bbq_client.proto.RotateCaRequest\x1a\".bbq_client.proto.RotateCaResponse\x12k\n\x0f\x46inalizeUpgrade\x12(.bbq_client.proto.FinalizeUpgradeRequest\x1a).bbq_client.proto.FinalizeUpgradeResponse\"\x03\x90\x02\x02\x12\\\n\nGetCluster\x12#.bbq_client.proto.GetClusterRequest\x1a$.bbq_client.proto.GetClusterResponse\"\x03\x90\x02\x01\x42g\n\x06\x62\x62q.v1B\x13\x43lusterServiceProtoP\x01Z$bbq.internal/client/gen/bbq/v1;bbqv1\xa2\x02\x03\x42\x42Q\xaa\x02\x06\x42\x62q.V1\xca\x02\x06\x42\x62q\\V1\xea\x02\x07\x42\x62q::V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,34 +33,34 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'bbq_client.proto.cluster_se
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\006bbq.v1B\023ClusterServiceProtoP\001Z$bbq.internal/client/gen/bbq/v1;bbqv1\242\002\003BBQ\252\002\006Bbq.V1\312\002\006Bbq\\V1\352\002\007Bbq::V1'
-  _globals['_CLUSTERSERVICE'].methods_by_name['GetCluster']._loaded_options = None
-  _globals['_CLUSTERSERVICE'].methods_by_name['GetCluster']._serialized_options = b'\220\002\001'
   _globals['_CLUSTERSERVICE'].methods_by_name['FinalizeUpgrade']._loaded_options = None
   _globals['_CLUSTERSERVICE'].methods_by_name['FinalizeUpgrade']._serialized_options = b'\220\002\002'
+  _globals['_CLUSTERSERVICE'].methods_by_name['GetCluster']._loaded_options = None
+  _globals['_CLUSTERSERVICE'].methods_by_name['GetCluster']._serialized_options = b'\220\002\001'
   _globals['_NODEROLE']._serialized_start=1478
   _globals['_NODEROLE']._serialized_end=1584
-  _globals['_GETCLUSTERREQUEST']._serialized_start=92
-  _globals['_GETCLUSTERREQUEST']._serialized_end=111
-  _globals['_GETCLUSTERRESPONSE']._serialized_start=114
-  _globals['_GETCLUSTERRESPONSE']._serialized_end=548
-  _globals['_CLUSTERNODE']._serialized_start=551
-  _globals['_CLUSTERNODE']._serialized_end=1159
-  _globals['_TRANSFERLEADERREQUEST']._serialized_start=1161
-  _globals['_TRANSFERLEADERREQUEST']._serialized_end=1209
-  _globals['_TRANSFERLEADERRESPONSE']._serialized_start=1211
-  _globals['_TRANSFERLEADERRESPONSE']._serialized_end=1235
-  _globals['_REMOVENODEREQUEST']._serialized_start=1237
-  _globals['_REMOVENODEREQUEST']._serialized_end=1281
-  _globals['_REMOVENODERESPONSE']._serialized_start=1283
-  _globals['_REMOVENODERESPONSE']._serialized_end=1303
-  _globals['_ROTATECAREQUEST']._serialized_start=1305
-  _globals['_ROTATECAREQUEST']._serialized_end=1346
-  _globals['_ROTATECARESPONSE']._serialized_start=1348
-  _globals['_ROTATECARESPONSE']._serialized_end=1382
-  _globals['_FINALIZEUPGRADEREQUEST']._serialized_start=1384
-  _globals['_FINALIZEUPGRADEREQUEST']._serialized_end=1408
-  _globals['_FINALIZEUPGRADERESPONSE']._serialized_start=1410
-  _globals['_FINALIZEUPGRADERESPONSE']._serialized_end=1476
+  _globals['_TRANSFERLEADERREQUEST']._serialized_start=92
+  _globals['_TRANSFERLEADERREQUEST']._serialized_end=140
+  _globals['_TRANSFERLEADERRESPONSE']._serialized_start=142
+  _globals['_TRANSFERLEADERRESPONSE']._serialized_end=166
+  _globals['_REMOVENODEREQUEST']._serialized_start=168
+  _globals['_REMOVENODEREQUEST']._serialized_end=212
+  _globals['_REMOVENODERESPONSE']._serialized_start=214
+  _globals['_REMOVENODERESPONSE']._serialized_end=234
+  _globals['_ROTATECAREQUEST']._serialized_start=236
+  _globals['_ROTATECAREQUEST']._serialized_end=277
+  _globals['_ROTATECARESPONSE']._serialized_start=279
+  _globals['_ROTATECARESPONSE']._serialized_end=313
+  _globals['_FINALIZEUPGRADEREQUEST']._serialized_start=315
+  _globals['_FINALIZEUPGRADEREQUEST']._serialized_end=339
+  _globals['_FINALIZEUPGRADERESPONSE']._serialized_start=341
+  _globals['_FINALIZEUPGRADERESPONSE']._serialized_end=407
+  _globals['_GETCLUSTERREQUEST']._serialized_start=409
+  _globals['_GETCLUSTERREQUEST']._serialized_end=428
+  _globals['_GETCLUSTERRESPONSE']._serialized_start=431
+  _globals['_GETCLUSTERRESPONSE']._serialized_end=865
+  _globals['_CLUSTERNODE']._serialized_start=868
+  _globals['_CLUSTERNODE']._serialized_end=1476
   _globals['_CLUSTERSERVICE']._serialized_start=1587
   _globals['_CLUSTERSERVICE']._serialized_end=2079
 # @@protoc_insertion_point(module_scope)

@@ -18,6 +18,48 @@ NODE_ROLE_LEADER: NodeRole
 NODE_ROLE_FOLLOWER: NodeRole
 NODE_ROLE_LEARNER: NodeRole
 
+class TransferLeaderRequest(_message.Message):
+    __slots__ = ("node_id",)
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
+
+class TransferLeaderResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class RemoveNodeRequest(_message.Message):
+    __slots__ = ("node_id",)
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
+
+class RemoveNodeResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class RotateCaRequest(_message.Message):
+    __slots__ = ("finish",)
+    FINISH_FIELD_NUMBER: _ClassVar[int]
+    finish: bool
+    def __init__(self, finish: bool = ...) -> None: ...
+
+class RotateCaResponse(_message.Message):
+    __slots__ = ("ca",)
+    CA_FIELD_NUMBER: _ClassVar[int]
+    ca: str
+    def __init__(self, ca: _Optional[str] = ...) -> None: ...
+
+class FinalizeUpgradeRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class FinalizeUpgradeResponse(_message.Message):
+    __slots__ = ("cluster_version",)
+    CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    cluster_version: int
+    def __init__(self, cluster_version: _Optional[int] = ...) -> None: ...
+
 class GetClusterRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
@@ -81,45 +123,3 @@ class ClusterNode(_message.Message):
     inconsistent: bool
     unverified: bool
     def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: bool = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: bool = ..., disk_stalled: bool = ..., catching_up: bool = ..., version: _Optional[str] = ..., clock_offset: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., memory_low: bool = ..., peers_unset: bool = ..., max_cluster_version: _Optional[int] = ..., verified_index: _Optional[int] = ..., inconsistent: bool = ..., unverified: bool = ...) -> None: ...
-
-class TransferLeaderRequest(_message.Message):
-    __slots__ = ("node_id",)
-    NODE_ID_FIELD_NUMBER: _ClassVar[int]
-    node_id: int
-    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
-
-class TransferLeaderResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
-
-class RemoveNodeRequest(_message.Message):
-    __slots__ = ("node_id",)
-    NODE_ID_FIELD_NUMBER: _ClassVar[int]
-    node_id: int
-    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
-
-class RemoveNodeResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
-
-class RotateCaRequest(_message.Message):
-    __slots__ = ("finish",)
-    FINISH_FIELD_NUMBER: _ClassVar[int]
-    finish: bool
-    def __init__(self, finish: bool = ...) -> None: ...
-
-class RotateCaResponse(_message.Message):
-    __slots__ = ("ca",)
-    CA_FIELD_NUMBER: _ClassVar[int]
-    ca: str
-    def __init__(self, ca: _Optional[str] = ...) -> None: ...
-
-class FinalizeUpgradeRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
-
-class FinalizeUpgradeResponse(_message.Message):
-    __slots__ = ("cluster_version",)
-    CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
-    cluster_version: int
-    def __init__(self, cluster_version: _Optional[int] = ...) -> None: ...

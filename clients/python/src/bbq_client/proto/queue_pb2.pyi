@@ -79,16 +79,6 @@ class RateLimit(_message.Message):
     burst: int
     def __init__(self, messages: _Optional[int] = ..., period: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., burst: _Optional[int] = ...) -> None: ...
 
-class CircuitBreaker(_message.Message):
-    __slots__ = ("failures", "max_probe_interval", "max_open")
-    FAILURES_FIELD_NUMBER: _ClassVar[int]
-    MAX_PROBE_INTERVAL_FIELD_NUMBER: _ClassVar[int]
-    MAX_OPEN_FIELD_NUMBER: _ClassVar[int]
-    failures: int
-    max_probe_interval: _duration_pb2.Duration
-    max_open: _duration_pb2.Duration
-    def __init__(self, failures: _Optional[int] = ..., max_probe_interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_open: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
-
 class QueueSettings(_message.Message):
     __slots__ = ("ordering", "delivery", "durability", "lease_duration", "max_attempts", "retry_backoff", "dead_letter_queue", "time_to_live", "max_messages", "max_bytes", "overflow", "deduplication_window", "single_active_consumer", "paused", "description", "processing_timeout", "delay", "discard_dead_letters", "dead_letter_expired", "rate_limit", "max_in_flight_per_key", "circuit_breaker", "outcome_retention", "max_in_flight")
     ORDERING_FIELD_NUMBER: _ClassVar[int]
@@ -191,3 +181,13 @@ class QueueStats(_message.Message):
     circuit_opened_at: _timestamp_pb2.Timestamp
     waiting_keys: int
     def __init__(self, ready: _Optional[int] = ..., scheduled: _Optional[int] = ..., retrying: _Optional[int] = ..., leased: _Optional[int] = ..., bytes: _Optional[int] = ..., consumers: _Optional[int] = ..., oldest_published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., dead_letter_pending: _Optional[int] = ..., blocked: _Optional[int] = ..., circuit_state: _Optional[_Union[CircuitState, str]] = ..., circuit_opened_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., waiting_keys: _Optional[int] = ...) -> None: ...
+
+class CircuitBreaker(_message.Message):
+    __slots__ = ("failures", "max_probe_interval", "max_open")
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
+    MAX_PROBE_INTERVAL_FIELD_NUMBER: _ClassVar[int]
+    MAX_OPEN_FIELD_NUMBER: _ClassVar[int]
+    failures: int
+    max_probe_interval: _duration_pb2.Duration
+    max_open: _duration_pb2.Duration
+    def __init__(self, failures: _Optional[int] = ..., max_probe_interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_open: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...

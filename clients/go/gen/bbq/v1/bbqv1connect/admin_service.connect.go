@@ -53,20 +53,6 @@ const (
 	// AdminServicePeekMessagesProcedure is the fully-qualified name of the AdminService's PeekMessages
 	// RPC.
 	AdminServicePeekMessagesProcedure = "/bbq.v1.AdminService/PeekMessages"
-	// AdminServiceListLeasesProcedure is the fully-qualified name of the AdminService's ListLeases RPC.
-	AdminServiceListLeasesProcedure = "/bbq.v1.AdminService/ListLeases"
-	// AdminServiceListOutcomesProcedure is the fully-qualified name of the AdminService's ListOutcomes
-	// RPC.
-	AdminServiceListOutcomesProcedure = "/bbq.v1.AdminService/ListOutcomes"
-	// AdminServiceListConsumersProcedure is the fully-qualified name of the AdminService's
-	// ListConsumers RPC.
-	AdminServiceListConsumersProcedure = "/bbq.v1.AdminService/ListConsumers"
-	// AdminServiceListFailuresProcedure is the fully-qualified name of the AdminService's ListFailures
-	// RPC.
-	AdminServiceListFailuresProcedure = "/bbq.v1.AdminService/ListFailures"
-	// AdminServiceExplainDeliveryProcedure is the fully-qualified name of the AdminService's
-	// ExplainDelivery RPC.
-	AdminServiceExplainDeliveryProcedure = "/bbq.v1.AdminService/ExplainDelivery"
 	// AdminServiceDeleteMessagesProcedure is the fully-qualified name of the AdminService's
 	// DeleteMessages RPC.
 	AdminServiceDeleteMessagesProcedure = "/bbq.v1.AdminService/DeleteMessages"
@@ -108,11 +94,6 @@ const (
 	// AdminServiceRunScheduleProcedure is the fully-qualified name of the AdminService's RunSchedule
 	// RPC.
 	AdminServiceRunScheduleProcedure = "/bbq.v1.AdminService/RunSchedule"
-	// AdminServiceGetStatsHistoryProcedure is the fully-qualified name of the AdminService's
-	// GetStatsHistory RPC.
-	AdminServiceGetStatsHistoryProcedure = "/bbq.v1.AdminService/GetStatsHistory"
-	// AdminServiceWatchStatsProcedure is the fully-qualified name of the AdminService's WatchStats RPC.
-	AdminServiceWatchStatsProcedure = "/bbq.v1.AdminService/WatchStats"
 	// AdminServiceCreateTokenProcedure is the fully-qualified name of the AdminService's CreateToken
 	// RPC.
 	AdminServiceCreateTokenProcedure = "/bbq.v1.AdminService/CreateToken"
@@ -124,19 +105,38 @@ const (
 	// AdminServiceRevokeTokenProcedure is the fully-qualified name of the AdminService's RevokeToken
 	// RPC.
 	AdminServiceRevokeTokenProcedure = "/bbq.v1.AdminService/RevokeToken"
+	// AdminServiceBackupProcedure is the fully-qualified name of the AdminService's Backup RPC.
+	AdminServiceBackupProcedure = "/bbq.v1.AdminService/Backup"
+	// AdminServiceListLeasesProcedure is the fully-qualified name of the AdminService's ListLeases RPC.
+	AdminServiceListLeasesProcedure = "/bbq.v1.AdminService/ListLeases"
+	// AdminServiceListOutcomesProcedure is the fully-qualified name of the AdminService's ListOutcomes
+	// RPC.
+	AdminServiceListOutcomesProcedure = "/bbq.v1.AdminService/ListOutcomes"
+	// AdminServiceListConsumersProcedure is the fully-qualified name of the AdminService's
+	// ListConsumers RPC.
+	AdminServiceListConsumersProcedure = "/bbq.v1.AdminService/ListConsumers"
+	// AdminServiceListFailuresProcedure is the fully-qualified name of the AdminService's ListFailures
+	// RPC.
+	AdminServiceListFailuresProcedure = "/bbq.v1.AdminService/ListFailures"
+	// AdminServiceExplainDeliveryProcedure is the fully-qualified name of the AdminService's
+	// ExplainDelivery RPC.
+	AdminServiceExplainDeliveryProcedure = "/bbq.v1.AdminService/ExplainDelivery"
+	// AdminServiceGetStatsHistoryProcedure is the fully-qualified name of the AdminService's
+	// GetStatsHistory RPC.
+	AdminServiceGetStatsHistoryProcedure = "/bbq.v1.AdminService/GetStatsHistory"
+	// AdminServiceWatchStatsProcedure is the fully-qualified name of the AdminService's WatchStats RPC.
+	AdminServiceWatchStatsProcedure = "/bbq.v1.AdminService/WatchStats"
 	// AdminServiceCreateWebLoginProcedure is the fully-qualified name of the AdminService's
 	// CreateWebLogin RPC.
 	AdminServiceCreateWebLoginProcedure = "/bbq.v1.AdminService/CreateWebLogin"
-	// AdminServiceBackupProcedure is the fully-qualified name of the AdminService's Backup RPC.
-	AdminServiceBackupProcedure = "/bbq.v1.AdminService/Backup"
 )
 
 // AdminServiceClient is a client for the bbq.v1.AdminService service.
 type AdminServiceClient interface {
 	// Returns the server's version and limits, and the caller's identity.
 	GetServer(context.Context, *v1.GetServerRequest) (*v1.GetServerResponse, error)
-	// Creates a queue. Succeeds if it already exists with the same settings, and fails with ALREADY_EXISTS
-	// (QUEUE_EXISTS) if they differ.
+	// Creates a queue. Succeeds if the queue already exists with the same settings, and fails with ALREADY_EXISTS
+	// (QUEUE_EXISTS) if the settings differ.
 	CreateQueue(context.Context, *v1.CreateQueueRequest) (*v1.CreateQueueResponse, error)
 	// Returns a queue's settings and statistics.
 	GetQueue(context.Context, *v1.GetQueueRequest) (*v1.GetQueueResponse, error)
@@ -145,83 +145,101 @@ type AdminServiceClient interface {
 	// Changes a queue's settings and labels. Changing `ordering` or `delivery` fails with FAILED_PRECONDITION
 	// (QUEUE_NOT_EMPTY) unless the queue is empty. To declare a queue at a program's start, set `allow_missing`.
 	UpdateQueue(context.Context, *v1.UpdateQueueRequest) (*v1.UpdateQueueResponse, error)
-	// Deletes a queue and its messages. Its streams and waiting Receive calls end with NOT_FOUND. Fails with
-	// FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter
-	// queue (QUEUE_IN_USE).
+	// Deletes a queue and its messages. The queue's streams and waiting Receive calls end with NOT_FOUND. Fails with
+	// FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter queue
+	// (QUEUE_IN_USE).
 	DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error)
 	// Deletes all messages that are not leased, and forgets their deduplication IDs.
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
-	// Returns the selected messages without leasing them.
+	// Returns the selected messages without leasing.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
-	// Lists the current leases of a queue and their consumers.
-	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
-	// Lists the outcomes of a queue's finished messages that have an `id`, newest first.
-	ListOutcomes(context.Context, *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error)
-	// Lists the connected consumers, including idle ones, ordered by queue name.
-	ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error)
-	// Groups a queue's failed messages by error: those that wait for a retry, and its dead letters. Each call
-	// scans up to 50,000 of them.
-	ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error)
-	// Explains why a queue, or one message, is not being delivered, and suggests a remedy.
-	ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error)
-	// Deletes the selected messages, in any state. A subscriber that holds one of them is
-	// notified through `SubscribeResponse.lost`.
+	// Deletes the selected messages, in any state. A subscriber that holds a deleted message is notified through
+	// `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
-	// Makes the selected messages ready now, if they are scheduled or retrying. The queue's `delay`
-	// ends in publish order: a message is skipped unless the earlier ones that it holds back are selected too.
+	// Makes the selected scheduled or retrying messages ready now. The queue's `delay` ends in publish order: a message
+	// is skipped unless all earlier delayed messages are selected too.
 	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
-	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`,
-	// unless they are leased. A message keeps the rest of its own delay unless the target is ordered. A full target
-	// ends the call, whatever its `overflow`; a call that could change nothing then fails with QUEUE_FULL.
-	// A dead letter that is still pending in its source queue moves to the end of that queue, even if it is full.
+	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`. Leased
+	// messages are skipped. A message keeps the rest of its `Message.delay` unless the target is ordered. A full target
+	// ends the call, whatever the target's `overflow`; a call that could change nothing then fails with QUEUE_FULL. A
+	// dead letter that is still pending in the source queue moves to the end of the source queue, even if that queue is
+	// full.
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error)
-	// Creates a topic. Succeeds if it already exists.
+	// Creates a topic. Succeeds if the topic already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
 	// Lists topics with their bindings, ordered by name.
 	ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error)
 	// Deletes a topic and its bindings.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
-	// Binds a queue to a topic. Needs the MANAGE permission on both. A topic has at most 10,000 bindings, of 4
-	// MiB in total.
+	// Binds a queue to a topic. Needs the MANAGE permission on both the queue and the topic. A topic has at most 10,000
+	// bindings, of 4 MiB in total.
 	CreateBinding(context.Context, *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error)
-	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical one exists.
+	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical binding exists.
 	DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error)
-	// Creates a schedule. Succeeds if the schedule already exists with the same `spec`, even if it has been paused
-	// since, and fails with ALREADY_EXISTS (SCHEDULE_EXISTS) otherwise. Every call on a schedule needs the MANAGE
-	// permission on the schedule's queue.
+	// Creates a schedule. Succeeds if the schedule already exists with the same `spec`, even after a pause, and fails
+	// with ALREADY_EXISTS (SCHEDULE_EXISTS) otherwise. Every call on a schedule needs the MANAGE permission on the
+	// schedule's queue.
 	CreateSchedule(context.Context, *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error)
 	// Returns a schedule. Fails with NOT_FOUND (SCHEDULE_NOT_FOUND).
 	GetSchedule(context.Context, *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error)
 	// Lists the schedules that the caller may manage, ordered by name.
 	ListSchedules(context.Context, *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error)
-	// Changes a schedule. If its `cron` or `time_zone` changes, or it is resumed, it continues with its next
+	// Changes a schedule. After a resume, or a change of `cron` or `time_zone`, the schedule continues with the next
 	// time from now. To declare a schedule at a program's start, set `allow_missing` and no `update_mask`.
 	UpdateSchedule(context.Context, *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error)
-	// Deletes a schedule. The messages that it has published stay.
+	// Deletes a schedule. Messages that the schedule has published stay.
 	DeleteSchedule(context.Context, *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error)
-	// Publishes a schedule's message now, even if it is paused. Its times and counters do not change.
+	// Publishes a schedule's message now, even if the schedule is paused. The schedule's times and counters do not
+	// change.
 	RunSchedule(context.Context, *v1.RunScheduleRequest) (*v1.RunScheduleResponse, error)
-	// Returns the activity of the last hour.
-	GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error)
-	// Streams queue statistics and rates at a fixed interval.
-	WatchStats(context.Context, *v1.WatchStatsRequest) (*connect.ServerStreamForClient[v1.WatchStatsResponse], error)
-	// Creates a token. Its secret is returned only by this call.
+	// Creates a token. Only this call returns the token's secret.
 	CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error)
 	// Lists tokens, without their secrets.
 	ListTokens(context.Context, *v1.ListTokensRequest) (*v1.ListTokensResponse, error)
-	// Creates a token with the same name, grants and lifetime as an existing one, which expires after an
+	// Creates a token with the same name, grants and lifetime as an existing token. The existing token expires after an
 	// overlap period.
 	RotateToken(context.Context, *v1.RotateTokenRequest) (*v1.RotateTokenResponse, error)
 	// Revokes a token and ends its open streams. Fails with FAILED_PRECONDITION (LAST_ADMIN_TOKEN) for the last
 	// ADMIN token that never expires.
 	RevokeToken(context.Context, *v1.RevokeTokenRequest) (*v1.RevokeTokenResponse, error)
-	// Returns the address of the web page of the node that receives the call, and a code that logs in to it.
-	// Every call creates a new code. Fails with UNIMPLEMENTED (METHOD_NOT_FOUND) if that node has no web page.
-	// A session of the page cannot make this call.
-	CreateWebLogin(context.Context, *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error)
 	// Streams a consistent backup of the running server. The file is complete only if the stream ends with OK.
 	// Fails with FAILED_PRECONDITION (BACKUP_RUNNING) during another backup.
 	Backup(context.Context, *v1.BackupRequest) (*connect.ServerStreamForClient[v1.BackupResponse], error)
+	// Lists the current leases of a queue and their consumers.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
+	// Lists the outcomes of a queue's finished messages that have an `id`, newest first.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ListOutcomes(context.Context, *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error)
+	// Lists the connected consumers, including idle consumers, ordered by queue name.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error)
+	// Groups a queue's failed messages by error. Failed messages are the retrying messages and the dead letters. Each
+	// call scans up to 50,000 failed messages.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error)
+	// Explains why a queue, or a single message, is not being delivered, and suggests a remedy.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error)
+	// Returns the activity of the last hour.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error)
+	// Streams queue statistics and rates at a fixed interval.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	WatchStats(context.Context, *v1.WatchStatsRequest) (*connect.ServerStreamForClient[v1.WatchStatsResponse], error)
+	// Returns the address of the web page of the node that receives the call, and a code that logs in to the page.
+	// Every call creates a new code. Fails with UNIMPLEMENTED (METHOD_NOT_FOUND) if that node has no web page. A
+	// session of the page cannot make this call.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	CreateWebLogin(context.Context, *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error)
 }
 
 // NewAdminServiceClient constructs a client for the bbq.v1.AdminService service. By default, it
@@ -286,41 +304,6 @@ func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			httpClient,
 			baseURL+AdminServicePeekMessagesProcedure,
 			connect.WithSchema(adminServiceMethods.ByName("PeekMessages")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		listLeases: connect.NewClient[v1.ListLeasesRequest, v1.ListLeasesResponse](
-			httpClient,
-			baseURL+AdminServiceListLeasesProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ListLeases")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		listOutcomes: connect.NewClient[v1.ListOutcomesRequest, v1.ListOutcomesResponse](
-			httpClient,
-			baseURL+AdminServiceListOutcomesProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ListOutcomes")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		listConsumers: connect.NewClient[v1.ListConsumersRequest, v1.ListConsumersResponse](
-			httpClient,
-			baseURL+AdminServiceListConsumersProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ListConsumers")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		listFailures: connect.NewClient[v1.ListFailuresRequest, v1.ListFailuresResponse](
-			httpClient,
-			baseURL+AdminServiceListFailuresProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ListFailures")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		explainDelivery: connect.NewClient[v1.ExplainDeliveryRequest, v1.ExplainDeliveryResponse](
-			httpClient,
-			baseURL+AdminServiceExplainDeliveryProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ExplainDelivery")),
 			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
 			connect.WithClientOptions(opts...),
 		),
@@ -415,20 +398,6 @@ func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			connect.WithSchema(adminServiceMethods.ByName("RunSchedule")),
 			connect.WithClientOptions(opts...),
 		),
-		getStatsHistory: connect.NewClient[v1.GetStatsHistoryRequest, v1.GetStatsHistoryResponse](
-			httpClient,
-			baseURL+AdminServiceGetStatsHistoryProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("GetStatsHistory")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		watchStats: connect.NewClient[v1.WatchStatsRequest, v1.WatchStatsResponse](
-			httpClient,
-			baseURL+AdminServiceWatchStatsProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("WatchStats")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
 		createToken: connect.NewClient[v1.CreateTokenRequest, v1.CreateTokenResponse](
 			httpClient,
 			baseURL+AdminServiceCreateTokenProcedure,
@@ -454,18 +423,67 @@ func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts .
 			connect.WithSchema(adminServiceMethods.ByName("RevokeToken")),
 			connect.WithClientOptions(opts...),
 		),
-		createWebLogin: connect.NewClient[v1.CreateWebLoginRequest, v1.CreateWebLoginResponse](
-			httpClient,
-			baseURL+AdminServiceCreateWebLoginProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("CreateWebLogin")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
 		backup: connect.NewClient[v1.BackupRequest, v1.BackupResponse](
 			httpClient,
 			baseURL+AdminServiceBackupProcedure,
 			connect.WithSchema(adminServiceMethods.ByName("Backup")),
 			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		listLeases: connect.NewClient[v1.ListLeasesRequest, v1.ListLeasesResponse](
+			httpClient,
+			baseURL+AdminServiceListLeasesProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("ListLeases")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		listOutcomes: connect.NewClient[v1.ListOutcomesRequest, v1.ListOutcomesResponse](
+			httpClient,
+			baseURL+AdminServiceListOutcomesProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("ListOutcomes")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		listConsumers: connect.NewClient[v1.ListConsumersRequest, v1.ListConsumersResponse](
+			httpClient,
+			baseURL+AdminServiceListConsumersProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("ListConsumers")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		listFailures: connect.NewClient[v1.ListFailuresRequest, v1.ListFailuresResponse](
+			httpClient,
+			baseURL+AdminServiceListFailuresProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("ListFailures")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		explainDelivery: connect.NewClient[v1.ExplainDeliveryRequest, v1.ExplainDeliveryResponse](
+			httpClient,
+			baseURL+AdminServiceExplainDeliveryProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("ExplainDelivery")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		getStatsHistory: connect.NewClient[v1.GetStatsHistoryRequest, v1.GetStatsHistoryResponse](
+			httpClient,
+			baseURL+AdminServiceGetStatsHistoryProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("GetStatsHistory")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		watchStats: connect.NewClient[v1.WatchStatsRequest, v1.WatchStatsResponse](
+			httpClient,
+			baseURL+AdminServiceWatchStatsProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("WatchStats")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
+		createWebLogin: connect.NewClient[v1.CreateWebLoginRequest, v1.CreateWebLoginResponse](
+			httpClient,
+			baseURL+AdminServiceCreateWebLoginProcedure,
+			connect.WithSchema(adminServiceMethods.ByName("CreateWebLogin")),
+			connect.WithIdempotency(connect.IdempotencyIdempotent),
 			connect.WithClientOptions(opts...),
 		),
 	}
@@ -481,11 +499,6 @@ type adminServiceClient struct {
 	deleteQueue     *connect.Client[v1.DeleteQueueRequest, v1.DeleteQueueResponse]
 	purgeQueue      *connect.Client[v1.PurgeQueueRequest, v1.PurgeQueueResponse]
 	peekMessages    *connect.Client[v1.PeekMessagesRequest, v1.PeekMessagesResponse]
-	listLeases      *connect.Client[v1.ListLeasesRequest, v1.ListLeasesResponse]
-	listOutcomes    *connect.Client[v1.ListOutcomesRequest, v1.ListOutcomesResponse]
-	listConsumers   *connect.Client[v1.ListConsumersRequest, v1.ListConsumersResponse]
-	listFailures    *connect.Client[v1.ListFailuresRequest, v1.ListFailuresResponse]
-	explainDelivery *connect.Client[v1.ExplainDeliveryRequest, v1.ExplainDeliveryResponse]
 	deleteMessages  *connect.Client[v1.DeleteMessagesRequest, v1.DeleteMessagesResponse]
 	promoteMessages *connect.Client[v1.PromoteMessagesRequest, v1.PromoteMessagesResponse]
 	redriveMessages *connect.Client[v1.RedriveMessagesRequest, v1.RedriveMessagesResponse]
@@ -500,14 +513,19 @@ type adminServiceClient struct {
 	updateSchedule  *connect.Client[v1.UpdateScheduleRequest, v1.UpdateScheduleResponse]
 	deleteSchedule  *connect.Client[v1.DeleteScheduleRequest, v1.DeleteScheduleResponse]
 	runSchedule     *connect.Client[v1.RunScheduleRequest, v1.RunScheduleResponse]
-	getStatsHistory *connect.Client[v1.GetStatsHistoryRequest, v1.GetStatsHistoryResponse]
-	watchStats      *connect.Client[v1.WatchStatsRequest, v1.WatchStatsResponse]
 	createToken     *connect.Client[v1.CreateTokenRequest, v1.CreateTokenResponse]
 	listTokens      *connect.Client[v1.ListTokensRequest, v1.ListTokensResponse]
 	rotateToken     *connect.Client[v1.RotateTokenRequest, v1.RotateTokenResponse]
 	revokeToken     *connect.Client[v1.RevokeTokenRequest, v1.RevokeTokenResponse]
-	createWebLogin  *connect.Client[v1.CreateWebLoginRequest, v1.CreateWebLoginResponse]
 	backup          *connect.Client[v1.BackupRequest, v1.BackupResponse]
+	listLeases      *connect.Client[v1.ListLeasesRequest, v1.ListLeasesResponse]
+	listOutcomes    *connect.Client[v1.ListOutcomesRequest, v1.ListOutcomesResponse]
+	listConsumers   *connect.Client[v1.ListConsumersRequest, v1.ListConsumersResponse]
+	listFailures    *connect.Client[v1.ListFailuresRequest, v1.ListFailuresResponse]
+	explainDelivery *connect.Client[v1.ExplainDeliveryRequest, v1.ExplainDeliveryResponse]
+	getStatsHistory *connect.Client[v1.GetStatsHistoryRequest, v1.GetStatsHistoryResponse]
+	watchStats      *connect.Client[v1.WatchStatsRequest, v1.WatchStatsResponse]
+	createWebLogin  *connect.Client[v1.CreateWebLoginRequest, v1.CreateWebLoginResponse]
 }
 
 // GetServer calls bbq.v1.AdminService.GetServer.
@@ -576,51 +594,6 @@ func (c *adminServiceClient) PurgeQueue(ctx context.Context, req *v1.PurgeQueueR
 // PeekMessages calls bbq.v1.AdminService.PeekMessages.
 func (c *adminServiceClient) PeekMessages(ctx context.Context, req *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error) {
 	response, err := c.peekMessages.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ListLeases calls bbq.v1.AdminService.ListLeases.
-func (c *adminServiceClient) ListLeases(ctx context.Context, req *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error) {
-	response, err := c.listLeases.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ListOutcomes calls bbq.v1.AdminService.ListOutcomes.
-func (c *adminServiceClient) ListOutcomes(ctx context.Context, req *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error) {
-	response, err := c.listOutcomes.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ListConsumers calls bbq.v1.AdminService.ListConsumers.
-func (c *adminServiceClient) ListConsumers(ctx context.Context, req *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error) {
-	response, err := c.listConsumers.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ListFailures calls bbq.v1.AdminService.ListFailures.
-func (c *adminServiceClient) ListFailures(ctx context.Context, req *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error) {
-	response, err := c.listFailures.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ExplainDelivery calls bbq.v1.AdminService.ExplainDelivery.
-func (c *adminServiceClient) ExplainDelivery(ctx context.Context, req *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error) {
-	response, err := c.explainDelivery.CallUnary(ctx, connect.NewRequest(req))
 	if response != nil {
 		return response.Msg, err
 	}
@@ -753,20 +726,6 @@ func (c *adminServiceClient) RunSchedule(ctx context.Context, req *v1.RunSchedul
 	return nil, err
 }
 
-// GetStatsHistory calls bbq.v1.AdminService.GetStatsHistory.
-func (c *adminServiceClient) GetStatsHistory(ctx context.Context, req *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error) {
-	response, err := c.getStatsHistory.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// WatchStats calls bbq.v1.AdminService.WatchStats.
-func (c *adminServiceClient) WatchStats(ctx context.Context, req *v1.WatchStatsRequest) (*connect.ServerStreamForClient[v1.WatchStatsResponse], error) {
-	return c.watchStats.CallServerStream(ctx, connect.NewRequest(req))
-}
-
 // CreateToken calls bbq.v1.AdminService.CreateToken.
 func (c *adminServiceClient) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error) {
 	response, err := c.createToken.CallUnary(ctx, connect.NewRequest(req))
@@ -803,6 +762,70 @@ func (c *adminServiceClient) RevokeToken(ctx context.Context, req *v1.RevokeToke
 	return nil, err
 }
 
+// Backup calls bbq.v1.AdminService.Backup.
+func (c *adminServiceClient) Backup(ctx context.Context, req *v1.BackupRequest) (*connect.ServerStreamForClient[v1.BackupResponse], error) {
+	return c.backup.CallServerStream(ctx, connect.NewRequest(req))
+}
+
+// ListLeases calls bbq.v1.AdminService.ListLeases.
+func (c *adminServiceClient) ListLeases(ctx context.Context, req *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error) {
+	response, err := c.listLeases.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// ListOutcomes calls bbq.v1.AdminService.ListOutcomes.
+func (c *adminServiceClient) ListOutcomes(ctx context.Context, req *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error) {
+	response, err := c.listOutcomes.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// ListConsumers calls bbq.v1.AdminService.ListConsumers.
+func (c *adminServiceClient) ListConsumers(ctx context.Context, req *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error) {
+	response, err := c.listConsumers.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// ListFailures calls bbq.v1.AdminService.ListFailures.
+func (c *adminServiceClient) ListFailures(ctx context.Context, req *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error) {
+	response, err := c.listFailures.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// ExplainDelivery calls bbq.v1.AdminService.ExplainDelivery.
+func (c *adminServiceClient) ExplainDelivery(ctx context.Context, req *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error) {
+	response, err := c.explainDelivery.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// GetStatsHistory calls bbq.v1.AdminService.GetStatsHistory.
+func (c *adminServiceClient) GetStatsHistory(ctx context.Context, req *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error) {
+	response, err := c.getStatsHistory.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
+// WatchStats calls bbq.v1.AdminService.WatchStats.
+func (c *adminServiceClient) WatchStats(ctx context.Context, req *v1.WatchStatsRequest) (*connect.ServerStreamForClient[v1.WatchStatsResponse], error) {
+	return c.watchStats.CallServerStream(ctx, connect.NewRequest(req))
+}
+
 // CreateWebLogin calls bbq.v1.AdminService.CreateWebLogin.
 func (c *adminServiceClient) CreateWebLogin(ctx context.Context, req *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error) {
 	response, err := c.createWebLogin.CallUnary(ctx, connect.NewRequest(req))
@@ -812,17 +835,12 @@ func (c *adminServiceClient) CreateWebLogin(ctx context.Context, req *v1.CreateW
 	return nil, err
 }
 
-// Backup calls bbq.v1.AdminService.Backup.
-func (c *adminServiceClient) Backup(ctx context.Context, req *v1.BackupRequest) (*connect.ServerStreamForClient[v1.BackupResponse], error) {
-	return c.backup.CallServerStream(ctx, connect.NewRequest(req))
-}
-
 // AdminServiceHandler is an implementation of the bbq.v1.AdminService service.
 type AdminServiceHandler interface {
 	// Returns the server's version and limits, and the caller's identity.
 	GetServer(context.Context, *v1.GetServerRequest) (*v1.GetServerResponse, error)
-	// Creates a queue. Succeeds if it already exists with the same settings, and fails with ALREADY_EXISTS
-	// (QUEUE_EXISTS) if they differ.
+	// Creates a queue. Succeeds if the queue already exists with the same settings, and fails with ALREADY_EXISTS
+	// (QUEUE_EXISTS) if the settings differ.
 	CreateQueue(context.Context, *v1.CreateQueueRequest) (*v1.CreateQueueResponse, error)
 	// Returns a queue's settings and statistics.
 	GetQueue(context.Context, *v1.GetQueueRequest) (*v1.GetQueueResponse, error)
@@ -831,83 +849,101 @@ type AdminServiceHandler interface {
 	// Changes a queue's settings and labels. Changing `ordering` or `delivery` fails with FAILED_PRECONDITION
 	// (QUEUE_NOT_EMPTY) unless the queue is empty. To declare a queue at a program's start, set `allow_missing`.
 	UpdateQueue(context.Context, *v1.UpdateQueueRequest) (*v1.UpdateQueueResponse, error)
-	// Deletes a queue and its messages. Its streams and waiting Receive calls end with NOT_FOUND. Fails with
-	// FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter
-	// queue (QUEUE_IN_USE).
+	// Deletes a queue and its messages. The queue's streams and waiting Receive calls end with NOT_FOUND. Fails with
+	// FAILED_PRECONDITION if the queue is bound to a topic (QUEUE_BOUND) or is another queue's dead-letter queue
+	// (QUEUE_IN_USE).
 	DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error)
 	// Deletes all messages that are not leased, and forgets their deduplication IDs.
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
-	// Returns the selected messages without leasing them.
+	// Returns the selected messages without leasing.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
-	// Lists the current leases of a queue and their consumers.
-	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
-	// Lists the outcomes of a queue's finished messages that have an `id`, newest first.
-	ListOutcomes(context.Context, *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error)
-	// Lists the connected consumers, including idle ones, ordered by queue name.
-	ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error)
-	// Groups a queue's failed messages by error: those that wait for a retry, and its dead letters. Each call
-	// scans up to 50,000 of them.
-	ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error)
-	// Explains why a queue, or one message, is not being delivered, and suggests a remedy.
-	ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error)
-	// Deletes the selected messages, in any state. A subscriber that holds one of them is
-	// notified through `SubscribeResponse.lost`.
+	// Deletes the selected messages, in any state. A subscriber that holds a deleted message is notified through
+	// `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
-	// Makes the selected messages ready now, if they are scheduled or retrying. The queue's `delay`
-	// ends in publish order: a message is skipped unless the earlier ones that it holds back are selected too.
+	// Makes the selected scheduled or retrying messages ready now. The queue's `delay` ends in publish order: a message
+	// is skipped unless all earlier delayed messages are selected too.
 	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
-	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`,
-	// unless they are leased. A message keeps the rest of its own delay unless the target is ordered. A full target
-	// ends the call, whatever its `overflow`; a call that could change nothing then fails with QUEUE_FULL.
-	// A dead letter that is still pending in its source queue moves to the end of that queue, even if it is full.
+	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`. Leased
+	// messages are skipped. A message keeps the rest of its `Message.delay` unless the target is ordered. A full target
+	// ends the call, whatever the target's `overflow`; a call that could change nothing then fails with QUEUE_FULL. A
+	// dead letter that is still pending in the source queue moves to the end of the source queue, even if that queue is
+	// full.
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error)
-	// Creates a topic. Succeeds if it already exists.
+	// Creates a topic. Succeeds if the topic already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
 	// Lists topics with their bindings, ordered by name.
 	ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error)
 	// Deletes a topic and its bindings.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
-	// Binds a queue to a topic. Needs the MANAGE permission on both. A topic has at most 10,000 bindings, of 4
-	// MiB in total.
+	// Binds a queue to a topic. Needs the MANAGE permission on both the queue and the topic. A topic has at most 10,000
+	// bindings, of 4 MiB in total.
 	CreateBinding(context.Context, *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error)
-	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical one exists.
+	// Deletes a binding. Fails with NOT_FOUND (BINDING_NOT_FOUND) unless an identical binding exists.
 	DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error)
-	// Creates a schedule. Succeeds if the schedule already exists with the same `spec`, even if it has been paused
-	// since, and fails with ALREADY_EXISTS (SCHEDULE_EXISTS) otherwise. Every call on a schedule needs the MANAGE
-	// permission on the schedule's queue.
+	// Creates a schedule. Succeeds if the schedule already exists with the same `spec`, even after a pause, and fails
+	// with ALREADY_EXISTS (SCHEDULE_EXISTS) otherwise. Every call on a schedule needs the MANAGE permission on the
+	// schedule's queue.
 	CreateSchedule(context.Context, *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error)
 	// Returns a schedule. Fails with NOT_FOUND (SCHEDULE_NOT_FOUND).
 	GetSchedule(context.Context, *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error)
 	// Lists the schedules that the caller may manage, ordered by name.
 	ListSchedules(context.Context, *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error)
-	// Changes a schedule. If its `cron` or `time_zone` changes, or it is resumed, it continues with its next
+	// Changes a schedule. After a resume, or a change of `cron` or `time_zone`, the schedule continues with the next
 	// time from now. To declare a schedule at a program's start, set `allow_missing` and no `update_mask`.
 	UpdateSchedule(context.Context, *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error)
-	// Deletes a schedule. The messages that it has published stay.
+	// Deletes a schedule. Messages that the schedule has published stay.
 	DeleteSchedule(context.Context, *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error)
-	// Publishes a schedule's message now, even if it is paused. Its times and counters do not change.
+	// Publishes a schedule's message now, even if the schedule is paused. The schedule's times and counters do not
+	// change.
 	RunSchedule(context.Context, *v1.RunScheduleRequest) (*v1.RunScheduleResponse, error)
-	// Returns the activity of the last hour.
-	GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error)
-	// Streams queue statistics and rates at a fixed interval.
-	WatchStats(context.Context, *v1.WatchStatsRequest, *connect.ServerStream[v1.WatchStatsResponse]) error
-	// Creates a token. Its secret is returned only by this call.
+	// Creates a token. Only this call returns the token's secret.
 	CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error)
 	// Lists tokens, without their secrets.
 	ListTokens(context.Context, *v1.ListTokensRequest) (*v1.ListTokensResponse, error)
-	// Creates a token with the same name, grants and lifetime as an existing one, which expires after an
+	// Creates a token with the same name, grants and lifetime as an existing token. The existing token expires after an
 	// overlap period.
 	RotateToken(context.Context, *v1.RotateTokenRequest) (*v1.RotateTokenResponse, error)
 	// Revokes a token and ends its open streams. Fails with FAILED_PRECONDITION (LAST_ADMIN_TOKEN) for the last
 	// ADMIN token that never expires.
 	RevokeToken(context.Context, *v1.RevokeTokenRequest) (*v1.RevokeTokenResponse, error)
-	// Returns the address of the web page of the node that receives the call, and a code that logs in to it.
-	// Every call creates a new code. Fails with UNIMPLEMENTED (METHOD_NOT_FOUND) if that node has no web page.
-	// A session of the page cannot make this call.
-	CreateWebLogin(context.Context, *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error)
 	// Streams a consistent backup of the running server. The file is complete only if the stream ends with OK.
 	// Fails with FAILED_PRECONDITION (BACKUP_RUNNING) during another backup.
 	Backup(context.Context, *v1.BackupRequest, *connect.ServerStream[v1.BackupResponse]) error
+	// Lists the current leases of a queue and their consumers.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error)
+	// Lists the outcomes of a queue's finished messages that have an `id`, newest first.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ListOutcomes(context.Context, *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error)
+	// Lists the connected consumers, including idle consumers, ordered by queue name.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error)
+	// Groups a queue's failed messages by error. Failed messages are the retrying messages and the dead letters. Each
+	// call scans up to 50,000 failed messages.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error)
+	// Explains why a queue, or a single message, is not being delivered, and suggests a remedy.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error)
+	// Returns the activity of the last hour.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error)
+	// Streams queue statistics and rates at a fixed interval.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	WatchStats(context.Context, *v1.WatchStatsRequest, *connect.ServerStream[v1.WatchStatsResponse]) error
+	// Returns the address of the web page of the node that receives the call, and a code that logs in to the page.
+	// Every call creates a new code. Fails with UNIMPLEMENTED (METHOD_NOT_FOUND) if that node has no web page. A
+	// session of the page cannot make this call.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	CreateWebLogin(context.Context, *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error)
 }
 
 // NewAdminServiceHandler builds an HTTP handler from the service implementation. It returns the
@@ -968,41 +1004,6 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 		AdminServicePeekMessagesProcedure,
 		svc.PeekMessages,
 		connect.WithSchema(adminServiceMethods.ByName("PeekMessages")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceListLeasesHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceListLeasesProcedure,
-		svc.ListLeases,
-		connect.WithSchema(adminServiceMethods.ByName("ListLeases")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceListOutcomesHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceListOutcomesProcedure,
-		svc.ListOutcomes,
-		connect.WithSchema(adminServiceMethods.ByName("ListOutcomes")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceListConsumersHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceListConsumersProcedure,
-		svc.ListConsumers,
-		connect.WithSchema(adminServiceMethods.ByName("ListConsumers")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceListFailuresHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceListFailuresProcedure,
-		svc.ListFailures,
-		connect.WithSchema(adminServiceMethods.ByName("ListFailures")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceExplainDeliveryHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceExplainDeliveryProcedure,
-		svc.ExplainDelivery,
-		connect.WithSchema(adminServiceMethods.ByName("ExplainDelivery")),
 		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
 		connect.WithHandlerOptions(opts...),
 	)
@@ -1097,20 +1098,6 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 		connect.WithSchema(adminServiceMethods.ByName("RunSchedule")),
 		connect.WithHandlerOptions(opts...),
 	)
-	adminServiceGetStatsHistoryHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceGetStatsHistoryProcedure,
-		svc.GetStatsHistory,
-		connect.WithSchema(adminServiceMethods.ByName("GetStatsHistory")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceWatchStatsHandler := connect.NewServerStreamHandlerSimple(
-		AdminServiceWatchStatsProcedure,
-		svc.WatchStats,
-		connect.WithSchema(adminServiceMethods.ByName("WatchStats")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
 	adminServiceCreateTokenHandler := connect.NewUnaryHandlerSimple(
 		AdminServiceCreateTokenProcedure,
 		svc.CreateToken,
@@ -1136,18 +1123,67 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 		connect.WithSchema(adminServiceMethods.ByName("RevokeToken")),
 		connect.WithHandlerOptions(opts...),
 	)
-	adminServiceCreateWebLoginHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceCreateWebLoginProcedure,
-		svc.CreateWebLogin,
-		connect.WithSchema(adminServiceMethods.ByName("CreateWebLogin")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
 	adminServiceBackupHandler := connect.NewServerStreamHandlerSimple(
 		AdminServiceBackupProcedure,
 		svc.Backup,
 		connect.WithSchema(adminServiceMethods.ByName("Backup")),
 		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceListLeasesHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceListLeasesProcedure,
+		svc.ListLeases,
+		connect.WithSchema(adminServiceMethods.ByName("ListLeases")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceListOutcomesHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceListOutcomesProcedure,
+		svc.ListOutcomes,
+		connect.WithSchema(adminServiceMethods.ByName("ListOutcomes")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceListConsumersHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceListConsumersProcedure,
+		svc.ListConsumers,
+		connect.WithSchema(adminServiceMethods.ByName("ListConsumers")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceListFailuresHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceListFailuresProcedure,
+		svc.ListFailures,
+		connect.WithSchema(adminServiceMethods.ByName("ListFailures")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceExplainDeliveryHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceExplainDeliveryProcedure,
+		svc.ExplainDelivery,
+		connect.WithSchema(adminServiceMethods.ByName("ExplainDelivery")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceGetStatsHistoryHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceGetStatsHistoryProcedure,
+		svc.GetStatsHistory,
+		connect.WithSchema(adminServiceMethods.ByName("GetStatsHistory")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceWatchStatsHandler := connect.NewServerStreamHandlerSimple(
+		AdminServiceWatchStatsProcedure,
+		svc.WatchStats,
+		connect.WithSchema(adminServiceMethods.ByName("WatchStats")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
+	adminServiceCreateWebLoginHandler := connect.NewUnaryHandlerSimple(
+		AdminServiceCreateWebLoginProcedure,
+		svc.CreateWebLogin,
+		connect.WithSchema(adminServiceMethods.ByName("CreateWebLogin")),
+		connect.WithIdempotency(connect.IdempotencyIdempotent),
 		connect.WithHandlerOptions(opts...),
 	)
 	return "/bbq.v1.AdminService/", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -1168,16 +1204,6 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 			adminServicePurgeQueueHandler.ServeHTTP(w, r)
 		case AdminServicePeekMessagesProcedure:
 			adminServicePeekMessagesHandler.ServeHTTP(w, r)
-		case AdminServiceListLeasesProcedure:
-			adminServiceListLeasesHandler.ServeHTTP(w, r)
-		case AdminServiceListOutcomesProcedure:
-			adminServiceListOutcomesHandler.ServeHTTP(w, r)
-		case AdminServiceListConsumersProcedure:
-			adminServiceListConsumersHandler.ServeHTTP(w, r)
-		case AdminServiceListFailuresProcedure:
-			adminServiceListFailuresHandler.ServeHTTP(w, r)
-		case AdminServiceExplainDeliveryProcedure:
-			adminServiceExplainDeliveryHandler.ServeHTTP(w, r)
 		case AdminServiceDeleteMessagesProcedure:
 			adminServiceDeleteMessagesHandler.ServeHTTP(w, r)
 		case AdminServicePromoteMessagesProcedure:
@@ -1206,10 +1232,6 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 			adminServiceDeleteScheduleHandler.ServeHTTP(w, r)
 		case AdminServiceRunScheduleProcedure:
 			adminServiceRunScheduleHandler.ServeHTTP(w, r)
-		case AdminServiceGetStatsHistoryProcedure:
-			adminServiceGetStatsHistoryHandler.ServeHTTP(w, r)
-		case AdminServiceWatchStatsProcedure:
-			adminServiceWatchStatsHandler.ServeHTTP(w, r)
 		case AdminServiceCreateTokenProcedure:
 			adminServiceCreateTokenHandler.ServeHTTP(w, r)
 		case AdminServiceListTokensProcedure:
@@ -1218,10 +1240,24 @@ func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOpti
 			adminServiceRotateTokenHandler.ServeHTTP(w, r)
 		case AdminServiceRevokeTokenProcedure:
 			adminServiceRevokeTokenHandler.ServeHTTP(w, r)
-		case AdminServiceCreateWebLoginProcedure:
-			adminServiceCreateWebLoginHandler.ServeHTTP(w, r)
 		case AdminServiceBackupProcedure:
 			adminServiceBackupHandler.ServeHTTP(w, r)
+		case AdminServiceListLeasesProcedure:
+			adminServiceListLeasesHandler.ServeHTTP(w, r)
+		case AdminServiceListOutcomesProcedure:
+			adminServiceListOutcomesHandler.ServeHTTP(w, r)
+		case AdminServiceListConsumersProcedure:
+			adminServiceListConsumersHandler.ServeHTTP(w, r)
+		case AdminServiceListFailuresProcedure:
+			adminServiceListFailuresHandler.ServeHTTP(w, r)
+		case AdminServiceExplainDeliveryProcedure:
+			adminServiceExplainDeliveryHandler.ServeHTTP(w, r)
+		case AdminServiceGetStatsHistoryProcedure:
+			adminServiceGetStatsHistoryHandler.ServeHTTP(w, r)
+		case AdminServiceWatchStatsProcedure:
+			adminServiceWatchStatsHandler.ServeHTTP(w, r)
+		case AdminServiceCreateWebLoginProcedure:
+			adminServiceCreateWebLoginHandler.ServeHTTP(w, r)
 		default:
 			http.NotFound(w, r)
 		}
@@ -1261,26 +1297,6 @@ func (UnimplementedAdminServiceHandler) PurgeQueue(context.Context, *v1.PurgeQue
 
 func (UnimplementedAdminServiceHandler) PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.PeekMessages is not implemented"))
-}
-
-func (UnimplementedAdminServiceHandler) ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListLeases is not implemented"))
-}
-
-func (UnimplementedAdminServiceHandler) ListOutcomes(context.Context, *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListOutcomes is not implemented"))
-}
-
-func (UnimplementedAdminServiceHandler) ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListConsumers is not implemented"))
-}
-
-func (UnimplementedAdminServiceHandler) ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListFailures is not implemented"))
-}
-
-func (UnimplementedAdminServiceHandler) ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ExplainDelivery is not implemented"))
 }
 
 func (UnimplementedAdminServiceHandler) DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error) {
@@ -1339,14 +1355,6 @@ func (UnimplementedAdminServiceHandler) RunSchedule(context.Context, *v1.RunSche
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.RunSchedule is not implemented"))
 }
 
-func (UnimplementedAdminServiceHandler) GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.GetStatsHistory is not implemented"))
-}
-
-func (UnimplementedAdminServiceHandler) WatchStats(context.Context, *v1.WatchStatsRequest, *connect.ServerStream[v1.WatchStatsResponse]) error {
-	return connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.WatchStats is not implemented"))
-}
-
 func (UnimplementedAdminServiceHandler) CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.CreateToken is not implemented"))
 }
@@ -1363,10 +1371,38 @@ func (UnimplementedAdminServiceHandler) RevokeToken(context.Context, *v1.RevokeT
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.RevokeToken is not implemented"))
 }
 
-func (UnimplementedAdminServiceHandler) CreateWebLogin(context.Context, *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.CreateWebLogin is not implemented"))
-}
-
 func (UnimplementedAdminServiceHandler) Backup(context.Context, *v1.BackupRequest, *connect.ServerStream[v1.BackupResponse]) error {
 	return connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.Backup is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListLeases is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) ListOutcomes(context.Context, *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListOutcomes is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListConsumers is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListFailures is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ExplainDelivery is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.GetStatsHistory is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) WatchStats(context.Context, *v1.WatchStatsRequest, *connect.ServerStream[v1.WatchStatsResponse]) error {
+	return connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.WatchStats is not implemented"))
+}
+
+func (UnimplementedAdminServiceHandler) CreateWebLogin(context.Context, *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.CreateWebLogin is not implemented"))
 }

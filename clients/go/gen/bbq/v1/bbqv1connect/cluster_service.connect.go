@@ -33,9 +33,6 @@ const (
 // reflection-formatted method names, remove the leading slash and convert the remaining slash to a
 // period.
 const (
-	// ClusterServiceGetClusterProcedure is the fully-qualified name of the ClusterService's GetCluster
-	// RPC.
-	ClusterServiceGetClusterProcedure = "/bbq.v1.ClusterService/GetCluster"
 	// ClusterServiceTransferLeaderProcedure is the fully-qualified name of the ClusterService's
 	// TransferLeader RPC.
 	ClusterServiceTransferLeaderProcedure = "/bbq.v1.ClusterService/TransferLeader"
@@ -47,28 +44,33 @@ const (
 	// ClusterServiceFinalizeUpgradeProcedure is the fully-qualified name of the ClusterService's
 	// FinalizeUpgrade RPC.
 	ClusterServiceFinalizeUpgradeProcedure = "/bbq.v1.ClusterService/FinalizeUpgrade"
+	// ClusterServiceGetClusterProcedure is the fully-qualified name of the ClusterService's GetCluster
+	// RPC.
+	ClusterServiceGetClusterProcedure = "/bbq.v1.ClusterService/GetCluster"
 )
 
 // ClusterServiceClient is a client for the bbq.v1.ClusterService service.
 type ClusterServiceClient interface {
-	// Returns the nodes of the cluster and their replication status.
-	GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error)
 	// Transfers Raft leadership to another node.
 	TransferLeader(context.Context, *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error)
 	// Permanently removes a node. Fails with NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with
 	// FAILED_PRECONDITION (CLUSTER_NOT_READY) for the leader.
 	RemoveNode(context.Context, *v1.RemoveNodeRequest) (*v1.RemoveNodeResponse, error)
-	// Replaces the certificate authority (CA) that signs the generated certificates, in two steps. After the
-	// first, the nodes' certificates verify under both the old and the new root. Repeating that step changes
-	// nothing. After the second step, clients must trust the new root. It fails with FAILED_PRECONDITION
+	// Replaces the certificate authority (CA) that signs the generated certificates, in two steps. After the first
+	// step, the nodes' certificates verify under both the old and the new root. Repeating the first step changes
+	// nothing. After the second step, clients must trust the new root. The second step fails with FAILED_PRECONDITION
 	// (CLUSTER_NOT_READY) unless a rotation is in progress. A standalone server stays standalone.
 	RotateCa(context.Context, *v1.RotateCaRequest) (*v1.RotateCaResponse, error)
-	// Raises the cluster version now to the highest that all nodes allow. That enables its features, and cannot be
-	// undone: older releases can no longer run on the data. Changes nothing if no node supports a higher version.
-	// Fails with FAILED_PRECONDITION (CLUSTER_NOT_READY) while a node runs an older release, is held back by
-	// `cluster.max_version`, is unreachable, cannot write to its disk, or has another state than the leader. After
-	// UNAVAILABLE, the version may still rise. Works on a standalone server too.
+	// Raises the cluster version now to the highest version that all nodes allow. The rise enables the version's
+	// features, and cannot be undone: older releases can no longer run on the data. Changes nothing if no node supports
+	// a higher version. Fails with FAILED_PRECONDITION (CLUSTER_NOT_READY) while a node runs an older release, is held
+	// back by `cluster.max_version`, is unreachable, cannot write to its disk, or has a different state from the
+	// leader. After UNAVAILABLE, the version may still rise. Works on a standalone server too.
 	FinalizeUpgrade(context.Context, *v1.FinalizeUpgradeRequest) (*v1.FinalizeUpgradeResponse, error)
+	// Returns the nodes of the cluster and each node's replication status.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error)
 }
 
 // NewClusterServiceClient constructs a client for the bbq.v1.ClusterService service. By default, it
@@ -82,13 +84,6 @@ func NewClusterServiceClient(httpClient connect.HTTPClient, baseURL string, opts
 	baseURL = strings.TrimRight(baseURL, "/")
 	clusterServiceMethods := v1.File_bbq_v1_cluster_service_proto.Services().ByName("ClusterService").Methods()
 	return &clusterServiceClient{
-		getCluster: connect.NewClient[v1.GetClusterRequest, v1.GetClusterResponse](
-			httpClient,
-			baseURL+ClusterServiceGetClusterProcedure,
-			connect.WithSchema(clusterServiceMethods.ByName("GetCluster")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
 		transferLeader: connect.NewClient[v1.TransferLeaderRequest, v1.TransferLeaderResponse](
 			httpClient,
 			baseURL+ClusterServiceTransferLeaderProcedure,
@@ -114,25 +109,23 @@ func NewClusterServiceClient(httpClient connect.HTTPClient, baseURL string, opts
 			connect.WithIdempotency(connect.IdempotencyIdempotent),
 			connect.WithClientOptions(opts...),
 		),
+		getCluster: connect.NewClient[v1.GetClusterRequest, v1.GetClusterResponse](
+			httpClient,
+			baseURL+ClusterServiceGetClusterProcedure,
+			connect.WithSchema(clusterServiceMethods.ByName("GetCluster")),
+			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+			connect.WithClientOptions(opts...),
+		),
 	}
 }
 
 // clusterServiceClient implements ClusterServiceClient.
 type clusterServiceClient struct {
-	getCluster      *connect.Client[v1.GetClusterRequest, v1.GetClusterResponse]
 	transferLeader  *connect.Client[v1.TransferLeaderRequest, v1.TransferLeaderResponse]
 	removeNode      *connect.Client[v1.RemoveNodeRequest, v1.RemoveNodeResponse]
 	rotateCa        *connect.Client[v1.RotateCaRequest, v1.RotateCaResponse]
 	finalizeUpgrade *connect.Client[v1.FinalizeUpgradeRequest, v1.FinalizeUpgradeResponse]
-}
-
-// GetCluster calls bbq.v1.ClusterService.GetCluster.
-func (c *clusterServiceClient) GetCluster(ctx context.Context, req *v1.GetClusterRequest) (*v1.GetClusterResponse, error) {
-	response, err := c.getCluster.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
+	getCluster      *connect.Client[v1.GetClusterRequest, v1.GetClusterResponse]
 }
 
 // TransferLeader calls bbq.v1.ClusterService.TransferLeader.
@@ -171,26 +164,37 @@ func (c *clusterServiceClient) FinalizeUpgrade(ctx context.Context, req *v1.Fina
 	return nil, err
 }
 
+// GetCluster calls bbq.v1.ClusterService.GetCluster.
+func (c *clusterServiceClient) GetCluster(ctx context.Context, req *v1.GetClusterRequest) (*v1.GetClusterResponse, error) {
+	response, err := c.getCluster.CallUnary(ctx, connect.NewRequest(req))
+	if response != nil {
+		return response.Msg, err
+	}
+	return nil, err
+}
+
 // ClusterServiceHandler is an implementation of the bbq.v1.ClusterService service.
 type ClusterServiceHandler interface {
-	// Returns the nodes of the cluster and their replication status.
-	GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error)
 	// Transfers Raft leadership to another node.
 	TransferLeader(context.Context, *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error)
 	// Permanently removes a node. Fails with NOT_FOUND (NODE_NOT_FOUND) for an unknown ID, and with
 	// FAILED_PRECONDITION (CLUSTER_NOT_READY) for the leader.
 	RemoveNode(context.Context, *v1.RemoveNodeRequest) (*v1.RemoveNodeResponse, error)
-	// Replaces the certificate authority (CA) that signs the generated certificates, in two steps. After the
-	// first, the nodes' certificates verify under both the old and the new root. Repeating that step changes
-	// nothing. After the second step, clients must trust the new root. It fails with FAILED_PRECONDITION
+	// Replaces the certificate authority (CA) that signs the generated certificates, in two steps. After the first
+	// step, the nodes' certificates verify under both the old and the new root. Repeating the first step changes
+	// nothing. After the second step, clients must trust the new root. The second step fails with FAILED_PRECONDITION
 	// (CLUSTER_NOT_READY) unless a rotation is in progress. A standalone server stays standalone.
 	RotateCa(context.Context, *v1.RotateCaRequest) (*v1.RotateCaResponse, error)
-	// Raises the cluster version now to the highest that all nodes allow. That enables its features, and cannot be
-	// undone: older releases can no longer run on the data. Changes nothing if no node supports a higher version.
-	// Fails with FAILED_PRECONDITION (CLUSTER_NOT_READY) while a node runs an older release, is held back by
-	// `cluster.max_version`, is unreachable, cannot write to its disk, or has another state than the leader. After
-	// UNAVAILABLE, the version may still rise. Works on a standalone server too.
+	// Raises the cluster version now to the highest version that all nodes allow. The rise enables the version's
+	// features, and cannot be undone: older releases can no longer run on the data. Changes nothing if no node supports
+	// a higher version. Fails with FAILED_PRECONDITION (CLUSTER_NOT_READY) while a node runs an older release, is held
+	// back by `cluster.max_version`, is unreachable, cannot write to its disk, or has a different state from the
+	// leader. After UNAVAILABLE, the version may still rise. Works on a standalone server too.
 	FinalizeUpgrade(context.Context, *v1.FinalizeUpgradeRequest) (*v1.FinalizeUpgradeResponse, error)
+	// Returns the nodes of the cluster and each node's replication status.
+	//
+	// Unstable: may change in a minor release before 1.0.
+	GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error)
 }
 
 // NewClusterServiceHandler builds an HTTP handler from the service implementation. It returns the
@@ -200,13 +204,6 @@ type ClusterServiceHandler interface {
 // and JSON codecs. They also support gzip compression.
 func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.HandlerOption) (string, http.Handler) {
 	clusterServiceMethods := v1.File_bbq_v1_cluster_service_proto.Services().ByName("ClusterService").Methods()
-	clusterServiceGetClusterHandler := connect.NewUnaryHandlerSimple(
-		ClusterServiceGetClusterProcedure,
-		svc.GetCluster,
-		connect.WithSchema(clusterServiceMethods.ByName("GetCluster")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
 	clusterServiceTransferLeaderHandler := connect.NewUnaryHandlerSimple(
 		ClusterServiceTransferLeaderProcedure,
 		svc.TransferLeader,
@@ -232,10 +229,15 @@ func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.Handler
 		connect.WithIdempotency(connect.IdempotencyIdempotent),
 		connect.WithHandlerOptions(opts...),
 	)
+	clusterServiceGetClusterHandler := connect.NewUnaryHandlerSimple(
+		ClusterServiceGetClusterProcedure,
+		svc.GetCluster,
+		connect.WithSchema(clusterServiceMethods.ByName("GetCluster")),
+		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
+		connect.WithHandlerOptions(opts...),
+	)
 	return "/bbq.v1.ClusterService/", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {
-		case ClusterServiceGetClusterProcedure:
-			clusterServiceGetClusterHandler.ServeHTTP(w, r)
 		case ClusterServiceTransferLeaderProcedure:
 			clusterServiceTransferLeaderHandler.ServeHTTP(w, r)
 		case ClusterServiceRemoveNodeProcedure:
@@ -244,6 +246,8 @@ func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.Handler
 			clusterServiceRotateCaHandler.ServeHTTP(w, r)
 		case ClusterServiceFinalizeUpgradeProcedure:
 			clusterServiceFinalizeUpgradeHandler.ServeHTTP(w, r)
+		case ClusterServiceGetClusterProcedure:
+			clusterServiceGetClusterHandler.ServeHTTP(w, r)
 		default:
 			http.NotFound(w, r)
 		}
@@ -252,10 +256,6 @@ func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.Handler
 
 // UnimplementedClusterServiceHandler returns CodeUnimplemented from all methods.
 type UnimplementedClusterServiceHandler struct{}
-
-func (UnimplementedClusterServiceHandler) GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.GetCluster is not implemented"))
-}
 
 func (UnimplementedClusterServiceHandler) TransferLeader(context.Context, *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.TransferLeader is not implemented"))
@@ -271,4 +271,8 @@ func (UnimplementedClusterServiceHandler) RotateCa(context.Context, *v1.RotateCa
 
 func (UnimplementedClusterServiceHandler) FinalizeUpgrade(context.Context, *v1.FinalizeUpgradeRequest) (*v1.FinalizeUpgradeResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.FinalizeUpgrade is not implemented"))
+}
+
+func (UnimplementedClusterServiceHandler) GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.GetCluster is not implemented"))
 }

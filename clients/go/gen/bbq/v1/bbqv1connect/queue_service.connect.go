@@ -58,41 +58,43 @@ const (
 
 // QueueServiceClient is a client for the bbq.v1.QueueService service.
 type QueueServiceClient interface {
-	// Stores messages in order, and atomically unless they are `independent`. The response confirms that they
-	// are as durable as the queue's `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota
-	// or the disk is full.
+	// Stores messages in order, and atomically unless the request is `independent`. The response confirms that the
+	// messages are as durable as the queue's `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a
+	// quota or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
-	// Streams leased messages, by default one at a time: ack or nack each to get the next. Without a `session`, the
-	// open stream keeps its leases. If it is cancelled, or its connection dies, their messages are requeued at once,
-	// and that counts as a crash. If the server ends it, as at a restart, they last for `broker.session_grace_ms`
-	// (15 s) and can still be settled. To stop cleanly, set `AckRequest.leave`. See docs/reference/protocol.md.
+	// Streams leased messages, by default one at a time: ack or nack each message to get the next. Without a `session`,
+	// the open stream keeps its leases. If the stream is cancelled or the connection dies, the messages are requeued
+	// immediately, and the server counts a crash. If the server ends the stream, as at a restart, the leases last for
+	// `broker.session_grace_ms` (15 s) and can still be settled. To stop cleanly, set `AckRequest.leave`. See
+	// docs/reference/protocol.md.
 	Subscribe(context.Context, *v1.SubscribeRequest) (*connect.ServerStreamForClient[v1.SubscribeResponse], error)
-	// Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
-	// expire.
+	// Long-polls for messages. The leases are not tied to the connection: each lease lasts until the message is settled
+	// or the lease expires.
 	Receive(context.Context, *v1.ReceiveRequest) (*v1.ReceiveResponse, error)
-	// Acknowledges messages, which removes them from the queue.
+	// Acknowledges messages, and deletes the messages from the queue.
 	Ack(context.Context, *v1.AckRequest) (*v1.AckResponse, error)
-	// Returns messages to the queue for another attempt, snoozes them, or dead-letters them.
+	// Retries, snoozes or dead-letters messages, or gives back unstarted messages; see `NackAction`.
 	Nack(context.Context, *v1.NackRequest) (*v1.NackResponse, error)
 	// Resets leases to expire `lease_duration` from now. An Ack, Nack or Extend that arrives after the lease has
 	// expired still counts, unless the message was leased again or dead-lettered.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
-	// A worker's one call beside its Subscribe stream: it settles messages, renews leases and reports how much
-	// the worker can take. Optional; Ack, Nack and Extend do the same for simple consumers. A session repeats a
-	// heartbeat until it is answered. Of its heartbeats in flight, only one may have a `renewal` or `progress`. The
-	// call works while the session has no stream.
+	// Settles messages, renews leases and reports the worker's capacity in a single call, beside a Subscribe stream.
+	// Optional; Ack, Nack and Extend do the same for simple consumers. Repeat a heartbeat until the server answers.
+	// Only one heartbeat in flight per session may have a `renewal` or `progress`. Heartbeat also works while the
+	// session has no stream.
 	Heartbeat(context.Context, *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error)
-	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
-	// (STALE_RECEIPT) if any receipt is no longer valid. If it has acks and a queue, a quota or the disk is
-	// full, the error has a `RetryInfo`: wait and retry instead of nacking.
+	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED (STALE_RECEIPT)
+	// if any receipt is no longer valid. If the transaction has acks, and a queue, a quota or the disk is full, the
+	// error has a `RetryInfo`: wait and retry instead of nacking.
 	Transact(context.Context, *v1.TransactRequest) (*v1.TransactResponse, error)
-	// Returns the state or outcome of the newest message with an ID, and can wait for it to finish or change. Fails
-	// with NOT_FOUND (MESSAGE_NOT_FOUND) if the ID is unknown, or its outcome is older than the queue's
-	// `outcome_retention`. The token name that published the message needs PUBLISH, and any other MANAGE. If the newest
-	// message is gone while an older one still runs, the state is RUNNING until that one has ended.
+	// Returns the state or outcome of the newest message with an ID, and can wait for the message to finish or change.
+	// Fails with NOT_FOUND (MESSAGE_NOT_FOUND) if the ID is unknown, or the outcome is older than the queue's
+	// `outcome_retention`. The token name that published the message needs PUBLISH, and any other token name needs
+	// MANAGE. If the newest message is gone while an older message with the ID still runs, the state is RUNNING until
+	// the older message ends.
 	GetMessage(context.Context, *v1.GetMessageRequest) (*v1.GetMessageResponse, error)
-	// Removes a waiting message by its ID, or asks the consumer of a running one to stop. Errors and permissions are
-	// those of GetMessage.
+	// Removes a waiting message by ID, or asks the consumer of a running message to stop. Errors and permissions are
+	// the same as for GetMessage.
 	CancelMessage(context.Context, *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error)
 }
 
@@ -278,41 +280,43 @@ func (c *queueServiceClient) CancelMessage(ctx context.Context, req *v1.CancelMe
 
 // QueueServiceHandler is an implementation of the bbq.v1.QueueService service.
 type QueueServiceHandler interface {
-	// Stores messages in order, and atomically unless they are `independent`. The response confirms that they
-	// are as durable as the queue's `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota
-	// or the disk is full.
+	// Stores messages in order, and atomically unless the request is `independent`. The response confirms that the
+	// messages are as durable as the queue's `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a
+	// quota or the disk is full.
 	Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error)
-	// Streams leased messages, by default one at a time: ack or nack each to get the next. Without a `session`, the
-	// open stream keeps its leases. If it is cancelled, or its connection dies, their messages are requeued at once,
-	// and that counts as a crash. If the server ends it, as at a restart, they last for `broker.session_grace_ms`
-	// (15 s) and can still be settled. To stop cleanly, set `AckRequest.leave`. See docs/reference/protocol.md.
+	// Streams leased messages, by default one at a time: ack or nack each message to get the next. Without a `session`,
+	// the open stream keeps its leases. If the stream is cancelled or the connection dies, the messages are requeued
+	// immediately, and the server counts a crash. If the server ends the stream, as at a restart, the leases last for
+	// `broker.session_grace_ms` (15 s) and can still be settled. To stop cleanly, set `AckRequest.leave`. See
+	// docs/reference/protocol.md.
 	Subscribe(context.Context, *v1.SubscribeRequest, *connect.ServerStream[v1.SubscribeResponse]) error
-	// Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
-	// expire.
+	// Long-polls for messages. The leases are not tied to the connection: each lease lasts until the message is settled
+	// or the lease expires.
 	Receive(context.Context, *v1.ReceiveRequest) (*v1.ReceiveResponse, error)
-	// Acknowledges messages, which removes them from the queue.
+	// Acknowledges messages, and deletes the messages from the queue.
 	Ack(context.Context, *v1.AckRequest) (*v1.AckResponse, error)
-	// Returns messages to the queue for another attempt, snoozes them, or dead-letters them.
+	// Retries, snoozes or dead-letters messages, or gives back unstarted messages; see `NackAction`.
 	Nack(context.Context, *v1.NackRequest) (*v1.NackResponse, error)
 	// Resets leases to expire `lease_duration` from now. An Ack, Nack or Extend that arrives after the lease has
 	// expired still counts, unless the message was leased again or dead-lettered.
 	Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error)
-	// A worker's one call beside its Subscribe stream: it settles messages, renews leases and reports how much
-	// the worker can take. Optional; Ack, Nack and Extend do the same for simple consumers. A session repeats a
-	// heartbeat until it is answered. Of its heartbeats in flight, only one may have a `renewal` or `progress`. The
-	// call works while the session has no stream.
+	// Settles messages, renews leases and reports the worker's capacity in a single call, beside a Subscribe stream.
+	// Optional; Ack, Nack and Extend do the same for simple consumers. Repeat a heartbeat until the server answers.
+	// Only one heartbeat in flight per session may have a `renewal` or `progress`. Heartbeat also works while the
+	// session has no stream.
 	Heartbeat(context.Context, *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error)
-	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
-	// (STALE_RECEIPT) if any receipt is no longer valid. If it has acks and a queue, a quota or the disk is
-	// full, the error has a `RetryInfo`: wait and retry instead of nacking.
+	// Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED (STALE_RECEIPT)
+	// if any receipt is no longer valid. If the transaction has acks, and a queue, a quota or the disk is full, the
+	// error has a `RetryInfo`: wait and retry instead of nacking.
 	Transact(context.Context, *v1.TransactRequest) (*v1.TransactResponse, error)
-	// Returns the state or outcome of the newest message with an ID, and can wait for it to finish or change. Fails
-	// with NOT_FOUND (MESSAGE_NOT_FOUND) if the ID is unknown, or its outcome is older than the queue's
-	// `outcome_retention`. The token name that published the message needs PUBLISH, and any other MANAGE. If the newest
-	// message is gone while an older one still runs, the state is RUNNING until that one has ended.
+	// Returns the state or outcome of the newest message with an ID, and can wait for the message to finish or change.
+	// Fails with NOT_FOUND (MESSAGE_NOT_FOUND) if the ID is unknown, or the outcome is older than the queue's
+	// `outcome_retention`. The token name that published the message needs PUBLISH, and any other token name needs
+	// MANAGE. If the newest message is gone while an older message with the ID still runs, the state is RUNNING until
+	// the older message ends.
 	GetMessage(context.Context, *v1.GetMessageRequest) (*v1.GetMessageResponse, error)
-	// Removes a waiting message by its ID, or asks the consumer of a running one to stop. Errors and permissions are
-	// those of GetMessage.
+	// Removes a waiting message by ID, or asks the consumer of a running message to stop. Errors and permissions are
+	// the same as for GetMessage.
 	CancelMessage(context.Context, *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error)
 }
 

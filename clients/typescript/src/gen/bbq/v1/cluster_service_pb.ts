@@ -12,9 +12,145 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/cluster_service.proto.
  */
 export const file_bbq_v1_cluster_service: GenFile = /*@__PURE__*/
-  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiEwoRR2V0Q2x1c3RlclJlcXVlc3QinwIKEkdldENsdXN0ZXJSZXNwb25zZRIiCgVub2RlcxgBIAMoCzITLmJicS52MS5DbHVzdGVyTm9kZRIUCgxjb21taXRfaW5kZXgYAiABKAQSFAoMZGlza19zdGFsbGVkGAMgASgIEh8KF2NhX3JvdGF0aW9uX2luX3Byb2dyZXNzGAQgASgIEhcKD2NsdXN0ZXJfdmVyc2lvbhgFIAEoDRIbChNtYXhfY2x1c3Rlcl92ZXJzaW9uGAYgASgNEhcKD3BlbmRpbmdfdXBncmFkZRgHIAEoCRIyCg9yb2xsYmFja193aW5kb3cYCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFQoNaW5jb25zaXN0ZW5jeRgJIAEoCSKSAwoLQ2x1c3Rlck5vZGUSCgoCaWQYASABKAQSDwoHYWRkcmVzcxgCIAEoCRIeCgRyb2xlGAMgASgOMhAuYmJxLnYxLk5vZGVSb2xlEhEKCXJlYWNoYWJsZRgEIAEoCBITCgttYXRjaF9pbmRleBgFIAEoBBIXCg9kaXNrX2ZyZWVfYnl0ZXMYBiABKAQSEAoIZGlza19sb3cYByABKAgSFAoMZGlza19zdGFsbGVkGAggASgIEhMKC2NhdGNoaW5nX3VwGAkgASgIEg8KB3ZlcnNpb24YCiABKAkSLwoMY2xvY2tfb2Zmc2V0GAsgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhIKCm1lbW9yeV9sb3cYDCABKAgSEwoLcGVlcnNfdW5zZXQYDSABKAgSGwoTbWF4X2NsdXN0ZXJfdmVyc2lvbhgOIAEoDRIWCg52ZXJpZmllZF9pbmRleBgPIAEoBBIUCgxpbmNvbnNpc3RlbnQYECABKAgSEgoKdW52ZXJpZmllZBgRIAEoCCIoChVUcmFuc2ZlckxlYWRlclJlcXVlc3QSDwoHbm9kZV9pZBgBIAEoBCIYChZUcmFuc2ZlckxlYWRlclJlc3BvbnNlIiQKEVJlbW92ZU5vZGVSZXF1ZXN0Eg8KB25vZGVfaWQYASABKAQiFAoSUmVtb3ZlTm9kZVJlc3BvbnNlIiEKD1JvdGF0ZUNhUmVxdWVzdBIOCgZmaW5pc2gYASABKAgiHgoQUm90YXRlQ2FSZXNwb25zZRIKCgJjYRgBIAEoCSIYChZGaW5hbGl6ZVVwZ3JhZGVSZXF1ZXN0IjIKF0ZpbmFsaXplVXBncmFkZVJlc3BvbnNlEhcKD2NsdXN0ZXJfdmVyc2lvbhgBIAEoDSpqCghOb2RlUm9sZRIZChVOT0RFX1JPTEVfVU5TUEVDSUZJRUQQABIUChBOT0RFX1JPTEVfTEVBREVSEAESFgoSTk9ERV9ST0xFX0ZPTExPV0VSEAISFQoRTk9ERV9ST0xFX0xFQVJORVIQAzKIAwoOQ2x1c3RlclNlcnZpY2USSAoKR2V0Q2x1c3RlchIZLmJicS52MS5HZXRDbHVzdGVyUmVxdWVzdBoaLmJicS52MS5HZXRDbHVzdGVyUmVzcG9uc2UiA5ACARJPCg5UcmFuc2ZlckxlYWRlchIdLmJicS52MS5UcmFuc2ZlckxlYWRlclJlcXVlc3QaHi5iYnEudjEuVHJhbnNmZXJMZWFkZXJSZXNwb25zZRJDCgpSZW1vdmVOb2RlEhkuYmJxLnYxLlJlbW92ZU5vZGVSZXF1ZXN0GhouYmJxLnYxLlJlbW92ZU5vZGVSZXNwb25zZRI9CghSb3RhdGVDYRIXLmJicS52MS5Sb3RhdGVDYVJlcXVlc3QaGC5iYnEudjEuUm90YXRlQ2FSZXNwb25zZRJXCg9GaW5hbGl6ZVVwZ3JhZGUSHi5iYnEudjEuRmluYWxpemVVcGdyYWRlUmVxdWVzdBofLmJicS52MS5GaW5hbGl6ZVVwZ3JhZGVSZXNwb25zZSIDkAICQmcKBmJicS52MUITQ2x1c3RlclNlcnZpY2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjGiAgNCQlGqAgZCYnEuVjHKAgZCYnFcVjHqAgdCYnE6OlYxYgZwcm90bzM", [file_google_protobuf_duration]);
+  fileDesc("ChxiYnEvdjEvY2x1c3Rlcl9zZXJ2aWNlLnByb3RvEgZiYnEudjEiKAoVVHJhbnNmZXJMZWFkZXJSZXF1ZXN0Eg8KB25vZGVfaWQYASABKAQiGAoWVHJhbnNmZXJMZWFkZXJSZXNwb25zZSIkChFSZW1vdmVOb2RlUmVxdWVzdBIPCgdub2RlX2lkGAEgASgEIhQKElJlbW92ZU5vZGVSZXNwb25zZSIhCg9Sb3RhdGVDYVJlcXVlc3QSDgoGZmluaXNoGAEgASgIIh4KEFJvdGF0ZUNhUmVzcG9uc2USCgoCY2EYASABKAkiGAoWRmluYWxpemVVcGdyYWRlUmVxdWVzdCIyChdGaW5hbGl6ZVVwZ3JhZGVSZXNwb25zZRIXCg9jbHVzdGVyX3ZlcnNpb24YASABKA0iEwoRR2V0Q2x1c3RlclJlcXVlc3QinwIKEkdldENsdXN0ZXJSZXNwb25zZRIiCgVub2RlcxgBIAMoCzITLmJicS52MS5DbHVzdGVyTm9kZRIUCgxjb21taXRfaW5kZXgYAiABKAQSFAoMZGlza19zdGFsbGVkGAMgASgIEh8KF2NhX3JvdGF0aW9uX2luX3Byb2dyZXNzGAQgASgIEhcKD2NsdXN0ZXJfdmVyc2lvbhgFIAEoDRIbChNtYXhfY2x1c3Rlcl92ZXJzaW9uGAYgASgNEhcKD3BlbmRpbmdfdXBncmFkZRgHIAEoCRIyCg9yb2xsYmFja193aW5kb3cYCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFQoNaW5jb25zaXN0ZW5jeRgJIAEoCSKSAwoLQ2x1c3Rlck5vZGUSCgoCaWQYASABKAQSDwoHYWRkcmVzcxgCIAEoCRIeCgRyb2xlGAMgASgOMhAuYmJxLnYxLk5vZGVSb2xlEhEKCXJlYWNoYWJsZRgEIAEoCBITCgttYXRjaF9pbmRleBgFIAEoBBIXCg9kaXNrX2ZyZWVfYnl0ZXMYBiABKAQSEAoIZGlza19sb3cYByABKAgSFAoMZGlza19zdGFsbGVkGAggASgIEhMKC2NhdGNoaW5nX3VwGAkgASgIEg8KB3ZlcnNpb24YCiABKAkSLwoMY2xvY2tfb2Zmc2V0GAsgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhIKCm1lbW9yeV9sb3cYDCABKAgSEwoLcGVlcnNfdW5zZXQYDSABKAgSGwoTbWF4X2NsdXN0ZXJfdmVyc2lvbhgOIAEoDRIWCg52ZXJpZmllZF9pbmRleBgPIAEoBBIUCgxpbmNvbnNpc3RlbnQYECABKAgSEgoKdW52ZXJpZmllZBgRIAEoCCpqCghOb2RlUm9sZRIZChVOT0RFX1JPTEVfVU5TUEVDSUZJRUQQABIUChBOT0RFX1JPTEVfTEVBREVSEAESFgoSTk9ERV9ST0xFX0ZPTExPV0VSEAISFQoRTk9ERV9ST0xFX0xFQVJORVIQAzKIAwoOQ2x1c3RlclNlcnZpY2USTwoOVHJhbnNmZXJMZWFkZXISHS5iYnEudjEuVHJhbnNmZXJMZWFkZXJSZXF1ZXN0Gh4uYmJxLnYxLlRyYW5zZmVyTGVhZGVyUmVzcG9uc2USQwoKUmVtb3ZlTm9kZRIZLmJicS52MS5SZW1vdmVOb2RlUmVxdWVzdBoaLmJicS52MS5SZW1vdmVOb2RlUmVzcG9uc2USPQoIUm90YXRlQ2ESFy5iYnEudjEuUm90YXRlQ2FSZXF1ZXN0GhguYmJxLnYxLlJvdGF0ZUNhUmVzcG9uc2USVwoPRmluYWxpemVVcGdyYWRlEh4uYmJxLnYxLkZpbmFsaXplVXBncmFkZVJlcXVlc3QaHy5iYnEudjEuRmluYWxpemVVcGdyYWRlUmVzcG9uc2UiA5ACAhJICgpHZXRDbHVzdGVyEhkuYmJxLnYxLkdldENsdXN0ZXJSZXF1ZXN0GhouYmJxLnYxLkdldENsdXN0ZXJSZXNwb25zZSIDkAIBQmcKBmJicS52MUITQ2x1c3RlclNlcnZpY2VQcm90b1ABWiRiYnEuaW50ZXJuYWwvY2xpZW50L2dlbi9iYnEvdjE7YmJxdjGiAgNCQlGqAgZCYnEuVjHKAgZCYnFcVjHqAgdCYnE6OlYxYgZwcm90bzM", [file_google_protobuf_duration]);
 
 /**
+ * @generated from message bbq.v1.TransferLeaderRequest
+ */
+export type TransferLeaderRequest = Message<"bbq.v1.TransferLeaderRequest"> & {
+  /**
+   * The ID of the new leader. 0 lets the current leader choose.
+   *
+   * @generated from field: uint64 node_id = 1;
+   */
+  nodeId: bigint;
+};
+
+/**
+ * Describes the message bbq.v1.TransferLeaderRequest.
+ * Use `create(TransferLeaderRequestSchema)` to create a new message.
+ */
+export const TransferLeaderRequestSchema: GenMessage<TransferLeaderRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_cluster_service, 0);
+
+/**
+ * @generated from message bbq.v1.TransferLeaderResponse
+ */
+export type TransferLeaderResponse = Message<"bbq.v1.TransferLeaderResponse"> & {
+};
+
+/**
+ * Describes the message bbq.v1.TransferLeaderResponse.
+ * Use `create(TransferLeaderResponseSchema)` to create a new message.
+ */
+export const TransferLeaderResponseSchema: GenMessage<TransferLeaderResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_cluster_service, 1);
+
+/**
+ * @generated from message bbq.v1.RemoveNodeRequest
+ */
+export type RemoveNodeRequest = Message<"bbq.v1.RemoveNodeRequest"> & {
+  /**
+   * The ID of the node to remove.
+   *
+   * @generated from field: uint64 node_id = 1;
+   */
+  nodeId: bigint;
+};
+
+/**
+ * Describes the message bbq.v1.RemoveNodeRequest.
+ * Use `create(RemoveNodeRequestSchema)` to create a new message.
+ */
+export const RemoveNodeRequestSchema: GenMessage<RemoveNodeRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_cluster_service, 2);
+
+/**
+ * @generated from message bbq.v1.RemoveNodeResponse
+ */
+export type RemoveNodeResponse = Message<"bbq.v1.RemoveNodeResponse"> & {
+};
+
+/**
+ * Describes the message bbq.v1.RemoveNodeResponse.
+ * Use `create(RemoveNodeResponseSchema)` to create a new message.
+ */
+export const RemoveNodeResponseSchema: GenMessage<RemoveNodeResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_cluster_service, 3);
+
+/**
+ * @generated from message bbq.v1.RotateCaRequest
+ */
+export type RotateCaRequest = Message<"bbq.v1.RotateCaRequest"> & {
+  /**
+   * False begins a rotation, and true finishes the rotation.
+   *
+   * @generated from field: bool finish = 1;
+   */
+  finish: boolean;
+};
+
+/**
+ * Describes the message bbq.v1.RotateCaRequest.
+ * Use `create(RotateCaRequestSchema)` to create a new message.
+ */
+export const RotateCaRequestSchema: GenMessage<RotateCaRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_cluster_service, 4);
+
+/**
+ * @generated from message bbq.v1.RotateCaResponse
+ */
+export type RotateCaResponse = Message<"bbq.v1.RotateCaResponse"> & {
+  /**
+   * The new root certificate, which clients must trust, in PEM format.
+   *
+   * @generated from field: string ca = 1;
+   */
+  ca: string;
+};
+
+/**
+ * Describes the message bbq.v1.RotateCaResponse.
+ * Use `create(RotateCaResponseSchema)` to create a new message.
+ */
+export const RotateCaResponseSchema: GenMessage<RotateCaResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_cluster_service, 5);
+
+/**
+ * @generated from message bbq.v1.FinalizeUpgradeRequest
+ */
+export type FinalizeUpgradeRequest = Message<"bbq.v1.FinalizeUpgradeRequest"> & {
+};
+
+/**
+ * Describes the message bbq.v1.FinalizeUpgradeRequest.
+ * Use `create(FinalizeUpgradeRequestSchema)` to create a new message.
+ */
+export const FinalizeUpgradeRequestSchema: GenMessage<FinalizeUpgradeRequest> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_cluster_service, 6);
+
+/**
+ * @generated from message bbq.v1.FinalizeUpgradeResponse
+ */
+export type FinalizeUpgradeResponse = Message<"bbq.v1.FinalizeUpgradeResponse"> & {
+  /**
+   * The cluster version after the call.
+   *
+   * @generated from field: uint32 cluster_version = 1;
+   */
+  clusterVersion: number;
+};
+
+/**
+ * Describes the message bbq.v1.FinalizeUpgradeResponse.
+ * Use `create(FinalizeUpgradeResponseSchema)` to create a new message.
+ */
+export const FinalizeUpgradeResponseSchema: GenMessage<FinalizeUpgradeResponse> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_cluster_service, 7);
+
+/**
+ * Unstable: may change in a minor release before 1.0.
+ *
  * @generated from message bbq.v1.GetClusterRequest
  */
 export type GetClusterRequest = Message<"bbq.v1.GetClusterRequest"> & {
@@ -25,9 +161,11 @@ export type GetClusterRequest = Message<"bbq.v1.GetClusterRequest"> & {
  * Use `create(GetClusterRequestSchema)` to create a new message.
  */
 export const GetClusterRequestSchema: GenMessage<GetClusterRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 0);
+  messageDesc(file_bbq_v1_cluster_service, 8);
 
 /**
+ * Unstable: may change in a minor release before 1.0.
+ *
  * @generated from message bbq.v1.GetClusterResponse
  */
 export type GetClusterResponse = Message<"bbq.v1.GetClusterResponse"> & {
@@ -60,8 +198,8 @@ export type GetClusterResponse = Message<"bbq.v1.GetClusterResponse"> & {
   caRotationInProgress: boolean;
 
   /**
-   * The cluster version, which selects the features and the stored format. It rises seven days after all nodes
-   * were upgraded, or with FinalizeUpgrade, and never falls. A standalone server has one too.
+   * The cluster version, which selects the features and the stored format. The version rises seven days after all
+   * nodes were upgraded, or with FinalizeUpgrade, and never falls. A standalone server has a cluster version too.
    *
    * @generated from field: uint32 cluster_version = 5;
    */
@@ -75,16 +213,16 @@ export type GetClusterResponse = Message<"bbq.v1.GetClusterResponse"> & {
   maxClusterVersion: number;
 
   /**
-   * When the cluster version will rise, or what holds it back, as text for people. Empty if no node is known to
-   * support a higher version.
+   * When the cluster version will rise, or why the version cannot rise, as text for people. Empty if no node is known
+   * to support a higher version.
    *
    * @generated from field: string pending_upgrade = 7;
    */
   pendingUpgrade: string;
 
   /**
-   * The least time until the cluster version rises by itself, which ends the chance of a rollback. Unset unless all
-   * nodes allow a higher version.
+   * The minimum time until the cluster version rises automatically. After the rise, a rollback is impossible. Unset
+   * unless all nodes allow a higher version.
    *
    * @generated from field: google.protobuf.Duration rollback_window = 8;
    */
@@ -104,10 +242,12 @@ export type GetClusterResponse = Message<"bbq.v1.GetClusterResponse"> & {
  * Use `create(GetClusterResponseSchema)` to create a new message.
  */
 export const GetClusterResponseSchema: GenMessage<GetClusterResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 1);
+  messageDesc(file_bbq_v1_cluster_service, 9);
 
 /**
  * A member of the cluster.
+ *
+ * Unstable: may change in a minor release before 1.0.
  *
  * @generated from message bbq.v1.ClusterNode
  */
@@ -183,7 +323,7 @@ export type ClusterNode = Message<"bbq.v1.ClusterNode"> & {
   version: string;
 
   /**
-   * How far the node's wall clock is ahead of the time that a majority agrees on. Negative if it is behind,
+   * How far the node's wall clock is ahead of the time that a majority agrees on. Negative if the clock is behind,
    * and unset if unknown.
    *
    * @generated from field: google.protobuf.Duration clock_offset = 11;
@@ -198,24 +338,24 @@ export type ClusterNode = Message<"bbq.v1.ClusterNode"> & {
   memoryLow: boolean;
 
   /**
-   * True if the node is one of several, and runs without the setting `cluster.peers`. After losing its data
-   * directory, it could not rejoin.
+   * True if the node has peers, but runs without the setting `cluster.peers`. After losing its data directory, the
+   * node could not rejoin.
    *
    * @generated from field: bool peers_unset = 13;
    */
   peersUnset: boolean;
 
   /**
-   * The highest cluster version that the node's binary and its setting `cluster.max_version` allow, as it last
-   * reported. 0 if the leader has not heard from the node.
+   * The highest cluster version that the node's binary and `cluster.max_version` allow, as last reported by the node.
+   * 0 if the leader has not heard from the node.
    *
    * @generated from field: uint32 max_cluster_version = 14;
    */
   maxClusterVersion: number;
 
   /**
-   * The index of the journal entry after which the leader last found all of the node's state equal to its own. 0
-   * for the leader itself, for a node that differs, and for about a second after a restart or an election.
+   * The index of the journal entry after which the leader last found all of the node's state equal to the leader's
+   * state. 0 for the leader, for a node that differs, and for about a second after a restart or an election.
    *
    * @generated from field: uint64 verified_index = 15;
    */
@@ -241,144 +381,12 @@ export type ClusterNode = Message<"bbq.v1.ClusterNode"> & {
  * Use `create(ClusterNodeSchema)` to create a new message.
  */
 export const ClusterNodeSchema: GenMessage<ClusterNode> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 2);
-
-/**
- * @generated from message bbq.v1.TransferLeaderRequest
- */
-export type TransferLeaderRequest = Message<"bbq.v1.TransferLeaderRequest"> & {
-  /**
-   * The ID of the new leader. 0 lets the current leader choose.
-   *
-   * @generated from field: uint64 node_id = 1;
-   */
-  nodeId: bigint;
-};
-
-/**
- * Describes the message bbq.v1.TransferLeaderRequest.
- * Use `create(TransferLeaderRequestSchema)` to create a new message.
- */
-export const TransferLeaderRequestSchema: GenMessage<TransferLeaderRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 3);
-
-/**
- * @generated from message bbq.v1.TransferLeaderResponse
- */
-export type TransferLeaderResponse = Message<"bbq.v1.TransferLeaderResponse"> & {
-};
-
-/**
- * Describes the message bbq.v1.TransferLeaderResponse.
- * Use `create(TransferLeaderResponseSchema)` to create a new message.
- */
-export const TransferLeaderResponseSchema: GenMessage<TransferLeaderResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 4);
-
-/**
- * @generated from message bbq.v1.RemoveNodeRequest
- */
-export type RemoveNodeRequest = Message<"bbq.v1.RemoveNodeRequest"> & {
-  /**
-   * The ID of the node to remove.
-   *
-   * @generated from field: uint64 node_id = 1;
-   */
-  nodeId: bigint;
-};
-
-/**
- * Describes the message bbq.v1.RemoveNodeRequest.
- * Use `create(RemoveNodeRequestSchema)` to create a new message.
- */
-export const RemoveNodeRequestSchema: GenMessage<RemoveNodeRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 5);
-
-/**
- * @generated from message bbq.v1.RemoveNodeResponse
- */
-export type RemoveNodeResponse = Message<"bbq.v1.RemoveNodeResponse"> & {
-};
-
-/**
- * Describes the message bbq.v1.RemoveNodeResponse.
- * Use `create(RemoveNodeResponseSchema)` to create a new message.
- */
-export const RemoveNodeResponseSchema: GenMessage<RemoveNodeResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 6);
-
-/**
- * @generated from message bbq.v1.RotateCaRequest
- */
-export type RotateCaRequest = Message<"bbq.v1.RotateCaRequest"> & {
-  /**
-   * False begins a rotation, and true finishes it.
-   *
-   * @generated from field: bool finish = 1;
-   */
-  finish: boolean;
-};
-
-/**
- * Describes the message bbq.v1.RotateCaRequest.
- * Use `create(RotateCaRequestSchema)` to create a new message.
- */
-export const RotateCaRequestSchema: GenMessage<RotateCaRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 7);
-
-/**
- * @generated from message bbq.v1.RotateCaResponse
- */
-export type RotateCaResponse = Message<"bbq.v1.RotateCaResponse"> & {
-  /**
-   * The new root certificate, which clients must trust, in PEM format.
-   *
-   * @generated from field: string ca = 1;
-   */
-  ca: string;
-};
-
-/**
- * Describes the message bbq.v1.RotateCaResponse.
- * Use `create(RotateCaResponseSchema)` to create a new message.
- */
-export const RotateCaResponseSchema: GenMessage<RotateCaResponse> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 8);
-
-/**
- * @generated from message bbq.v1.FinalizeUpgradeRequest
- */
-export type FinalizeUpgradeRequest = Message<"bbq.v1.FinalizeUpgradeRequest"> & {
-};
-
-/**
- * Describes the message bbq.v1.FinalizeUpgradeRequest.
- * Use `create(FinalizeUpgradeRequestSchema)` to create a new message.
- */
-export const FinalizeUpgradeRequestSchema: GenMessage<FinalizeUpgradeRequest> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_cluster_service, 9);
-
-/**
- * @generated from message bbq.v1.FinalizeUpgradeResponse
- */
-export type FinalizeUpgradeResponse = Message<"bbq.v1.FinalizeUpgradeResponse"> & {
-  /**
-   * The cluster version after the call.
-   *
-   * @generated from field: uint32 cluster_version = 1;
-   */
-  clusterVersion: number;
-};
-
-/**
- * Describes the message bbq.v1.FinalizeUpgradeResponse.
- * Use `create(FinalizeUpgradeResponseSchema)` to create a new message.
- */
-export const FinalizeUpgradeResponseSchema: GenMessage<FinalizeUpgradeResponse> = /*@__PURE__*/
   messageDesc(file_bbq_v1_cluster_service, 10);
 
 /**
  * The Raft role of a node.
+ *
+ * Unstable: may change in a minor release before 1.0.
  *
  * @generated from enum bbq.v1.NodeRole
  */
@@ -425,16 +433,6 @@ export const NodeRoleSchema: GenEnum<NodeRole> = /*@__PURE__*/
  */
 export const ClusterService: GenService<{
   /**
-   * Returns the nodes of the cluster and their replication status.
-   *
-   * @generated from rpc bbq.v1.ClusterService.GetCluster
-   */
-  getCluster: {
-    methodKind: "unary";
-    input: typeof GetClusterRequestSchema;
-    output: typeof GetClusterResponseSchema;
-  },
-  /**
    * Transfers Raft leadership to another node.
    *
    * @generated from rpc bbq.v1.ClusterService.TransferLeader
@@ -456,9 +454,9 @@ export const ClusterService: GenService<{
     output: typeof RemoveNodeResponseSchema;
   },
   /**
-   * Replaces the certificate authority (CA) that signs the generated certificates, in two steps. After the
-   * first, the nodes' certificates verify under both the old and the new root. Repeating that step changes
-   * nothing. After the second step, clients must trust the new root. It fails with FAILED_PRECONDITION
+   * Replaces the certificate authority (CA) that signs the generated certificates, in two steps. After the first
+   * step, the nodes' certificates verify under both the old and the new root. Repeating the first step changes
+   * nothing. After the second step, clients must trust the new root. The second step fails with FAILED_PRECONDITION
    * (CLUSTER_NOT_READY) unless a rotation is in progress. A standalone server stays standalone.
    *
    * @generated from rpc bbq.v1.ClusterService.RotateCa
@@ -469,11 +467,11 @@ export const ClusterService: GenService<{
     output: typeof RotateCaResponseSchema;
   },
   /**
-   * Raises the cluster version now to the highest that all nodes allow. That enables its features, and cannot be
-   * undone: older releases can no longer run on the data. Changes nothing if no node supports a higher version.
-   * Fails with FAILED_PRECONDITION (CLUSTER_NOT_READY) while a node runs an older release, is held back by
-   * `cluster.max_version`, is unreachable, cannot write to its disk, or has another state than the leader. After
-   * UNAVAILABLE, the version may still rise. Works on a standalone server too.
+   * Raises the cluster version now to the highest version that all nodes allow. The rise enables the version's
+   * features, and cannot be undone: older releases can no longer run on the data. Changes nothing if no node supports
+   * a higher version. Fails with FAILED_PRECONDITION (CLUSTER_NOT_READY) while a node runs an older release, is held
+   * back by `cluster.max_version`, is unreachable, cannot write to its disk, or has a different state from the
+   * leader. After UNAVAILABLE, the version may still rise. Works on a standalone server too.
    *
    * @generated from rpc bbq.v1.ClusterService.FinalizeUpgrade
    */
@@ -481,6 +479,18 @@ export const ClusterService: GenService<{
     methodKind: "unary";
     input: typeof FinalizeUpgradeRequestSchema;
     output: typeof FinalizeUpgradeResponseSchema;
+  },
+  /**
+   * Returns the nodes of the cluster and each node's replication status.
+   *
+   * Unstable: may change in a minor release before 1.0.
+   *
+   * @generated from rpc bbq.v1.ClusterService.GetCluster
+   */
+  getCluster: {
+    methodKind: "unary";
+    input: typeof GetClusterRequestSchema;
+    output: typeof GetClusterResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_bbq_v1_cluster_service, 0);

@@ -15,7 +15,7 @@ export const file_bbq_v1_message: GenFile = /*@__PURE__*/
   fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIqEDCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkSFAoMZmFpcm5lc3Nfa2V5GAggASgJEgoKAmlkGAkgASgJEiMKCWlmX2V4aXN0cxgKIAEoDjIQLmJicS52MS5JZkV4aXN0cxIuCgpkZWxpdmVyX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIMCgRraW5kGAwgASgJGjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBItEDCg1NZXNzYWdlU3RhdHVzEgoKAmlkGAEgASgJEh8KBXN0YXRlGAIgASgOMhAuYmJxLnYxLkpvYlN0YXRlEhAKCHNlcXVlbmNlGAMgASgEEjAKDHB1Ymxpc2hlZF9hdBgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLAoIcmVhZHlfYXQYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi4KCnN0YXJ0ZWRfYXQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi8KC2ZpbmlzaGVkX2F0GAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIQCghhdHRlbXB0cxgIIAEoDRISCgpsYXN0X2Vycm9yGAkgASgJEhAKCHByb2dyZXNzGAogASgMEg4KBnJlc3VsdBgLIAEoDBIWCg5yZXN1bHRfZHJvcHBlZBgMIAEoCBIYChBjYW5jZWxfcmVxdWVzdGVkGA0gASgIEicKC2Ryb3BfcmVhc29uGA4gASgOMhIuYmJxLnYxLkRyb3BSZWFzb24SDwoHdmVyc2lvbhgPIAEoBhIMCgRraW5kGBAgASgJItgCCghEZWxpdmVyeRIPCgdyZWNlaXB0GAEgASgJEhAKCHNlcXVlbmNlGAIgASgEEg8KB2F0dGVtcHQYAyABKA0SMAoMcHVibGlzaGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBI0ChBsZWFzZV9leHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIgCgdtZXNzYWdlGAYgASgLMg8uYmJxLnYxLk1lc3NhZ2USMgoPbGVhc2VfcmVtYWluaW5nGAcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDGxhc3RfYXR0ZW1wdBgIIAEoCBIxCg5sZWFzZV9kdXJhdGlvbhgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIRCglhY2tfZmlyc3QYCiABKAgiTwoOUmVjZWlwdEZhaWx1cmUSDwoHcmVjZWlwdBgBIAEoCRIsCgZyZWFzb24YAiABKA4yHC5iYnEudjEuUmVjZWlwdEZhaWx1cmVSZWFzb24qUAoISWZFeGlzdHMSGQoVSUZfRVhJU1RTX1VOU1BFQ0lGSUVEEAASEgoOSUZfRVhJU1RTX0tFRVAQARIVChFJRl9FWElTVFNfUkVQTEFDRRACKo4CCghKb2JTdGF0ZRIZChVKT0JfU1RBVEVfVU5TUEVDSUZJRUQQABIXChNKT0JfU1RBVEVfU0NIRURVTEVEEAESEwoPSk9CX1NUQVRFX1JFQURZEAISFQoRSk9CX1NUQVRFX1JVTk5JTkcQAxIWChJKT0JfU1RBVEVfUkVUUllJTkcQBBIXChNKT0JfU1RBVEVfU1VDQ0VFREVEEAUSEgoOSk9CX1NUQVRFX0RFQUQQBhIXChNKT0JfU1RBVEVfQ0FOQ0VMTEVEEAcSFQoRSk9CX1NUQVRFX0VYUElSRUQQCBIVChFKT0JfU1RBVEVfRFJPUFBFRBAJEhYKEkpPQl9TVEFURV9SRVBMQUNFRBAKKosBCgpEcm9wUmVhc29uEhsKF0RST1BfUkVBU09OX1VOU1BFQ0lGSUVEEAASFgoSRFJPUF9SRUFTT05fUFVSR0VEEAESFwoTRFJPUF9SRUFTT05fREVMRVRFRBACEhUKEURST1BfUkVBU09OX01PVkVEEAMSGAoURFJPUF9SRUFTT05fT1ZFUkZMT1cQBCqeAgoUUmVjZWlwdEZhaWx1cmVSZWFzb24SJgoiUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9VTlNQRUNJRklFRBAAEiUKIVJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fU1VQRVJTRURFRBABEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fRVhQSVJFRBACEh8KG1JFQ0VJUFRfRkFJTFVSRV9SRUFTT05fR09ORRADEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fSU5WQUxJRBAEEigKJFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fREVBRF9MRVRURVJFRBAFEiQKIFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fVElNRURfT1VUEAZCYAoGYmJxLnYxQgxNZXNzYWdlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxogIDQkJRqgIGQmJxLlYxygIGQmJxXFYx6gIHQmJxOjpWMWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
- * A message as a producer publishes it and a consumer receives it.
+ * A message, as published by a producer and received by a consumer.
  *
  * @generated from message bbq.v1.Message
  */
@@ -54,9 +54,9 @@ export type Message = Message$1<"bbq.v1.Message"> & {
   priority: number;
 
   /**
-   * The time before the message becomes ready: at most 10 years, and less than its time to live. Unset, zero
-   * or negative means no delay. If the queue has a `delay` too, the longer one applies. FIFO and BY_KEY queues
-   * reject a delay with DELAY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
+   * The time before the message becomes ready: at most 10 years, and less than the time to live. Unset, zero or
+   * negative means no delay. If the queue has a `delay` too, the longer delay applies. FIFO and BY_KEY queues reject
+   * a delay with DELAY_NOT_SUPPORTED, and ignore the field if the message comes through a topic.
    *
    * @generated from field: google.protobuf.Duration delay = 5;
    */
@@ -71,29 +71,29 @@ export type Message = Message$1<"bbq.v1.Message"> & {
   timeToLive?: Duration | undefined;
 
   /**
-   * Messages with the same ID within the queue's `deduplication_window` are stored once. At most 256 bytes;
-   * empty disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED. The ID
-   * is forgotten if its message is purged, deleted, dropped or discarded, or expires.
+   * Messages with the same ID within the queue's `deduplication_window` are stored once. At most 256 bytes; empty
+   * disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED. The server forgets
+   * the ID if the message is purged, deleted, dropped or discarded, or expires.
    *
    * @generated from field: string deduplication_id = 7;
    */
   deduplicationId: string;
 
   /**
-   * In an UNORDERED queue, a key with many waiting messages does not delay the keys with few, which may go in
-   * publish order among themselves. Typically a tenant or customer ID; see also
+   * In an UNORDERED queue, a key with many waiting messages does not delay keys with few messages. Messages of the
+   * light keys may be delivered in publish order. Typically a tenant or customer ID; see also
    * `QueueSettings.max_in_flight_per_key`. At most 256 bytes. FIFO and BY_KEY queues reject a key with
-   * FAIRNESS_KEY_NOT_SUPPORTED, and ignore it if the message comes through a topic.
+   * FAIRNESS_KEY_NOT_SUPPORTED, and ignore the field if the message comes through a topic.
    *
    * @generated from field: string fairness_key = 8;
    */
   fairnessKey: string;
 
   /**
-   * Names the message within its queue, for GetMessage and CancelMessage: at most 256 bytes. Optional. The
-   * message keeps it through retries, dead-lettering and redrive. Two messages with one ID are never leased at the
-   * same time, except as dead letters, whose IDs have no effect in their dead-letter queue. An ID can be used again
-   * once its message has finished.
+   * Names the message within its queue, for GetMessage and CancelMessage: at most 256 bytes. Optional. The message
+   * keeps the ID through retries, dead-lettering and redrive. Two messages with the same ID are never leased at the
+   * same time, except in a dead-letter queue, where IDs have no effect. An ID can be reused after the message has
+   * finished.
    *
    * @generated from field: string id = 9;
    */
@@ -107,16 +107,17 @@ export type Message = Message$1<"bbq.v1.Message"> & {
   ifExists: IfExists;
 
   /**
-   * When the message becomes ready, on the server's clock: at most 10 years ahead. A time in the past means no
-   * delay. Cannot be combined with `delay`, and otherwise follows its rules.
+   * When the message becomes ready, on the server's clock: at most 10 years ahead. A time in the past means no delay.
+   * Cannot be combined with `delay`, and otherwise follows the rules of `delay`.
    *
    * @generated from field: google.protobuf.Timestamp deliver_at = 11;
    */
   deliverAt?: Timestamp | undefined;
 
   /**
-   * The type of the job, such as `send_invoice`, for a queue that carries several. At most 128 bytes, without control
-   * characters. Optional. It has no effect on delivery, and is shown in lists, failures, leases and outcomes.
+   * The type of the job, such as `send_invoice`, for a queue that carries several types. At most 128 bytes, without
+   * control characters. Optional. The kind has no effect on delivery, and is shown in lists, failures, leases and
+   * outcomes.
    *
    * @generated from field: string kind = 12;
    */
@@ -131,7 +132,7 @@ export const MessageSchema: GenMessage<Message> = /*@__PURE__*/
   messageDesc(file_bbq_v1_message, 0);
 
 /**
- * The state of a message with an ID or, once it has finished, its outcome.
+ * The state of a message with an ID, or the outcome of a finished message.
  *
  * @generated from message bbq.v1.MessageStatus
  */
@@ -151,7 +152,7 @@ export type MessageStatus = Message$1<"bbq.v1.MessageStatus"> & {
   state: JobState;
 
   /**
-   * The sequence number of the message in its queue. A redrive or a replacement changes it.
+   * The sequence number of the message in its queue. A redrive or a replacement changes the number.
    *
    * @generated from field: uint64 sequence = 3;
    */
@@ -165,28 +166,28 @@ export type MessageStatus = Message$1<"bbq.v1.MessageStatus"> & {
   publishedAt?: Timestamp | undefined;
 
   /**
-   * When a SCHEDULED or RETRYING message becomes ready. Unset if it is ready already.
+   * When a SCHEDULED or RETRYING message becomes ready. Unset if the message is already ready.
    *
    * @generated from field: google.protobuf.Timestamp ready_at = 5;
    */
   readyAt?: Timestamp | undefined;
 
   /**
-   * When the running attempt began, or the one that ended the message. Otherwise unset.
+   * The start of the running attempt, or of the attempt that ended the message. Otherwise unset.
    *
    * @generated from field: google.protobuf.Timestamp started_at = 6;
    */
   startedAt?: Timestamp | undefined;
 
   /**
-   * When the message finished. Unset before that.
+   * When the message finished. Unset until then.
    *
    * @generated from field: google.protobuf.Timestamp finished_at = 7;
    */
   finishedAt?: Timestamp | undefined;
 
   /**
-   * The number of attempts so far, including a running one.
+   * The number of attempts so far, including a running attempt.
    *
    * @generated from field: uint32 attempts = 8;
    */
@@ -200,29 +201,29 @@ export type MessageStatus = Message$1<"bbq.v1.MessageStatus"> & {
   lastError: string;
 
   /**
-   * The latest progress that the running attempt has reported. A restart or a change of leader clears it.
+   * The latest progress that the running attempt has reported. A restart or a change of leader clears the progress.
    *
    * @generated from field: bytes progress = 10;
    */
   progress: Uint8Array;
 
   /**
-   * The result that came with the ack of a SUCCEEDED message. Empty if there was none.
+   * The result that came with the ack of a SUCCEEDED message. Empty if the ack had no result.
    *
    * @generated from field: bytes result = 11;
    */
   result: Uint8Array;
 
   /**
-   * True if the ack had a result that was not kept: it exceeded 16 KiB, the server had no room for it, or disk
-   * damage has destroyed it.
+   * True if the ack had a result that was not kept: the result exceeded 16 KiB, the server had no room, or disk
+   * damage has destroyed the result.
    *
    * @generated from field: bool result_dropped = 12;
    */
   resultDropped: boolean;
 
   /**
-   * True if the message is RUNNING, and its consumer has been asked to stop.
+   * True if the message is RUNNING, and the consumer has been asked to stop.
    *
    * @generated from field: bool cancel_requested = 13;
    */
@@ -258,14 +259,13 @@ export const MessageStatusSchema: GenMessage<MessageStatus> = /*@__PURE__*/
   messageDesc(file_bbq_v1_message, 1);
 
 /**
- * A message that is leased to one consumer until it is settled (acked or nacked) or the lease ends.
+ * A message that is leased to one consumer until the message is settled (acked or nacked) or the lease ends.
  *
  * @generated from message bbq.v1.Delivery
  */
 export type Delivery = Message$1<"bbq.v1.Delivery"> & {
   /**
-   * Identifies this delivery in Ack, Nack and Extend. Opaque. Empty if it is from a Receive call to an
-   * AT_MOST_ONCE queue.
+   * Identifies this delivery in Ack, Nack and Extend. Opaque. Empty for a Receive call to an AT_MOST_ONCE queue.
    *
    * @generated from field: string receipt = 1;
    */
@@ -287,52 +287,53 @@ export type Delivery = Message$1<"bbq.v1.Delivery"> & {
   attempt: number;
 
   /**
-   * When the server first accepted the message. Dead-lettering and redrive do not change it.
+   * When the server first accepted the message. Dead-lettering and redrive do not change this time.
    *
    * @generated from field: google.protobuf.Timestamp published_at = 4;
    */
   publishedAt?: Timestamp | undefined;
 
   /**
-   * When the lease expires unless it is extended, on the server's clock. Unset without a receipt.
+   * When the lease expires unless extended, on the server's clock. Unset without a receipt.
    *
    * @generated from field: google.protobuf.Timestamp lease_expires_at = 5;
    */
   leaseExpiresAt?: Timestamp | undefined;
 
   /**
-   * The message as published. Always set, even if it is empty.
+   * The message as published. Always set, even for an empty message.
    *
    * @generated from field: bbq.v1.Message message = 6;
    */
   message?: Message | undefined;
 
   /**
-   * The time left on the lease when the server sent this delivery. Measure it from arrival with a monotonic
-   * clock; unlike `lease_expires_at`, it is not affected by clock skew. Unset without a receipt.
+   * The time left on the lease when the server sent this delivery. Measure the time from the delivery's arrival, with
+   * a monotonic clock. Unlike `lease_expires_at`, this duration is not affected by clock skew. Unset without a
+   * receipt.
    *
    * @generated from field: google.protobuf.Duration lease_remaining = 7;
    */
   leaseRemaining?: Duration | undefined;
 
   /**
-   * True if the queue's `max_attempts` allows no further attempt. A circuit breaker can still repeat this one,
-   * so act on a final failure in a consumer of the dead-letter queue.
+   * True if the queue's `max_attempts` allows no further attempt. A circuit breaker can still repeat this attempt, so
+   * act on a final failure in a consumer of the dead-letter queue.
    *
    * @generated from field: bool last_attempt = 8;
    */
   lastAttempt: boolean;
 
   /**
-   * The length of the lease. Extend it by this much, about three times per lease. Unset without a receipt.
+   * The length of the lease. Extend the lease by this much, about three times per lease. Unset without a receipt.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 9;
    */
   leaseDuration?: Duration | undefined;
 
   /**
-   * Set in an AT_MOST_ONCE queue, on a stream that was opened with `status`. Ack the message when you are ready to
-   * process it, and process it only if the ack succeeds. Until then it is leased, and can be given back.
+   * Set in an AT_MOST_ONCE queue, on a stream that was opened with `status`. Ack the message just before processing,
+   * and process the message only if the ack succeeds. Until the ack, the message is leased and can be given back.
    *
    * @generated from field: bool ack_first = 10;
    */
@@ -388,17 +389,17 @@ export enum IfExists {
   UNSPECIFIED = 0,
 
   /**
-   * The existing message stays. The new one is not stored, and its result says `duplicate`.
+   * The existing message stays. The new message is not stored, and `PublishResult.duplicate` is true.
    *
    * @generated from enum value: IF_EXISTS_KEEP = 1;
    */
   KEEP = 1,
 
   /**
-   * The new message is stored, and a waiting one is removed. A running one may finish, but gets no further attempt;
-   * the new one waits until then. In an UNORDERED queue, a message without a delay takes the place of a ready one with
-   * the same priority and fairness key. Otherwise it goes to the end. Replacing the message of another token name
-   * needs the MANAGE permission.
+   * The new message is stored, and a waiting message with the ID is removed. A running message may finish, but gets
+   * no further attempt; the new message waits for the running message to end. In an UNORDERED queue, a message
+   * without a delay takes the place of a ready message with the same priority and fairness key. Otherwise the new
+   * message goes to the end of the queue. Replacing the message of another token name needs the MANAGE permission.
    *
    * @generated from enum value: IF_EXISTS_REPLACE = 2;
    */
@@ -425,7 +426,7 @@ export enum JobState {
   UNSPECIFIED = 0,
 
   /**
-   * Waiting for its delay, the queue's `delay` or a snooze to end.
+   * Waiting for the message's delay, the queue's `delay` or a snooze to end.
    *
    * @generated from enum value: JOB_STATE_SCHEDULED = 1;
    */
@@ -446,21 +447,21 @@ export enum JobState {
   RUNNING = 3,
 
   /**
-   * Waiting for the next attempt after a failed one.
+   * Waiting for the next attempt after a failed attempt.
    *
    * @generated from enum value: JOB_STATE_RETRYING = 4;
    */
   RETRYING = 4,
 
   /**
-   * Acked. In an AT_MOST_ONCE queue, it only means that a consumer has taken the message.
+   * Acked. In an AT_MOST_ONCE queue, SUCCEEDED only means that a consumer has taken the message.
    *
    * @generated from enum value: JOB_STATE_SUCCEEDED = 5;
    */
   SUCCEEDED = 5,
 
   /**
-   * It became a dead letter. A redrive makes it READY again.
+   * The message became a dead letter. A redrive makes the message READY again.
    *
    * @generated from enum value: JOB_STATE_DEAD = 6;
    */
@@ -474,7 +475,7 @@ export enum JobState {
   CANCELLED = 7,
 
   /**
-   * Its time to live passed.
+   * The message's time to live passed.
    *
    * @generated from enum value: JOB_STATE_EXPIRED = 8;
    */
@@ -488,8 +489,8 @@ export enum JobState {
   DROPPED = 9,
 
   /**
-   * A newer message with the same ID took its place. GetMessage reports this only if the newer message was removed
-   * while this one was running, and this one then failed.
+   * A newer message with the same ID replaced the message. GetMessage reports this state only if the newer message
+   * was removed while the older message was running, and the older message then failed.
    *
    * @generated from enum value: JOB_STATE_REPLACED = 10;
    */
@@ -516,28 +517,28 @@ export enum DropReason {
   UNSPECIFIED = 0,
 
   /**
-   * Its queue was purged.
+   * The queue was purged.
    *
    * @generated from enum value: DROP_REASON_PURGED = 1;
    */
   PURGED = 1,
 
   /**
-   * It was deleted from its queue.
+   * The message was deleted from the queue.
    *
    * @generated from enum value: DROP_REASON_DELETED = 2;
    */
   DELETED = 2,
 
   /**
-   * A redrive moved it to another queue.
+   * A redrive moved the message to another queue.
    *
    * @generated from enum value: DROP_REASON_MOVED = 3;
    */
   MOVED = 3,
 
   /**
-   * Its queue was full, and dropped it for a newer message.
+   * The queue was full, and dropped the message to make room for a newer message.
    *
    * @generated from enum value: DROP_REASON_OVERFLOW = 4;
    */
@@ -592,7 +593,7 @@ export enum ReceiptFailureReason {
   INVALID = 4,
 
   /**
-   * The message has become a dead letter, for example because the lease of its last attempt ended.
+   * The message has become a dead letter, for example because the lease of the last attempt ended.
    *
    * @generated from enum value: RECEIPT_FAILURE_REASON_DEAD_LETTERED = 5;
    */

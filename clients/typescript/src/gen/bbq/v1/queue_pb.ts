@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/queue.proto.
  */
 export const file_bbq_v1_queue: GenFile = /*@__PURE__*/
-  fileDesc("ChJiYnEvdjEvcXVldWUucHJvdG8SBmJicS52MSJ2CgxSZXRyeUJhY2tvZmYSKgoHaW5pdGlhbBgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptdWx0aXBsaWVyGAIgASgBEiYKA21heBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJXCglSYXRlTGltaXQSEAoIbWVzc2FnZXMYASABKA0SKQoGcGVyaW9kGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg0KBWJ1cnN0GAMgASgNIoYBCg5DaXJjdWl0QnJlYWtlchIQCghmYWlsdXJlcxgBIAEoDRI1ChJtYXhfcHJvYmVfaW50ZXJ2YWwYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKwoIbWF4X29wZW4YAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24ihgcKDVF1ZXVlU2V0dGluZ3MSIgoIb3JkZXJpbmcYASABKA4yEC5iYnEudjEuT3JkZXJpbmcSJgoIZGVsaXZlcnkYAiABKA4yFC5iYnEudjEuRGVsaXZlcnlNb2RlEiYKCmR1cmFiaWxpdHkYAyABKA4yEi5iYnEudjEuRHVyYWJpbGl0eRIxCg5sZWFzZV9kdXJhdGlvbhgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIZCgxtYXhfYXR0ZW1wdHMYBSABKA1IAIgBARIrCg1yZXRyeV9iYWNrb2ZmGAYgASgLMhQuYmJxLnYxLlJldHJ5QmFja29mZhIZChFkZWFkX2xldHRlcl9xdWV1ZRgHIAEoCRIvCgx0aW1lX3RvX2xpdmUYCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbWF4X21lc3NhZ2VzGAkgASgEEhEKCW1heF9ieXRlcxgKIAEoBBIiCghvdmVyZmxvdxgLIAEoDjIQLmJicS52MS5PdmVyZmxvdxI3ChRkZWR1cGxpY2F0aW9uX3dpbmRvdxgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIeChZzaW5nbGVfYWN0aXZlX2NvbnN1bWVyGA0gASgIEg4KBnBhdXNlZBgOIAEoCBITCgtkZXNjcmlwdGlvbhgPIAEoCRI1ChJwcm9jZXNzaW5nX3RpbWVvdXQYECABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKAoFZGVsYXkYESABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHAoUZGlzY2FyZF9kZWFkX2xldHRlcnMYEiABKAgSGwoTZGVhZF9sZXR0ZXJfZXhwaXJlZBgTIAEoCBIlCgpyYXRlX2xpbWl0GBQgASgLMhEuYmJxLnYxLlJhdGVMaW1pdBIdChVtYXhfaW5fZmxpZ2h0X3Blcl9rZXkYFSABKA0SLwoPY2lyY3VpdF9icmVha2VyGBYgASgLMhYuYmJxLnYxLkNpcmN1aXRCcmVha2VyEjQKEW91dGNvbWVfcmV0ZW50aW9uGBcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhUKDW1heF9pbl9mbGlnaHQYGCABKA1CDwoNX21heF9hdHRlbXB0cyKJAgoFUXVldWUSDAoEbmFtZRgBIAEoCRInCghzZXR0aW5ncxgCIAEoCzIVLmJicS52MS5RdWV1ZVNldHRpbmdzEi4KCmNyZWF0ZWRfYXQYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiEKBXN0YXRzGAQgASgLMhIuYmJxLnYxLlF1ZXVlU3RhdHMSKQoGbGFiZWxzGAUgAygLMhkuYmJxLnYxLlF1ZXVlLkxhYmVsc0VudHJ5EhwKFGlzX2RlYWRfbGV0dGVyX3F1ZXVlGAYgASgIGi0KC0xhYmVsc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEi0wIKClF1ZXVlU3RhdHMSDQoFcmVhZHkYASABKAQSEQoJc2NoZWR1bGVkGAIgASgEEhAKCHJldHJ5aW5nGAMgASgEEg4KBmxlYXNlZBgEIAEoBBINCgVieXRlcxgFIAEoBBIRCgljb25zdW1lcnMYBiABKAQSNwoTb2xkZXN0X3B1Ymxpc2hlZF9hdBgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASGwoTZGVhZF9sZXR0ZXJfcGVuZGluZxgIIAEoBBIPCgdibG9ja2VkGAkgASgEEisKDWNpcmN1aXRfc3RhdGUYCiABKA4yFC5iYnEudjEuQ2lyY3VpdFN0YXRlEjUKEWNpcmN1aXRfb3BlbmVkX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIUCgx3YWl0aW5nX2tleXMYDCABKAQqZAoIT3JkZXJpbmcSGAoUT1JERVJJTkdfVU5TUEVDSUZJRUQQABIWChJPUkRFUklOR19VTk9SREVSRUQQARIRCg1PUkRFUklOR19GSUZPEAISEwoPT1JERVJJTkdfQllfS0VZEAMqbgoMRGVsaXZlcnlNb2RlEh0KGURFTElWRVJZX01PREVfVU5TUEVDSUZJRUQQABIfChtERUxJVkVSWV9NT0RFX0FUX0xFQVNUX09OQ0UQARIeChpERUxJVkVSWV9NT0RFX0FUX01PU1RfT05DRRACKlgKCkR1cmFiaWxpdHkSGgoWRFVSQUJJTElUWV9VTlNQRUNJRklFRBAAEhUKEURVUkFCSUxJVFlfU1lOQ0VEEAESFwoTRFVSQUJJTElUWV9CVUZGRVJFRBACKlMKCE92ZXJmbG93EhgKFE9WRVJGTE9XX1VOU1BFQ0lGSUVEEAASEwoPT1ZFUkZMT1dfUkVKRUNUEAESGAoUT1ZFUkZMT1dfRFJPUF9PTERFU1QQAiqZAQoMQ2lyY3VpdFN0YXRlEh0KGUNJUkNVSVRfU1RBVEVfVU5TUEVDSUZJRUQQABIYChRDSVJDVUlUX1NUQVRFX0NMT1NFRBABEhYKEkNJUkNVSVRfU1RBVEVfT1BFThACEhsKF0NJUkNVSVRfU1RBVEVfVElNRURfT1VUEAMSGwoXQ0lSQ1VJVF9TVEFURV9IQUxGX09QRU4QBEJeCgZiYnEudjFCClF1ZXVlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxogIDQkJRqgIGQmJxLlYxygIGQmJxXFYx6gIHQmJxOjpWMWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChJiYnEvdjEvcXVldWUucHJvdG8SBmJicS52MSJ2CgxSZXRyeUJhY2tvZmYSKgoHaW5pdGlhbBgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptdWx0aXBsaWVyGAIgASgBEiYKA21heBgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJXCglSYXRlTGltaXQSEAoIbWVzc2FnZXMYASABKA0SKQoGcGVyaW9kGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEg0KBWJ1cnN0GAMgASgNIoYHCg1RdWV1ZVNldHRpbmdzEiIKCG9yZGVyaW5nGAEgASgOMhAuYmJxLnYxLk9yZGVyaW5nEiYKCGRlbGl2ZXJ5GAIgASgOMhQuYmJxLnYxLkRlbGl2ZXJ5TW9kZRImCgpkdXJhYmlsaXR5GAMgASgOMhIuYmJxLnYxLkR1cmFiaWxpdHkSMQoObGVhc2VfZHVyYXRpb24YBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SGQoMbWF4X2F0dGVtcHRzGAUgASgNSACIAQESKwoNcmV0cnlfYmFja29mZhgGIAEoCzIULmJicS52MS5SZXRyeUJhY2tvZmYSGQoRZGVhZF9sZXR0ZXJfcXVldWUYByABKAkSLwoMdGltZV90b19saXZlGAggASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDG1heF9tZXNzYWdlcxgJIAEoBBIRCgltYXhfYnl0ZXMYCiABKAQSIgoIb3ZlcmZsb3cYCyABKA4yEC5iYnEudjEuT3ZlcmZsb3cSNwoUZGVkdXBsaWNhdGlvbl93aW5kb3cYDCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHgoWc2luZ2xlX2FjdGl2ZV9jb25zdW1lchgNIAEoCBIOCgZwYXVzZWQYDiABKAgSEwoLZGVzY3JpcHRpb24YDyABKAkSNQoScHJvY2Vzc2luZ190aW1lb3V0GBAgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEigKBWRlbGF5GBEgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhwKFGRpc2NhcmRfZGVhZF9sZXR0ZXJzGBIgASgIEhsKE2RlYWRfbGV0dGVyX2V4cGlyZWQYEyABKAgSJQoKcmF0ZV9saW1pdBgUIAEoCzIRLmJicS52MS5SYXRlTGltaXQSHQoVbWF4X2luX2ZsaWdodF9wZXJfa2V5GBUgASgNEi8KD2NpcmN1aXRfYnJlYWtlchgWIAEoCzIWLmJicS52MS5DaXJjdWl0QnJlYWtlchI0ChFvdXRjb21lX3JldGVudGlvbhgXIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIVCg1tYXhfaW5fZmxpZ2h0GBggASgNQg8KDV9tYXhfYXR0ZW1wdHMiiQIKBVF1ZXVlEgwKBG5hbWUYASABKAkSJwoIc2V0dGluZ3MYAiABKAsyFS5iYnEudjEuUXVldWVTZXR0aW5ncxIuCgpjcmVhdGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIhCgVzdGF0cxgEIAEoCzISLmJicS52MS5RdWV1ZVN0YXRzEikKBmxhYmVscxgFIAMoCzIZLmJicS52MS5RdWV1ZS5MYWJlbHNFbnRyeRIcChRpc19kZWFkX2xldHRlcl9xdWV1ZRgGIAEoCBotCgtMYWJlbHNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBItMCCgpRdWV1ZVN0YXRzEg0KBXJlYWR5GAEgASgEEhEKCXNjaGVkdWxlZBgCIAEoBBIQCghyZXRyeWluZxgDIAEoBBIOCgZsZWFzZWQYBCABKAQSDQoFYnl0ZXMYBSABKAQSEQoJY29uc3VtZXJzGAYgASgEEjcKE29sZGVzdF9wdWJsaXNoZWRfYXQYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhsKE2RlYWRfbGV0dGVyX3BlbmRpbmcYCCABKAQSDwoHYmxvY2tlZBgJIAEoBBIrCg1jaXJjdWl0X3N0YXRlGAogASgOMhQuYmJxLnYxLkNpcmN1aXRTdGF0ZRI1ChFjaXJjdWl0X29wZW5lZF9hdBgLIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFAoMd2FpdGluZ19rZXlzGAwgASgEIoYBCg5DaXJjdWl0QnJlYWtlchIQCghmYWlsdXJlcxgBIAEoDRI1ChJtYXhfcHJvYmVfaW50ZXJ2YWwYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SKwoIbWF4X29wZW4YAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24qZAoIT3JkZXJpbmcSGAoUT1JERVJJTkdfVU5TUEVDSUZJRUQQABIWChJPUkRFUklOR19VTk9SREVSRUQQARIRCg1PUkRFUklOR19GSUZPEAISEwoPT1JERVJJTkdfQllfS0VZEAMqbgoMRGVsaXZlcnlNb2RlEh0KGURFTElWRVJZX01PREVfVU5TUEVDSUZJRUQQABIfChtERUxJVkVSWV9NT0RFX0FUX0xFQVNUX09OQ0UQARIeChpERUxJVkVSWV9NT0RFX0FUX01PU1RfT05DRRACKlgKCkR1cmFiaWxpdHkSGgoWRFVSQUJJTElUWV9VTlNQRUNJRklFRBAAEhUKEURVUkFCSUxJVFlfU1lOQ0VEEAESFwoTRFVSQUJJTElUWV9CVUZGRVJFRBACKlMKCE92ZXJmbG93EhgKFE9WRVJGTE9XX1VOU1BFQ0lGSUVEEAASEwoPT1ZFUkZMT1dfUkVKRUNUEAESGAoUT1ZFUkZMT1dfRFJPUF9PTERFU1QQAiqZAQoMQ2lyY3VpdFN0YXRlEh0KGUNJUkNVSVRfU1RBVEVfVU5TUEVDSUZJRUQQABIYChRDSVJDVUlUX1NUQVRFX0NMT1NFRBABEhYKEkNJUkNVSVRfU1RBVEVfT1BFThACEhsKF0NJUkNVSVRfU1RBVEVfVElNRURfT1VUEAMSGwoXQ0lSQ1VJVF9TVEFURV9IQUxGX09QRU4QBEJeCgZiYnEudjFCClF1ZXVlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxogIDQkJRqgIGQmJxLlYxygIGQmJxXFYx6gIHQmJxOjpWMWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * Exponential backoff between attempts, applied after a nack, an expired lease or a processing timeout. Each
@@ -37,7 +37,7 @@ export type RetryBackoff = Message<"bbq.v1.RetryBackoff"> & {
   multiplier: number;
 
   /**
-   * The upper bound on the delay: `initial` to 30 days. Default: 1 h, or `initial` if that is longer.
+   * The upper bound on the delay: `initial` to 30 days. Default: 1 h, or `initial` if longer.
    *
    * @generated from field: google.protobuf.Duration max = 3;
    */
@@ -89,48 +89,6 @@ export const RateLimitSchema: GenMessage<RateLimit> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue, 1);
 
 /**
- * Protects messages from an outage of whatever their handler depends on. After a run of failures the circuit
- * opens: delivery stops, and failures use no attempts. After a pause it is half-open, and delivers the next
- * message as a probe. The ack of a probe closes the circuit, and its failure opens it again.
- *
- * @generated from message bbq.v1.CircuitBreaker
- */
-export type CircuitBreaker = Message<"bbq.v1.CircuitBreaker"> & {
-  /**
-   * The number of different messages that must fail in a row, without an ack between them: 1 to 10,000.
-   * Required. A failure is a nack, an expired lease or a processing timeout.
-   *
-   * @generated from field: uint32 failures = 1;
-   */
-  failures: number;
-
-  /**
-   * The longest pause between a failed probe and the next: 1 ms to 1 h. Pauses double from 100 ms up to this. A
-   * probe without a result is followed by another after this time, or after 5 s if that is longer. Default: 1
-   * s.
-   *
-   * @generated from field: google.protobuf.Duration max_probe_interval = 2;
-   */
-  maxProbeInterval?: Duration | undefined;
-
-  /**
-   * The longest outage in which no message becomes a dead letter. After this long without an ack, the messages
-   * are taken to be at fault: delivery resumes and failures count again, until the next ack. 1 s to 30 days.
-   * Default: 1 h.
-   *
-   * @generated from field: google.protobuf.Duration max_open = 3;
-   */
-  maxOpen?: Duration | undefined;
-};
-
-/**
- * Describes the message bbq.v1.CircuitBreaker.
- * Use `create(CircuitBreakerSchema)` to create a new message.
- */
-export const CircuitBreakerSchema: GenMessage<CircuitBreaker> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue, 2);
-
-/**
  * The configuration of a queue. An unset field takes its default.
  *
  * @generated from message bbq.v1.QueueSettings
@@ -158,9 +116,9 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   durability: Durability;
 
   /**
-   * How long the server waits for a consumer that it does not hear from (visibility timeout): 1 s to 12 h.
-   * Unset means 30 s for sessions and Receive. A stream without a session then keeps its leases while it is open, up
-   * to the `processing_timeout` or else 30 minutes. The server reports an unset value as unset.
+   * How long the server waits for a silent consumer (visibility timeout): 1 s to 12 h. Unset means 30 s for sessions
+   * and Receive. A stream without a session then keeps its leases while the stream is open, up to the
+   * `processing_timeout` or else 30 minutes. The server reports an unset value as unset.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 4;
    */
@@ -182,18 +140,18 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   retryBackoff?: RetryBackoff | undefined;
 
   /**
-   * The queue that receives dead letters. Must be in the same namespace, and the caller needs the PUBLISH or
-   * MANAGE permission on it. Empty means `NAME.dead`, which the server creates when it is first needed, and
-   * which the grants for this queue cover.
+   * The queue that receives dead letters. Must be in the same namespace, and the caller needs the PUBLISH or MANAGE
+   * permission on the dead-letter queue. Empty means `NAME.dead`, which the server creates on first use. The grants
+   * for this queue cover `NAME.dead`.
    *
    * @generated from field: string dead_letter_queue = 7;
    */
   deadLetterQueue: string;
 
   /**
-   * The time from the publish until a message expires, including any time that the server is down. It does
-   * not cut a lease short. An expired message is never delivered, but may count in the statistics and limits
-   * until a background sweep has found it. Default: no limit.
+   * The time from the publish until a message expires, including any time that the server is down. Expiry does not
+   * cut a lease short. An expired message is never delivered, but may count in the statistics and limits until a
+   * background sweep has found the message. Default: no limit.
    *
    * @generated from field: google.protobuf.Duration time_to_live = 8;
    */
@@ -228,7 +186,7 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   deduplicationWindow?: Duration | undefined;
 
   /**
-   * If true, only one consumer receives messages at a time and the others are on standby.
+   * If true, only one consumer receives messages at a time and the other consumers are on standby.
    *
    * @generated from field: bool single_active_consumer = 13;
    */
@@ -249,7 +207,7 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   description: string;
 
   /**
-   * The longest time from a delivery to its ack or nack: 1 s to 30 days. After it the attempt fails, however
+   * The longest time from a delivery to the ack or nack: 1 s to 30 days. After this time the attempt fails, however
    * often the lease was extended. Default: no limit.
    *
    * @generated from field: google.protobuf.Duration processing_timeout = 16;
@@ -257,9 +215,9 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   processingTimeout?: Duration | undefined;
 
   /**
-   * The time from the publish until a message becomes ready: at most 30 days. It applies to every message, so
-   * it keeps the order of FIFO and BY_KEY queues. A change applies to the messages that it still holds back,
-   * except that a message with a `fairness_key` may keep the delay that it was published under. Default: none.
+   * The time from the publish until a message becomes ready: at most 30 days. The delay applies to every message, so
+   * FIFO and BY_KEY queues keep their order. A change also applies to messages that are still delayed, except that a
+   * message with a `fairness_key` may keep the delay in force at the publish. Default: none.
    *
    * @generated from field: google.protobuf.Duration delay = 17;
    */
@@ -273,7 +231,7 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   discardDeadLetters: boolean;
 
   /**
-   * If true, a message whose time to live has passed becomes a dead letter. By default it is deleted.
+   * If true, a message whose time to live has passed becomes a dead letter. By default the message is deleted.
    *
    * @generated from field: bool dead_letter_expired = 19;
    */
@@ -295,7 +253,9 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
   maxInFlightPerKey: number;
 
   /**
-   * Not for FIFO or AT_MOST_ONCE queues. Changing it closes the circuit. Default: none.
+   * Not for FIFO or AT_MOST_ONCE queues. Changing the breaker closes the circuit. Default: none.
+   *
+   * Unstable: may change in a minor release before 1.0.
    *
    * @generated from field: bbq.v1.CircuitBreaker circuit_breaker = 22;
    */
@@ -303,7 +263,8 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
 
   /**
    * How long GetMessage knows the outcome of a finished message with an `id`: 1 s to 365 days. The oldest outcomes
-   * go earlier if they exceed the server's `quotas.outcome_bytes`, or their namespace's quota. Default: 3 days.
+   * are evicted earlier if all outcomes exceed the server's `quotas.outcome_bytes`, or the namespace's quota.
+   * Default: 3 days.
    *
    * @generated from field: google.protobuf.Duration outcome_retention = 23;
    */
@@ -311,7 +272,7 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
 
   /**
    * The maximum number of leased messages across all consumers, whereas `SubscribeRequest.max_in_flight` limits one
-   * stream. Lowering it ends no lease. Not for AT_MOST_ONCE queues. Needs cluster version 19. 0 means no limit.
+   * stream. Lowering the limit ends no lease. Not for AT_MOST_ONCE queues. 0 means no limit.
    *
    * @generated from field: uint32 max_in_flight = 24;
    */
@@ -323,7 +284,7 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
  * Use `create(QueueSettingsSchema)` to create a new message.
  */
 export const QueueSettingsSchema: GenMessage<QueueSettings> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue, 3);
+  messageDesc(file_bbq_v1_queue, 2);
 
 /**
  * A queue with its settings and statistics.
@@ -360,16 +321,16 @@ export type Queue = Message<"bbq.v1.Queue"> & {
   stats?: QueueStats | undefined;
 
   /**
-   * Free-form text by key, which has no effect on the queue. At most 128 labels and 32 KiB, where each label
-   * counts 8 bytes more than its key and value. A key has 1 to 512 bytes. The SQS endpoint keeps its queue
-   * attributes under keys that start with `sqs:`, and shows all other labels as tags.
+   * Free-form text by key, which has no effect on the queue. At most 128 labels and 32 KiB, where each label counts 8
+   * bytes more than the key and value. A key has 1 to 512 bytes. The SQS endpoint keeps its queue attributes under
+   * keys that start with `sqs:`, and shows all other labels as tags.
    *
    * @generated from field: map<string, string> labels = 5;
    */
   labels: { [key: string]: string };
 
   /**
-   * Whether the server created this queue for dead letters, or another queue names it as its `dead_letter_queue`.
+   * Whether the server created this queue for dead letters, or another queue names this queue as `dead_letter_queue`.
    *
    * @generated from field: bool is_dead_letter_queue = 6;
    */
@@ -381,7 +342,7 @@ export type Queue = Message<"bbq.v1.Queue"> & {
  * Use `create(QueueSchema)` to create a new message.
  */
 export const QueueSchema: GenMessage<Queue> = /*@__PURE__*/
-  messageDesc(file_bbq_v1_queue, 4);
+  messageDesc(file_bbq_v1_queue, 3);
 
 /**
  * A snapshot of the contents of a queue.
@@ -397,7 +358,7 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
   ready: bigint;
 
   /**
-   * The number of messages waiting for their own delay, the queue's `delay` or a snooze to end.
+   * The number of messages waiting for `Message.delay`, the queue's `delay` or a snooze to end.
    *
    * @generated from field: uint64 scheduled = 2;
    */
@@ -432,8 +393,8 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
   consumers: bigint;
 
   /**
-   * When the oldest waiting message was published or, if it was scheduled, became due. A message waits if it
-   * is ready, blocked or retrying. Unset if there is no such message. Only GetQueue and WatchStats set this
+   * When the oldest waiting message was published or, for a scheduled message, became due. Ready, blocked and
+   * retrying messages count as waiting. Unset if there is no such message. Only GetQueue and WatchStats set this
    * field.
    *
    * @generated from field: google.protobuf.Timestamp oldest_published_at = 7;
@@ -441,9 +402,9 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
   oldestPublishedAt?: Timestamp | undefined;
 
   /**
-   * The number of messages waiting to be moved to the dead-letter queue. They stay here while that queue is
-   * full, missing or cannot be created; ExplainDelivery gives the cause and the remedy. Dead letters that
-   * have moved count in the statistics of the dead-letter queue instead.
+   * The number of messages waiting to be moved to the dead-letter queue. The messages stay in this queue while the
+   * dead-letter queue is full, missing or cannot be created; ExplainDelivery gives the cause and the remedy. Dead
+   * letters that have moved count in the statistics of the dead-letter queue instead.
    *
    * @generated from field: uint64 dead_letter_pending = 8;
    */
@@ -460,21 +421,25 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
   /**
    * The state of the circuit breaker.
    *
+   * Unstable: may change in a minor release before 1.0.
+   *
    * @generated from field: bbq.v1.CircuitState circuit_state = 10;
    */
   circuitState: CircuitState;
 
   /**
-   * When the circuit opened. Unset unless it is OPEN, HALF_OPEN or TIMED_OUT.
+   * When the circuit opened. Unset unless the circuit is OPEN, HALF_OPEN or TIMED_OUT.
+   *
+   * Unstable: may change in a minor release before 1.0.
    *
    * @generated from field: google.protobuf.Timestamp circuit_opened_at = 11;
    */
   circuitOpenedAt?: Timestamp | undefined;
 
   /**
-   * The number of fairness keys that have waiting messages and a turn of their own. Delayed messages count too.
-   * Beyond 128 with ready messages, or 384 in all, only keys at `max_in_flight_per_key` get one, so this is a lower
-   * bound on the keys that wait.
+   * The number of fairness keys that have waiting messages and a separate turn in the rotation. Delayed messages
+   * count too. Beyond 128 keys with ready messages, or 384 keys in all, only keys at `max_in_flight_per_key` get a
+   * separate turn, so this number is a lower bound.
    *
    * @generated from field: uint64 waiting_keys = 12;
    */
@@ -486,6 +451,49 @@ export type QueueStats = Message<"bbq.v1.QueueStats"> & {
  * Use `create(QueueStatsSchema)` to create a new message.
  */
 export const QueueStatsSchema: GenMessage<QueueStats> = /*@__PURE__*/
+  messageDesc(file_bbq_v1_queue, 4);
+
+/**
+ * Protects messages from an outage of a service that the handler depends on. After a run of failures the circuit
+ * opens: delivery stops, and failures use no attempts. After a pause the circuit is half-open, and delivers the next
+ * message as a probe. The ack of a probe closes the circuit, and the failure of a probe opens the circuit again.
+ *
+ * Unstable: may change in a minor release before 1.0.
+ *
+ * @generated from message bbq.v1.CircuitBreaker
+ */
+export type CircuitBreaker = Message<"bbq.v1.CircuitBreaker"> & {
+  /**
+   * The number of different messages that must fail in a row, without an ack in between: 1 to 10,000. Required. A
+   * failure is a nack, an expired lease or a processing timeout.
+   *
+   * @generated from field: uint32 failures = 1;
+   */
+  failures: number;
+
+  /**
+   * The longest pause between a failed probe and the next: 1 ms to 1 h. Pauses double from 100 ms up to this limit. A
+   * probe without a result is followed by another probe after this time, or after 5 s if longer. Default: 1 s.
+   *
+   * @generated from field: google.protobuf.Duration max_probe_interval = 2;
+   */
+  maxProbeInterval?: Duration | undefined;
+
+  /**
+   * The longest outage in which no message becomes a dead letter. After this long without an ack, the messages
+   * are taken to be at fault: delivery resumes and failures count again, until the next ack. 1 s to 30 days.
+   * Default: 1 h.
+   *
+   * @generated from field: google.protobuf.Duration max_open = 3;
+   */
+  maxOpen?: Duration | undefined;
+};
+
+/**
+ * Describes the message bbq.v1.CircuitBreaker.
+ * Use `create(CircuitBreakerSchema)` to create a new message.
+ */
+export const CircuitBreakerSchema: GenMessage<CircuitBreaker> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue, 5);
 
 /**
@@ -502,8 +510,8 @@ export enum Ordering {
   UNSPECIFIED = 0,
 
   /**
-   * No guarantee. Within a priority, messages go roughly in the order in which they became ready, unless they
-   * have fairness keys.
+   * No guarantee. Within a priority, messages without fairness keys are delivered roughly in the order of becoming
+   * ready.
    *
    * @generated from enum value: ORDERING_UNORDERED = 1;
    */
@@ -544,15 +552,15 @@ export enum DeliveryMode {
   UNSPECIFIED = 0,
 
   /**
-   * A message is redelivered until it is acked.
+   * A message is redelivered until acked.
    *
    * @generated from enum value: DELIVERY_MODE_AT_LEAST_ONCE = 1;
    */
   AT_LEAST_ONCE = 1,
 
   /**
-   * A message is never delivered again once its consumer may have started on it, and is lost if that fails. A stream
-   * must still ack or nack it to get the next. See also `Delivery.ack_first`.
+   * A message is never delivered again once a consumer may have started processing, and is lost if the processing
+   * fails. A stream must still ack or nack each message to get the next. See also `Delivery.ack_first`.
    *
    * @generated from enum value: DELIVERY_MODE_AT_MOST_ONCE = 2;
    */
@@ -614,15 +622,15 @@ export enum Overflow {
   UNSPECIFIED = 0,
 
   /**
-   * A publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL). Dead letters wait in their source queue.
+   * A publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL). Dead letters wait in the source queue.
    *
    * @generated from enum value: OVERFLOW_REJECT = 1;
    */
   REJECT = 1,
 
   /**
-   * New messages are always accepted. The oldest ready messages of the lowest priority are dropped to make
-   * room, but never more than came in, and never the only ready message. A redrive stops at the limit.
+   * New messages are always accepted. The oldest ready messages of the lowest priority are dropped to make room, but
+   * never more messages than were published, and never the only ready message. A redrive stops at the limit.
    *
    * @generated from enum value: OVERFLOW_DROP_OLDEST = 2;
    */
@@ -637,6 +645,8 @@ export const OverflowSchema: GenEnum<Overflow> = /*@__PURE__*/
 
 /**
  * The state of a queue's circuit breaker.
+ *
+ * Unstable: may change in a minor release before 1.0.
  *
  * @generated from enum bbq.v1.CircuitState
  */
@@ -663,8 +673,8 @@ export enum CircuitState {
   OPEN = 2,
 
   /**
-   * The circuit was open for `max_open`. Messages are delivered as usual, and the breaker does not act again
-   * before one is acked.
+   * The circuit was open for `max_open`. Messages are delivered as usual, and the breaker does not act again before a
+   * message is acked.
    *
    * @generated from enum value: CIRCUIT_STATE_TIMED_OUT = 3;
    */

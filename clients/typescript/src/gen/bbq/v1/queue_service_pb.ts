@@ -59,10 +59,10 @@ export type PublishRequest = Message<"bbq.v1.PublishRequest"> & {
   messages: Message$1[];
 
   /**
-   * Makes the publish idempotent: a random ID of at most 64 bytes that the producer generates at startup. A
-   * request with the same `producer_id` and `request_sequence` as an earlier one stores nothing and returns
-   * the original result. The server remembers a producer for 10 minutes after its last request. Empty
-   * disables this.
+   * Makes the publish idempotent: a random ID of at most 64 bytes that the producer generates at startup. A request
+   * with the same `producer_id` and `request_sequence` as an earlier request stores nothing and returns the original
+   * result. The server remembers a producer for 10 minutes after the producer's last request. Empty disables
+   * idempotence.
    *
    * @generated from field: string producer_id = 5;
    */
@@ -77,29 +77,29 @@ export type PublishRequest = Message<"bbq.v1.PublishRequest"> & {
   requestSequence: bigint;
 
   /**
-   * The lowest `request_sequence` that the producer is still waiting for or may retry. The server discards
-   * the results of earlier requests, and rejects their retries with SEQUENCE_TOO_OLD. Must be at most
-   * `request_sequence`, and less than 10,000 below it. 0 means 1.
+   * The lowest `request_sequence` that the producer is still waiting for or may retry. The server discards the
+   * results of earlier requests, and rejects retries of earlier requests with SEQUENCE_TOO_OLD. Must be at most
+   * `request_sequence`, and less than 10,000 below `request_sequence`. 0 means 1.
    *
    * @generated from field: uint64 first_unconfirmed_sequence = 7;
    */
   firstUnconfirmedSequence: bigint;
 
   /**
-   * If true, each message is stored or refused as if it had been published alone, and a refusal is in its
-   * result's `error`. A refused message also refuses the later ones with its `ordering_key`. The call itself
-   * fails only for a reason that applies to every message. A retry with the same `request_sequence` returns
-   * the same refusals. If a topic's messages would make too many copies for one call, the last ones get
-   * BATCH_FULL; send them again in a new request. Not allowed in a transaction.
+   * If true, each message is stored or refused separately, and `PublishResult.error` reports a refusal. After a
+   * refusal, later messages with the same `ordering_key` are refused too. The whole call fails only for a reason that
+   * applies to every message. A retry with the same `request_sequence` returns the same refusals. If a topic's
+   * messages would make too many copies for one call, the last messages get BATCH_FULL; send these messages again in
+   * a new request. Not allowed in a transaction.
    *
    * @generated from field: bool independent = 8;
    */
   independent: boolean;
 
   /**
-   * If true, the first refused message also refuses all later ones, with EARLIER_MESSAGE_REFUSED or, after
-   * BATCH_FULL, with BATCH_FULL. The stored messages are then a prefix of the request, so an ordered queue gets
-   * no gap. Requires `independent`.
+   * If true, all messages after the first refused message are refused too, with EARLIER_MESSAGE_REFUSED or, after
+   * BATCH_FULL, with BATCH_FULL. The stored messages are then a prefix of the request, so an ordered queue gets no
+   * gap. Requires `independent`.
    *
    * @generated from field: bool stop_at_refusal = 9;
    */
@@ -146,8 +146,8 @@ export type PublishResult = Message<"bbq.v1.PublishResult"> & {
   sequence: bigint;
 
   /**
-   * True if the message was not stored, because its `deduplication_id` was already known, or an unfinished
-   * message with its `id` was kept. `sequence` is then that of the original.
+   * True if the message was not stored, because its `deduplication_id` was already known, or an unfinished message
+   * with the same `id` was kept. `sequence` is then the original message's sequence number.
    *
    * @generated from field: bool duplicate = 2;
    */
@@ -176,7 +176,7 @@ export const PublishResultSchema: GenMessage<PublishResult> = /*@__PURE__*/
   messageDesc(file_bbq_v1_queue_service, 2);
 
 /**
- * The reason why one message was refused: the error that a publish of it alone would have had.
+ * The reason why a message was refused. A publish of only this message would have failed with the same error.
  *
  * @generated from message bbq.v1.PublishError
  */
@@ -257,24 +257,24 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
   queue: string;
 
   /**
-   * The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`). 0
-   * means `concurrency`, or 1 if that is 0 too. `QueueSettings.max_in_flight` limits all consumers together.
+   * The maximum number of unsettled messages on this stream: at most 10,000 (`limits.in_flight_messages`). 0 means
+   * `concurrency`, or 1 if `concurrency` is 0 too. `QueueSettings.max_in_flight` limits all consumers together.
    *
    * @generated from field: uint32 max_in_flight = 2;
    */
   maxInFlight: number;
 
   /**
-   * The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB. 0 means 16 MiB. A
-   * single message is always allowed, whatever its size.
+   * The maximum size of the unsettled messages on this stream, in bytes: at most 256 MiB. 0 means 16 MiB. A single
+   * message is always allowed, however large.
    *
    * @generated from field: uint64 max_in_flight_bytes = 3;
    */
   maxInFlightBytes: bigint;
 
   /**
-   * The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`. If that is unset too, it is
-   * 30 s with a `session`, and otherwise the queue's `processing_timeout` or 30 minutes.
+   * The duration of each lease: 1 s to 12 h. Unset means the queue's `lease_duration`. If the queue sets none, a
+   * lease lasts 30 s with a `session`, and otherwise the queue's `processing_timeout` or 30 minutes.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 4;
    */
@@ -288,53 +288,53 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
   consumerName: string;
 
   /**
-   * The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer
-   * receives the next message of the queue or key only after it has settled the previous one. In a queue with
-   * a `processing_timeout`, a `rate_limit` or a `max_in_flight` of its own, it holds at most this many messages,
-   * so that each starts when it is delivered.
+   * The number of messages that the consumer processes in parallel. In a FIFO or BY_KEY queue, the consumer receives
+   * the next message of the queue or key only after settling the previous message. If the queue has a
+   * `processing_timeout`, `rate_limit` or `max_in_flight`, the consumer holds at most `concurrency` messages, so that
+   * each message starts on delivery.
    *
-   * 0 means that the consumer itself processes ordered messages sequentially.
+   * 0 means that the consumer is responsible for processing ordered messages sequentially.
    *
    * @generated from field: uint32 concurrency = 6;
    */
   concurrency: number;
 
   /**
-   * A random ID of at most 64 bytes that the consumer generates at startup. The session owns the leases, and
-   * a new stream with the same session takes them over. Until then they last:
+   * A random ID of at most 64 bytes that the consumer generates at startup. The session owns the leases, and a new
+   * stream with the same session takes over the leases. While the session has no stream, the leases last:
    *
    * - `broker.session_reconnect_ms` (3 s), if the stream was cancelled or its connection closed;
    * - `broker.session_grace_ms` (15 s), if the server ended the stream, restarted or changed its leader;
    * - until they expire, if the connection fell silent.
    *
-   * A worker of several queues uses one session for all, so that its crash is judged as one event. Empty means no
-   * session.
+   * A worker of several queues uses the same session for all queues, so that a crash of the worker counts once. Empty
+   * means no session.
    *
    * @generated from field: string session = 7;
    */
   session: string;
 
   /**
-   * Requires `session`. The receipts from earlier streams that the consumer still holds: at most 10,000. It
-   * keeps these leases, even expired ones, unless their messages were leased again. The session's other
-   * messages are requeued immediately, without counting an attempt.
+   * Requires `session`. The receipts from earlier streams that the consumer still holds: at most 10,000. The consumer
+   * keeps these leases, even after expiry, unless the messages were leased again. The session's other messages are
+   * requeued immediately, without counting an attempt.
    *
    * @generated from field: repeated string receipts = 8;
    */
   receipts: string[];
 
   /**
-   * The number of messages that the server may send beyond `max_in_flight` while the consumer settles quickly. It
-   * sends enough to cover the round trip and about 15 ms of work, and only when no other consumer has room within
-   * its `max_in_flight`. See also `SubscribeResponse.recall`. The sum is cut to `limits.in_flight_messages`. 0
-   * means none.
+   * The number of messages that the server may send beyond `max_in_flight` while the consumer settles quickly. The
+   * server sends enough messages to cover the round trip and about 15 ms of work, and only when no other consumer has
+   * room within `max_in_flight`. See also `SubscribeResponse.recall`. The sum of both fields is capped at
+   * `limits.in_flight_messages`. 0 means none.
    *
    * @generated from field: uint32 max_prefetch = 9;
    */
   maxPrefetch: number;
 
   /**
-   * Requires `session`. Set by a consumer that calls Heartbeat. Its stream begins with a response without
+   * Requires `session`. Set by a consumer that calls Heartbeat. The stream then begins with a response without
    * deliveries. LEAVING is not allowed here.
    *
    * @generated from field: bbq.v1.WorkerStatus status = 10;
@@ -363,8 +363,8 @@ export type WorkerStatus = Message<"bbq.v1.WorkerStatus"> & {
   state: WorkerState;
 
   /**
-   * The number of this queue's handlers that still run although their lease has ended. It is subtracted from
-   * `max_in_flight`.
+   * The number of this queue's handlers that still run although the lease has ended. The server subtracts this number
+   * from `max_in_flight`.
    *
    * @generated from field: uint32 busy_slots = 2;
    */
@@ -386,14 +386,14 @@ export const WorkerStatusSchema: GenMessage<WorkerStatus> = /*@__PURE__*/
  */
 export type SubscribeResponse = Message<"bbq.v1.SubscribeResponse"> & {
   /**
-   * New deliveries. Their encoded size is below 4 MiB, unless `limits.message_bytes` was raised.
+   * New deliveries. The encoded size is below 4 MiB, unless `limits.message_bytes` was raised.
    *
    * @generated from field: repeated bbq.v1.Delivery deliveries = 1;
    */
   deliveries: Delivery[];
 
   /**
-   * Unsettled deliveries whose lease the consumer has lost. It should stop processing them.
+   * Unsettled deliveries whose lease the consumer has lost. The consumer should stop processing these messages.
    *
    * @generated from field: repeated bbq.v1.ReceiptFailure lost = 2;
    */
@@ -408,16 +408,16 @@ export type SubscribeResponse = Message<"bbq.v1.SubscribeResponse"> & {
   number: bigint;
 
   /**
-   * If true, messages have waited about 50 ms for a slot. The consumer should nack as UNSTARTED all that it
-   * has not started. Sent only to a stream that was opened with `status`.
+   * If true, messages have waited about 50 ms for a slot. The consumer should nack all unstarted messages with
+   * UNSTARTED. Sent only to a stream that was opened with `status`.
    *
    * @generated from field: bool recall = 4;
    */
   recall: boolean;
 
   /**
-   * The receipts of messages for which CancelMessage was called. The consumer keeps their leases, and should stop
-   * processing them and settle: an ack still counts, and any nack ends them as cancelled.
+   * The receipts of messages for which CancelMessage was called. The consumer keeps the leases, and should stop
+   * processing and settle the messages. An ack still counts, and any nack ends a message as cancelled.
    *
    * @generated from field: repeated string cancelled = 5;
    */
@@ -450,8 +450,8 @@ export type HeartbeatRequest = Message<"bbq.v1.HeartbeatRequest"> & {
   session: string;
 
   /**
-   * Increases with each heartbeat of the session. The server ignores the `status` of a heartbeat that a later one
-   * has overtaken, unless it is LEAVING.
+   * Increases with each heartbeat of the session. The server ignores the `status` of a heartbeat that arrives after a
+   * later heartbeat, unless the state is LEAVING.
    *
    * @generated from field: uint64 number = 3;
    */
@@ -465,7 +465,7 @@ export type HeartbeatRequest = Message<"bbq.v1.HeartbeatRequest"> & {
   status?: WorkerStatus | undefined;
 
   /**
-   * The latest `SubscribeResponse.number` other than 0 that the current stream has brought, or 0.
+   * The latest `SubscribeResponse.number` other than 0 received on the current stream, or 0.
    *
    * @generated from field: uint64 last_response = 5;
    */
@@ -479,14 +479,14 @@ export type HeartbeatRequest = Message<"bbq.v1.HeartbeatRequest"> & {
   acks: string[];
 
   /**
-   * At most 1,000 nacks. Their `queue` and `leave` are ignored.
+   * At most 1,000 nacks. The fields `queue` and `leave` of each nack are ignored.
    *
    * @generated from field: repeated bbq.v1.NackRequest nacks = 7;
    */
   nacks: NackRequest[];
 
   /**
-   * Set to renew leases, at the latest after `HeartbeatResponse.renew_after`, even if the worker holds none.
+   * Set to renew leases, at the latest after `HeartbeatResponse.renew_after`, even if the worker holds no lease.
    *
    * @generated from field: bbq.v1.Renewal renewal = 8;
    */
@@ -500,7 +500,7 @@ export type HeartbeatRequest = Message<"bbq.v1.HeartbeatRequest"> & {
   results: { [key: string]: Uint8Array };
 
   /**
-   * By receipt, the progress of running messages; see `ExtendRequest.progress`. A larger one is ignored.
+   * By receipt, the progress of running messages; see `ExtendRequest.progress`. Progress above 1 KiB is ignored.
    *
    * @generated from field: map<string, bytes> progress = 10;
    */
@@ -515,8 +515,8 @@ export const HeartbeatRequestSchema: GenMessage<HeartbeatRequest> = /*@__PURE__*
   messageDesc(file_bbq_v1_queue_service, 8);
 
 /**
- * Renews the leases that a worker holds, and those of the deliveries after `last_response`, which are still on
- * their way to it. No lease is shortened.
+ * Renews the leases that a worker holds, and the leases of the deliveries after `last_response`, which are still in
+ * transit. No lease is shortened.
  *
  * @generated from message bbq.v1.Renewal
  */
@@ -548,15 +548,15 @@ export const RenewalSchema: GenMessage<Renewal> = /*@__PURE__*/
  */
 export type HeartbeatResponse = Message<"bbq.v1.HeartbeatResponse"> & {
   /**
-   * The receipts that had no effect. All others succeeded.
+   * The receipts that had no effect. All other receipts succeeded.
    *
    * @generated from field: repeated bbq.v1.ReceiptFailure failures = 1;
    */
   failures: ReceiptFailure[];
 
   /**
-   * How long the renewed leases last, and those of later deliveries. Measure it from the sending of the request.
-   * Set if the request had a `renewal`.
+   * The duration of the renewed leases, and of the leases of later deliveries, measured from when the request was
+   * sent. Set if the request had a `renewal`.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 2;
    */
@@ -571,7 +571,7 @@ export type HeartbeatResponse = Message<"bbq.v1.HeartbeatResponse"> & {
   renewAfter?: Duration | undefined;
 
   /**
-   * Those receipts of the `renewal` whose messages are to be cancelled; see `SubscribeResponse.cancelled`.
+   * The receipts in `renewal` whose messages are being cancelled; see `SubscribeResponse.cancelled`.
    *
    * @generated from field: repeated string cancelled = 4;
    */
@@ -671,7 +671,7 @@ export type AckRequest = Message<"bbq.v1.AckRequest"> & {
   receipts: string[];
 
   /**
-   * By receipt, the results for GetMessage: at most 16 KiB each. An ack never fails over its result; see
+   * By receipt, the results for GetMessage: at most 16 KiB each. An ack never fails because of a result; see
    * `MessageStatus.result_dropped`. The result of a message without an `id` is ignored.
    *
    * @generated from field: map<string, bytes> results = 3;
@@ -679,19 +679,21 @@ export type AckRequest = Message<"bbq.v1.AckRequest"> & {
   results: { [key: string]: Uint8Array };
 
   /**
-   * Deletes a message even if it has been delivered again since its receipt was issued, as Amazon SQS does. By
-   * default, such a receipt fails as SUPERSEDED. It still does in an ordered or AT_MOST_ONCE queue, and if a restart
-   * or an election lies between the two deliveries. Not allowed with `results`, or in Transact.
+   * Deletes a message even if the message has been delivered again since the receipt was issued, as Amazon SQS does.
+   * By default, such a receipt fails as SUPERSEDED. Even with `any_attempt`, the receipt fails in an ordered or
+   * AT_MOST_ONCE queue, and if a restart or an election lies between the two deliveries. Not allowed with `results`,
+   * or in Transact.
    *
    * @generated from field: bool any_attempt = 4;
    */
   anyAttempt: boolean;
 
   /**
-   * Ends the deliveries to each stream that holds one of the receipts, before their slots are free. Such a stream
-   * ends with OK once it holds nothing. Set it when a worker shuts down, or this ack brings it the next message. It
-   * has no effect on a receipt from Receive, one whose stream has ended, or one that a later attempt has replaced.
-   * In Transact, it holds even if the transaction fails. Default: false.
+   * Stops deliveries to each stream that holds any of the receipts, before the ack frees a slot. The stream ends with
+   * OK when all its messages are settled. Set `leave` when a worker shuts down; otherwise this ack makes the server
+   * deliver the next message. `leave` has no effect if the receipt is from Receive, if the receipt's stream has
+   * ended, or if a later attempt has replaced the receipt. In Transact, `leave` applies even if the transaction
+   * fails. Default: false.
    *
    * @generated from field: bool leave = 5;
    */
@@ -710,7 +712,7 @@ export const AckRequestSchema: GenMessage<AckRequest> = /*@__PURE__*/
  */
 export type AckResponse = Message<"bbq.v1.AckResponse"> & {
   /**
-   * The receipts that had no effect. All others succeeded.
+   * The receipts that had no effect. All other receipts succeeded.
    *
    * @generated from field: repeated bbq.v1.ReceiptFailure failures = 1;
    */
@@ -759,8 +761,8 @@ export type NackRequest = Message<"bbq.v1.NackRequest"> & {
   action: NackAction;
 
   /**
-   * The reason why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. It is shown as the
-   * message's last failure, and stored with a dead letter. Ignored with SNOOZE and UNSTARTED.
+   * The reason why the attempt failed; cut to 1 KiB, or shorter while memory or disk space is low. The reason is
+   * shown as the message's last failure, and stored with a dead letter. Ignored with SNOOZE and UNSTARTED.
    *
    * @generated from field: string reason = 5;
    */
@@ -786,7 +788,7 @@ export const NackRequestSchema: GenMessage<NackRequest> = /*@__PURE__*/
  */
 export type NackResponse = Message<"bbq.v1.NackResponse"> & {
   /**
-   * The receipts that had no effect. All others succeeded.
+   * The receipts that had no effect. All other receipts succeeded.
    *
    * @generated from field: repeated bbq.v1.ReceiptFailure failures = 1;
    */
@@ -819,17 +821,17 @@ export type ExtendRequest = Message<"bbq.v1.ExtendRequest"> & {
   receipts: string[];
 
   /**
-   * The new duration of each lease, measured from now, clamped to the range from 1 s to 12 h. Unset means the
-   * queue's `lease_duration`. If that is unset too, it is 30 s, or the lease's original length for a stream without
-   * a session. A lease never outlasts the queue's `processing_timeout`.
+   * The new duration of each lease, measured from now, clamped to the range from 1 s to 12 h. Unset means the queue's
+   * `lease_duration`. If the queue sets none, the duration is 30 s, or the lease's original length for a stream
+   * without a session. A lease never outlasts the queue's `processing_timeout`.
    *
    * @generated from field: google.protobuf.Duration lease_duration = 3;
    */
   leaseDuration?: Duration | undefined;
 
   /**
-   * By receipt, the progress for GetMessage: at most 1 KiB each. Only the latest is kept, in memory. The progress
-   * of a message without an `id` is ignored.
+   * By receipt, the progress for GetMessage: at most 1 KiB each. Only the latest progress is kept, in memory. The
+   * progress of a message without an `id` is ignored.
    *
    * @generated from field: map<string, bytes> progress = 4;
    */
@@ -848,7 +850,7 @@ export const ExtendRequestSchema: GenMessage<ExtendRequest> = /*@__PURE__*/
  */
 export type ExtendResponse = Message<"bbq.v1.ExtendResponse"> & {
   /**
-   * The receipts that had no effect. All others succeeded.
+   * The receipts that had no effect. All other receipts succeeded.
    *
    * @generated from field: repeated bbq.v1.ReceiptFailure failures = 1;
    */
@@ -874,7 +876,7 @@ export const ExtendResponseSchema: GenMessage<ExtendResponse> = /*@__PURE__*/
  */
 export type TransactRequest = Message<"bbq.v1.TransactRequest"> & {
   /**
-   * The messages to ack. One stale receipt aborts the transaction, even if its message has already been
+   * The messages to ack. One stale receipt aborts the transaction, even if the receipt's message has already been
    * acked.
    *
    * @generated from field: repeated bbq.v1.AckRequest acks = 1;
@@ -957,7 +959,7 @@ export type GetMessageRequest = Message<"bbq.v1.GetMessageRequest"> & {
   id: string;
 
   /**
-   * How long to wait for the message to finish: at most 60 s. After that, the response has its current state.
+   * How long to wait for the message to finish: at most 60 s. When the wait ends, the response has the current state.
    * Unset, zero or negative returns immediately.
    *
    * @generated from field: google.protobuf.Duration wait = 3;
@@ -965,14 +967,15 @@ export type GetMessageRequest = Message<"bbq.v1.GetMessageRequest"> & {
   wait?: Duration | undefined;
 
   /**
-   * If not 0, the wait also ends as soon as `MessageStatus.version` differs from this, for example by a progress.
+   * If not 0, the wait also ends as soon as `MessageStatus.version` differs from this value, for example after a
+   * progress report.
    *
    * @generated from field: fixed64 version = 4;
    */
   version: bigint;
 
   /**
-   * Also returns the message itself. Default: false.
+   * Also returns the message's body and attributes. Default: false.
    *
    * @generated from field: bool include_message = 5;
    */
@@ -998,31 +1001,31 @@ export type GetMessageResponse = Message<"bbq.v1.GetMessageResponse"> & {
   status?: MessageStatus | undefined;
 
   /**
-   * Set if the call could not wait, because too many of the token or the connection (500) already do, or because
-   * a node stops or hands over its leadership. Pause this long before the next call.
+   * Set if the call could not wait, because too many calls of the token or the connection (500) are already waiting,
+   * or because a node stops or hands over its leadership. Pause this long before the next call.
    *
    * @generated from field: google.protobuf.Duration retry_after = 2;
    */
   retryAfter?: Duration | undefined;
 
   /**
-   * The message, with `include_message` and while it exists: in its queue, or as a dead letter. The attributes that
-   * the server has added are left out unless the caller may manage the queue.
+   * Set with `include_message`, while the message exists in its queue or as a dead letter. The attributes that the
+   * server has added are left out unless the caller may manage the queue.
    *
    * @generated from field: bbq.v1.Message message = 3;
    */
   message?: Message$1 | undefined;
 
   /**
-   * The queue that holds the dead letter of a DEAD message: its own queue, until it has moved. Empty if there is
-   * none, or the caller may not see it.
+   * The queue that holds the dead letter of a DEAD message. Until the dead letter has moved, this is the source
+   * queue. Empty if there is no dead letter, or the caller may not see the queue.
    *
    * @generated from field: string dead_letter_queue = 4;
    */
   deadLetterQueue: string;
 
   /**
-   * The dead letter's sequence number in `dead_letter_queue`, for RedriveMessages. 0 if that is empty.
+   * The dead letter's sequence number in `dead_letter_queue`, for RedriveMessages. 0 if `dead_letter_queue` is empty.
    *
    * @generated from field: uint64 dead_letter_sequence = 5;
    */
@@ -1102,22 +1105,22 @@ export enum WorkerState {
   UNSPECIFIED = 0,
 
   /**
-   * It takes new messages.
+   * The worker takes new messages.
    *
    * @generated from enum value: WORKER_STATE_WORKING = 1;
    */
   WORKING = 1,
 
   /**
-   * It keeps its leases, and gets no new messages on this stream.
+   * The worker keeps its leases, and gets no new messages on this stream.
    *
    * @generated from enum value: WORKER_STATE_DRAINING = 2;
    */
   DRAINING = 2,
 
   /**
-   * It ends its session. Its remaining messages are ready at once, no attempt is counted, and its stream ends
-   * with OK.
+   * The worker ends its session. The remaining messages become ready immediately, no attempt is counted, and the
+   * stream ends with OK.
    *
    * @generated from enum value: WORKER_STATE_LEAVING = 3;
    */
@@ -1131,7 +1134,7 @@ export const WorkerStateSchema: GenEnum<WorkerState> = /*@__PURE__*/
   enumDesc(file_bbq_v1_queue_service, 0);
 
 /**
- * The action that a nack applies to its messages.
+ * The action that a nack applies to the messages.
  *
  * @generated from enum bbq.v1.NackAction
  */
@@ -1144,30 +1147,30 @@ export enum NackAction {
   UNSPECIFIED = 0,
 
   /**
-   * The attempt has failed. The messages come back after `delay`, if they have attempts left.
+   * The attempt has failed. The messages are delivered again after `delay`, if attempts are left.
    *
    * @generated from enum value: NACK_ACTION_RETRY = 1;
    */
   RETRY = 1,
 
   /**
-   * The messages are dead-lettered, even if they have attempts left.
+   * The messages are dead-lettered, even if attempts are left.
    *
    * @generated from enum value: NACK_ACTION_DEAD_LETTER = 2;
    */
   DEAD_LETTER = 2,
 
   /**
-   * The messages did not fail, but cannot be processed yet. They come back after `delay`, and the attempt is not
-   * counted.
+   * The messages did not fail, but cannot be processed yet. The messages are delivered again after `delay`, and the
+   * attempt is not counted.
    *
    * @generated from enum value: NACK_ACTION_SNOOZE = 3;
    */
   SNOOZE = 3,
 
   /**
-   * The consumer has not started to process the messages. They are ready immediately, and the attempt is not
-   * counted.
+   * The consumer has not started to process the messages. The messages become ready immediately, and the attempt is
+   * not counted.
    *
    * @generated from enum value: NACK_ACTION_UNSTARTED = 4;
    */
@@ -1194,15 +1197,15 @@ export enum CancelResult {
   UNSPECIFIED = 0,
 
   /**
-   * The message is cancelled, by this call or an earlier one, and will not be delivered.
+   * The message is cancelled, by this call or an earlier call, and will not be delivered.
    *
    * @generated from enum value: CANCEL_RESULT_CANCELLED = 1;
    */
   CANCELLED = 1,
 
   /**
-   * A message with the ID is running. Its consumer is asked to stop, and it gets no further attempt. It can still
-   * succeed.
+   * A message with the ID is running. The consumer is asked to stop, and the message gets no further attempt. The
+   * running attempt can still succeed.
    *
    * @generated from enum value: CANCEL_RESULT_REQUESTED = 2;
    */
@@ -1232,9 +1235,9 @@ export const CancelResultSchema: GenEnum<CancelResult> = /*@__PURE__*/
  */
 export const QueueService: GenService<{
   /**
-   * Stores messages in order, and atomically unless they are `independent`. The response confirms that they
-   * are as durable as the queue's `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a quota
-   * or the disk is full.
+   * Stores messages in order, and atomically unless the request is `independent`. The response confirms that the
+   * messages are as durable as the queue's `durability` specifies. Fails with RESOURCE_EXHAUSTED if the queue, a
+   * quota or the disk is full.
    *
    * @generated from rpc bbq.v1.QueueService.Publish
    */
@@ -1244,10 +1247,11 @@ export const QueueService: GenService<{
     output: typeof PublishResponseSchema;
   },
   /**
-   * Streams leased messages, by default one at a time: ack or nack each to get the next. Without a `session`, the
-   * open stream keeps its leases. If it is cancelled, or its connection dies, their messages are requeued at once,
-   * and that counts as a crash. If the server ends it, as at a restart, they last for `broker.session_grace_ms`
-   * (15 s) and can still be settled. To stop cleanly, set `AckRequest.leave`. See docs/reference/protocol.md.
+   * Streams leased messages, by default one at a time: ack or nack each message to get the next. Without a `session`,
+   * the open stream keeps its leases. If the stream is cancelled or the connection dies, the messages are requeued
+   * immediately, and the server counts a crash. If the server ends the stream, as at a restart, the leases last for
+   * `broker.session_grace_ms` (15 s) and can still be settled. To stop cleanly, set `AckRequest.leave`. See
+   * docs/reference/protocol.md.
    *
    * @generated from rpc bbq.v1.QueueService.Subscribe
    */
@@ -1257,8 +1261,8 @@ export const QueueService: GenService<{
     output: typeof SubscribeResponseSchema;
   },
   /**
-   * Long-polls for messages. Their leases are not tied to the connection; they last until they are settled or
-   * expire.
+   * Long-polls for messages. The leases are not tied to the connection: each lease lasts until the message is settled
+   * or the lease expires.
    *
    * @generated from rpc bbq.v1.QueueService.Receive
    */
@@ -1268,7 +1272,7 @@ export const QueueService: GenService<{
     output: typeof ReceiveResponseSchema;
   },
   /**
-   * Acknowledges messages, which removes them from the queue.
+   * Acknowledges messages, and deletes the messages from the queue.
    *
    * @generated from rpc bbq.v1.QueueService.Ack
    */
@@ -1278,7 +1282,7 @@ export const QueueService: GenService<{
     output: typeof AckResponseSchema;
   },
   /**
-   * Returns messages to the queue for another attempt, snoozes them, or dead-letters them.
+   * Retries, snoozes or dead-letters messages, or gives back unstarted messages; see `NackAction`.
    *
    * @generated from rpc bbq.v1.QueueService.Nack
    */
@@ -1299,10 +1303,10 @@ export const QueueService: GenService<{
     output: typeof ExtendResponseSchema;
   },
   /**
-   * A worker's one call beside its Subscribe stream: it settles messages, renews leases and reports how much
-   * the worker can take. Optional; Ack, Nack and Extend do the same for simple consumers. A session repeats a
-   * heartbeat until it is answered. Of its heartbeats in flight, only one may have a `renewal` or `progress`. The
-   * call works while the session has no stream.
+   * Settles messages, renews leases and reports the worker's capacity in a single call, beside a Subscribe stream.
+   * Optional; Ack, Nack and Extend do the same for simple consumers. Repeat a heartbeat until the server answers.
+   * Only one heartbeat in flight per session may have a `renewal` or `progress`. Heartbeat also works while the
+   * session has no stream.
    *
    * @generated from rpc bbq.v1.QueueService.Heartbeat
    */
@@ -1312,9 +1316,9 @@ export const QueueService: GenService<{
     output: typeof HeartbeatResponseSchema;
   },
   /**
-   * Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED
-   * (STALE_RECEIPT) if any receipt is no longer valid. If it has acks and a queue, a quota or the disk is
-   * full, the error has a `RetryInfo`: wait and retry instead of nacking.
+   * Acks and publishes atomically across the queues and topics of one namespace. Fails with ABORTED (STALE_RECEIPT)
+   * if any receipt is no longer valid. If the transaction has acks, and a queue, a quota or the disk is full, the
+   * error has a `RetryInfo`: wait and retry instead of nacking.
    *
    * @generated from rpc bbq.v1.QueueService.Transact
    */
@@ -1324,10 +1328,11 @@ export const QueueService: GenService<{
     output: typeof TransactResponseSchema;
   },
   /**
-   * Returns the state or outcome of the newest message with an ID, and can wait for it to finish or change. Fails
-   * with NOT_FOUND (MESSAGE_NOT_FOUND) if the ID is unknown, or its outcome is older than the queue's
-   * `outcome_retention`. The token name that published the message needs PUBLISH, and any other MANAGE. If the newest
-   * message is gone while an older one still runs, the state is RUNNING until that one has ended.
+   * Returns the state or outcome of the newest message with an ID, and can wait for the message to finish or change.
+   * Fails with NOT_FOUND (MESSAGE_NOT_FOUND) if the ID is unknown, or the outcome is older than the queue's
+   * `outcome_retention`. The token name that published the message needs PUBLISH, and any other token name needs
+   * MANAGE. If the newest message is gone while an older message with the ID still runs, the state is RUNNING until
+   * the older message ends.
    *
    * @generated from rpc bbq.v1.QueueService.GetMessage
    */
@@ -1337,8 +1342,8 @@ export const QueueService: GenService<{
     output: typeof GetMessageResponseSchema;
   },
   /**
-   * Removes a waiting message by its ID, or asks the consumer of a running one to stop. Errors and permissions are
-   * those of GetMessage.
+   * Removes a waiting message by ID, or asks the consumer of a running message to stop. Errors and permissions are
+   * the same as for GetMessage.
    *
    * @generated from rpc bbq.v1.QueueService.CancelMessage
    */
