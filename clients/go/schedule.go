@@ -1,6 +1,6 @@
 package bbq
 
-// Schedules, which publish a message at the times of a cron expression. See docs/reference/schedules.md.
+// Schedules, which publish a message at the times of a cron expression, or at an interval. See docs/reference/schedules.md.
 
 import (
 	"context"

@@ -105,7 +105,7 @@ export class Schedules extends Listing {
     ];
     return super.template(
       (schedules) => table("Schedules", columns, schedules, ({ name }) => name),
-      "There are no schedules. A schedule publishes a message at the times of a cron expression.",
+      "There are no schedules. A schedule publishes a message at the times of a cron expression, or at an interval.",
     );
   }
 

@@ -1,4 +1,4 @@
-//! Schedules: the server publishes a message at the times of a cron expression.
+//! Schedules: the server publishes a message at the times of a cron expression, or at an interval.
 //!
 //! Every call on a schedule needs the MANAGE permission on its queue. All but `run_schedule` are retried
 //! after a lost connection.

@@ -53,7 +53,7 @@ pub enum ClientCommand {
     /// Create, list, delete, bind and unbind topics
     #[command(subcommand)]
     Topic(topic::TopicCommand),
-    /// Publish a message at the times of a cron expression
+    /// Publish a message at the times of a cron expression, or at an interval
     #[command(subcommand)]
     Schedule(schedule::ScheduleCommand),
     /// Publish messages to a queue or a topic
