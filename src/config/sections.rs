@@ -99,7 +99,7 @@ pub struct ClusterSection {
     /// without `peers` admits every server that has the secret, and refuses to start on an empty data directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_file: Option<PathBuf>,
-    /// Create a new cluster if none of the `peers` belongs to a cluster. Set `bootstrap` to false once the cluster
+    /// Creates a new cluster if none of the `peers` belongs to a cluster. Set `bootstrap` to false once the cluster
     /// exists, so that the loss of all disks causes an outage instead of a new, empty cluster. Default: true.
     pub bootstrap: bool,
     /// Keeps the cluster version from rising above this number, so that the previous release can still run. The
