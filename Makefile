@@ -223,7 +223,9 @@ profile: ## Record the profile with which `make release` optimises, in tools/pro
 release: $(PUBLISHED_BINARY) ## The binary for production, target/packages/bbq: with LTO and PGO, with SBOM and checksums; needs Python with pip, and curl
 	$(STEP) 'SBOM, checksums' tools/checksums
 
-long-runs: $(PUBLISHED_BINARY) ## Do and record each long run that the binary of `make release` has not passed; RUNS='sim soak' for some; needs BBQ_PREVIOUS_BINARY and BBQ_PREVIOUS_CHECKOUT
+long-runs: ## Do and record each long run that the binary of `make release` has not passed; RUNS='sim soak' for some; needs BBQ_PREVIOUS_BINARY and BBQ_PREVIOUS_CHECKOUT
+	@tools/release --check
+	@$(MAKE) $(PUBLISHED_BINARY)
 	@tools/long-runs run $(PUBLISHED_BINARY) $(RUNS)
 
 packages: $(PUBLISHED_BINARY) client-packages ## Pack the binary of `make release`, and build the clients' packages, in target/packages; needs Linux, readelf and dpkg-deb
