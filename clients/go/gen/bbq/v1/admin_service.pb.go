@@ -2147,7 +2147,7 @@ type RedriveMessagesResponse struct {
 	Missing []uint64 `protobuf:"varint,3,rep,packed,name=missing,proto3" json:"missing,omitempty"`
 	// The selected messages that this call left unchanged, with one entry per reason.
 	Skipped []*SkippedMessages `protobuf:"bytes,4,rep,name=skipped,proto3" json:"skipped,omitempty"`
-	// The number of failed messages that were still in the source queue, and whose backoff this call ended.
+	// The number of retrying messages whose backoff this call ended.
 	Promoted uint64 `protobuf:"varint,5,opt,name=promoted,proto3" json:"promoted,omitempty"`
 	// The queue that this call scanned last. Empty if the scan reached a dead-letter queue that does not exist yet.
 	Queue string `protobuf:"bytes,6,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -2990,7 +2990,8 @@ func (x *ScheduleSpec) GetPaused() bool {
 	return false
 }
 
-// A schedule, which publishes a message at the times of a cron expression. Each time fires at most once.
+// A schedule, which publishes a message at the times of a cron expression, or at an interval. Each time fires at most
+// once.
 type Schedule struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The schedule name, in the same format as a queue name.
@@ -3812,8 +3813,8 @@ type Token struct {
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	// The client certificate identity that the token applies to; empty for a token with a secret.
 	CertificateName string `protobuf:"bytes,6,opt,name=certificate_name,json=certificateName,proto3" json:"certificate_name,omitempty"`
-	// When a call last used the token; unset if the token is unused. After a crash, this time can be up to an hour out
-	// of date.
+	// When a call last used the token; unset if no call has used the token. After a crash, this time can be up to an
+	// hour out of date.
 	LastUsedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=last_used_at,json=lastUsedAt,proto3" json:"last_used_at,omitempty"`
 	// Set if the token is an access key for the SQS endpoint.
 	Sqs           *SqsAccess `protobuf:"bytes,8,opt,name=sqs,proto3" json:"sqs,omitempty"`

@@ -103,7 +103,7 @@ const (
 	JobState_JOB_STATE_EXPIRED JobState = 8
 	// Removed by a purge, a deletion, a move to another queue or DROP_OLDEST; see `MessageStatus.drop_reason`.
 	JobState_JOB_STATE_DROPPED JobState = 9
-	// A newer message with the same ID replaced the message. GetMessage reports this state only if the newer message
+	// A newer message with the same ID replaced this message. GetMessage reports this state only if the newer message
 	// was removed while the older message was running, and the older message then failed.
 	JobState_JOB_STATE_REPLACED JobState = 10
 )
@@ -323,15 +323,15 @@ type Message struct {
 	// disables deduplication. A queue without a window rejects an ID with DEDUPLICATION_DISABLED. The server forgets
 	// the ID if the message is purged, deleted, dropped or discarded, or expires.
 	DeduplicationId string `protobuf:"bytes,7,opt,name=deduplication_id,json=deduplicationId,proto3" json:"deduplication_id,omitempty"`
-	// In an UNORDERED queue, a key with many waiting messages does not delay keys with few messages. Messages of the
-	// light keys may be delivered in publish order. Typically a tenant or customer ID; see also
+	// In an UNORDERED queue, a key with many waiting messages does not delay keys with few messages. Among the keys
+	// with few messages, delivery may follow the publish order. Typically a tenant or customer ID; see also
 	// `QueueSettings.max_in_flight_per_key`. At most 256 bytes. FIFO and BY_KEY queues reject a key with
 	// FAIRNESS_KEY_NOT_SUPPORTED, and ignore the field if the message comes through a topic.
 	FairnessKey string `protobuf:"bytes,8,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
 	// Names the message within its queue, for GetMessage and CancelMessage: at most 256 bytes. Optional. The message
 	// keeps the ID through retries, dead-lettering and redrive. Two messages with the same ID are never leased at the
-	// same time, except in a dead-letter queue, where IDs have no effect. An ID can be reused after the message has
-	// finished.
+	// same time, except for dead letters, whose IDs have no effect in the dead-letter queue. An ID can be reused after
+	// the message has finished.
 	Id string `protobuf:"bytes,9,opt,name=id,proto3" json:"id,omitempty"`
 	// The action to take if an unfinished message of the queue has the same `id`. Requires `id`. Default: KEEP.
 	IfExists IfExists `protobuf:"varint,10,opt,name=if_exists,json=ifExists,proto3,enum=bbq.v1.IfExists" json:"if_exists,omitempty"`

@@ -29,8 +29,8 @@ type Ordering int32
 const (
 	// Selects the default, UNORDERED.
 	Ordering_ORDERING_UNSPECIFIED Ordering = 0
-	// No guarantee. Within a priority, messages without fairness keys are delivered roughly in the order of becoming
-	// ready.
+	// No guarantee. Within a priority, messages are delivered roughly in the order of becoming ready, unless fairness
+	// keys are used.
 	Ordering_ORDERING_UNORDERED Ordering = 1
 	// All messages are delivered in publish order.
 	Ordering_ORDERING_FIFO Ordering = 2
@@ -198,7 +198,7 @@ const (
 	// A publish fails with RESOURCE_EXHAUSTED (QUEUE_FULL). Dead letters wait in the source queue.
 	Overflow_OVERFLOW_REJECT Overflow = 1
 	// New messages are always accepted. The oldest ready messages of the lowest priority are dropped to make room, but
-	// never more messages than were published, and never the only ready message. A redrive stops at the limit.
+	// never more messages than have just arrived, and never the only ready message. A redrive stops at the limit.
 	Overflow_OVERFLOW_DROP_OLDEST Overflow = 2
 )
 
@@ -483,8 +483,8 @@ type QueueSettings struct {
 	// often the lease was extended. Default: no limit.
 	ProcessingTimeout *durationpb.Duration `protobuf:"bytes,16,opt,name=processing_timeout,json=processingTimeout,proto3" json:"processing_timeout,omitempty"`
 	// The time from the publish until a message becomes ready: at most 30 days. The delay applies to every message, so
-	// FIFO and BY_KEY queues keep their order. A change also applies to messages that are still delayed, except that a
-	// message with a `fairness_key` may keep the delay in force at the publish. Default: none.
+	// FIFO and BY_KEY queues keep their order. A change also applies to the messages that this setting still holds
+	// back, except that a message with a `fairness_key` may keep the delay in force at the publish. Default: none.
 	Delay *durationpb.Duration `protobuf:"bytes,17,opt,name=delay,proto3" json:"delay,omitempty"`
 	// If true, dead letters are deleted instead of kept. Cannot be combined with `dead_letter_queue`.
 	DiscardDeadLetters bool `protobuf:"varint,18,opt,name=discard_dead_letters,json=discardDeadLetters,proto3" json:"discard_dead_letters,omitempty"`
@@ -500,8 +500,8 @@ type QueueSettings struct {
 	// Unstable: may change in a minor release before 1.0.
 	CircuitBreaker *CircuitBreaker `protobuf:"bytes,22,opt,name=circuit_breaker,json=circuitBreaker,proto3" json:"circuit_breaker,omitempty"`
 	// How long GetMessage knows the outcome of a finished message with an `id`: 1 s to 365 days. The oldest outcomes
-	// are evicted earlier if all outcomes exceed the server's `quotas.outcome_bytes`, or the namespace's quota.
-	// Default: 3 days.
+	// are evicted earlier if the outcomes' total size exceeds the server's `quotas.outcome_bytes`, or the namespace's
+	// quota. Default: 3 days.
 	OutcomeRetention *durationpb.Duration `protobuf:"bytes,23,opt,name=outcome_retention,json=outcomeRetention,proto3" json:"outcome_retention,omitempty"`
 	// The maximum number of leased messages across all consumers, whereas `SubscribeRequest.max_in_flight` limits one
 	// stream. Lowering the limit ends no lease. Not for AT_MOST_ONCE queues. 0 means no limit.

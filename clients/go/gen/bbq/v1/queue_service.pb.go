@@ -639,8 +639,8 @@ type SubscribeRequest struct {
 	// - `broker.session_grace_ms` (15 s), if the server ended the stream, restarted or changed its leader;
 	// - until they expire, if the connection fell silent.
 	//
-	// A worker of several queues uses the same session for all queues, so that a crash of the worker counts once. Empty
-	// means no session.
+	// A worker of several queues uses the same session for all queues, so that the server judges a crash of the worker
+	// as one event. Empty means no session.
 	Session string `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
 	// Requires `session`. The receipts from earlier streams that the consumer still holds: at most 10,000. The consumer
 	// keeps these leases, even after expiry, unless the messages were leased again. The session's other messages are
@@ -825,8 +825,8 @@ type SubscribeResponse struct {
 	// For `HeartbeatRequest.last_response`. Opaque, and increasing within a stream. 0 in a response without
 	// deliveries, and in a stream that was opened without `status`.
 	Number uint64 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
-	// If true, messages have waited about 50 ms for a slot. The consumer should nack all unstarted messages with
-	// UNSTARTED. Sent only to a stream that was opened with `status`.
+	// If true, messages have waited about 50 ms for a slot. The consumer should nack all unstarted messages with the
+	// action UNSTARTED. Sent only to a stream that was opened with `status`.
 	Recall bool `protobuf:"varint,4,opt,name=recall,proto3" json:"recall,omitempty"`
 	// The receipts of messages for which CancelMessage was called. The consumer keeps the leases, and should stop
 	// processing and settle the messages. An ack still counts, and any nack ends a message as cancelled.
@@ -1826,7 +1826,7 @@ type GetMessageRequest struct {
 	// If not 0, the wait also ends as soon as `MessageStatus.version` differs from this value, for example after a
 	// progress report.
 	Version uint64 `protobuf:"fixed64,4,opt,name=version,proto3" json:"version,omitempty"`
-	// Also returns the message's body and attributes. Default: false.
+	// Also returns the message, in `GetMessageResponse.message`. Default: false.
 	IncludeMessage bool `protobuf:"varint,5,opt,name=include_message,json=includeMessage,proto3" json:"include_message,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1904,8 +1904,8 @@ type GetMessageResponse struct {
 	// Set if the call could not wait, because too many calls of the token or the connection (500) are already waiting,
 	// or because a node stops or hands over its leadership. Pause this long before the next call.
 	RetryAfter *durationpb.Duration `protobuf:"bytes,2,opt,name=retry_after,json=retryAfter,proto3" json:"retry_after,omitempty"`
-	// Set with `include_message`, while the message exists in its queue or as a dead letter. The attributes that the
-	// server has added are left out unless the caller may manage the queue.
+	// The message, if `include_message` is true and the message still exists in its queue or as a dead letter. The
+	// attributes that the server has added are left out unless the caller may manage the queue.
 	Message *Message `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
 	// The queue that holds the dead letter of a DEAD message. Until the dead letter has moved, this is the source
 	// queue. Empty if there is no dead letter, or the caller may not see the queue.

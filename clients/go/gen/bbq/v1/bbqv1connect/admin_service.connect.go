@@ -151,13 +151,13 @@ type AdminServiceClient interface {
 	DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error)
 	// Deletes all messages that are not leased, and forgets their deduplication IDs.
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
-	// Returns the selected messages without leasing.
+	// Returns the selected messages without leasing them.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
 	// Deletes the selected messages, in any state. A subscriber that holds a deleted message is notified through
 	// `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
 	// Makes the selected scheduled or retrying messages ready now. The queue's `delay` ends in publish order: a message
-	// is skipped unless all earlier delayed messages are selected too.
+	// is skipped unless all earlier messages that the queue's `delay` holds back are selected too.
 	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
 	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`. Leased
 	// messages are skipped. A message keeps the rest of its `Message.delay` unless the target is ordered. A full target
@@ -855,13 +855,13 @@ type AdminServiceHandler interface {
 	DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error)
 	// Deletes all messages that are not leased, and forgets their deduplication IDs.
 	PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error)
-	// Returns the selected messages without leasing.
+	// Returns the selected messages without leasing them.
 	PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error)
 	// Deletes the selected messages, in any state. A subscriber that holds a deleted message is notified through
 	// `SubscribeResponse.lost`.
 	DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error)
 	// Makes the selected scheduled or retrying messages ready now. The queue's `delay` ends in publish order: a message
-	// is skipped unless all earlier delayed messages are selected too.
+	// is skipped unless all earlier messages that the queue's `delay` holds back are selected too.
 	PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error)
 	// Moves the selected dead letters back to their source queues, or any selected messages to `target_queue`. Leased
 	// messages are skipped. A message keeps the rest of its `Message.delay` unless the target is ordered. A full target

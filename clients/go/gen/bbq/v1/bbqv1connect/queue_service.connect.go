@@ -71,7 +71,7 @@ type QueueServiceClient interface {
 	// Long-polls for messages. The leases are not tied to the connection: each lease lasts until the message is settled
 	// or the lease expires.
 	Receive(context.Context, *v1.ReceiveRequest) (*v1.ReceiveResponse, error)
-	// Acknowledges messages, and deletes the messages from the queue.
+	// Acknowledges messages. An acknowledged message is removed from the queue.
 	Ack(context.Context, *v1.AckRequest) (*v1.AckResponse, error)
 	// Retries, snoozes or dead-letters messages, or gives back unstarted messages; see `NackAction`.
 	Nack(context.Context, *v1.NackRequest) (*v1.NackResponse, error)
@@ -293,7 +293,7 @@ type QueueServiceHandler interface {
 	// Long-polls for messages. The leases are not tied to the connection: each lease lasts until the message is settled
 	// or the lease expires.
 	Receive(context.Context, *v1.ReceiveRequest) (*v1.ReceiveResponse, error)
-	// Acknowledges messages, and deletes the messages from the queue.
+	// Acknowledges messages. An acknowledged message is removed from the queue.
 	Ack(context.Context, *v1.AckRequest) (*v1.AckResponse, error)
 	// Retries, snoozes or dead-letters messages, or gives back unstarted messages; see `NackAction`.
 	Nack(context.Context, *v1.NackRequest) (*v1.NackResponse, error)

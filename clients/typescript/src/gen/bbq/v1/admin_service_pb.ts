@@ -967,7 +967,7 @@ export type RedriveMessagesResponse = Message<"bbq.v1.RedriveMessagesResponse"> 
   skipped: SkippedMessages[];
 
   /**
-   * The number of failed messages that were still in the source queue, and whose backoff this call ended.
+   * The number of retrying messages whose backoff this call ended.
    *
    * @generated from field: uint64 promoted = 5;
    */
@@ -1369,7 +1369,8 @@ export const ScheduleSpecSchema: GenMessage<ScheduleSpec> = /*@__PURE__*/
   messageDesc(file_bbq_v1_admin_service, 40);
 
 /**
- * A schedule, which publishes a message at the times of a cron expression. Each time fires at most once.
+ * A schedule, which publishes a message at the times of a cron expression, or at an interval. Each time fires at most
+ * once.
  *
  * @generated from message bbq.v1.Schedule
  */
@@ -1825,8 +1826,8 @@ export type Token = Message<"bbq.v1.Token"> & {
   certificateName: string;
 
   /**
-   * When a call last used the token; unset if the token is unused. After a crash, this time can be up to an hour out
-   * of date.
+   * When a call last used the token; unset if no call has used the token. After a crash, this time can be up to an
+   * hour out of date.
    *
    * @generated from field: google.protobuf.Timestamp last_used_at = 7;
    */
@@ -3614,7 +3615,7 @@ export const AdminService: GenService<{
     output: typeof PurgeQueueResponseSchema;
   },
   /**
-   * Returns the selected messages without leasing.
+   * Returns the selected messages without leasing them.
    *
    * @generated from rpc bbq.v1.AdminService.PeekMessages
    */
@@ -3636,7 +3637,7 @@ export const AdminService: GenService<{
   },
   /**
    * Makes the selected scheduled or retrying messages ready now. The queue's `delay` ends in publish order: a message
-   * is skipped unless all earlier delayed messages are selected too.
+   * is skipped unless all earlier messages that the queue's `delay` holds back are selected too.
    *
    * @generated from rpc bbq.v1.AdminService.PromoteMessages
    */

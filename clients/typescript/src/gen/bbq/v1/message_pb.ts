@@ -80,8 +80,8 @@ export type Message = Message$1<"bbq.v1.Message"> & {
   deduplicationId: string;
 
   /**
-   * In an UNORDERED queue, a key with many waiting messages does not delay keys with few messages. Messages of the
-   * light keys may be delivered in publish order. Typically a tenant or customer ID; see also
+   * In an UNORDERED queue, a key with many waiting messages does not delay keys with few messages. Among the keys
+   * with few messages, delivery may follow the publish order. Typically a tenant or customer ID; see also
    * `QueueSettings.max_in_flight_per_key`. At most 256 bytes. FIFO and BY_KEY queues reject a key with
    * FAIRNESS_KEY_NOT_SUPPORTED, and ignore the field if the message comes through a topic.
    *
@@ -92,8 +92,8 @@ export type Message = Message$1<"bbq.v1.Message"> & {
   /**
    * Names the message within its queue, for GetMessage and CancelMessage: at most 256 bytes. Optional. The message
    * keeps the ID through retries, dead-lettering and redrive. Two messages with the same ID are never leased at the
-   * same time, except in a dead-letter queue, where IDs have no effect. An ID can be reused after the message has
-   * finished.
+   * same time, except for dead letters, whose IDs have no effect in the dead-letter queue. An ID can be reused after
+   * the message has finished.
    *
    * @generated from field: string id = 9;
    */
@@ -489,7 +489,7 @@ export enum JobState {
   DROPPED = 9,
 
   /**
-   * A newer message with the same ID replaced the message. GetMessage reports this state only if the newer message
+   * A newer message with the same ID replaced this message. GetMessage reports this state only if the newer message
    * was removed while the older message was running, and the older message then failed.
    *
    * @generated from enum value: JOB_STATE_REPLACED = 10;

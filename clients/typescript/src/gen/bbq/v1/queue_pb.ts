@@ -216,8 +216,8 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
 
   /**
    * The time from the publish until a message becomes ready: at most 30 days. The delay applies to every message, so
-   * FIFO and BY_KEY queues keep their order. A change also applies to messages that are still delayed, except that a
-   * message with a `fairness_key` may keep the delay in force at the publish. Default: none.
+   * FIFO and BY_KEY queues keep their order. A change also applies to the messages that this setting still holds
+   * back, except that a message with a `fairness_key` may keep the delay in force at the publish. Default: none.
    *
    * @generated from field: google.protobuf.Duration delay = 17;
    */
@@ -263,8 +263,8 @@ export type QueueSettings = Message<"bbq.v1.QueueSettings"> & {
 
   /**
    * How long GetMessage knows the outcome of a finished message with an `id`: 1 s to 365 days. The oldest outcomes
-   * are evicted earlier if all outcomes exceed the server's `quotas.outcome_bytes`, or the namespace's quota.
-   * Default: 3 days.
+   * are evicted earlier if the outcomes' total size exceeds the server's `quotas.outcome_bytes`, or the namespace's
+   * quota. Default: 3 days.
    *
    * @generated from field: google.protobuf.Duration outcome_retention = 23;
    */
@@ -510,8 +510,8 @@ export enum Ordering {
   UNSPECIFIED = 0,
 
   /**
-   * No guarantee. Within a priority, messages without fairness keys are delivered roughly in the order of becoming
-   * ready.
+   * No guarantee. Within a priority, messages are delivered roughly in the order of becoming ready, unless fairness
+   * keys are used.
    *
    * @generated from enum value: ORDERING_UNORDERED = 1;
    */
@@ -630,7 +630,7 @@ export enum Overflow {
 
   /**
    * New messages are always accepted. The oldest ready messages of the lowest priority are dropped to make room, but
-   * never more messages than were published, and never the only ready message. A redrive stops at the limit.
+   * never more messages than have just arrived, and never the only ready message. A redrive stops at the limit.
    *
    * @generated from enum value: OVERFLOW_DROP_OLDEST = 2;
    */

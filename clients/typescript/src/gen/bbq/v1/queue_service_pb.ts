@@ -307,8 +307,8 @@ export type SubscribeRequest = Message<"bbq.v1.SubscribeRequest"> & {
    * - `broker.session_grace_ms` (15 s), if the server ended the stream, restarted or changed its leader;
    * - until they expire, if the connection fell silent.
    *
-   * A worker of several queues uses the same session for all queues, so that a crash of the worker counts once. Empty
-   * means no session.
+   * A worker of several queues uses the same session for all queues, so that the server judges a crash of the worker
+   * as one event. Empty means no session.
    *
    * @generated from field: string session = 7;
    */
@@ -408,8 +408,8 @@ export type SubscribeResponse = Message<"bbq.v1.SubscribeResponse"> & {
   number: bigint;
 
   /**
-   * If true, messages have waited about 50 ms for a slot. The consumer should nack all unstarted messages with
-   * UNSTARTED. Sent only to a stream that was opened with `status`.
+   * If true, messages have waited about 50 ms for a slot. The consumer should nack all unstarted messages with the
+   * action UNSTARTED. Sent only to a stream that was opened with `status`.
    *
    * @generated from field: bool recall = 4;
    */
@@ -975,7 +975,7 @@ export type GetMessageRequest = Message<"bbq.v1.GetMessageRequest"> & {
   version: bigint;
 
   /**
-   * Also returns the message's body and attributes. Default: false.
+   * Also returns the message, in `GetMessageResponse.message`. Default: false.
    *
    * @generated from field: bool include_message = 5;
    */
@@ -1009,8 +1009,8 @@ export type GetMessageResponse = Message<"bbq.v1.GetMessageResponse"> & {
   retryAfter?: Duration | undefined;
 
   /**
-   * Set with `include_message`, while the message exists in its queue or as a dead letter. The attributes that the
-   * server has added are left out unless the caller may manage the queue.
+   * The message, if `include_message` is true and the message still exists in its queue or as a dead letter. The
+   * attributes that the server has added are left out unless the caller may manage the queue.
    *
    * @generated from field: bbq.v1.Message message = 3;
    */
@@ -1272,7 +1272,7 @@ export const QueueService: GenService<{
     output: typeof ReceiveResponseSchema;
   },
   /**
-   * Acknowledges messages, and deletes the messages from the queue.
+   * Acknowledges messages. An acknowledged message is removed from the queue.
    *
    * @generated from rpc bbq.v1.QueueService.Ack
    */
