@@ -26,9 +26,7 @@ def test_the_shop_survives_its_leader_and_leaves_nothing_behind(shell):
     os.kill(int(re.search(r"kill -9 (\d+)", demo.output())[1]), signal.SIGKILL)
     assert fetch(orders, b"zoe").status == 202
     assert b"<title>" in fetch(page).read()
-    eventually(
-        "the other mails", lambda: all(text in log() for text in ("to zoe", "to bob", "newsletter"))
-    )
+    eventually("the other mails", lambda: all(text in log() for text in ("to zoe", "to bob", "newsletter")))
     assert demo.output().endswith("Ctrl+C stops everything.\n")
     assert demo.stop(signal.SIGINT) == 0
     assert len(children) == 7 and not any(Path(f"/proc/{child}").exists() for child in children)

@@ -276,7 +276,9 @@ export class QueueView {
   #content() {
     return html`<div class="queue-page">
       ${this.#status()}
-      <div class="overview ${this.#section ? "medium" : ""}">${this.#statistics()} ${this.#chart.template()}</div>
+      <div class="overview ${this.#section ? "medium" : ""}">
+        ${this.#statistics()} ${this.#chart.template()}
+      </div>
       <nav class="tabs" aria-label="About this queue">
         ${Object.entries(SECTIONS).map(
           ([section, { name }]) =>
