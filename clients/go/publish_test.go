@@ -250,7 +250,10 @@ func TestAPublisherBlocksAtItsWindowAndCopiesItsMessages(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer cancel()
-	is(t, "a third", CodeOf(errorOf(publisher.Publish(ctx, Message{}))), connect.CodeDeadlineExceeded)
+	for _, err := range []error{errorOf(publisher.Publish(ctx, Message{})), publisher.Flush(ctx)} {
+		is(t, "the code", CodeOf(err), connect.CodeDeadlineExceeded)
+		says(t, err, "still sends the messages that it has accepted")
+	}
 	release()
 	check(publisher.Close(t.Context()))
 	same(t, "the calls", proxy.batches(), []string{"a", "b"})

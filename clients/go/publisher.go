@@ -145,7 +145,7 @@ func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation
 	case <-p.closing:
 		return nil, closedError("the publisher is closed")
 	case <-ctx.Done():
-		return nil, unsentError(ctx, nil).after(p.batcher.lastObstacle())
+		return nil, p.explainWait(unsentError(ctx, nil))
 	}
 	ctx, span := p.client.telemetry.startSend(ctx, p.queue, protos, false)
 	confirmation := &Confirmation{done: make(chan struct{}), publisher: p}
@@ -194,7 +194,7 @@ func (p *Publisher) admit(ctx context.Context) error {
 	for p.failed != nil && !p.closed {
 		failed := p.failed
 		if !p.awaitUnconfirmed(ctx) {
-			return unsentError(ctx, nil).after(p.batcher.lastObstacle())
+			return p.explainWait(unsentError(ctx, nil))
 		}
 		// Another goroutine may have got the error meanwhile.
 		if p.failed == failed {
@@ -223,6 +223,14 @@ func (p *Publisher) awaitUnconfirmed(ctx context.Context) bool {
 	}
 }
 
+// explainWait completes the error of a context that has ended while messages are unconfirmed. The error has no
+// counts, because those messages are still being sent.
+func (p *Publisher) explainWait(ended *Error) *Error {
+	ended = ended.after(p.batcher.lastObstacle())
+	ended.Message += "; the publisher still sends the messages that it has accepted, and Flush returns their outcome"
+	return ended
+}
+
 // Wait blocks until the message is confirmed or has failed. Cancelling ctx does not cancel the publish. After a
 // failure, the publisher stays stopped until one of its own methods has returned the error.
 func (c *Confirmation) Wait(ctx context.Context) (Published, error) {
@@ -243,7 +251,7 @@ func (p *Publisher) Flush(ctx context.Context) error {
 		// After a failure during the wait, later messages of other goroutines may still be in flight.
 		failed, received := p.failed, p.received
 		if !p.awaitUnconfirmed(ctx) {
-			return contextError(ctx).after(p.batcher.lastObstacle())
+			return p.explainWait(contextError(ctx))
 		}
 		if p.failed == nil {
 			p.reported = max(p.reported, received)
