@@ -221,6 +221,12 @@ impl Engine {
         if old == new {
             return;
         }
+        // Either queue may become a dead-letter queue, or cease to be one.
+        for name in [&old, &new].into_iter().flatten() {
+            if let Some(&target) = self.ids_by_name.get(name) {
+                self.recount(target);
+            }
+        }
         if let Some(old) = old
             && let Some(sources) = self.dead_letter_sources.get_mut(&old)
         {

@@ -218,7 +218,8 @@ pub struct Effects {
     pub failures: Vec<FailedAttempt>,
     /// The queues whose circuit has opened or closed.
     pub circuit_changes: Vec<(QueueId, CircuitState)>,
-    /// The queues whose number of messages or footprint may have changed, including new and deleted ones.
+    /// The queues whose number of messages, footprint or role as a dead-letter queue may have changed, including
+    /// new and deleted queues.
     pub changed_queues: SmallList<QueueId>,
     /// The queues whose `delay` has ended for some messages. The store sees no change for those messages.
     pub queues_with_ended_delays: Vec<QueueId>,

@@ -88,6 +88,26 @@ async fn the_history_of_all_queues_leaves_out_dead_letter_queues() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_history_of_all_queues_follows_a_queue_into_and_out_of_the_dead_letter_role() {
+    let server = server().await;
+    let client = server.client().await;
+    server.run(&["queue", "create", "parked"]).await.ok();
+    server.run(&["publish", "parked", "a", "b"]).await.ok();
+    let steps: [(&[&str], u64); 5] = [
+        (&["queue", "create", "source"], 2),
+        (&["queue", "update", "source", "--dead-letter-queue", "parked"], 0),
+        (&["queue", "update", "source", "--dead-letter-queue", ""], 2),
+        (&["queue", "create", "other", "--dead-letter-queue", "parked"], 0),
+        (&["queue", "delete", "other"], 2),
+    ];
+    for (command, depth) in steps {
+        server.run(command).await.ok();
+        let intervals = client.stats_history("").await.unwrap().intervals;
+        assert_eq!(intervals.last().unwrap().depth, depth, "after {command:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_can_dead_letter_with_a_reason_after_a_restart() {
     let mut server = server().await;
     server.run(&["publish", "jobs", "a", "b", "c"]).await.ok();

@@ -73,8 +73,10 @@ impl Statistics {
 
     /// Counts the effects of one command.
     pub(crate) fn record_effects(&mut self, effects: &Effects) {
+        for &queue in &effects.changed_queues {
+            self.totals.mark_changed(queue);
+        }
         for change in &effects.changes {
-            self.totals.mark_changed(change.queue());
             if let Change::Stored { queue, messages, .. } = change {
                 self.activity_mut(*queue).published += messages.len() as u64;
             } else if let Change::Deleted { queue } = change {
