@@ -79,7 +79,9 @@ impl Expected<'_> {
     /// Fails the walk. `lacks` is a text such as `bbq.v1.Message has no field`.
     fn unknown_name<E: Error>(self, lacks: &str, name: &str, known: &[String]) -> E {
         let name = &name[..name.floor_char_boundary(QUOTED_BYTES_MAX)];
-        let problem = format!("{lacks} {name:?}; use {}", known.join(", "));
+        let remedy =
+            if known.is_empty() { "send {}".to_owned() } else { format!("use {}", known.join(", ")) };
+        let problem = format!("{lacks} {name:?}; {remedy}");
         self.walk.fail(InvalidField::unknown_name(self.name, problem))
     }
 }

@@ -100,6 +100,11 @@ mod tests {
                 r#"messages: bbq.v1.Message has no field "data"; use body, attributes, "#,
             ),
             (
+                "AdminService/GetServer",
+                r#"{"verbose": true}"#,
+                r#"request: bbq.v1.GetServerRequest has no field "verbose"; send {}"#,
+            ),
+            (
                 "AdminService/CreateQueue",
                 r#"{"settings": {"ordering": "FIFO"}}"#,
                 r#"ordering: bbq.v1.Ordering has no value "FIFO"; use ORDERING_UNSPECIFIED, ORDERING_UNORDERED, "#,
