@@ -1,0 +1,114 @@
+"""The scripts that name and publish a release, in a scratch directory. Stubs replace the programs that reach a registry."""
+
+import os
+import runpy
+import shutil
+import subprocess
+import tarfile
+
+import pytest
+from conftest import ROOT
+
+# GitHub with immutable releases. The file `refuse-tag` makes it refuse the Go module's tag.
+GH = """
+case "$*" in
+'release view'*) cat draft ;;
+'release create'*) echo true >draft ;;
+'release upload'*) grep -q true draft ;;
+'release edit'*) echo false >draft ;;
+*/git/ref/*) test -e go-tag ;;
+*/git/refs*) test ! -e refuse-tag && touch go-tag ;;
+esac
+"""
+NPM = """
+case $1 in
+view) cat npm-version ;;
+publish) test ! -e npm-version && echo 1.2.3 >npm-version ;;
+esac
+"""
+STUBS = {
+    "bin/docker": "",
+    "bin/gh": GH,
+    "bin/git": "",
+    "bin/helm": 'if [ "$1" = package ]; then touch "$8/bbq-1.2.3.tgz"; fi',
+    "bin/npm": NPM,
+    "tools/notices": "",
+    "tools/sbom": "",
+}
+FILES = {
+    "Cargo.toml": 'version = "1.2.3"\n',
+    "clients/go/go.mod": "module example.com/acme/bbq/clients/go\n",
+    "deploy/helm/bbq/values.yaml": "",
+    "packages/java/client.jar": "",
+    "packages/python/client.whl": "",
+    "packages/rust/client.crate": "",
+    "packages/typescript/client.tgz": "",
+}
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    scripts = {name: f"#!/bin/sh\n{script}\n" for name, script in STUBS.items()}
+    for name, text in (FILES | scripts).items():
+        file = tmp_path / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+        file.chmod(0o755)
+    for script in ("publish", "upload-clients"):
+        shutil.copy(ROOT / "tools" / script, tmp_path / "tools")
+    (tmp_path / "packages/server").mkdir()
+    for name in ("bbq-1.2.3-linux-x86_64", "bbq-1.2.3-linux-aarch64"):
+        with tarfile.open(tmp_path / f"packages/server/{name}.tar.gz", "w:gz") as archive:
+            archive.add(tmp_path / "Cargo.toml", f"{name}/bbq")
+    return tmp_path
+
+
+def run(checkout, *command, **variables):
+    """The command's errors, or None if it succeeds."""
+    environment = {
+        "PATH": f"{checkout}/bin:{os.environ['PATH']}",
+        "GH_TOKEN": "token",
+        "GITHUB_ACTOR": "ada",
+        "GITHUB_REF_NAME": "v1.2.3",
+        "GITHUB_REPOSITORY": "acme/bbq",
+        "GITHUB_SERVER_URL": "https://example.com",
+    }
+    result = subprocess.run(
+        command, cwd=checkout, env=environment | variables, capture_output=True, text=True, timeout=60
+    )
+    return result.stderr if result.returncode else None
+
+
+def test_a_tag_must_match_the_sources(checkout):
+    check = ("tools/publish", "--check")
+    assert run(checkout, *check) is None
+    assert "doesn't have the version 1.2.4" in run(checkout, *check, GITHUB_REF_NAME="v1.2.4")
+    assert "vMAJOR.MINOR.PATCH" in run(checkout, *check, GITHUB_REF_NAME="v1.2.3-rc.1")
+    assert "tools/set-address" in run(checkout, *check, GITHUB_REPOSITORY="other/bbq")
+
+
+def test_a_release_becomes_public_last_and_is_then_left_alone(checkout):
+    publish = ("tools/publish", "packages")
+    (checkout / "refuse-tag").touch()
+    assert "git push origin" in run(checkout, *publish)
+    assert (checkout / "draft").read_text() == "true\n"
+
+    (checkout / "go-tag").touch()
+    assert run(checkout, *publish) is None
+    assert (checkout / "draft").read_text() == "false\n"
+    assert run(checkout, *publish) is None
+
+
+def test_a_version_that_npm_has_is_not_uploaded_again(checkout):
+    for _ in range(2):
+        assert run(checkout, "tools/upload-clients", "packages", NPM_TOKEN="token") is None
+        assert (checkout / "npm-version").exists()
+
+
+def test_an_address_is_reduced_to_host_owner_and_name():
+    parse_address = runpy.run_path(ROOT / "tools/set-address")["parse_address"]
+    for address in ("example.com/acme/bbq", "example.com/acme/bbq.git", "www.example.com/acme/bbq.git/"):
+        assert parse_address(f"https://{address}") == ("example.com", "acme", "bbq")
+    for address in ("example.com/acme", "example.com/acme/bbq/tree/main", "example.com/äcme/bbq"):
+        with pytest.raises(SystemExit, match="is not a repository's address"):
+            parse_address(f"https://{address}")
