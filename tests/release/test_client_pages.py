@@ -52,8 +52,6 @@ def test_the_calls_in_the_typescript_table_work_as_printed(shell, client):
     replacements = {
         "<Order>": "",
         "[..]": '["all"]',
-        "send(..)": 'result.send("bulk")',
-        "close()": "result.close()",
         "transact(..)": 'transact({ publishes: [{ to: "results", messages: ["both"] }] })',
     }
     program = """
@@ -63,20 +61,20 @@ def test_the_calls_in_the_typescript_table_work_as_printed(shell, client):
         const topic = "orders", queue = "routed", pattern = "eu.*", order = 7, Order = { parse: Number };
         const id = "later";
         await client.publish(queue, { body, id, delayMs: 3_600_000 });
-        let job, result;
+        let job;
     """
     for call in (fragment for fragment in table_fragments("typescript") if fragment.endswith(")")):
         for printed, runnable in replacements.items():
             call = call.replace(printed, runnable)
         if "job." in call:
             program += 'await client.publish("inbox", json(order)); [job] = await client.receive("inbox");\n'
-        program += f"result = await client.{call};\n" if re.match(r"\w+\(", call) else f"await {call};\n"
+        program += f"await client.{call};\n" if re.match(r"\w+\(", call) else f"await {call};\n"
     (shell.directory / "table.mjs").write_text(program + "await client.close();")
     (shell.directory / "node_modules").symlink_to(ROOT / "target/demo/node_modules")
     shell.run("node table.mjs")
     # The table's `receive` has leased "hello".
     for queue, bodies in {
-        "jobs": [b"body", b"7", b"all", b"bulk"],
+        "jobs": [b"body", b"7", b"all"],
         "routed": [b"event"],
         "results": [b"done", b"both"],
     }.items():

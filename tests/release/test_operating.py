@@ -75,12 +75,13 @@ def test_the_published_counter_shows_a_message_that_reaches_a_paused_queue_after
     eventually("a count of 3", lambda: counts(3))
 
 
-def test_ensure_queue_needs_manage_even_if_the_queue_exists(shell):
+def test_ensure_queue_needs_manage_only_to_change_the_queue(shell):
     shell.serve()
     connect(shell, token=create_token(shell, "--grant manage:jobs")["secret"]).ensure_queue("jobs")
     worker = connect(shell, token=create_token(shell, "--grant publish:jobs --grant consume:jobs")["secret"])
+    worker.ensure_queue("jobs")
     with pytest.raises(PermissionDenied):
-        worker.ensure_queue("jobs")
+        worker.ensure_queue("jobs", max_attempts=3)
 
 
 def test_a_server_refuses_the_fields_of_a_newer_publisher_and_ignores_those_of_a_consumer(shell):
