@@ -7,7 +7,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from logging.handlers import BufferingHandler
 
-from bbq_client import Client
+from bbq_client import Client, proto
 from launcher import eventually
 
 RATE = 20
@@ -19,7 +19,7 @@ class Application:
     def __init__(self, servers, profile, queue, cleanup):
         self._servers, self._queue = servers, queue
         self._waits, self._handled, self._stopping = [], [], threading.Event()
-        servers.admin.ensure_queue(queue)
+        servers.admin.call(proto.CreateQueueRequest(name=queue))
         # A worker reports a failed ack or a lost lease only in the log.
         self._log = BufferingHandler(capacity=1_000_000)
         self._log.addFilter(lambda record: record.getMessage().startswith(f"{queue}: message "))
