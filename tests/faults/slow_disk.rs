@@ -150,6 +150,12 @@ async fn a_transfer_and_a_stop_of_the_leader_fail_no_call() {
     for sync_ms in sync_times() {
         let mut slow = SlowCluster::start(sync_ms).await;
         let load = slow.load(2).await;
+        // The confirms may not have needed the target. Until two of its fsyncs were slow, the target takes its slow disk
+        // for a stalled disk, and the leader rightly refuses the transfer.
+        for _ in 0..2 {
+            load.until_confirmed().await;
+            slow.cluster.until_caught_up(1).await;
+        }
         let node_id = slow.cluster.node_id(1).await;
         let started = Instant::now();
         slow.cluster.admin().transfer_leader(node_id).await.unwrap();
