@@ -149,12 +149,13 @@ ifeq ($(ONLY),)
 	$(STEP) 'stored data, guides' tests/release/run $(DEBUG_BINARY) --quick
 endif
 
-test-full: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(ENVOY) ## `cargo test`, test-faults and test-interop at full size and with their slow tests; ONLY=clients:: for some
+test-full: $(DEBUG_BINARY) $(SCENARIOS_BINARY) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(ENVOY) ## test-interop, `cargo test` without the simulation, and test-faults, at full size and with their slow tests; ONLY=clients:: for some
 	$(STEP) 'Debian packages' clients/examples/install
-	$(STEP) 'all but interop' env BBQ_ACCEPTANCE=1 $(TEST) $(PACKAGES) --exclude bbq-interop --no-fail-fast -- --skip upgrade::slow:: $(ONLY)
 	@# Each of these tests runs many servers and clients. Six at once starve each other past their deadlines.
 	$(STEP) 'interop' env BBQ_ACCEPTANCE=1 BBQ_CLIENTS=full BBQ_CLIENTS_DEPENDENCIES=newest BBQ_CLIENTS_ENVOY=$(ENVOY) \
 		$(TEST) $(PACKAGES) --test interop -- --test-threads 2 --skip clients::network:: $(ONLY)
+	@# `make sim` runs the simulation at full size, optimised and with more seeds.
+	$(STEP) 'server, faults' env BBQ_ACCEPTANCE=1 $(TEST) $(PACKAGES) --exclude bbq-interop --exclude bbq-simulation --no-fail-fast -- --skip upgrade::slow:: $(ONLY)
 
 test-network: $(DEBUG_BINARY) ## Every client on a bad network, with the time goals; SCENARIOS=mtu,slow for some, RTT=100 ms; needs root
 	BBQ_ACCEPTANCE=1 BBQ_NETWORK=$(SCENARIOS) $(if $(RTT),BBQ_NETWORK_RTT_MS=$(RTT)) \
