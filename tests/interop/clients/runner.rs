@@ -22,6 +22,8 @@ use super::{Language, SCENARIOS, Scale, reason_to_omit};
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(300);
 /// How many scenarios run at the same time on one server.
 const CONCURRENCY: usize = 3;
+/// `publisher-full` hands over all remaining messages again after each refusal, so its work grows with their square.
+const PUBLISHER_FULL_MESSAGES_MAX: u32 = 500;
 
 /// The result of one scenario.
 #[derive(Clone, Debug)]
@@ -68,10 +70,14 @@ async fn run_scenario(
 ) -> Result<(), String> {
     let profile = server.read().await.as_ref().expect("the server is running").profile_path();
     let queue = format!("{}-{transport}-{scenario}", language.name);
+    let messages = match scenario {
+        "publisher-full" => scale.messages.min(PUBLISHER_FULL_MESSAGES_MAX),
+        _ => scale.messages,
+    };
     let mut command = language.command("run");
     command
         .args(["--scenario", scenario, "--transport", transport, "--queue", &queue])
-        .args(["--messages", &scale.messages.to_string()])
+        .args(["--messages", &messages.to_string()])
         .args(["--subscriptions", &scale.subscriptions.to_string()])
         .env("BBQ_PROFILE", &profile)
         .stdin(Stdio::piped())
