@@ -1,5 +1,6 @@
 """The scripts that name and publish a release, in a scratch directory. Stubs replace the programs that reach a registry."""
 
+import json
 import os
 import runpy
 import shutil
@@ -26,10 +27,19 @@ view) cat npm-version ;;
 publish) test ! -e npm-version && echo 1.2.3 >npm-version ;;
 esac
 """
+# Maven Central, which answers with the status in MAVEN_STATUS.
+CURL = """
+case "$*" in
+*/upload*) echo deployment ;;
+*/status*) echo "$MAVEN_STATUS" ;;
+esac
+"""
 STUBS = {
+    "bin/curl": CURL,
     "bin/docker": "",
     "bin/gh": GH,
     "bin/git": "",
+    "bin/gpg": "",
     "bin/helm": 'if [ "$1" = package ]; then touch "$8/bbq-1.2.3.tgz"; fi',
     "bin/npm": NPM,
     "tools/notices": "",
@@ -103,6 +113,17 @@ def test_a_version_that_npm_has_is_not_uploaded_again(checkout):
     for _ in range(2):
         assert run(checkout, "tools/upload-clients", "packages", NPM_TOKEN="token") is None
         assert (checkout / "npm-version").exists()
+
+
+def test_maven_central_must_accept_the_version_or_have_it(checkout):
+    def upload(state, *errors):
+        secrets = {"MAVEN_CENTRAL_TOKEN": "a:b", "MAVEN_CENTRAL_URL": "https://example.com", "MAVEN_SIGNING_KEY": "key"}
+        status = json.dumps({"deploymentState": state, "errors": {"component": errors}})
+        return run(checkout, "tools/upload-clients", "packages", MAVEN_STATUS=status, **secrets)
+
+    assert upload("PUBLISHING") is None
+    assert upload("FAILED", "Component with package url: 'pkg:maven/acme/bbq-client@1.2.3' already exists") is None
+    assert "another file already exists" in upload("FAILED", "another file already exists")
 
 
 def test_an_address_is_reduced_to_host_owner_and_name():
