@@ -6,14 +6,12 @@
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
-use std::ops::Range;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bbq_broker::{BrokerSettings, Handle, Leadership, NodeHandle, NodeTask};
-use bbq_harness::scaled;
 use bbq_raft::{ClusterConfig, Mailbox, Node, NodeCommand, RaftMessage, RaftOptions, Transport};
 use bbq_store::StoreOptions;
 use bbq_store::env::{BlockingFuture, Env, Task, Threads};
@@ -23,10 +21,7 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::disk::{BODIES, Image, JOURNAL, SimDisk};
 
-/// Every third seed has five nodes, so the short range has one cluster of each size.
-fn seeds() -> Range<u64> {
-    scaled(1..3, 0..6)
-}
+const SEEDS: u64 = 6;
 
 /// A disk and the threads that use it.
 #[derive(Clone, Debug)]
@@ -194,7 +189,7 @@ impl Case {
         let mut cases = Vec::new();
         for slow_nodes in [SlowNodes::All, SlowNodes::Successor, SlowNodes::Leader] {
             for event in [Event::LeaderVanishes, Event::Transfer] {
-                for seed in seeds() {
+                for seed in 0..SEEDS {
                     let size = if seed % 3 == 2 { 5 } else { 3 };
                     cases.push(Self {
                         size,
@@ -262,7 +257,7 @@ fn a_new_leader_serves_within_ten_fsyncs_and_five_seconds() {
 #[tokio::test(start_paused = true)]
 async fn a_cluster_that_starts_on_slow_disks_elects_a_leader() {
     for sync_time in [600, 2000].map(Duration::from_millis) {
-        for seed in seeds() {
+        for seed in 0..SEEDS {
             let cluster = Cluster::start(3, seed, None);
             for disk in &cluster.disks {
                 disk.state.lock().unwrap().sync_time = sync_time;
