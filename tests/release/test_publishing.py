@@ -117,12 +117,19 @@ def test_a_version_that_npm_has_is_not_uploaded_again(checkout):
 
 def test_maven_central_must_accept_the_version_or_have_it(checkout):
     def upload(state, *errors):
-        secrets = {"MAVEN_CENTRAL_TOKEN": "a:b", "MAVEN_CENTRAL_URL": "https://example.com", "MAVEN_SIGNING_KEY": "key"}
+        secrets = {
+            "MAVEN_CENTRAL_TOKEN": "a:b",
+            "MAVEN_CENTRAL_URL": "https://example.com",
+            "MAVEN_SIGNING_KEY": "key",
+        }
         status = json.dumps({"deploymentState": state, "errors": {"component": errors}})
         return run(checkout, "tools/upload-clients", "packages", MAVEN_STATUS=status, **secrets)
 
     assert upload("PUBLISHING") is None
-    assert upload("FAILED", "Component with package url: 'pkg:maven/acme/bbq-client@1.2.3' already exists") is None
+    assert (
+        upload("FAILED", "Component with package url: 'pkg:maven/acme/bbq-client@1.2.3' already exists")
+        is None
+    )
     assert "another file already exists" in upload("FAILED", "another file already exists")
 
 
