@@ -2,23 +2,25 @@
 
 import json
 import os
+import re
 import runpy
 import shutil
 import subprocess
 import tarfile
+import tomllib
 
 import pytest
 from conftest import ROOT
 
-# GitHub with immutable releases. The file `refuse-tag` makes it refuse the Go module's tag.
+# GitHub with immutable releases. The file `refuse-tag` makes it refuse the Go module's tag, and `outage` a read.
 GH = """
 case "$*" in
-'release view'*) cat draft ;;
+*/releases*) test ! -e outage && touch draft && cat draft ;;
 'release create'*) echo true >draft ;;
 'release upload'*) grep -q true draft ;;
 'release edit'*) echo false >draft ;;
-*/git/ref/*) test -e go-tag ;;
-*/git/refs*) test ! -e refuse-tag && touch go-tag ;;
+*/git/ref/*) cat go-tag ;;
+*/git/refs*) test ! -e refuse-tag && echo tagged-commit >go-tag ;;
 esac
 """
 NPM = """
@@ -36,9 +38,9 @@ esac
 """
 STUBS = {
     "bin/curl": CURL,
-    "bin/docker": "",
+    "bin/docker": "touch docker-ran",
     "bin/gh": GH,
-    "bin/git": "",
+    "bin/git": "echo tagged-commit",
     "bin/gpg": "",
     "bin/helm": 'if [ "$1" = package ]; then touch "$8/bbq-1.2.3.tgz"; fi',
     "bin/npm": NPM,
@@ -48,6 +50,9 @@ STUBS = {
 FILES = {
     "Cargo.toml": 'version = "1.2.3"\n',
     "clients/go/go.mod": "module example.com/acme/bbq/clients/go\n",
+    "clients/java/pom.xml": "  <version>1.2.3</version>\n",
+    "clients/python/pyproject.toml": 'version = "1.2.3"\n',
+    "clients/typescript/package.json": '  "version": "1.2.3",\n',
     "deploy/helm/bbq/values.yaml": "",
     "packages/java/client.jar": "",
     "packages/python/client.whl": "",
@@ -97,13 +102,41 @@ def test_a_tag_must_match_the_sources(checkout):
     assert "tools/set-address" in run(checkout, *check, GITHUB_REPOSITORY="other/bbq")
 
 
+@pytest.mark.parametrize("manifest", ["java/pom.xml", "python/pyproject.toml", "typescript/package.json"])
+def test_each_client_must_have_the_version_of_the_tag(checkout, manifest):
+    file = checkout / "clients" / manifest
+    file.write_text(file.read_text().replace("1.2.3", "1.2.2"))
+    assert f"{manifest} doesn't have the version 1.2.3" in run(checkout, "tools/publish", "--check")
+
+
+def test_the_manifests_of_this_repository_have_one_version(checkout):
+    for manifest in FILES:
+        if "1.2.3" in FILES[manifest]:
+            shutil.copy(ROOT / manifest, checkout / manifest)
+    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    assert run(checkout, "tools/publish", "--check", GITHUB_REF_NAME=f"v{version}") is None
+
+
+def test_nothing_is_pushed_if_the_state_of_the_release_is_unknown(checkout):
+    (checkout / "outage").touch()
+    assert run(checkout, "tools/publish", "packages") is not None
+    assert not (checkout / "docker-ran").exists()
+
+
+def test_nothing_is_pushed_if_the_go_module_is_tagged_at_another_commit(checkout):
+    (checkout / "go-tag").write_text("earlier-commit")
+    assert "points to earlier-commit" in run(checkout, "tools/publish", "packages")
+    assert not (checkout / "docker-ran").exists()
+
+
 def test_a_release_becomes_public_last_and_is_then_left_alone(checkout):
     publish = ("tools/publish", "packages")
     (checkout / "refuse-tag").touch()
     assert "git push origin" in run(checkout, *publish)
     assert (checkout / "draft").read_text() == "true\n"
+    assert (checkout / "docker-ran").exists()
 
-    (checkout / "go-tag").touch()
+    (checkout / "go-tag").write_text("tagged-commit")
     assert run(checkout, *publish) is None
     assert (checkout / "draft").read_text() == "false\n"
     assert run(checkout, *publish) is None
@@ -137,6 +170,14 @@ def test_an_address_is_reduced_to_host_owner_and_name():
     parse_address = runpy.run_path(ROOT / "tools/set-address")["parse_address"]
     for address in ("example.com/acme/bbq", "example.com/acme/bbq.git", "www.example.com/acme/bbq.git/"):
         assert parse_address(f"https://{address}") == ("example.com", "acme", "bbq")
-    for address in ("example.com/acme", "example.com/acme/bbq/tree/main", "example.com/äcme/bbq"):
+    for path in ("acme", "acme/bbq/tree/main", "äcme/bbq", "acme/bbq.", "acme/.."):
         with pytest.raises(SystemExit, match="is not a repository's address"):
-            parse_address(f"https://{address}")
+            parse_address(f"https://example.com/{path}")
+
+
+def test_a_maintainer_needs_a_valid_mail_address():
+    pattern = runpy.run_path(ROOT / "tools/set-address")["MAINTAINER"]
+    for mail in ("ada@example.com", "ada.o'hara+bbq@mail.Example.com"):
+        assert re.fullmatch(pattern, f"Ada <{mail}>")
+    for mail in ("ada@example.com,", "ada.@example.com", "ada,bob@example.com"):
+        assert not re.fullmatch(pattern, f"Ada <{mail}>")
