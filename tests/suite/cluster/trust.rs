@@ -211,6 +211,10 @@ async fn a_name_that_does_not_resolve_is_a_warning_and_its_last_known_address_se
         identity(&first.data()).peers().any(|peer| peer.address == second_name).then_some(())
     })
     .await;
+    first.process.stderr.contains("a member has a new address").await;
+    // The first node has warned about the old address, and would not warn about this node again for a minute.
+    assert!(first.stop().await.success());
+    let mut first = first.restart().await;
     first.process.stderr.contains(&format!("the name look-up of {second_name} failed")).await;
     first.process.stderr.contains(&format!("cannot reach a node: cannot resolve {second_name}")).await;
 
