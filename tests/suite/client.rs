@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bbq_client::{Channel, Client, Delivery, DeliveryMode, Error, Message, Protocol, Transport};
-use bbq_harness::{Server, within};
+use bbq_client::{
+    Channel, Client, Delivery, DeliveryMode, Error, JobState, Kind, Message, Protocol, Router, Transport,
+};
+use bbq_harness::{Server, TIMEOUT, within};
 use tokio::sync::{Semaphore, mpsc};
 
 #[path = "../../clients/rust/examples/generated_stubs.rs"]
@@ -78,6 +80,25 @@ async fn a_cancelled_handler_keeps_its_slot_while_its_delivery_exists() {
     for job in jobs {
         assert!(error.to_string().contains(&format!("message {} of jobs", job.sequence())), "{error}");
     }
+}
+
+/// Takes the 30 s that a timed-out job keeps its lease. In this executable, other tests run meanwhile.
+#[tokio::test]
+async fn a_handler_that_outlives_its_timeout_keeps_its_slot_until_the_worker_fails() {
+    async fn hang(_job: Delivery) {
+        std::future::pending().await
+    }
+
+    let server = Server::start().await;
+    let client = server.client().await;
+    let kind = Kind::<i64>::new("hang").attempts(1).timeout(Duration::from_millis(1));
+    kind.enqueue(&client, &7).id("job").await.unwrap();
+    let router = Router::new().handle(kind, async |job, _| tokio::spawn(hang(job)).await);
+    let work = router.work(&client).concurrency(1).grace(Duration::ZERO).until(std::future::pending());
+    let result = tokio::time::timeout(2 * TIMEOUT, work).await.unwrap();
+    assert!(matches!(result, Err(Error::Aborted(_))), "{result:?}");
+    let status = client.get_message("tasks", "job").await.unwrap();
+    assert!(status.state() == JobState::Dead && status.last_error.starts_with("JobTimeout"), "{status:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,7 +13,7 @@ use bbq_client::{
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-use crate::{TIMEOUT, within};
+use crate::within;
 
 const SECOND: Duration = Duration::from_secs(1);
 const DOUBLE: Kind<i64> = Kind::new("double");
@@ -174,22 +174,6 @@ async fn the_end_of_the_grace_period_is_no_failure_of_the_last_attempt() {
 
     work_once(Router::new().handle(kind, double), client).await.unwrap();
     assert_eq!(client.get_message("tasks", "job").await.unwrap().state(), JobState::Succeeded);
-}
-
-/// Takes the 30 s that a timed-out job keeps its lease.
-#[tokio::test]
-async fn a_handler_that_outlives_its_timeout_keeps_its_slot_until_the_worker_fails() {
-    let server = server().await;
-    let client = server.client();
-    let kind = DOUBLE.attempts(1).timeout(Duration::from_millis(1));
-    kind.enqueue(client, &7).id("job").await.unwrap();
-    let router =
-        Router::new().handle(kind, async |job, number| tokio::spawn(hang(job, number)).await.map(drop));
-    let work = router.work(client).concurrency(1).grace(Duration::ZERO).until(pending());
-    let result = tokio::time::timeout(2 * TIMEOUT, work).await.unwrap();
-    assert!(matches!(result, Err(Error::Aborted(_))), "{result:?}");
-    let status = client.get_message("tasks", "job").await.unwrap();
-    assert!(status.state() == JobState::Dead && status.last_error.starts_with("JobTimeout"), "{status:?}");
 }
 
 #[tokio::test]
