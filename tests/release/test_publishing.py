@@ -129,6 +129,12 @@ def test_nothing_is_pushed_if_the_go_module_is_tagged_at_another_commit(checkout
     assert not (checkout / "docker-ran").exists()
 
 
+def test_a_draft_beside_the_public_release_changes_nothing(checkout):
+    (checkout / "draft").write_text("true\nfalse\n")
+    assert run(checkout, "tools/publish", "packages") is None
+    assert not (checkout / "docker-ran").exists()
+
+
 def test_a_release_becomes_public_last_and_is_then_left_alone(checkout):
     publish = ("tools/publish", "packages")
     (checkout / "refuse-tag").touch()
