@@ -86,7 +86,7 @@ async fn a_cancelled_handler_keeps_its_slot_while_its_delivery_exists() {
 #[tokio::test]
 async fn a_handler_that_outlives_its_timeout_keeps_its_slot_until_the_worker_fails() {
     async fn hang(_job: Delivery) {
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     let server = Server::start().await;
