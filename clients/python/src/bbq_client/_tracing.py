@@ -217,9 +217,7 @@ class Tracing:
         )
         if fits and sum(sizes) <= ATTRIBUTE_BYTES_MAX:
             for key, value in carrier.items():
-                # In protobuf 5, a map's `setdefault` stores an empty value.
-                if key not in attributes:
-                    attributes[key] = value
+                attributes.setdefault(key, value)
         elif not self._has_warned:
             self._has_warned = True
             line = "a trace ends at the queue: its context would exceed a message's %d attributes or %d bytes"

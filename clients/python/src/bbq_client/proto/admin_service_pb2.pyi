@@ -1,3 +1,5 @@
+import datetime
+
 from bbq_client.proto import message_pb2 as _message_pb2
 from bbq_client.proto import queue_pb2 as _queue_pb2
 from google.protobuf import duration_pb2 as _duration_pb2
@@ -7,7 +9,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -173,7 +176,7 @@ class CreateQueueRequest(_message.Message):
     settings: _queue_pb2.QueueSettings
     validate_only: bool
     labels: _containers.ScalarMap[str, str]
-    def __init__(self, name: _Optional[str] = ..., settings: _Optional[_Union[_queue_pb2.QueueSettings, _Mapping]] = ..., validate_only: bool = ..., labels: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., settings: _Optional[_Union[_queue_pb2.QueueSettings, _Mapping]] = ..., validate_only: _Optional[bool] = ..., labels: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class CreateQueueResponse(_message.Message):
     __slots__ = ("queue",)
@@ -243,7 +246,7 @@ class UpdateQueueRequest(_message.Message):
     remove_labels: _containers.RepeatedScalarFieldContainer[str]
     expected_labels: _containers.ScalarMap[str, str]
     allow_missing: bool
-    def __init__(self, name: _Optional[str] = ..., settings: _Optional[_Union[_queue_pb2.QueueSettings, _Mapping]] = ..., update_mask: _Optional[_Union[_field_mask_pb2.FieldMask, _Mapping]] = ..., validate_only: bool = ..., labels: _Optional[_Mapping[str, str]] = ..., remove_labels: _Optional[_Iterable[str]] = ..., expected_labels: _Optional[_Mapping[str, str]] = ..., allow_missing: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., settings: _Optional[_Union[_queue_pb2.QueueSettings, _Mapping]] = ..., update_mask: _Optional[_Union[_field_mask_pb2.FieldMask, _Mapping]] = ..., validate_only: _Optional[bool] = ..., labels: _Optional[_Mapping[str, str]] = ..., remove_labels: _Optional[_Iterable[str]] = ..., expected_labels: _Optional[_Mapping[str, str]] = ..., allow_missing: _Optional[bool] = ...) -> None: ...
 
 class UpdateQueueResponse(_message.Message):
     __slots__ = ("queue",)
@@ -298,7 +301,7 @@ class MessageSelector(_message.Message):
     search: str
     source_queue: str
     failed: bool
-    def __init__(self, sequences: _Optional[_Iterable[int]] = ..., state: _Optional[_Union[MessageState, str]] = ..., attributes: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., group_id: _Optional[str] = ..., search: _Optional[str] = ..., source_queue: _Optional[str] = ..., failed: bool = ...) -> None: ...
+    def __init__(self, sequences: _Optional[_Iterable[int]] = ..., state: _Optional[_Union[MessageState, str]] = ..., attributes: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ..., group_id: _Optional[str] = ..., search: _Optional[str] = ..., source_queue: _Optional[str] = ..., failed: _Optional[bool] = ...) -> None: ...
 
 class PeekMessagesRequest(_message.Message):
     __slots__ = ("queue", "selector", "page_size", "page_token")
@@ -340,7 +343,7 @@ class PeekedMessage(_message.Message):
     last_failure: Failure
     dead_letter: DeadLetter
     ready_at: _timestamp_pb2.Timestamp
-    def __init__(self, sequence: _Optional[int] = ..., state: _Optional[_Union[MessageState, str]] = ..., attempts: _Optional[int] = ..., published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., last_failure: _Optional[_Union[Failure, _Mapping]] = ..., dead_letter: _Optional[_Union[DeadLetter, _Mapping]] = ..., ready_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., state: _Optional[_Union[MessageState, str]] = ..., attempts: _Optional[int] = ..., published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., last_failure: _Optional[_Union[Failure, _Mapping]] = ..., dead_letter: _Optional[_Union[DeadLetter, _Mapping]] = ..., ready_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class DeadLetter(_message.Message):
     __slots__ = ("source_queue", "source_sequence", "reason", "attempts")
@@ -364,7 +367,7 @@ class Failure(_message.Message):
     consumer_name: str
     peer: str
     failed_at: _timestamp_pb2.Timestamp
-    def __init__(self, error: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., failed_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    def __init__(self, error: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., failed_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class DeleteMessagesRequest(_message.Message):
     __slots__ = ("queue", "selector", "page_token")
@@ -456,7 +459,7 @@ class Topic(_message.Message):
     name: str
     bindings: _containers.RepeatedCompositeFieldContainer[Binding]
     created_at: _timestamp_pb2.Timestamp
-    def __init__(self, name: _Optional[str] = ..., bindings: _Optional[_Iterable[_Union[Binding, _Mapping]]] = ..., created_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., bindings: _Optional[_Iterable[_Union[Binding, _Mapping]]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class Binding(_message.Message):
     __slots__ = ("queue", "pattern", "attributes")
@@ -553,7 +556,7 @@ class ScheduleSpec(_message.Message):
     missed: MissedPolicy
     missed_after: _duration_pb2.Duration
     paused: bool
-    def __init__(self, cron: _Optional[str] = ..., time_zone: _Optional[str] = ..., queue: _Optional[str] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., missed: _Optional[_Union[MissedPolicy, str]] = ..., missed_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., paused: bool = ...) -> None: ...
+    def __init__(self, cron: _Optional[str] = ..., time_zone: _Optional[str] = ..., queue: _Optional[str] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., missed: _Optional[_Union[MissedPolicy, str]] = ..., missed_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., paused: _Optional[bool] = ...) -> None: ...
 
 class Schedule(_message.Message):
     __slots__ = ("name", "spec", "created_at", "next_runs", "next_runs_local", "last_fired_at", "fired", "skipped", "last_skipped_at", "problem")
@@ -577,7 +580,7 @@ class Schedule(_message.Message):
     skipped: int
     last_skipped_at: _timestamp_pb2.Timestamp
     problem: str
-    def __init__(self, name: _Optional[str] = ..., spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ..., created_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., next_runs: _Optional[_Iterable[_Union[_timestamp_pb2.Timestamp, _Mapping]]] = ..., next_runs_local: _Optional[_Iterable[str]] = ..., last_fired_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., fired: _Optional[int] = ..., skipped: _Optional[int] = ..., last_skipped_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., problem: _Optional[str] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., next_runs: _Optional[_Iterable[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]]] = ..., next_runs_local: _Optional[_Iterable[str]] = ..., last_fired_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., fired: _Optional[int] = ..., skipped: _Optional[int] = ..., last_skipped_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class CreateScheduleRequest(_message.Message):
     __slots__ = ("name", "spec", "validate_only")
@@ -587,7 +590,7 @@ class CreateScheduleRequest(_message.Message):
     name: str
     spec: ScheduleSpec
     validate_only: bool
-    def __init__(self, name: _Optional[str] = ..., spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ..., validate_only: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ..., validate_only: _Optional[bool] = ...) -> None: ...
 
 class CreateScheduleResponse(_message.Message):
     __slots__ = ("schedule",)
@@ -637,7 +640,7 @@ class UpdateScheduleRequest(_message.Message):
     update_mask: _field_mask_pb2.FieldMask
     validate_only: bool
     allow_missing: bool
-    def __init__(self, name: _Optional[str] = ..., spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ..., update_mask: _Optional[_Union[_field_mask_pb2.FieldMask, _Mapping]] = ..., validate_only: bool = ..., allow_missing: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., spec: _Optional[_Union[ScheduleSpec, _Mapping]] = ..., update_mask: _Optional[_Union[_field_mask_pb2.FieldMask, _Mapping]] = ..., validate_only: _Optional[bool] = ..., allow_missing: _Optional[bool] = ...) -> None: ...
 
 class UpdateScheduleResponse(_message.Message):
     __slots__ = ("schedule",)
@@ -667,7 +670,7 @@ class RunScheduleResponse(_message.Message):
     DUPLICATE_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     duplicate: bool
-    def __init__(self, sequence: _Optional[int] = ..., duplicate: bool = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., duplicate: _Optional[bool] = ...) -> None: ...
 
 class Grant(_message.Message):
     __slots__ = ("permission", "queue_pattern")
@@ -695,7 +698,7 @@ class Token(_message.Message):
     certificate_name: str
     last_used_at: _timestamp_pb2.Timestamp
     sqs: SqsAccess
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., created_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., certificate_name: _Optional[str] = ..., last_used_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., sqs: _Optional[_Union[SqsAccess, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., certificate_name: _Optional[str] = ..., last_used_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., sqs: _Optional[_Union[SqsAccess, _Mapping]] = ...) -> None: ...
 
 class SqsAccess(_message.Message):
     __slots__ = ("namespace",)
@@ -715,7 +718,7 @@ class CreateTokenRequest(_message.Message):
     time_to_live: _duration_pb2.Duration
     certificate_name: str
     sqs: SqsAccess
-    def __init__(self, name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., certificate_name: _Optional[str] = ..., sqs: _Optional[_Union[SqsAccess, _Mapping]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., time_to_live: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., certificate_name: _Optional[str] = ..., sqs: _Optional[_Union[SqsAccess, _Mapping]] = ...) -> None: ...
 
 class CreateTokenResponse(_message.Message):
     __slots__ = ("token", "secret", "access_key_id")
@@ -749,7 +752,7 @@ class RotateTokenRequest(_message.Message):
     OVERLAP_FIELD_NUMBER: _ClassVar[int]
     id: str
     overlap: _duration_pb2.Duration
-    def __init__(self, id: _Optional[str] = ..., overlap: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., overlap: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class RotateTokenResponse(_message.Message):
     __slots__ = ("token", "secret", "access_key_id")
@@ -825,7 +828,7 @@ class Lease(_message.Message):
     via_receive: bool
     id: str
     kind: str
-    def __init__(self, sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., leased_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: bool = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., leased_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: _Optional[bool] = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class ListOutcomesRequest(_message.Message):
     __slots__ = ("queue", "page_size", "page_token")
@@ -887,7 +890,7 @@ class Consumer(_message.Message):
     leased_bytes: int
     sequences: _containers.RepeatedScalarFieldContainer[int]
     throttled: bool
-    def __init__(self, queue: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., connected_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: bool = ..., max_in_flight: _Optional[int] = ..., leased: _Optional[int] = ..., leased_bytes: _Optional[int] = ..., sequences: _Optional[_Iterable[int]] = ..., throttled: bool = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., consumer_name: _Optional[str] = ..., peer: _Optional[str] = ..., transport: _Optional[str] = ..., connected_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., via_receive: _Optional[bool] = ..., max_in_flight: _Optional[int] = ..., leased: _Optional[int] = ..., leased_bytes: _Optional[int] = ..., sequences: _Optional[_Iterable[int]] = ..., throttled: _Optional[bool] = ...) -> None: ...
 
 class ListFailuresRequest(_message.Message):
     __slots__ = ("queue", "selector", "page_token")
@@ -943,7 +946,7 @@ class FailedMessage(_message.Message):
     body_prefix: bytes
     id: str
     kind: str
-    def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ..., dead: bool = ..., attempts: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., retry_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., body_prefix: _Optional[bytes] = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., sequence: _Optional[int] = ..., dead: _Optional[bool] = ..., attempts: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., retry_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., body_prefix: _Optional[bytes] = ..., id: _Optional[str] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class ExplainDeliveryRequest(_message.Message):
     __slots__ = ("queue", "topic", "sequence", "routing_key", "attributes")
@@ -990,7 +993,7 @@ class GetStatsHistoryResponse(_message.Message):
     intervals: _containers.RepeatedCompositeFieldContainer[StatsInterval]
     interval: _duration_pb2.Duration
     incomplete: bool
-    def __init__(self, intervals: _Optional[_Iterable[_Union[StatsInterval, _Mapping]]] = ..., interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., incomplete: bool = ...) -> None: ...
+    def __init__(self, intervals: _Optional[_Iterable[_Union[StatsInterval, _Mapping]]] = ..., interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., incomplete: _Optional[bool] = ...) -> None: ...
 
 class StatsInterval(_message.Message):
     __slots__ = ("started_at", "published", "acked", "failed", "depth")
@@ -1004,7 +1007,7 @@ class StatsInterval(_message.Message):
     acked: int
     failed: int
     depth: int
-    def __init__(self, started_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., published: _Optional[int] = ..., acked: _Optional[int] = ..., failed: _Optional[int] = ..., depth: _Optional[int] = ...) -> None: ...
+    def __init__(self, started_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., published: _Optional[int] = ..., acked: _Optional[int] = ..., failed: _Optional[int] = ..., depth: _Optional[int] = ...) -> None: ...
 
 class WatchStatsRequest(_message.Message):
     __slots__ = ("queue", "interval", "prefix")
@@ -1014,7 +1017,7 @@ class WatchStatsRequest(_message.Message):
     queue: str
     interval: _duration_pb2.Duration
     prefix: str
-    def __init__(self, queue: _Optional[str] = ..., interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., prefix: _Optional[str] = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., prefix: _Optional[str] = ...) -> None: ...
 
 class WatchStatsResponse(_message.Message):
     __slots__ = ("sampled_at", "queues", "truncated")
@@ -1024,7 +1027,7 @@ class WatchStatsResponse(_message.Message):
     sampled_at: _timestamp_pb2.Timestamp
     queues: _containers.RepeatedCompositeFieldContainer[QueueReport]
     truncated: bool
-    def __init__(self, sampled_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueReport, _Mapping]]] = ..., truncated: bool = ...) -> None: ...
+    def __init__(self, sampled_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueReport, _Mapping]]] = ..., truncated: _Optional[bool] = ...) -> None: ...
 
 class QueueReport(_message.Message):
     __slots__ = ("queue", "stats", "published_per_second", "delivered_per_second", "acked_per_second", "redelivered_per_second")
@@ -1056,4 +1059,4 @@ class CreateWebLoginResponse(_message.Message):
     code: str
     needs_tunnel: bool
     token_name: str
-    def __init__(self, url: _Optional[str] = ..., code: _Optional[str] = ..., needs_tunnel: bool = ..., token_name: _Optional[str] = ...) -> None: ...
+    def __init__(self, url: _Optional[str] = ..., code: _Optional[str] = ..., needs_tunnel: _Optional[bool] = ..., token_name: _Optional[str] = ...) -> None: ...

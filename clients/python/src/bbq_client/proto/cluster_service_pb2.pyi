@@ -1,9 +1,12 @@
+import datetime
+
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -42,7 +45,7 @@ class RotateCaRequest(_message.Message):
     __slots__ = ("finish",)
     FINISH_FIELD_NUMBER: _ClassVar[int]
     finish: bool
-    def __init__(self, finish: bool = ...) -> None: ...
+    def __init__(self, finish: _Optional[bool] = ...) -> None: ...
 
 class RotateCaResponse(_message.Message):
     __slots__ = ("ca",)
@@ -84,7 +87,7 @@ class GetClusterResponse(_message.Message):
     pending_upgrade: str
     rollback_window: _duration_pb2.Duration
     inconsistency: str
-    def __init__(self, nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., commit_index: _Optional[int] = ..., disk_stalled: bool = ..., ca_rotation_in_progress: bool = ..., cluster_version: _Optional[int] = ..., max_cluster_version: _Optional[int] = ..., pending_upgrade: _Optional[str] = ..., rollback_window: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., inconsistency: _Optional[str] = ...) -> None: ...
+    def __init__(self, nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., commit_index: _Optional[int] = ..., disk_stalled: _Optional[bool] = ..., ca_rotation_in_progress: _Optional[bool] = ..., cluster_version: _Optional[int] = ..., max_cluster_version: _Optional[int] = ..., pending_upgrade: _Optional[str] = ..., rollback_window: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., inconsistency: _Optional[str] = ...) -> None: ...
 
 class ClusterNode(_message.Message):
     __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version", "clock_offset", "memory_low", "peers_unset", "max_cluster_version", "verified_index", "inconsistent", "unverified")
@@ -122,4 +125,4 @@ class ClusterNode(_message.Message):
     verified_index: int
     inconsistent: bool
     unverified: bool
-    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: bool = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: bool = ..., disk_stalled: bool = ..., catching_up: bool = ..., version: _Optional[str] = ..., clock_offset: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., memory_low: bool = ..., peers_unset: bool = ..., max_cluster_version: _Optional[int] = ..., verified_index: _Optional[int] = ..., inconsistent: bool = ..., unverified: bool = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: _Optional[bool] = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: _Optional[bool] = ..., disk_stalled: _Optional[bool] = ..., catching_up: _Optional[bool] = ..., version: _Optional[str] = ..., clock_offset: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., memory_low: _Optional[bool] = ..., peers_unset: _Optional[bool] = ..., max_cluster_version: _Optional[int] = ..., verified_index: _Optional[int] = ..., inconsistent: _Optional[bool] = ..., unverified: _Optional[bool] = ...) -> None: ...

@@ -1,10 +1,13 @@
+import datetime
+
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -105,7 +108,7 @@ class Message(_message.Message):
     if_exists: IfExists
     deliver_at: _timestamp_pb2.Timestamp
     kind: str
-    def __init__(self, body: _Optional[bytes] = ..., attributes: _Optional[_Mapping[str, str]] = ..., ordering_key: _Optional[str] = ..., priority: _Optional[int] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., deduplication_id: _Optional[str] = ..., fairness_key: _Optional[str] = ..., id: _Optional[str] = ..., if_exists: _Optional[_Union[IfExists, str]] = ..., deliver_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., kind: _Optional[str] = ...) -> None: ...
+    def __init__(self, body: _Optional[bytes] = ..., attributes: _Optional[_Mapping[str, str]] = ..., ordering_key: _Optional[str] = ..., priority: _Optional[int] = ..., delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., time_to_live: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., deduplication_id: _Optional[str] = ..., fairness_key: _Optional[str] = ..., id: _Optional[str] = ..., if_exists: _Optional[_Union[IfExists, str]] = ..., deliver_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class MessageStatus(_message.Message):
     __slots__ = ("id", "state", "sequence", "published_at", "ready_at", "started_at", "finished_at", "attempts", "last_error", "progress", "result", "result_dropped", "cancel_requested", "drop_reason", "version", "kind")
@@ -141,7 +144,7 @@ class MessageStatus(_message.Message):
     drop_reason: DropReason
     version: int
     kind: str
-    def __init__(self, id: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., sequence: _Optional[int] = ..., published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., ready_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., started_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., finished_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., attempts: _Optional[int] = ..., last_error: _Optional[str] = ..., progress: _Optional[bytes] = ..., result: _Optional[bytes] = ..., result_dropped: bool = ..., cancel_requested: bool = ..., drop_reason: _Optional[_Union[DropReason, str]] = ..., version: _Optional[int] = ..., kind: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., sequence: _Optional[int] = ..., published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ready_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., started_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., attempts: _Optional[int] = ..., last_error: _Optional[str] = ..., progress: _Optional[bytes] = ..., result: _Optional[bytes] = ..., result_dropped: _Optional[bool] = ..., cancel_requested: _Optional[bool] = ..., drop_reason: _Optional[_Union[DropReason, str]] = ..., version: _Optional[int] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class Delivery(_message.Message):
     __slots__ = ("receipt", "sequence", "attempt", "published_at", "lease_expires_at", "message", "lease_remaining", "last_attempt", "lease_duration", "ack_first")
@@ -165,7 +168,7 @@ class Delivery(_message.Message):
     last_attempt: bool
     lease_duration: _duration_pb2.Duration
     ack_first: bool
-    def __init__(self, receipt: _Optional[str] = ..., sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., lease_expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[Message, _Mapping]] = ..., lease_remaining: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., last_attempt: bool = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., ack_first: bool = ...) -> None: ...
+    def __init__(self, receipt: _Optional[str] = ..., sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[Message, _Mapping]] = ..., lease_remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., last_attempt: _Optional[bool] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., ack_first: _Optional[bool] = ...) -> None: ...
 
 class ReceiptFailure(_message.Message):
     __slots__ = ("receipt", "reason")

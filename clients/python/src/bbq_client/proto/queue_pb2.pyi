@@ -1,10 +1,13 @@
+import datetime
+
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -67,7 +70,7 @@ class RetryBackoff(_message.Message):
     initial: _duration_pb2.Duration
     multiplier: float
     max: _duration_pb2.Duration
-    def __init__(self, initial: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., multiplier: _Optional[float] = ..., max: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    def __init__(self, initial: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., multiplier: _Optional[float] = ..., max: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class RateLimit(_message.Message):
     __slots__ = ("messages", "period", "burst")
@@ -77,7 +80,7 @@ class RateLimit(_message.Message):
     messages: int
     period: _duration_pb2.Duration
     burst: int
-    def __init__(self, messages: _Optional[int] = ..., period: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., burst: _Optional[int] = ...) -> None: ...
+    def __init__(self, messages: _Optional[int] = ..., period: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., burst: _Optional[int] = ...) -> None: ...
 
 class QueueSettings(_message.Message):
     __slots__ = ("ordering", "delivery", "durability", "lease_duration", "max_attempts", "retry_backoff", "dead_letter_queue", "time_to_live", "max_messages", "max_bytes", "overflow", "deduplication_window", "single_active_consumer", "paused", "description", "processing_timeout", "delay", "discard_dead_letters", "dead_letter_expired", "rate_limit", "max_in_flight_per_key", "circuit_breaker", "outcome_retention", "max_in_flight")
@@ -129,7 +132,7 @@ class QueueSettings(_message.Message):
     circuit_breaker: CircuitBreaker
     outcome_retention: _duration_pb2.Duration
     max_in_flight: int
-    def __init__(self, ordering: _Optional[_Union[Ordering, str]] = ..., delivery: _Optional[_Union[DeliveryMode, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., retry_backoff: _Optional[_Union[RetryBackoff, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., time_to_live: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_messages: _Optional[int] = ..., max_bytes: _Optional[int] = ..., overflow: _Optional[_Union[Overflow, str]] = ..., deduplication_window: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., single_active_consumer: bool = ..., paused: bool = ..., description: _Optional[str] = ..., processing_timeout: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., discard_dead_letters: bool = ..., dead_letter_expired: bool = ..., rate_limit: _Optional[_Union[RateLimit, _Mapping]] = ..., max_in_flight_per_key: _Optional[int] = ..., circuit_breaker: _Optional[_Union[CircuitBreaker, _Mapping]] = ..., outcome_retention: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_in_flight: _Optional[int] = ...) -> None: ...
+    def __init__(self, ordering: _Optional[_Union[Ordering, str]] = ..., delivery: _Optional[_Union[DeliveryMode, str]] = ..., durability: _Optional[_Union[Durability, str]] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., retry_backoff: _Optional[_Union[RetryBackoff, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., time_to_live: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_messages: _Optional[int] = ..., max_bytes: _Optional[int] = ..., overflow: _Optional[_Union[Overflow, str]] = ..., deduplication_window: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., single_active_consumer: _Optional[bool] = ..., paused: _Optional[bool] = ..., description: _Optional[str] = ..., processing_timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., discard_dead_letters: _Optional[bool] = ..., dead_letter_expired: _Optional[bool] = ..., rate_limit: _Optional[_Union[RateLimit, _Mapping]] = ..., max_in_flight_per_key: _Optional[int] = ..., circuit_breaker: _Optional[_Union[CircuitBreaker, _Mapping]] = ..., outcome_retention: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_in_flight: _Optional[int] = ...) -> None: ...
 
 class Queue(_message.Message):
     __slots__ = ("name", "settings", "created_at", "stats", "labels", "is_dead_letter_queue")
@@ -152,7 +155,7 @@ class Queue(_message.Message):
     stats: QueueStats
     labels: _containers.ScalarMap[str, str]
     is_dead_letter_queue: bool
-    def __init__(self, name: _Optional[str] = ..., settings: _Optional[_Union[QueueSettings, _Mapping]] = ..., created_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., stats: _Optional[_Union[QueueStats, _Mapping]] = ..., labels: _Optional[_Mapping[str, str]] = ..., is_dead_letter_queue: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., settings: _Optional[_Union[QueueSettings, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., stats: _Optional[_Union[QueueStats, _Mapping]] = ..., labels: _Optional[_Mapping[str, str]] = ..., is_dead_letter_queue: _Optional[bool] = ...) -> None: ...
 
 class QueueStats(_message.Message):
     __slots__ = ("ready", "scheduled", "retrying", "leased", "bytes", "consumers", "oldest_published_at", "dead_letter_pending", "blocked", "circuit_state", "circuit_opened_at", "waiting_keys")
@@ -180,7 +183,7 @@ class QueueStats(_message.Message):
     circuit_state: CircuitState
     circuit_opened_at: _timestamp_pb2.Timestamp
     waiting_keys: int
-    def __init__(self, ready: _Optional[int] = ..., scheduled: _Optional[int] = ..., retrying: _Optional[int] = ..., leased: _Optional[int] = ..., bytes: _Optional[int] = ..., consumers: _Optional[int] = ..., oldest_published_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., dead_letter_pending: _Optional[int] = ..., blocked: _Optional[int] = ..., circuit_state: _Optional[_Union[CircuitState, str]] = ..., circuit_opened_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., waiting_keys: _Optional[int] = ...) -> None: ...
+    def __init__(self, ready: _Optional[int] = ..., scheduled: _Optional[int] = ..., retrying: _Optional[int] = ..., leased: _Optional[int] = ..., bytes: _Optional[int] = ..., consumers: _Optional[int] = ..., oldest_published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., dead_letter_pending: _Optional[int] = ..., blocked: _Optional[int] = ..., circuit_state: _Optional[_Union[CircuitState, str]] = ..., circuit_opened_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., waiting_keys: _Optional[int] = ...) -> None: ...
 
 class CircuitBreaker(_message.Message):
     __slots__ = ("failures", "max_probe_interval", "max_open")
@@ -190,4 +193,4 @@ class CircuitBreaker(_message.Message):
     failures: int
     max_probe_interval: _duration_pb2.Duration
     max_open: _duration_pb2.Duration
-    def __init__(self, failures: _Optional[int] = ..., max_probe_interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_open: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    def __init__(self, failures: _Optional[int] = ..., max_probe_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_open: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...

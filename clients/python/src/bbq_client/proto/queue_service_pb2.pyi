@@ -1,10 +1,13 @@
+import datetime
+
 from bbq_client.proto import message_pb2 as _message_pb2
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -63,7 +66,7 @@ class PublishRequest(_message.Message):
     first_unconfirmed_sequence: int
     independent: bool
     stop_at_refusal: bool
-    def __init__(self, queue: _Optional[str] = ..., topic: _Optional[str] = ..., routing_key: _Optional[str] = ..., messages: _Optional[_Iterable[_Union[_message_pb2.Message, _Mapping]]] = ..., producer_id: _Optional[str] = ..., request_sequence: _Optional[int] = ..., first_unconfirmed_sequence: _Optional[int] = ..., independent: bool = ..., stop_at_refusal: bool = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., topic: _Optional[str] = ..., routing_key: _Optional[str] = ..., messages: _Optional[_Iterable[_Union[_message_pb2.Message, _Mapping]]] = ..., producer_id: _Optional[str] = ..., request_sequence: _Optional[int] = ..., first_unconfirmed_sequence: _Optional[int] = ..., independent: _Optional[bool] = ..., stop_at_refusal: _Optional[bool] = ...) -> None: ...
 
 class PublishResponse(_message.Message):
     __slots__ = ("results",)
@@ -81,7 +84,7 @@ class PublishResult(_message.Message):
     duplicate: bool
     routed: _containers.RepeatedCompositeFieldContainer[RoutedMessage]
     error: PublishError
-    def __init__(self, sequence: _Optional[int] = ..., duplicate: bool = ..., routed: _Optional[_Iterable[_Union[RoutedMessage, _Mapping]]] = ..., error: _Optional[_Union[PublishError, _Mapping]] = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., duplicate: _Optional[bool] = ..., routed: _Optional[_Iterable[_Union[RoutedMessage, _Mapping]]] = ..., error: _Optional[_Union[PublishError, _Mapping]] = ...) -> None: ...
 
 class PublishError(_message.Message):
     __slots__ = ("code", "message", "reason", "metadata")
@@ -132,7 +135,7 @@ class SubscribeRequest(_message.Message):
     receipts: _containers.RepeatedScalarFieldContainer[str]
     max_prefetch: int
     status: WorkerStatus
-    def __init__(self, queue: _Optional[str] = ..., max_in_flight: _Optional[int] = ..., max_in_flight_bytes: _Optional[int] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., consumer_name: _Optional[str] = ..., concurrency: _Optional[int] = ..., session: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., max_prefetch: _Optional[int] = ..., status: _Optional[_Union[WorkerStatus, _Mapping]] = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., max_in_flight: _Optional[int] = ..., max_in_flight_bytes: _Optional[int] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., consumer_name: _Optional[str] = ..., concurrency: _Optional[int] = ..., session: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., max_prefetch: _Optional[int] = ..., status: _Optional[_Union[WorkerStatus, _Mapping]] = ...) -> None: ...
 
 class WorkerStatus(_message.Message):
     __slots__ = ("state", "busy_slots")
@@ -154,7 +157,7 @@ class SubscribeResponse(_message.Message):
     number: int
     recall: bool
     cancelled: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ..., lost: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., number: _Optional[int] = ..., recall: bool = ..., cancelled: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ..., lost: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., number: _Optional[int] = ..., recall: _Optional[bool] = ..., cancelled: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
     __slots__ = ("queue", "session", "number", "status", "last_response", "acks", "nacks", "renewal", "results", "progress")
@@ -200,7 +203,7 @@ class Renewal(_message.Message):
     LEASE_DURATION_FIELD_NUMBER: _ClassVar[int]
     receipts: _containers.RepeatedScalarFieldContainer[str]
     lease_duration: _duration_pb2.Duration
-    def __init__(self, receipts: _Optional[_Iterable[str]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    def __init__(self, receipts: _Optional[_Iterable[str]] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
     __slots__ = ("failures", "lease_duration", "renew_after", "cancelled")
@@ -212,7 +215,7 @@ class HeartbeatResponse(_message.Message):
     lease_duration: _duration_pb2.Duration
     renew_after: _duration_pb2.Duration
     cancelled: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., renew_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., cancelled: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., renew_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., cancelled: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReceiveRequest(_message.Message):
     __slots__ = ("queue", "max_messages", "wait", "lease_duration", "consumer_name")
@@ -226,7 +229,7 @@ class ReceiveRequest(_message.Message):
     wait: _duration_pb2.Duration
     lease_duration: _duration_pb2.Duration
     consumer_name: str
-    def __init__(self, queue: _Optional[str] = ..., max_messages: _Optional[int] = ..., wait: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., consumer_name: _Optional[str] = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., max_messages: _Optional[int] = ..., wait: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., consumer_name: _Optional[str] = ...) -> None: ...
 
 class ReceiveResponse(_message.Message):
     __slots__ = ("deliveries",)
@@ -253,7 +256,7 @@ class AckRequest(_message.Message):
     results: _containers.ScalarMap[str, bytes]
     any_attempt: bool
     leave: bool
-    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., results: _Optional[_Mapping[str, bytes]] = ..., any_attempt: bool = ..., leave: bool = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., results: _Optional[_Mapping[str, bytes]] = ..., any_attempt: _Optional[bool] = ..., leave: _Optional[bool] = ...) -> None: ...
 
 class AckResponse(_message.Message):
     __slots__ = ("failures",)
@@ -275,7 +278,7 @@ class NackRequest(_message.Message):
     action: NackAction
     reason: str
     leave: bool
-    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., action: _Optional[_Union[NackAction, str]] = ..., reason: _Optional[str] = ..., leave: bool = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., action: _Optional[_Union[NackAction, str]] = ..., reason: _Optional[str] = ..., leave: _Optional[bool] = ...) -> None: ...
 
 class NackResponse(_message.Message):
     __slots__ = ("failures",)
@@ -300,7 +303,7 @@ class ExtendRequest(_message.Message):
     receipts: _containers.RepeatedScalarFieldContainer[str]
     lease_duration: _duration_pb2.Duration
     progress: _containers.ScalarMap[str, bytes]
-    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., lease_duration: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., progress: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., progress: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class ExtendResponse(_message.Message):
     __slots__ = ("failures", "cancelled")
@@ -342,7 +345,7 @@ class GetMessageRequest(_message.Message):
     wait: _duration_pb2.Duration
     version: int
     include_message: bool
-    def __init__(self, queue: _Optional[str] = ..., id: _Optional[str] = ..., wait: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., version: _Optional[int] = ..., include_message: bool = ...) -> None: ...
+    def __init__(self, queue: _Optional[str] = ..., id: _Optional[str] = ..., wait: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., version: _Optional[int] = ..., include_message: _Optional[bool] = ...) -> None: ...
 
 class GetMessageResponse(_message.Message):
     __slots__ = ("status", "retry_after", "message", "dead_letter_queue", "dead_letter_sequence")
@@ -356,7 +359,7 @@ class GetMessageResponse(_message.Message):
     message: _message_pb2.Message
     dead_letter_queue: str
     dead_letter_sequence: int
-    def __init__(self, status: _Optional[_Union[_message_pb2.MessageStatus, _Mapping]] = ..., retry_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., dead_letter_sequence: _Optional[int] = ...) -> None: ...
+    def __init__(self, status: _Optional[_Union[_message_pb2.MessageStatus, _Mapping]] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., dead_letter_queue: _Optional[str] = ..., dead_letter_sequence: _Optional[int] = ...) -> None: ...
 
 class CancelMessageRequest(_message.Message):
     __slots__ = ("queue", "id")
