@@ -51,7 +51,7 @@ def lose_connection(context):
         sql("SELECT pg_terminate_backend(pg_backend_pid())")
 
 @task
-def produce(kind):
+def produce(kind: ImportedUnderTypeChecking):
     return {"nothing": None, "large": "x" * 20_000, "no JSON": object()}[kind]
 
 @task
@@ -455,7 +455,6 @@ subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_a_worker_runs_under_the_eager_task_factory(site):
-    """It is here because it needs Python 3.12, like Django."""
     site.run("""
 import asyncio
 from bbq_client import AsyncClient

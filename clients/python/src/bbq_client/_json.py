@@ -154,7 +154,7 @@ def _keys_of(kind: Any) -> set[str] | None:
     if dataclasses.is_dataclass(origin):
         return {field.name for field in dataclasses.fields(origin)}
     if typing.is_typeddict(origin):
-        return set(origin.__annotations__)
+        return {*origin.__required_keys__, *origin.__optional_keys__}
     return None
 
 

@@ -44,6 +44,7 @@ from ..errors import NotFound
 from ..jobs import MessageStatus
 from ..tasks import JobContext, Tasks, current_job
 from ..tasks import Task as BbqTask
+from ..tasks._codec import outer_signature
 from ..tasks._definition import NAME_BYTES_MAX, Failure, wait_for
 from .results import Result, as_configured, error_of, new_result, result_of, update
 
@@ -311,7 +312,7 @@ def _as_json(result: Result) -> Any:
 def _with_parameters_of(task: Task, run: Callable[..., Any]) -> Callable[..., Any]:
     """Lets a worker check a call against the task. Django converts no arguments, so there are no annotations."""
     function = partial(task.func, None) if task.takes_context else task.func
-    parameters = inspect.signature(function, follow_wrapped=False).parameters.values()
+    parameters = outer_signature(function).parameters.values()
     wrapper: Any = partial(run)
     wrapper.__signature__ = inspect.Signature([each.replace(annotation=each.empty) for each in parameters])
     wrapper.__wrapped__ = task.func

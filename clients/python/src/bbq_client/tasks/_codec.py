@@ -11,6 +11,7 @@ import json
 import sys
 import traceback
 import typing
+from annotationlib import Format
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
@@ -43,13 +44,18 @@ def parse_call(body: bytes) -> tuple[list[Any], dict[str, Any], dict[str, Any]]:
     )
 
 
+def outer_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """The signature of the outermost decorator. An annotation may name a class that is not defined yet, or ever."""
+    return inspect.signature(function, follow_wrapped=False, annotation_format=Format.FORWARDREF)
+
+
 class Codec:
     """Converts the values of one function, guided by its annotations."""
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
         # A decorator may supply arguments itself, so calls are checked against the outermost signature.
-        self._name, self._signature = name, inspect.signature(function, follow_wrapped=False)
-        annotated = inspect.signature(function)
+        self._name, self._signature = name, outer_signature(function)
+        annotated = inspect.signature(function, annotation_format=Format.FORWARDREF)
         self._result = _resolve(annotated.return_annotation, function)
         self._positional: list[tuple[str, Any, inspect.Parameter]] = []
         self._named: dict[str, Any] = {}

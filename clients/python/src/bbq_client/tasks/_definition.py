@@ -6,7 +6,6 @@ Invariant: once the function has returned, its value cannot fail the job.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import math
 import random
 from collections.abc import Callable, Sequence
@@ -22,7 +21,7 @@ from .._handlers import check_handler, finish, may_hold_work
 from ..errors import FailedPrecondition
 from ..message import Nack, Seconds, seconds
 from ..settings import RetryBackoff
-from ._codec import Codec, parse_call
+from ._codec import Codec, outer_signature, parse_call
 from ._context import CURRENT, IncompatibleCall, JobContext, TaskTimeout
 from ._django import run_coroutine
 
@@ -111,14 +110,14 @@ class Definition:
             raise TypeError(f"retry_on of task {self.name} must be an exception class, or a tuple of them")
         if self.on_failure is not None:
             try:
-                inspect.signature(self.on_failure, follow_wrapped=False).bind(None, None)
+                outer_signature(self.on_failure).bind(None, None)
             except TypeError:
                 raise TypeError(f"on_failure of task {self.name} must take the job and the error") from None
         if self.cron is not None:
             if not isinstance(self.cron, str) or not isinstance(self.time_zone, str):
                 raise TypeError(f"cron and time_zone of task {self.name} must be strings")
             try:
-                inspect.signature(self.function, follow_wrapped=False).bind()
+                outer_signature(self.function).bind()
             except TypeError:
                 raise TypeError(f"task {self.name} has cron, so all its parameters need defaults") from None
 
