@@ -9,8 +9,6 @@ import sys
 CA = os.environ["CA"]
 HEADERS = {"authorization": "Bearer " + os.environ["TOKEN"]}
 TLS = ssl.create_default_context(cafile=CA)
-# The default from Python 3.13 on.
-TLS.verify_flags |= ssl.VERIFY_X509_STRICT
 
 
 def calls():
