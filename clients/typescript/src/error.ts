@@ -2,8 +2,6 @@
 //
 // Every error says whether the call may have had an effect. status.ts converts gRPC's errors.
 
-import { types } from "node:util";
-
 /** The gRPC status codes, plus `PROFILE` for an unusable profile and `RECEIPT` for a rejected receipt. */
 export type ErrorCode =
   | "CANCELLED"
@@ -285,7 +283,7 @@ export function rootMessage(error: unknown): string {
 /** Whether `value` is an error of any realm. Under Jest, Node's own errors are no `instanceof Error`. */
 export function isError(value: unknown): value is Error {
   try {
-    return types.isNativeError(value) || value instanceof Error;
+    return Error.isError(value) || value instanceof Error;
   } catch {
     // A proxy can refuse to give its prototype.
     return false;

@@ -180,15 +180,12 @@ export class Session implements Settler {
     // The caller of an earlier settlement has stopped waiting, but that one still counts.
     const earlier = this.#pending.get(receipt)?.result;
     if (earlier !== undefined) return earlier.promise;
-    let resolve!: () => void;
-    let reject!: (error: BbqError) => void;
-    const promise = new Promise<void>((...callbacks) => ([resolve, reject] = callbacks));
     this.#started.delete(receipt);
-    const result = { span, promise, resolve, reject };
+    const result = { span, ...Promise.withResolvers<void>() };
     this.#pending.set(receipt, { receipt, nack, value, isSent: false, result });
     this.#requestHeartbeat();
     this.#scheduleExtra();
-    return promise;
+    return result.promise;
   }
 
   reportProgress(receipt: string, progress: Uint8Array): void {

@@ -2,13 +2,11 @@
 // The package loads with `import` and `require`, and two copies of it work together.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
+import { execFileSync, spawnSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { posix } from "node:path";
 import { test } from "node:test";
-import { fileURLToPath } from "node:url";
-import ts from "typescript";
 
 import * as bbq from "../src/index.js";
 import { runHandler, runInline, TestDelivery } from "../src/testing.js";
@@ -34,15 +32,14 @@ test("there are no import cycles", () => {
 });
 
 test("the declarations compile in a project without Node's types", () => {
-  const entries = ["index", "proto", "testing"].map(
-    (entry) => new URL(`../src/${entry}.d.ts`, import.meta.url),
-  );
-  const options = { strict: true, types: [], target: ts.ScriptTarget.ES2022, module: ts.ModuleKind.NodeNext };
-  const program = ts.createProgram(
-    entries.map((url) => fileURLToPath(url)),
-    options,
-  );
-  assert.equal(ts.formatDiagnostics(ts.getPreEmitDiagnostics(program), ts.createCompilerHost(options)), "");
+  const entries = ["index", "proto", "testing"].map((entry) => `dist/src/${entry}.d.ts`);
+  const options = "--ignoreConfig --noEmit --strict --target es2022 --module nodenext".split(" ");
+  const cwd = new URL("../..", import.meta.url);
+  const tsc = spawnSync("node_modules/.bin/tsc", [...options, "--types", "", ...entries], {
+    cwd,
+    encoding: "utf8",
+  });
+  assert.deepEqual([tsc.status, tsc.stdout], [0, ""]);
 });
 
 test("`require` and `import` give the same copy", () => {

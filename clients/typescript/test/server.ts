@@ -81,7 +81,7 @@ export class Proxy {
   static async start(context: TestContext, tls?: http2.SecureServerOptions, port = 0): Promise<Proxy> {
     const listener = (tls ? http2.createSecureServer(tls) : http2.createServer()) as http2.Http2Server;
     const proxy = new Proxy(listener);
-    listener.on("stream", (stream, headers) => void proxy.#receive(stream, headers));
+    listener.on("stream", (stream, headers) => void proxy.#receive(stream as ServerHttp2Stream, headers));
     listener.on("session", (session) => {
       proxy.connections += 1;
       proxy.sessions.add(session.on("close", () => proxy.sessions.delete(session)));

@@ -5,7 +5,7 @@ import { test } from "node:test";
 
 import { type TextMapPropagator, trace } from "@opentelemetry/api";
 import { MeterProvider, MetricReader } from "@opentelemetry/sdk-metrics";
-import { InMemorySpanExporter, NodeTracerProvider, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
+import { InMemorySpanExporter, SimpleSpanProcessor, TracerProvider } from "@opentelemetry/sdk-trace";
 
 import { Client, Tasks } from "../src/index.js";
 import { createQueue, keptLog, profile, TIMEOUT, until } from "./server.js";
@@ -21,7 +21,7 @@ const propagator: TextMapPropagator<Record<string, string>> = {
 
 test("the providers that a client is given get its spans and durations", TIMEOUT, async () => {
   const exporter = new InMemorySpanExporter();
-  const tracerProvider = new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] });
+  const tracerProvider = new TracerProvider({ spanProcessors: [new SimpleSpanProcessor({ exporter })] });
   const reader = new (class extends MetricReader {
     async onForceFlush() {}
     async onShutdown() {}
@@ -41,7 +41,7 @@ test("the providers that a client is given get its spans and durations", TIMEOUT
 
 test("a missing propagator and a missing context manager are logged once", TIMEOUT, async () => {
   const [queue, { logger, lines }] = [await createQueue(), keptLog()];
-  await using client = await Client.connect(profile, { logger, tracerProvider: new NodeTracerProvider() });
+  await using client = await Client.connect(profile, { logger, tracerProvider: new TracerProvider() });
   for (const body of ["a", "b"]) await client.publish(queue, body);
   assert.match(lines.join("\n"), /^warn .*no propagator.*\nwarn .*no context manager.*$/);
 });

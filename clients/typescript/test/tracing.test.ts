@@ -3,13 +3,15 @@
 import assert from "node:assert/strict";
 import { beforeEach, test, type TestContext } from "node:test";
 
-import { context as current, SpanKind, trace } from "@opentelemetry/api";
+import { context as current, propagation, SpanKind, trace } from "@opentelemetry/api";
+import { AsyncLocalStorageContextManager } from "@opentelemetry/context-async-hooks";
+import { CompositePropagator, W3CBaggagePropagator, W3CTraceContextPropagator } from "@opentelemetry/core";
 import {
   InMemorySpanExporter,
-  NodeTracerProvider,
   type ReadableSpan,
   SimpleSpanProcessor,
-} from "@opentelemetry/sdk-trace-node";
+  TracerProvider,
+} from "@opentelemetry/sdk-trace";
 
 import { QueueService } from "../src/proto.js";
 import { server, setUp, TIMEOUT, until } from "./server.js";
@@ -19,7 +21,13 @@ const SPAN = "b7ad6b7169203331";
 const REMOTE_PARENT = `00-${TRACE}-${SPAN}-01`;
 
 const exporter = new InMemorySpanExporter();
-new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] }).register();
+trace.setGlobalTracerProvider(
+  new TracerProvider({ spanProcessors: [new SimpleSpanProcessor({ exporter })] }),
+);
+current.setGlobalContextManager(new AsyncLocalStorageContextManager());
+propagation.setGlobalPropagator(
+  new CompositePropagator({ propagators: [new W3CTraceContextPropagator(), new W3CBaggagePropagator()] }),
+);
 beforeEach(() => exporter.reset());
 
 /** The one span with this name, once it has ended. */
