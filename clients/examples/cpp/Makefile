@@ -11,7 +11,8 @@ SOURCES := $(foreach name,$(basename $(notdir $(PROTO))),bbq/v1/$(name).pb.cc bb
 OBJECTS := $(addprefix $(OUT)/,$(SOURCES:.cc=.o)) $(OUT)/bbq_example.o
 
 CXXFLAGS ?= -O1
-CXXFLAGS += -std=c++17 -Wall -Wextra -Wno-unused-parameter -I$(OUT) $(shell pkg-config --cflags grpc++ protobuf)
+# -Wno-cpp: Debian's Abseil includes <ciso646>, about which libstdc++ has a #warning.
+CXXFLAGS += -std=c++23 -Wall -Wextra -Wno-unused-parameter -Wno-cpp -I$(OUT) $(shell pkg-config --cflags grpc++ protobuf)
 
 $(OUT)/bbq_example: $(OBJECTS)
 	$(CXX) -o $@ $^ $(shell pkg-config --libs grpc++ protobuf)
