@@ -8,5 +8,4 @@ plugins:
     opt: paths=source_relative
   - local: protoc-gen-connect-go
     out: gen
-    # Calls take and return messages, without a wrapper.
-    opt: [paths=source_relative, simple]
+    opt: paths=source_relative

@@ -13,7 +13,8 @@ import (
 	"time"
 	"weak"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 	"bbq.internal/client/gen/bbq/v1/bbqv1connect"
@@ -102,13 +103,14 @@ func (p *Profile) Connect(ctx context.Context, options ...ConnectOption) (*Clien
 
 	// Each attempt replaces this address by that of its channel.
 	address := connection.configured[0].String()
-	protocol := connect.WithClientOptions(connect.WithGRPC(), connect.WithAcceptCompression("gzip", nil, nil))
-	retrying := connect.WithInterceptors(calls)
-	client.Queues = bbqv1connect.NewQueueServiceClient(calls, address, protocol, retrying)
-	client.Admin = bbqv1connect.NewAdminServiceClient(calls, address, protocol, retrying)
-	client.Cluster = bbqv1connect.NewClusterServiceClient(calls, address, protocol, retrying)
-	client.sessions = bbqv1connect.NewQueueServiceClient(calls, address, protocol,
-		connect.WithInterceptors(heartbeatInterceptor{calls}))
+	// A response may exceed connect's default limit of 4 MiB. The server bounds its size.
+	transport := connecthttp.NewTransport(calls, address,
+		connecthttp.WithGRPC(), connecthttp.WithCompressors(), connecthttp.WithReadMaxBytes(0))
+	retrying := connect.NewClient(transport, calls.intercept(calls.callWithRetries))
+	client.Queues = bbqv1connect.NewQueueServiceClient(retrying)
+	client.Admin = bbqv1connect.NewAdminServiceClient(retrying)
+	client.Cluster = bbqv1connect.NewClusterServiceClient(retrying)
+	client.sessions = bbqv1connect.NewQueueServiceClient(connect.NewClient(transport, calls.intercept(calls.callOnce)))
 	return client, nil
 }
 

@@ -2,6 +2,7 @@ package bbq
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"net/http"
 	"os"
@@ -12,7 +13,9 @@ import (
 	"testing"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
+	"google.golang.org/protobuf/proto"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
@@ -73,7 +76,7 @@ func TestALazyClientStartsWhileTheServerIsDown(t *testing.T) {
 func TestAConnectionThatWasClosedBeforeItsFirstCallIsReplaced(t *testing.T) {
 	_, client := proxied(t)
 	unused := client.connection.current
-	check(unused.conn.(*http2Conn).socket.Conn.Close())
+	check(unused.conn.(*http2Conn).socket.Close())
 	until(t, "the connection has ended", func() bool { return !unused.isUsable() })
 	newQueue(t, client)
 }
@@ -82,8 +85,8 @@ func TestATimeoutNamesThePreviousError(t *testing.T) {
 	logged(t)
 	obstacles := map[string]func(call){
 		"RBAC: access denied": func(c call) {
-			denial := connect.NewError(connect.CodePermissionDenied, errors.New("RBAC: access denied"))
-			check(connect.NewErrorWriter().Write(c.writer, c.request, denial))
+			denial := connect.NewError(connect.CodePermissionDenied, "RBAC: access denied")
+			check(connecthttp.NewErrorWriter().Write(c.writer, c.request, denial))
 		},
 		"INTERNAL_ERROR": func(call) { panic(http.ErrAbortHandler) },
 	}
@@ -198,7 +201,7 @@ func TestAfterALostAnswerOnlyIdempotentCallsAreRepeated(t *testing.T) {
 
 	_, err := client.Admin.PurgeQueue(ctx, &bbqv1.PurgeQueueRequest{Name: queue})
 	says(t, err, "502")
-	failure, _ := asType[*Error](err)
+	failure, _ := errors.AsType[*Error](err)
 	is(t, "the code", failure.Code, connect.CodeUnavailable)
 	is(t, "unprocessed", failure.Unprocessed(), false)
 	is(t, "purges", len(proxy.seen("PurgeQueue")), 1)
@@ -349,4 +352,45 @@ func TestCloseEndsLongPollsWaitsForWritesAndFailsLaterCalls(t *testing.T) {
 			t.Error(i, err)
 		}
 	}
+}
+
+func TestAResponseMayExceedTheDefaultLimitOfConnect(t *testing.T) {
+	proxy, client := proxied(t)
+	name := strings.Repeat("a", 5<<20)
+	proxy.on("GetQueue", func(c call) {
+		message := must(proto.Marshal(&bbqv1.GetQueueResponse{Queue: &bbqv1.Queue{Name: name}}))
+		c.writer.Header().Set("Content-Type", "application/grpc")
+		must(c.writer.Write(append(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(message))), message...)))
+		c.writer.Header().Set(http.TrailerPrefix+"Grpc-Status", "0")
+	})
+	response := must(client.Admin.GetQueue(t.Context(), &bbqv1.GetQueueRequest{Name: "q"}))
+	is(t, "bytes of the name", len(response.GetQueue().GetName()), len(name))
+}
+
+func TestAProxysStatusIsAMisconfigurationButATruncatedResponseIsNot(t *testing.T) {
+	proxy, client := proxied(t)
+	kind := func(hook func(call)) failureKind {
+		proxy.on("Heartbeat", hook)
+		_, err := client.sessions.Heartbeat(t.Context(), new(bbqv1.HeartbeatRequest))
+		failure, _ := errors.AsType[*Error](err)
+		return failure.kind
+	}
+	is(t, "a status", kind(func(c call) {
+		check(connecthttp.NewErrorWriter().Write(c.writer, c.request, connect.NewError(connect.CodeInvalidArgument, "")))
+	}), misconfigured)
+	is(t, "a truncated response", kind(func(c call) {
+		c.writer.Header().Set("Content-Type", "application/grpc")
+		must(c.writer.Write([]byte{0, 0, 0, 0, 9, 1}))
+	}), serverDown)
+}
+
+func TestACallSendsTheCallersHeadersAndKeepsItsTokenFromThem(t *testing.T) {
+	proxy, client := proxied(t)
+	queue := newQueue(t, client)
+	ctx, info := connect.NewClientContext(t.Context())
+	info.RequestHeader().Set("X-Tenant", "a")
+	must(client.Admin.GetQueue(ctx, &bbqv1.GetQueueRequest{Name: queue}))
+	calls := proxy.seen("GetQueue")
+	is(t, "the header", calls[len(calls)-1].request.Header.Get("X-Tenant"), "a")
+	is(t, "the caller's headers", info.RequestHeader().Len(), 1)
 }

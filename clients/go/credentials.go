@@ -13,7 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 )
 
 // renewalWarningInterval is the least time between two warnings about rejected credentials.

@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 	"github.com/quic-go/quic-go/http3"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
@@ -135,9 +135,9 @@ func TestTheEnvironmentReplacesFieldsButNeverRedirectsTheDefaultToken(t *testing
 	writeFile(".", "mesh.toml", "url = 'http://mesh'\nallow_plaintext = true")
 	writeFile(".", "broken.toml", "token = secret")
 	for settings, expected := range map[string]string{
-		"BBQ_URL= ":                                "https://default admin",
-		"BBQ_TOKEN= t ":                            "https://default t",
-		"BBQ_URL=https://a,https://b":              "https://a,https://b ",
+		"BBQ_URL= ":                   "https://default admin",
+		"BBQ_TOKEN= t ":               "https://default t",
+		"BBQ_URL=https://a,https://b": "https://a,https://b ",
 		"BBQ_PROFILE=named.toml;BBQ_URL=https://a": "https://a own",
 		"BBQ_PROFILE=broken.toml":                  "BBQ_PROFILE: broken.toml: line 1",
 		"BBQ_TRANSPORT=quic":                       "BBQ_TRANSPORT: ",

@@ -20,7 +20,6 @@ import (
 
 	"github.com/quic-go/quic-go"
 	"github.com/quic-go/quic-go/http3"
-	"golang.org/x/net/http2"
 
 	"bbq.internal/client/h3"
 )
@@ -44,6 +43,7 @@ const (
 	pingTimeout  = 5 * time.Second
 	// probeHeader lets a proxy in front of several clusters answer a request itself.
 	probeHeader = "Bbq-Probe"
+	alpnHTTP2   = "h2"
 )
 
 var (
@@ -116,19 +116,19 @@ func probe(ctx context.Context, opened conn, to *url.URL) error {
 
 // isTLSAlert reports whether the server has aborted the TLS handshake.
 func isTLSAlert(err error) bool {
-	if closed, ok := asType[*quic.TransportError](err); ok {
+	if closed, ok := errors.AsType[*quic.TransportError](err); ok {
 		return closed.Remote && closed.ErrorCode.IsCryptoError()
 	}
-	failed, ok := asType[*net.OpError](err)
+	failed, ok := errors.AsType[*net.OpError](err)
 	return ok && failed.Op == "remote error"
 }
 
 // unreachable converts a failure to connect to an *Error with a remedy.
 func unreachable(to *url.URL, transport string, cause error) *Error {
 	problem, kind := cause.Error(), serverDown
-	_, isUntrusted := asType[*tls.CertificateVerificationError](cause)
-	_, isNotTLS := asType[tls.RecordHeaderError](cause)
-	network, isNetwork := asType[net.Error](cause)
+	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](cause)
+	_, isNotTLS := errors.AsType[tls.RecordHeaderError](cause)
+	network, isNetwork := errors.AsType[net.Error](cause)
 	switch isTimeout := isNetwork && network.Timeout(); {
 	case isUntrusted:
 		kind = misconfigured
@@ -149,71 +149,61 @@ func unreachable(to *url.URL, transport string, cause error) *Error {
 	return failure
 }
 
-// http2Conn uses golang.org/x/net, because net/http has a ClientConn only since Go 1.26.
 type http2Conn struct {
-	client *http2.ClientConn
-	socket *watchedSocket
-	// secure is nil in plaintext.
-	secure *tls.Conn
-}
-
-// watchedSocket records that the HTTP/2 library has closed it. The library itself accepts calls on a closed
-// connection that has never had a call.
-type watchedSocket struct {
-	net.Conn
-	isClosed atomic.Bool
-}
-
-func (s *watchedSocket) Close() error {
-	s.isClosed.Store(true)
-	return s.Conn.Close()
+	client *http.ClientConn
+	// socket is a *tls.Conn, except in plaintext.
+	socket net.Conn
 }
 
 func dialHTTP2(ctx context.Context, to *url.URL, config *tls.Config) (conn, error) {
-	tcp, err := new(net.Dialer).DialContext(ctx, "tcp", to.Host)
+	socket, err := new(net.Dialer).DialContext(ctx, "tcp", to.Host)
 	if err != nil {
 		return nil, err
 	}
-	c := &http2Conn{socket: &watchedSocket{Conn: tcp}}
-	var stream net.Conn = c.socket
 	if to.Scheme == "https" {
-		config.NextProtos = []string{http2.NextProtoTLS}
-		c.secure = tls.Client(c.socket, config)
-		stream = c.secure
-		err = c.secure.HandshakeContext(ctx)
-		if err == nil && c.secure.ConnectionState().NegotiatedProtocol != http2.NextProtoTLS {
+		config.NextProtos = []string{alpnHTTP2}
+		secure := tls.Client(socket, config)
+		socket, err = secure, secure.HandshakeContext(ctx)
+		if err == nil && secure.ConnectionState().NegotiatedProtocol != alpnHTTP2 {
 			err = errNoHTTP2
 		}
 	}
+	c := &http2Conn{socket: socket}
 	if err == nil {
-		transport := &http2.Transport{ReadIdleTimeout: pingInterval, PingTimeout: pingTimeout,
-			DisableCompression: true, AllowHTTP: true}
-		c.client, err = transport.NewClientConn(stream)
+		dialed := func(context.Context, string, string) (net.Conn, error) { return socket, nil }
+		transport := &http.Transport{DialContext: dialed, DialTLSContext: dialed, DisableCompression: true,
+			HTTP2:     &http.HTTP2Config{SendPingTimeout: pingInterval, PingTimeout: pingTimeout},
+			Protocols: new(http.Protocols)}
+		transport.Protocols.SetHTTP2(true)
+		transport.Protocols.SetUnencryptedHTTP2(true)
+		c.client, err = transport.NewClientConn(ctx, to.Scheme, to.Host)
 	}
 	if err != nil {
-		_ = stream.Close()
+		_ = socket.Close()
 		return nil, err
 	}
 	return c, nil
 }
 
 func (c *http2Conn) RoundTrip(request *http.Request) (*http.Response, error) {
-	if c.socket.isClosed.Load() || !c.client.ReserveNewRequest() {
+	if c.client.Reserve() != nil {
 		return nil, errNotSent
 	}
 	return c.client.RoundTrip(request)
 }
 
-// isUsable is false after GOAWAY, and at the server's limit of concurrent calls.
-func (c *http2Conn) isUsable() bool { return !c.socket.isClosed.Load() && c.client.CanTakeNewRequest() }
+// isUsable is false after GOAWAY, and at the server's limit of concurrent calls. Available alone is positive for
+// a closed connection that has never had a call.
+func (c *http2Conn) isUsable() bool { return c.client.Err() == nil && c.client.Available() > 0 }
 
 func (c *http2Conn) close() error {
 	_ = c.client.Close()
-	if c.secure == nil {
+	secure, isSecure := c.socket.(*tls.Conn)
+	if !isSecure {
 		return nil
 	}
 	// The HTTP/2 library may report only that the connection is closed. crypto/tls remembers why.
-	_, err := c.secure.Read(make([]byte, 1))
+	_, err := secure.Read(make([]byte, 1))
 	return err
 }
 
@@ -245,7 +235,7 @@ func dialHTTP3(
 		if err == nil {
 			return &http3Conn{opened, h3.NewTransport(config).NewClientConn(opened)}, nil
 		}
-		if closed, ok := asType[*quic.TransportError](err); ok && closed.ErrorCode.IsCryptoError() {
+		if closed, ok := errors.AsType[*quic.TransportError](err); ok && closed.ErrorCode.IsCryptoError() {
 			// The server is there. The silence of another address would hide this error.
 			break
 		}
@@ -271,7 +261,7 @@ func (c *http3Conn) RoundTrip(request *http.Request) (*http.Response, error) {
 	if err == nil || ctx.Err() != nil {
 		return response, err
 	}
-	reset, isReset := asType[*http3.Error](err)
+	reset, isReset := errors.AsType[*http3.Error](err)
 	if !isSent.Load() || (isReset && reset.ErrorCode == http3.ErrCodeRequestRejected) {
 		return nil, fmt.Errorf("%w: %w", errNotSent, err)
 	}

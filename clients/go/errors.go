@@ -11,10 +11,12 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
+	"strconv"
 	"strings"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connectproto"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/protobuf/proto"
 
@@ -174,15 +176,9 @@ func (e *ReceiptError) Error() string {
 // Unwrap returns ErrLeaseLost.
 func (e *ReceiptError) Unwrap() error { return ErrLeaseLost }
 
-// asType is errors.AsType, which needs Go 1.26.
-func asType[E error](err error) (target E, ok bool) {
-	ok = errors.As(err, &target)
-	return target, ok
-}
-
 // CodeOf returns the code of an *[Error], or connect.CodeUnknown for any other error.
 func CodeOf(err error) connect.Code {
-	if e, ok := asType[*Error](err); ok {
+	if e, ok := errors.AsType[*Error](err); ok {
 		return e.Code
 	}
 	return connect.CodeUnknown
@@ -260,25 +256,34 @@ func notGRPC(from *url.URL, response *http.Response) *Error {
 
 // callError converts an error of connect to a new *Error, which the caller may modify.
 func callError(from *url.URL, err error) *Error {
-	if own, ok := asType[*Error](err); ok {
+	if own, ok := errors.AsType[*Error](err); ok {
 		return own.clone()
 	}
-	code, kind := connect.CodeOf(err), serverDown
-	if status, ok := asType[*connect.Error](err); ok && connect.IsWireError(err) {
-		if answer := serverError(status); answer != nil {
-			return answer
-		}
-		switch code {
-		case connect.CodeUnavailable, connect.CodeCanceled, connect.CodeInternal, connect.CodeDeadlineExceeded:
-		default:
-			kind = misconfigured
-		}
-	} else if code == connect.CodeInternal && errors.Is(err, proto.Error) {
+	if connect.CodeOf(err) == connect.CodeInternal && errors.Is(err, proto.Error) {
 		// The request could not be encoded. connect uses InvalidArgument for an undecodable response.
 		return &Error{Code: connect.CodeInvalidArgument, Message: err.Error(), unprocessed: true, cause: err}
 	}
-	failure := transportFailure(kind, fmt.Sprintf("no answer from BBQ at %s: %v", from, err), err)
+	failure := transportFailure(serverDown, fmt.Sprintf("no answer from BBQ at %s: %v", from, err), err)
 	failure.unprocessed = errors.Is(err, errNotSent)
+	return failure
+}
+
+// attemptError is callError for an attempt that may have got a status, from BBQ or from a proxy.
+func attemptError(from *url.URL, err error, trailer *connect.Header) *Error {
+	// IsRemote cannot tell a status from a broken response: connect sets it on every error of a call.
+	status, ok := errors.AsType[*connect.Error](err)
+	if !ok || trailer.Get("Grpc-Status") != strconv.Itoa(int(status.Code())) {
+		return callError(from, err)
+	}
+	if answer := serverError(status); answer != nil {
+		return answer
+	}
+	failure := callError(from, err)
+	switch status.Code() {
+	case connect.CodeUnavailable, connect.CodeCanceled, connect.CodeInternal, connect.CodeDeadlineExceeded:
+	default:
+		failure.kind = misconfigured
+	}
 	return failure
 }
 
@@ -288,7 +293,7 @@ func serverError(status *connect.Error) *Error {
 		cause: status}
 	for _, detail := range status.Details() {
 		// A detail that cannot be decoded is nil.
-		value, _ := detail.Value()
+		value, _ := connectproto.UnmarshalErrorDetail(detail)
 		switch value := value.(type) {
 		case *errdetails.ErrorInfo:
 			if value.GetDomain() == errorDomain {

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
@@ -39,7 +39,7 @@ func TestNoErrorCanEndOrStallTheWorker(t *testing.T) {
 }
 
 func TestVerdictsAreFoundInAnyWrapping(t *testing.T) {
-	joined := newReport(errors.Join(errors.New("x"), fmt.Errorf("%w", pointerTo(Snooze(time.Second))),
+	joined := newReport(errors.Join(errors.New("x"), fmt.Errorf("%w", error(pointerTo(Snooze(time.Second)))),
 		RetryAfter(2)))
 	if *joined.snooze != Snooze(time.Second) || *joined.retryAfter != 2 || joined.isPermanent {
 		t.Error(joined)

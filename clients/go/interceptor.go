@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"math"
 	"math/rand/v2"
 	"net/http"
@@ -17,7 +18,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 	"go.opentelemetry.io/otel/propagation"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -49,8 +50,8 @@ func withDeadline(ctx context.Context, limit time.Duration) (context.Context, co
 	return context.WithTimeout(ctx, limit)
 }
 
-// interceptor is the connect.Interceptor and the connect.HTTPClient of the generated clients. It acquires a
-// channel for each attempt, and passes it to Do in the context.
+// interceptor provides the connect.ClientInterceptor and the connecthttp.HTTPClient of the generated clients. It
+// acquires a channel for each attempt, and passes it to Do in the context.
 type interceptor struct {
 	connection *connection
 	telemetry  *telemetry
@@ -62,10 +63,13 @@ type interceptor struct {
 	hasAnswered atomic.Bool
 }
 
-// route is the channel of an attempt, or why it has none.
+// route is the state of one attempt.
 type route struct {
 	channel *channel
-	failure *Error
+	// header has the client's own headers, which replace the caller's.
+	header http.Header
+	// info is the attempt's own, because concurrent calls may share the caller's.
+	info *connect.CallInfo
 }
 
 type routeKey struct{}
@@ -75,10 +79,8 @@ type obstacleKey struct{}
 
 // Do sends a request on its attempt's channel.
 func (i *interceptor) Do(request *http.Request) (*http.Response, error) {
-	route, _ := request.Context().Value(routeKey{}).(route)
-	if route.channel == nil {
-		return nil, route.failure
-	}
+	route := request.Context().Value(routeKey{}).(route)
+	maps.Copy(request.Header, route.header)
 	to := route.channel.to
 	request.URL.Scheme, request.URL.Host, request.Host = to.Scheme, to.Host, ""
 	response, err := route.channel.RoundTrip(request)
@@ -92,6 +94,20 @@ func (i *interceptor) Do(request *http.Request) (*http.Response, error) {
 	}
 	i.connection.discover(response.Header)
 	return response, nil
+}
+
+// newRoute returns the route of an attempt on a channel, and the context that carries the route to Do.
+func (i *interceptor) newRoute(ctx context.Context, channel *channel) (context.Context, route) {
+	caller, _ := connect.CallInfoForClientContext(ctx)
+	ctx, info := connect.NewClientContext(ctx)
+	for key, values := range caller.RequestHeader().All() {
+		info.RequestHeader().SetValues(key, values)
+	}
+	route := route{channel: channel, header: http.Header{}, info: info}
+	if token := i.connection.credentials.tokenAt(time.Now()); token != "" {
+		route.header.Set("Authorization", "Bearer "+token)
+	}
+	return context.WithValue(ctx, routeKey{}, route), route
 }
 
 // waitUntilConnected retries until the context's deadline or for 30 s, because the server may be starting.
@@ -120,72 +136,123 @@ func (i *interceptor) waitUntilConnected(ctx context.Context) error {
 	}
 }
 
-// longPoll is a request of Receive or GetMessage.
-type longPoll interface{ GetWait() *durationpb.Duration }
-
-func (i *interceptor) WrapUnary(next connect.UnaryFunc) connect.UnaryFunc {
-	return func(ctx context.Context, request connect.AnyRequest) (connect.AnyResponse, error) {
-		limit := Deadline
-		switch message := request.Any().(type) {
-		case longPoll:
-			limit += max(message.GetWait().AsDuration(), 0)
-			var cancel context.CancelCauseFunc
-			ctx, cancel = context.WithCancelCause(ctx)
-			defer cancel(nil)
-			defer context.AfterFunc(i.polls, func() { cancel(ErrClosed) })()
-		case *bbqv1.PublishRequest, *bbqv1.AckRequest, *bbqv1.NackRequest, *bbqv1.TransactRequest:
-			defer i.writes.begin().Done()
+// intercept returns an interceptor that opens each stream once, and has run make each unary call.
+func (i *interceptor) intercept(run func(context.Context, *unaryCall) *Error) connect.ClientInterceptor {
+	return func(next connect.ClientFunc) connect.ClientFunc {
+		return func(ctx context.Context, spec connect.Spec) (connect.ClientStream, error) {
+			if spec.StreamType != connect.StreamTypeUnary {
+				return i.openStream(ctx, spec, next)
+			}
+			return &unaryCall{ctx: ctx, spec: spec, next: next, run: run}, nil
 		}
-		ctx, cancel := withDeadline(ctx, limit)
-		defer cancel()
-		response, failure := i.retry(ctx, request, next)
-		if failure == nil {
-			return response, nil
-		}
-		switch request.Any().(type) {
-		case *bbqv1.PublishRequest, *bbqv1.TransactRequest:
-			failure.stores = true
-		}
-		return nil, failure
 	}
 }
 
+// unaryCall is a connect.ClientStream that holds its request back until Receive, so that it can be repeated.
+type unaryCall struct {
+	ctx               context.Context
+	spec              connect.Spec
+	next              connect.ClientFunc
+	run               func(context.Context, *unaryCall) *Error
+	request, response any
+	// attempt is the next value of attemptHeader, or "" for a call that has none.
+	attempt string
+}
+
+func (c *unaryCall) SendHeaders() error { return nil }
+func (c *unaryCall) CloseSend() error   { return nil }
+func (c *unaryCall) Close() error       { return nil }
+
+func (c *unaryCall) Send(request any) error {
+	c.request = request
+	return nil
+}
+
+func (c *unaryCall) Receive(response any) error {
+	c.response = response
+	if failure := c.run(c.ctx, c); failure != nil {
+		return failure
+	}
+	return nil
+}
+
+// exchange sends the request on a new stream, and reads the response.
+func (c *unaryCall) exchange(ctx context.Context) error {
+	stream, err := c.next(ctx, c.spec)
+	if err != nil {
+		return err
+	}
+	defer stream.Close()
+	// After io.EOF, Receive returns why the call has ended.
+	if err := stream.Send(c.request); err != nil && !errors.Is(err, io.EOF) {
+		return err
+	}
+	if err := stream.CloseSend(); err != nil {
+		return err
+	}
+	return stream.Receive(c.response)
+}
+
+// longPoll is a request of Receive or GetMessage.
+type longPoll interface{ GetWait() *durationpb.Duration }
+
+func (i *interceptor) callWithRetries(ctx context.Context, call *unaryCall) *Error {
+	limit := Deadline
+	switch message := call.request.(type) {
+	case longPoll:
+		limit += max(message.GetWait().AsDuration(), 0)
+		var cancel context.CancelCauseFunc
+		ctx, cancel = context.WithCancelCause(ctx)
+		defer cancel(nil)
+		defer context.AfterFunc(i.polls, func() { cancel(ErrClosed) })()
+	case *bbqv1.PublishRequest, *bbqv1.AckRequest, *bbqv1.NackRequest, *bbqv1.TransactRequest:
+		defer i.writes.begin().Done()
+	}
+	ctx, cancel := withDeadline(ctx, limit)
+	defer cancel()
+	failure := i.retry(ctx, call)
+	if failure == nil {
+		return nil
+	}
+	switch call.request.(type) {
+	case *bbqv1.PublishRequest, *bbqv1.TransactRequest:
+		failure.stores = true
+	}
+	return failure
+}
+
 // retry repeats a call until it succeeds, must not be repeated, or has no time left for another attempt.
-func (i *interceptor) retry(
-	ctx context.Context, request connect.AnyRequest, next connect.UnaryFunc,
-) (connect.AnyResponse, *Error) {
+func (i *interceptor) retry(ctx context.Context, call *unaryCall) *Error {
 	deadline, _ := ctx.Deadline()
 	var retries backoff
 	// uncertainSince is the start of the first attempt that may have had an effect.
 	var uncertainSince time.Time
 	// obstacle is the error of the latest attempt that did not time out.
 	var obstacle *Error
-	id := attemptID(request)
+	id := attemptID(call)
 	for number := 1; ; number++ {
 		if id != "" {
-			request.Header().Set(attemptHeader, fmt.Sprintf("%s.%d", id, number))
+			call.attempt = fmt.Sprintf("%s.%d", id, number)
 		}
 		started := time.Now()
-		response, _, failure := i.attempt(ctx, request, next)
+		_, failure := i.attempt(ctx, call)
 		if failure == nil {
-			return response, nil
+			return nil
 		}
-		if failure.Code == connect.CodeNotFound && !uncertainSince.IsZero() {
-			if deleted := deleteResponse(request); deleted != nil {
-				return deleted, nil
-			}
+		if failure.Code == connect.CodeNotFound && !uncertainSince.IsZero() && isDelete(call) {
+			return nil
 		}
 		if !failure.unprocessed && uncertainSince.IsZero() {
 			uncertainSince = started
 		}
 		left := time.Until(deadline) - attemptMin
 		if !uncertainSince.IsZero() {
-			left = min(left, repeatWindow(request)-time.Since(uncertainSince))
+			left = min(left, repeatWindow(call)-time.Since(uncertainSince))
 		}
 		hasExpired := failure.isUnanswered() && ctx.Err() != nil
 		if hasExpired || left <= failure.RetryAfter || !i.mayPass(failure) {
 			failure.unprocessed = uncertainSince.IsZero()
-			return nil, explainRetries(failure, obstacle)
+			return explainRetries(failure, obstacle)
 		}
 		if !failure.isUnanswered() {
 			obstacle = failure
@@ -208,29 +275,23 @@ func (i *interceptor) mayPass(failure *Error) bool {
 }
 
 // attempt sends a request once. The channel is nil if it found none.
-func (i *interceptor) attempt(
-	ctx context.Context, request connect.AnyRequest, next connect.UnaryFunc,
-) (connect.AnyResponse, *channel, *Error) {
+func (i *interceptor) attempt(ctx context.Context, call *unaryCall) (*channel, *Error) {
 	channel, failure := i.connection.acquire(ctx)
 	if failure != nil {
-		return nil, nil, failure
+		return nil, failure
 	}
 	defer i.connection.release(channel)
-	i.authorize(request.Header())
-	setNamespace(request.Header(), request.Any())
-	i.telemetry.propagator().Inject(ctx, propagation.HeaderCarrier(request.Header()))
-	response, err := next(context.WithValue(ctx, routeKey{}, route{channel: channel}), request)
-	if err != nil {
-		return nil, channel, i.failed(ctx, channel, err)
+	ctx, route := i.newRoute(ctx, channel)
+	if call.attempt != "" {
+		route.header.Set(attemptHeader, call.attempt)
+	}
+	setNamespace(route.header, call.request)
+	i.telemetry.propagator().Inject(ctx, propagation.HeaderCarrier(route.header))
+	if err := call.exchange(ctx); err != nil {
+		return channel, i.failed(ctx, route, err)
 	}
 	i.answered(nil)
-	return response, channel, nil
-}
-
-func (i *interceptor) authorize(header http.Header) {
-	if token := i.connection.credentials.tokenAt(time.Now()); token != "" {
-		header.Set("Authorization", "Bearer "+token)
-	}
+	return channel, nil
 }
 
 // answered records an answer from BBQ; failure is nil after a success.
@@ -240,8 +301,9 @@ func (i *interceptor) answered(failure *Error) {
 }
 
 // failed converts the error of an attempt, and leaves its channel if another may do better.
-func (i *interceptor) failed(ctx context.Context, used *channel, err error) *Error {
-	failure := callError(used.to, err)
+func (i *interceptor) failed(ctx context.Context, route route, err error) *Error {
+	used := route.channel
+	failure := attemptError(used.to, err, route.info.ResponseTrailer())
 	deadline, hasDeadline := ctx.Deadline()
 	switch {
 	case failure.Reason != "":
@@ -275,81 +337,67 @@ func (i *interceptor) failed(ctx context.Context, used *channel, err error) *Err
 
 // attemptID returns a new ID for attemptHeader, or "" for a call that has none. See "Late attempts" in
 // docs/reference/protocol.md.
-func attemptID(request connect.AnyRequest) string {
-	_, isCancel := request.Any().(*bbqv1.CancelMessageRequest)
-	if !isCancel && strings.HasPrefix(request.Spec().Procedure, "/bbq.v1.QueueService/") {
+func attemptID(call *unaryCall) string {
+	_, isCancel := call.request.(*bbqv1.CancelMessageRequest)
+	if !isCancel && strings.HasPrefix(call.spec.Procedure, "/bbq.v1.QueueService/") {
 		return ""
 	}
 	return randomID()
 }
 
 // repeatWindow returns how long a request may be repeated after an attempt with an unknown outcome.
-func repeatWindow(request connect.AnyRequest) time.Duration {
-	if request.Spec().IdempotencyLevel != connect.IdempotencyUnknown || deleteResponse(request) != nil {
+func repeatWindow(call *unaryCall) time.Duration {
+	if call.spec.IdempotencyLevel != connect.IdempotencyUnknown || isDelete(call) {
 		return forever
 	}
-	numbered, ok := request.Any().(interface{ GetProducerId() string })
+	numbered, ok := call.request.(interface{ GetProducerId() string })
 	if ok && numbered.GetProducerId() != "" {
 		return producerWindow
 	}
 	return 0
 }
 
-// deleteResponse returns the response to a call for which NotFound from a repeat means success, or nil.
-func deleteResponse(request connect.AnyRequest) connect.AnyResponse {
-	switch request.Any().(type) {
-	case *bbqv1.DeleteQueueRequest:
-		return connect.NewResponse(new(bbqv1.DeleteQueueResponse))
-	case *bbqv1.DeleteTopicRequest:
-		return connect.NewResponse(new(bbqv1.DeleteTopicResponse))
-	case *bbqv1.DeleteBindingRequest:
-		return connect.NewResponse(new(bbqv1.DeleteBindingResponse))
-	case *bbqv1.DeleteScheduleRequest:
-		return connect.NewResponse(new(bbqv1.DeleteScheduleResponse))
-	case *bbqv1.RevokeTokenRequest:
-		return connect.NewResponse(new(bbqv1.RevokeTokenResponse))
+// isDelete reports whether NotFound from a repeat of the call means success.
+func isDelete(call *unaryCall) bool {
+	switch call.request.(type) {
+	case *bbqv1.DeleteQueueRequest, *bbqv1.DeleteTopicRequest, *bbqv1.DeleteBindingRequest,
+		*bbqv1.DeleteScheduleRequest, *bbqv1.RevokeTokenRequest:
+		return true
 	default:
-		return nil
+		return false
 	}
 }
 
-// heartbeatInterceptor makes one attempt, and abandons a channel that gives no answer by the deadline.
-type heartbeatInterceptor struct{ *interceptor }
+// callOnce makes one attempt, and abandons a channel that gives no answer by the deadline.
+func (i *interceptor) callOnce(ctx context.Context, call *unaryCall) *Error {
+	channel, failure := i.attempt(ctx, call)
+	if failure != nil && channel != nil && failure.isUnanswered() {
+		i.connection.abandon(channel)
+	}
+	return failure
+}
 
-func (i heartbeatInterceptor) WrapUnary(next connect.UnaryFunc) connect.UnaryFunc {
-	return func(ctx context.Context, request connect.AnyRequest) (connect.AnyResponse, error) {
-		response, channel, failure := i.attempt(ctx, request, next)
-		if failure == nil {
-			return response, nil
-		}
-		if channel != nil && failure.isUnanswered() {
-			i.connection.abandon(channel)
-		}
+func (i *interceptor) openStream(
+	ctx context.Context, spec connect.Spec, next connect.ClientFunc,
+) (connect.ClientStream, error) {
+	channel, failure := i.connection.acquire(ctx)
+	if failure != nil {
 		return nil, failure
 	}
-}
-
-func (i *interceptor) WrapStreamingClient(next connect.StreamingClientFunc) connect.StreamingClientFunc {
-	return func(ctx context.Context, spec connect.Spec) connect.StreamingClientConn {
-		ctx, cancel := context.WithCancel(ctx)
-		channel, failure := i.connection.acquire(ctx)
-		if failure == nil {
-			context.AfterFunc(ctx, func() { i.connection.release(channel) })
-		}
-		route := route{channel, failure}
-		conn := next(context.WithValue(ctx, routeKey{}, route), spec)
-		i.authorize(conn.RequestHeader())
-		return &stream{StreamingClientConn: conn, interceptor: i, route: route, ctx: ctx, cancel: cancel}
+	ctx, cancel := context.WithCancel(ctx)
+	context.AfterFunc(ctx, func() { i.connection.release(channel) })
+	ctx, route := i.newRoute(ctx, channel)
+	opened, err := next(ctx, spec)
+	if err != nil {
+		defer cancel()
+		return nil, i.failed(ctx, route, err)
 	}
-}
-
-func (i *interceptor) WrapStreamingHandler(next connect.StreamingHandlerFunc) connect.StreamingHandlerFunc {
-	return next
+	return &stream{ClientStream: opened, interceptor: i, route: route, ctx: ctx, cancel: cancel}, nil
 }
 
 // stream is a server stream whose failures are an [Error]. It is not repeated.
 type stream struct {
-	connect.StreamingClientConn
+	connect.ClientStream
 	interceptor *interceptor
 	route       route
 	ctx         context.Context
@@ -359,13 +407,13 @@ type stream struct {
 
 // Send sends the headers too, because a server stream has one request.
 func (s *stream) Send(request any) error {
-	setNamespace(s.RequestHeader(), request)
-	return s.convert(s.StreamingClientConn.Send(request))
+	setNamespace(s.route.header, request)
+	return s.convert(s.ClientStream.Send(request))
 }
 
 func (s *stream) Receive(message any) error {
 	for {
-		if err := s.StreamingClientConn.Receive(message); err != nil {
+		if err := s.ClientStream.Receive(message); err != nil {
 			defer s.cancel()
 			return s.convert(err)
 		}
@@ -377,20 +425,16 @@ func (s *stream) Receive(message any) error {
 	}
 }
 
-func (s *stream) CloseResponse() error {
+func (s *stream) Close() error {
 	defer s.cancel()
-	return s.StreamingClientConn.CloseResponse()
+	return s.ClientStream.Close()
 }
 
 func (s *stream) convert(err error) error {
-	switch {
-	case err == nil, errors.Is(err, io.EOF):
+	if err == nil || err == io.EOF {
 		return err
-	case s.route.failure != nil:
-		return s.route.failure
-	default:
-		return s.interceptor.failed(s.ctx, s.route.channel, err)
 	}
+	return s.interceptor.failed(s.ctx, s.route, err)
 }
 
 // backoff is exponential backoff with full jitter. The zero value is ready for the first failure.

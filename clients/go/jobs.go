@@ -7,11 +7,12 @@ package bbq
 
 import (
 	"context"
+	"errors"
 	"iter"
 	"strings"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
@@ -206,7 +207,7 @@ func (c *Client) poll(ctx context.Context, request *bbqv1.GetMessageRequest) (*b
 	callCtx, cancel := context.WithTimeout(ctx, request.GetWait().AsDuration()+Deadline)
 	defer cancel()
 	response, err := c.Queues.GetMessage(callCtx, request)
-	failure, hasFailed := asType[*Error](err)
+	failure, hasFailed := errors.AsType[*Error](err)
 	if !hasFailed || (failure.kind == final && failure.Code != connect.CodeDeadlineExceeded) {
 		return response, err
 	}

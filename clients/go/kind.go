@@ -19,7 +19,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
@@ -180,7 +180,7 @@ func (k Kind[T]) EnsureSchedule(
 }
 
 func hasReason(err error, reason string) bool {
-	failure, ok := asType[*Error](err)
+	failure, ok := errors.AsType[*Error](err)
 	return ok && failure.Reason == reason
 }
 

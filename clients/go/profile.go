@@ -71,7 +71,7 @@ var (
 func LoadProfile(path string) (*Profile, error) {
 	profile := new(Profile)
 	meta, err := toml.DecodeFile(path, profile)
-	if syntax, ok := asType[toml.ParseError](err); ok {
+	if syntax, ok := errors.AsType[toml.ParseError](err); ok {
 		// The parser's message may quote the token.
 		return nil, fmt.Errorf("%s: line %d is not valid TOML; write key = \"value\"",
 			path, syntax.Position.Line)

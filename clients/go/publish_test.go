@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
@@ -166,7 +166,7 @@ func sendTogether(t *testing.T, proxy *proxy, publisher *Publisher, messages ...
 var refusedMessage = Message{Body: []byte("x"), DeduplicationID: "x"}
 
 func reasonOf(err error) string {
-	failure, _ := asType[*Error](err)
+	failure, _ := errors.AsType[*Error](err)
 	return fmt.Sprint(failure.Code, " ", failure.Reason, " ", failure.Unprocessed())
 }
 

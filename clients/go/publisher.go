@@ -9,13 +9,14 @@ package bbq
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"runtime"
 	"sync"
 	"time"
 	"weak"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
@@ -137,7 +138,7 @@ func (c *Client) Publisher(queue string, options ...PublisherOption) *Publisher 
 // Body and Attributes are copied, so the caller may reuse them as soon as Publish returns.
 func (p *Publisher) Publish(ctx context.Context, message Message) (*Confirmation, error) {
 	protos, err := toProtos(message)
-	if invalid, ok := asType[*Error](err); ok {
+	if invalid, ok := errors.AsType[*Error](err); ok {
 		return nil, p.reject(ctx, invalid)
 	}
 	select {

@@ -6,7 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
@@ -19,8 +20,10 @@ type admin struct {
 }
 
 func (a *admin) handler() http.Handler {
-	_, handler := bbqv1connect.NewAdminServiceHandler(a)
-	return handler
+	server, mux := connect.NewServer(), http.NewServeMux()
+	bbqv1connect.RegisterAdminServiceHandler(server, a)
+	connecthttp.Mount(mux, server)
+	return mux
 }
 
 func (a *admin) serve(t *testing.T) *Client {

@@ -14,7 +14,7 @@ import (
 	"sync"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
 )
@@ -164,7 +164,7 @@ func (c *Client) waitForQueue(
 		attempt, cancel := context.WithTimeout(ctx, answerTimeout)
 		settings, err := c.ensureQueue(attempt, queue, declared)
 		cancel()
-		failure, hasFailed := asType[*Error](err)
+		failure, hasFailed := errors.AsType[*Error](err)
 		if !hasFailed {
 			if hasWarned {
 				// A warning, so that every log that shows the outage also shows its end.

@@ -1,6 +1,3 @@
-// testing/synctest needs Go 1.25.
-//go:build go1.25
-
 package bbq
 
 import (

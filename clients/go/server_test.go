@@ -27,7 +27,9 @@ import (
 	"testing"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
+	"connectrpc.com/connect/v2/connectproto"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/protobuf/proto"
 
@@ -226,11 +228,11 @@ func answer(status int) func(call) { return func(c call) { c.writer.WriteHeader(
 // refuse answers like BBQ with an error that may pass.
 func refuse(code connect.Code, reason string) func(call) {
 	return func(c call) {
-		err := connect.NewError(code, fmt.Errorf("refused with %s", reason))
-		err.AddDetail(must(connect.NewErrorDetail(&errdetails.ErrorInfo{Domain: errorDomain, Reason: reason,
+		err := connect.Errorf(code, "refused with %s", reason)
+		err = err.WithDetail(must(connectproto.NewErrorDetail(&errdetails.ErrorInfo{Domain: errorDomain, Reason: reason,
 			Metadata: map[string]string{"applied": "no"}})))
-		err.AddDetail(must(connect.NewErrorDetail(new(errdetails.RetryInfo))))
-		check(connect.NewErrorWriter().Write(c.writer, c.request, err))
+		err = err.WithDetail(must(connectproto.NewErrorDetail(new(errdetails.RetryInfo))))
+		check(connecthttp.NewErrorWriter().Write(c.writer, c.request, err))
 	}
 }
 

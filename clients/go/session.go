@@ -10,6 +10,7 @@ package bbq
 import (
 	"context"
 	"errors"
+	"io"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -307,22 +308,25 @@ func (s *session) read(
 	defer timeout.Stop()
 	responses, err := s.client.sessions.Subscribe(ctx, request)
 	if err == nil {
-		for isFirst := true; responses.Receive(); isFirst = false {
+		for isFirst := true; ; isFirst = false {
+			var response *bbqv1.SubscribeResponse
+			if response, err = responses.Receive(); err != nil {
+				break
+			}
 			if isFirst {
 				timeout.Stop()
 				onOpen()
 			}
 			s.owner.Lock()
-			s.receive(stream, responses.Msg())
+			s.receive(stream, response)
 			s.owner.Unlock()
 		}
-		err = responses.Err()
 		_ = responses.Close()
 	}
 	switch {
 	case ctx.Err() != nil:
 		return transportFailure(serverDown, "no answer within "+answerTimeout.String(), err)
-	case err == nil:
+	case err == io.EOF:
 		return transportFailure(serverDown, "the server ended the subscription", nil)
 	default:
 		return callError(s.client.connection.configured[0], err)

@@ -2,6 +2,7 @@ package bbq
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 
@@ -48,7 +49,7 @@ func (s span) setError(errorType, message string) {
 }
 
 func errorType(err error) string {
-	if own, ok := asType[*Error](err); ok {
+	if own, ok := errors.AsType[*Error](err); ok {
 		if own.Reason != "" {
 			return own.Reason
 		}

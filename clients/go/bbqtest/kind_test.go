@@ -1,6 +1,3 @@
-// testing/synctest needs Go 1.25.
-//go:build go1.25
-
 package bbqtest_test
 
 // How a kind's attempts, backoff, timeout and hook settle one delivery. Time is simulated where it matters.

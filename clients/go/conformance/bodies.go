@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbq "bbq.internal/client"
 )

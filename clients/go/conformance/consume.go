@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbq "bbq.internal/client"
 )
@@ -118,7 +118,7 @@ func survives(how string) func(*fixture) {
 		ack := func(delivery *bbq.Delivery) {
 			same(fmt.Sprintf("whether %s was acked before", delivery.Body), seen[number(delivery)], false)
 			err := delivery.Ack(w.ctx)
-			if failed, ok := asType[*bbq.ReceiptError](err); ok {
+			if failed, ok := errors.AsType[*bbq.ReceiptError](err); ok {
 				// The restart ended its lease, so it is redelivered.
 				same("the ack", failed.Reason, "SUPERSEDED")
 				return

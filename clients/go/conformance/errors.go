@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbq "bbq.internal/client"
 	bbqv1 "bbq.internal/client/gen/bbq/v1"

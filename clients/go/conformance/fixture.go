@@ -11,7 +11,7 @@ import (
 	"strconv"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbq "bbq.internal/client"
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
@@ -79,14 +79,8 @@ func same(what string, actual, expected any) {
 	}
 }
 
-// asType is errors.AsType, which needs Go 1.26.
-func asType[E error](err error) (target E, ok bool) {
-	ok = errors.As(err, &target)
-	return target, ok
-}
-
 func refused(what string, err error, code connect.Code, reason string) *bbq.Error {
-	own, ok := asType[*bbq.Error](err)
+	own, ok := errors.AsType[*bbq.Error](err)
 	if !ok {
 		panic(failure{fmt.Errorf("%s is not refused: %v", what, err)})
 	}

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbq "bbq.internal/client"
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
@@ -74,7 +74,7 @@ func staleReceipt(w *fixture) {
 
 	cancel()
 	current := w.next(w.subscribe(0))
-	failed, ok := asType[*bbq.ReceiptError](second.Ack(w.ctx))
+	failed, ok := errors.AsType[*bbq.ReceiptError](second.Ack(w.ctx))
 	same("whether the ack is refused", ok, true)
 	same("the ack", *failed, bbq.ReceiptError{Receipt: second.Receipt, Reason: "SUPERSEDED"})
 	_, err := w.client.Queues.Transact(w.ctx,

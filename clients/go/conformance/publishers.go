@@ -3,12 +3,13 @@ package main
 // The scenarios in which a bulk publisher meets a failure, and must leave no gap in a FIFO queue.
 
 import (
+	"errors"
 	"fmt"
 	"strconv"
 	"strings"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbq "bbq.internal/client"
 	bbqv1 "bbq.internal/client/gen/bbq/v1"
@@ -28,7 +29,7 @@ func (w *fixture) handOver(publisher *bbq.Publisher, messages ...bbq.Message) (i
 
 // countsOf returns the counts of a publisher's error, and checks its text.
 func countsOf(err error) bbq.PublishCounts {
-	own, ok := asType[*bbq.Error](err)
+	own, ok := errors.AsType[*bbq.Error](err)
 	if !ok || own.Counts == nil {
 		must(fmt.Errorf("the error has no counts: %v", err))
 	}

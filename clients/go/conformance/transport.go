@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
 
 	bbq "bbq.internal/client"
 	bbqv1 "bbq.internal/client/gen/bbq/v1"

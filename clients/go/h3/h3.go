@@ -2,8 +2,8 @@
 //
 //	transport := h3.NewTransport(&tls.Config{RootCAs: roots})
 //	defer transport.Close()
-//	queues := bbqv1connect.NewQueueServiceClient(&http.Client{Transport: transport},
-//		"https://host:6789", connect.WithGRPC())
+//	queues := bbqv1connect.NewQueueServiceClient(connect.NewClient(connecthttp.NewTransport(
+//		&http.Client{Transport: transport}, "https://host:6789", connecthttp.WithGRPC(), connecthttp.WithReadMaxBytes(0))))
 //
 // The caller sends the token, sets deadlines and repeats failed calls. The module's README has a whole program.
 package h3

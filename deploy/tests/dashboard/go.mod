@@ -1,5 +1,5 @@
 module bbq.internal/dashboard
 
-go 1.24
+go 1.27.0
 
 require github.com/grafana/grafana-foundation-sdk/go v0.0.22

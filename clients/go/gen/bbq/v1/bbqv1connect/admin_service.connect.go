@@ -6,129 +6,374 @@ package bbqv1connect
 
 import (
 	v1 "bbq.internal/client/gen/bbq/v1"
-	connect "connectrpc.com/connect"
+	connect "connectrpc.com/connect/v2"
 	context "context"
-	errors "errors"
-	http "net/http"
-	strings "strings"
+	sync "sync"
 )
-
-// This is a compile-time assertion to ensure that this generated file and the connect package are
-// compatible. If you get a compiler error that this constant is not defined, this code was
-// generated with a version of connect newer than the one compiled into your binary. You can fix the
-// problem by either regenerating this code with an older version of connect or updating the connect
-// version compiled into your binary.
-const _ = connect.IsAtLeastVersion1_13_0
 
 const (
 	// AdminServiceName is the fully-qualified name of the AdminService service.
 	AdminServiceName = "bbq.v1.AdminService"
 )
 
-// These constants are the fully-qualified names of the RPCs defined in this package. They're
-// exposed at runtime as Spec.Procedure and as the final two segments of the HTTP route.
+// These constants are the procedure names of the RPCs defined in this package. They're exposed at
+// runtime as Spec.Procedure and as the final two segments of the HTTP route.
 //
 // Note that these are different from the fully-qualified method names used by
 // google.golang.org/protobuf/reflect/protoreflect. To convert from these constants to
 // reflection-formatted method names, remove the leading slash and convert the remaining slash to a
 // period.
 const (
-	// AdminServiceGetServerProcedure is the fully-qualified name of the AdminService's GetServer RPC.
+	// AdminServiceGetServerProcedure is the procedure name of the AdminService's GetServer RPC.
 	AdminServiceGetServerProcedure = "/bbq.v1.AdminService/GetServer"
-	// AdminServiceCreateQueueProcedure is the fully-qualified name of the AdminService's CreateQueue
-	// RPC.
+	// AdminServiceCreateQueueProcedure is the procedure name of the AdminService's CreateQueue RPC.
 	AdminServiceCreateQueueProcedure = "/bbq.v1.AdminService/CreateQueue"
-	// AdminServiceGetQueueProcedure is the fully-qualified name of the AdminService's GetQueue RPC.
+	// AdminServiceGetQueueProcedure is the procedure name of the AdminService's GetQueue RPC.
 	AdminServiceGetQueueProcedure = "/bbq.v1.AdminService/GetQueue"
-	// AdminServiceListQueuesProcedure is the fully-qualified name of the AdminService's ListQueues RPC.
+	// AdminServiceListQueuesProcedure is the procedure name of the AdminService's ListQueues RPC.
 	AdminServiceListQueuesProcedure = "/bbq.v1.AdminService/ListQueues"
-	// AdminServiceUpdateQueueProcedure is the fully-qualified name of the AdminService's UpdateQueue
-	// RPC.
+	// AdminServiceUpdateQueueProcedure is the procedure name of the AdminService's UpdateQueue RPC.
 	AdminServiceUpdateQueueProcedure = "/bbq.v1.AdminService/UpdateQueue"
-	// AdminServiceDeleteQueueProcedure is the fully-qualified name of the AdminService's DeleteQueue
-	// RPC.
+	// AdminServiceDeleteQueueProcedure is the procedure name of the AdminService's DeleteQueue RPC.
 	AdminServiceDeleteQueueProcedure = "/bbq.v1.AdminService/DeleteQueue"
-	// AdminServicePurgeQueueProcedure is the fully-qualified name of the AdminService's PurgeQueue RPC.
+	// AdminServicePurgeQueueProcedure is the procedure name of the AdminService's PurgeQueue RPC.
 	AdminServicePurgeQueueProcedure = "/bbq.v1.AdminService/PurgeQueue"
-	// AdminServicePeekMessagesProcedure is the fully-qualified name of the AdminService's PeekMessages
-	// RPC.
+	// AdminServicePeekMessagesProcedure is the procedure name of the AdminService's PeekMessages RPC.
 	AdminServicePeekMessagesProcedure = "/bbq.v1.AdminService/PeekMessages"
-	// AdminServiceDeleteMessagesProcedure is the fully-qualified name of the AdminService's
-	// DeleteMessages RPC.
+	// AdminServiceDeleteMessagesProcedure is the procedure name of the AdminService's DeleteMessages
+	// RPC.
 	AdminServiceDeleteMessagesProcedure = "/bbq.v1.AdminService/DeleteMessages"
-	// AdminServicePromoteMessagesProcedure is the fully-qualified name of the AdminService's
-	// PromoteMessages RPC.
+	// AdminServicePromoteMessagesProcedure is the procedure name of the AdminService's PromoteMessages
+	// RPC.
 	AdminServicePromoteMessagesProcedure = "/bbq.v1.AdminService/PromoteMessages"
-	// AdminServiceRedriveMessagesProcedure is the fully-qualified name of the AdminService's
-	// RedriveMessages RPC.
+	// AdminServiceRedriveMessagesProcedure is the procedure name of the AdminService's RedriveMessages
+	// RPC.
 	AdminServiceRedriveMessagesProcedure = "/bbq.v1.AdminService/RedriveMessages"
-	// AdminServiceCreateTopicProcedure is the fully-qualified name of the AdminService's CreateTopic
-	// RPC.
+	// AdminServiceCreateTopicProcedure is the procedure name of the AdminService's CreateTopic RPC.
 	AdminServiceCreateTopicProcedure = "/bbq.v1.AdminService/CreateTopic"
-	// AdminServiceListTopicsProcedure is the fully-qualified name of the AdminService's ListTopics RPC.
+	// AdminServiceListTopicsProcedure is the procedure name of the AdminService's ListTopics RPC.
 	AdminServiceListTopicsProcedure = "/bbq.v1.AdminService/ListTopics"
-	// AdminServiceDeleteTopicProcedure is the fully-qualified name of the AdminService's DeleteTopic
-	// RPC.
+	// AdminServiceDeleteTopicProcedure is the procedure name of the AdminService's DeleteTopic RPC.
 	AdminServiceDeleteTopicProcedure = "/bbq.v1.AdminService/DeleteTopic"
-	// AdminServiceCreateBindingProcedure is the fully-qualified name of the AdminService's
-	// CreateBinding RPC.
+	// AdminServiceCreateBindingProcedure is the procedure name of the AdminService's CreateBinding RPC.
 	AdminServiceCreateBindingProcedure = "/bbq.v1.AdminService/CreateBinding"
-	// AdminServiceDeleteBindingProcedure is the fully-qualified name of the AdminService's
-	// DeleteBinding RPC.
+	// AdminServiceDeleteBindingProcedure is the procedure name of the AdminService's DeleteBinding RPC.
 	AdminServiceDeleteBindingProcedure = "/bbq.v1.AdminService/DeleteBinding"
-	// AdminServiceCreateScheduleProcedure is the fully-qualified name of the AdminService's
-	// CreateSchedule RPC.
+	// AdminServiceCreateScheduleProcedure is the procedure name of the AdminService's CreateSchedule
+	// RPC.
 	AdminServiceCreateScheduleProcedure = "/bbq.v1.AdminService/CreateSchedule"
-	// AdminServiceGetScheduleProcedure is the fully-qualified name of the AdminService's GetSchedule
-	// RPC.
+	// AdminServiceGetScheduleProcedure is the procedure name of the AdminService's GetSchedule RPC.
 	AdminServiceGetScheduleProcedure = "/bbq.v1.AdminService/GetSchedule"
-	// AdminServiceListSchedulesProcedure is the fully-qualified name of the AdminService's
-	// ListSchedules RPC.
+	// AdminServiceListSchedulesProcedure is the procedure name of the AdminService's ListSchedules RPC.
 	AdminServiceListSchedulesProcedure = "/bbq.v1.AdminService/ListSchedules"
-	// AdminServiceUpdateScheduleProcedure is the fully-qualified name of the AdminService's
-	// UpdateSchedule RPC.
+	// AdminServiceUpdateScheduleProcedure is the procedure name of the AdminService's UpdateSchedule
+	// RPC.
 	AdminServiceUpdateScheduleProcedure = "/bbq.v1.AdminService/UpdateSchedule"
-	// AdminServiceDeleteScheduleProcedure is the fully-qualified name of the AdminService's
-	// DeleteSchedule RPC.
+	// AdminServiceDeleteScheduleProcedure is the procedure name of the AdminService's DeleteSchedule
+	// RPC.
 	AdminServiceDeleteScheduleProcedure = "/bbq.v1.AdminService/DeleteSchedule"
-	// AdminServiceRunScheduleProcedure is the fully-qualified name of the AdminService's RunSchedule
-	// RPC.
+	// AdminServiceRunScheduleProcedure is the procedure name of the AdminService's RunSchedule RPC.
 	AdminServiceRunScheduleProcedure = "/bbq.v1.AdminService/RunSchedule"
-	// AdminServiceCreateTokenProcedure is the fully-qualified name of the AdminService's CreateToken
-	// RPC.
+	// AdminServiceCreateTokenProcedure is the procedure name of the AdminService's CreateToken RPC.
 	AdminServiceCreateTokenProcedure = "/bbq.v1.AdminService/CreateToken"
-	// AdminServiceListTokensProcedure is the fully-qualified name of the AdminService's ListTokens RPC.
+	// AdminServiceListTokensProcedure is the procedure name of the AdminService's ListTokens RPC.
 	AdminServiceListTokensProcedure = "/bbq.v1.AdminService/ListTokens"
-	// AdminServiceRotateTokenProcedure is the fully-qualified name of the AdminService's RotateToken
-	// RPC.
+	// AdminServiceRotateTokenProcedure is the procedure name of the AdminService's RotateToken RPC.
 	AdminServiceRotateTokenProcedure = "/bbq.v1.AdminService/RotateToken"
-	// AdminServiceRevokeTokenProcedure is the fully-qualified name of the AdminService's RevokeToken
-	// RPC.
+	// AdminServiceRevokeTokenProcedure is the procedure name of the AdminService's RevokeToken RPC.
 	AdminServiceRevokeTokenProcedure = "/bbq.v1.AdminService/RevokeToken"
-	// AdminServiceBackupProcedure is the fully-qualified name of the AdminService's Backup RPC.
+	// AdminServiceBackupProcedure is the procedure name of the AdminService's Backup RPC.
 	AdminServiceBackupProcedure = "/bbq.v1.AdminService/Backup"
-	// AdminServiceListLeasesProcedure is the fully-qualified name of the AdminService's ListLeases RPC.
+	// AdminServiceListLeasesProcedure is the procedure name of the AdminService's ListLeases RPC.
 	AdminServiceListLeasesProcedure = "/bbq.v1.AdminService/ListLeases"
-	// AdminServiceListOutcomesProcedure is the fully-qualified name of the AdminService's ListOutcomes
-	// RPC.
+	// AdminServiceListOutcomesProcedure is the procedure name of the AdminService's ListOutcomes RPC.
 	AdminServiceListOutcomesProcedure = "/bbq.v1.AdminService/ListOutcomes"
-	// AdminServiceListConsumersProcedure is the fully-qualified name of the AdminService's
-	// ListConsumers RPC.
+	// AdminServiceListConsumersProcedure is the procedure name of the AdminService's ListConsumers RPC.
 	AdminServiceListConsumersProcedure = "/bbq.v1.AdminService/ListConsumers"
-	// AdminServiceListFailuresProcedure is the fully-qualified name of the AdminService's ListFailures
-	// RPC.
+	// AdminServiceListFailuresProcedure is the procedure name of the AdminService's ListFailures RPC.
 	AdminServiceListFailuresProcedure = "/bbq.v1.AdminService/ListFailures"
-	// AdminServiceExplainDeliveryProcedure is the fully-qualified name of the AdminService's
-	// ExplainDelivery RPC.
+	// AdminServiceExplainDeliveryProcedure is the procedure name of the AdminService's ExplainDelivery
+	// RPC.
 	AdminServiceExplainDeliveryProcedure = "/bbq.v1.AdminService/ExplainDelivery"
-	// AdminServiceGetStatsHistoryProcedure is the fully-qualified name of the AdminService's
-	// GetStatsHistory RPC.
+	// AdminServiceGetStatsHistoryProcedure is the procedure name of the AdminService's GetStatsHistory
+	// RPC.
 	AdminServiceGetStatsHistoryProcedure = "/bbq.v1.AdminService/GetStatsHistory"
-	// AdminServiceWatchStatsProcedure is the fully-qualified name of the AdminService's WatchStats RPC.
+	// AdminServiceWatchStatsProcedure is the procedure name of the AdminService's WatchStats RPC.
 	AdminServiceWatchStatsProcedure = "/bbq.v1.AdminService/WatchStats"
-	// AdminServiceCreateWebLoginProcedure is the fully-qualified name of the AdminService's
-	// CreateWebLogin RPC.
+	// AdminServiceCreateWebLoginProcedure is the procedure name of the AdminService's CreateWebLogin
+	// RPC.
 	AdminServiceCreateWebLoginProcedure = "/bbq.v1.AdminService/CreateWebLogin"
+)
+
+var (
+	adminServiceGetServerSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("GetServer"),
+			Procedure:        AdminServiceGetServerProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceCreateQueueSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("CreateQueue"),
+			Procedure:        AdminServiceCreateQueueProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	adminServiceGetQueueSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("GetQueue"),
+			Procedure:        AdminServiceGetQueueProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceListQueuesSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("ListQueues"),
+			Procedure:        AdminServiceListQueuesProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceUpdateQueueSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("UpdateQueue"),
+			Procedure:        AdminServiceUpdateQueueProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	adminServiceDeleteQueueSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("DeleteQueue"),
+			Procedure:  AdminServiceDeleteQueueProcedure,
+		}
+	})
+	adminServicePurgeQueueSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("PurgeQueue"),
+			Procedure:  AdminServicePurgeQueueProcedure,
+		}
+	})
+	adminServicePeekMessagesSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("PeekMessages"),
+			Procedure:        AdminServicePeekMessagesProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceDeleteMessagesSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("DeleteMessages"),
+			Procedure:  AdminServiceDeleteMessagesProcedure,
+		}
+	})
+	adminServicePromoteMessagesSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("PromoteMessages"),
+			Procedure:  AdminServicePromoteMessagesProcedure,
+		}
+	})
+	adminServiceRedriveMessagesSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("RedriveMessages"),
+			Procedure:  AdminServiceRedriveMessagesProcedure,
+		}
+	})
+	adminServiceCreateTopicSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("CreateTopic"),
+			Procedure:        AdminServiceCreateTopicProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	adminServiceListTopicsSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("ListTopics"),
+			Procedure:        AdminServiceListTopicsProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceDeleteTopicSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("DeleteTopic"),
+			Procedure:  AdminServiceDeleteTopicProcedure,
+		}
+	})
+	adminServiceCreateBindingSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("CreateBinding"),
+			Procedure:        AdminServiceCreateBindingProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	adminServiceDeleteBindingSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("DeleteBinding"),
+			Procedure:  AdminServiceDeleteBindingProcedure,
+		}
+	})
+	adminServiceCreateScheduleSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("CreateSchedule"),
+			Procedure:        AdminServiceCreateScheduleProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	adminServiceGetScheduleSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("GetSchedule"),
+			Procedure:        AdminServiceGetScheduleProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceListSchedulesSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("ListSchedules"),
+			Procedure:        AdminServiceListSchedulesProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceUpdateScheduleSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("UpdateSchedule"),
+			Procedure:        AdminServiceUpdateScheduleProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	adminServiceDeleteScheduleSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("DeleteSchedule"),
+			Procedure:  AdminServiceDeleteScheduleProcedure,
+		}
+	})
+	adminServiceRunScheduleSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("RunSchedule"),
+			Procedure:  AdminServiceRunScheduleProcedure,
+		}
+	})
+	adminServiceCreateTokenSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("CreateToken"),
+			Procedure:  AdminServiceCreateTokenProcedure,
+		}
+	})
+	adminServiceListTokensSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("ListTokens"),
+			Procedure:        AdminServiceListTokensProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceRotateTokenSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("RotateToken"),
+			Procedure:  AdminServiceRotateTokenProcedure,
+		}
+	})
+	adminServiceRevokeTokenSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("RevokeToken"),
+			Procedure:  AdminServiceRevokeTokenProcedure,
+		}
+	})
+	adminServiceBackupSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeServer,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("Backup"),
+			Procedure:        AdminServiceBackupProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceListLeasesSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("ListLeases"),
+			Procedure:        AdminServiceListLeasesProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceListOutcomesSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("ListOutcomes"),
+			Procedure:        AdminServiceListOutcomesProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceListConsumersSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("ListConsumers"),
+			Procedure:        AdminServiceListConsumersProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceListFailuresSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("ListFailures"),
+			Procedure:        AdminServiceListFailuresProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceExplainDeliverySpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("ExplainDelivery"),
+			Procedure:        AdminServiceExplainDeliveryProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceGetStatsHistorySpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("GetStatsHistory"),
+			Procedure:        AdminServiceGetStatsHistoryProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceWatchStatsSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeServer,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("WatchStats"),
+			Procedure:        AdminServiceWatchStatsProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceCreateWebLoginSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("CreateWebLogin"),
+			Procedure:        AdminServiceCreateWebLoginProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
 )
 
 // AdminServiceClient is a client for the bbq.v1.AdminService service.
@@ -204,7 +449,7 @@ type AdminServiceClient interface {
 	RevokeToken(context.Context, *v1.RevokeTokenRequest) (*v1.RevokeTokenResponse, error)
 	// Streams a consistent backup of the running server. The file is complete only if the stream ends with OK.
 	// Fails with FAILED_PRECONDITION (BACKUP_RUNNING) during another backup.
-	Backup(context.Context, *v1.BackupRequest) (*connect.ServerStreamForClient[v1.BackupResponse], error)
+	Backup(context.Context, *v1.BackupRequest) (AdminServiceBackupClientStream, error)
 	// Lists the current leases of a queue and their consumers.
 	//
 	// Unstable: may change in a minor release before 1.0.
@@ -233,7 +478,7 @@ type AdminServiceClient interface {
 	// Streams queue statistics and rates at a fixed interval.
 	//
 	// Unstable: may change in a minor release before 1.0.
-	WatchStats(context.Context, *v1.WatchStatsRequest) (*connect.ServerStreamForClient[v1.WatchStatsResponse], error)
+	WatchStats(context.Context, *v1.WatchStatsRequest) (AdminServiceWatchStatsClientStream, error)
 	// Returns the address of the web page of the node that receives the call, and a code that logs in to the page.
 	// Every call creates a new code. Fails with UNIMPLEMENTED (METHOD_NOT_FOUND) if that node has no web page. A
 	// session of the page cannot make this call.
@@ -242,597 +487,50 @@ type AdminServiceClient interface {
 	CreateWebLogin(context.Context, *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error)
 }
 
-// NewAdminServiceClient constructs a client for the bbq.v1.AdminService service. By default, it
-// uses the Connect protocol with the binary Protobuf Codec, asks for gzipped responses, and sends
-// uncompressed requests. To use the gRPC or gRPC-Web protocols, supply the connect.WithGRPC() or
-// connect.WithGRPCWeb() options.
-//
-// The URL supplied here should be the base URL for the Connect or gRPC server (for example,
-// http://api.acme.com or https://acme.com/grpc).
-func NewAdminServiceClient(httpClient connect.HTTPClient, baseURL string, opts ...connect.ClientOption) AdminServiceClient {
-	baseURL = strings.TrimRight(baseURL, "/")
-	adminServiceMethods := v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods()
-	return &adminServiceClient{
-		getServer: connect.NewClient[v1.GetServerRequest, v1.GetServerResponse](
-			httpClient,
-			baseURL+AdminServiceGetServerProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("GetServer")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		createQueue: connect.NewClient[v1.CreateQueueRequest, v1.CreateQueueResponse](
-			httpClient,
-			baseURL+AdminServiceCreateQueueProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("CreateQueue")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
-		getQueue: connect.NewClient[v1.GetQueueRequest, v1.GetQueueResponse](
-			httpClient,
-			baseURL+AdminServiceGetQueueProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("GetQueue")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		listQueues: connect.NewClient[v1.ListQueuesRequest, v1.ListQueuesResponse](
-			httpClient,
-			baseURL+AdminServiceListQueuesProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ListQueues")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		updateQueue: connect.NewClient[v1.UpdateQueueRequest, v1.UpdateQueueResponse](
-			httpClient,
-			baseURL+AdminServiceUpdateQueueProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("UpdateQueue")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
-		deleteQueue: connect.NewClient[v1.DeleteQueueRequest, v1.DeleteQueueResponse](
-			httpClient,
-			baseURL+AdminServiceDeleteQueueProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("DeleteQueue")),
-			connect.WithClientOptions(opts...),
-		),
-		purgeQueue: connect.NewClient[v1.PurgeQueueRequest, v1.PurgeQueueResponse](
-			httpClient,
-			baseURL+AdminServicePurgeQueueProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("PurgeQueue")),
-			connect.WithClientOptions(opts...),
-		),
-		peekMessages: connect.NewClient[v1.PeekMessagesRequest, v1.PeekMessagesResponse](
-			httpClient,
-			baseURL+AdminServicePeekMessagesProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("PeekMessages")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		deleteMessages: connect.NewClient[v1.DeleteMessagesRequest, v1.DeleteMessagesResponse](
-			httpClient,
-			baseURL+AdminServiceDeleteMessagesProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("DeleteMessages")),
-			connect.WithClientOptions(opts...),
-		),
-		promoteMessages: connect.NewClient[v1.PromoteMessagesRequest, v1.PromoteMessagesResponse](
-			httpClient,
-			baseURL+AdminServicePromoteMessagesProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("PromoteMessages")),
-			connect.WithClientOptions(opts...),
-		),
-		redriveMessages: connect.NewClient[v1.RedriveMessagesRequest, v1.RedriveMessagesResponse](
-			httpClient,
-			baseURL+AdminServiceRedriveMessagesProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("RedriveMessages")),
-			connect.WithClientOptions(opts...),
-		),
-		createTopic: connect.NewClient[v1.CreateTopicRequest, v1.CreateTopicResponse](
-			httpClient,
-			baseURL+AdminServiceCreateTopicProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("CreateTopic")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
-		listTopics: connect.NewClient[v1.ListTopicsRequest, v1.ListTopicsResponse](
-			httpClient,
-			baseURL+AdminServiceListTopicsProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ListTopics")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		deleteTopic: connect.NewClient[v1.DeleteTopicRequest, v1.DeleteTopicResponse](
-			httpClient,
-			baseURL+AdminServiceDeleteTopicProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("DeleteTopic")),
-			connect.WithClientOptions(opts...),
-		),
-		createBinding: connect.NewClient[v1.CreateBindingRequest, v1.CreateBindingResponse](
-			httpClient,
-			baseURL+AdminServiceCreateBindingProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("CreateBinding")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
-		deleteBinding: connect.NewClient[v1.DeleteBindingRequest, v1.DeleteBindingResponse](
-			httpClient,
-			baseURL+AdminServiceDeleteBindingProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("DeleteBinding")),
-			connect.WithClientOptions(opts...),
-		),
-		createSchedule: connect.NewClient[v1.CreateScheduleRequest, v1.CreateScheduleResponse](
-			httpClient,
-			baseURL+AdminServiceCreateScheduleProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("CreateSchedule")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
-		getSchedule: connect.NewClient[v1.GetScheduleRequest, v1.GetScheduleResponse](
-			httpClient,
-			baseURL+AdminServiceGetScheduleProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("GetSchedule")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		listSchedules: connect.NewClient[v1.ListSchedulesRequest, v1.ListSchedulesResponse](
-			httpClient,
-			baseURL+AdminServiceListSchedulesProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ListSchedules")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		updateSchedule: connect.NewClient[v1.UpdateScheduleRequest, v1.UpdateScheduleResponse](
-			httpClient,
-			baseURL+AdminServiceUpdateScheduleProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("UpdateSchedule")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
-		deleteSchedule: connect.NewClient[v1.DeleteScheduleRequest, v1.DeleteScheduleResponse](
-			httpClient,
-			baseURL+AdminServiceDeleteScheduleProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("DeleteSchedule")),
-			connect.WithClientOptions(opts...),
-		),
-		runSchedule: connect.NewClient[v1.RunScheduleRequest, v1.RunScheduleResponse](
-			httpClient,
-			baseURL+AdminServiceRunScheduleProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("RunSchedule")),
-			connect.WithClientOptions(opts...),
-		),
-		createToken: connect.NewClient[v1.CreateTokenRequest, v1.CreateTokenResponse](
-			httpClient,
-			baseURL+AdminServiceCreateTokenProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("CreateToken")),
-			connect.WithClientOptions(opts...),
-		),
-		listTokens: connect.NewClient[v1.ListTokensRequest, v1.ListTokensResponse](
-			httpClient,
-			baseURL+AdminServiceListTokensProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ListTokens")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		rotateToken: connect.NewClient[v1.RotateTokenRequest, v1.RotateTokenResponse](
-			httpClient,
-			baseURL+AdminServiceRotateTokenProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("RotateToken")),
-			connect.WithClientOptions(opts...),
-		),
-		revokeToken: connect.NewClient[v1.RevokeTokenRequest, v1.RevokeTokenResponse](
-			httpClient,
-			baseURL+AdminServiceRevokeTokenProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("RevokeToken")),
-			connect.WithClientOptions(opts...),
-		),
-		backup: connect.NewClient[v1.BackupRequest, v1.BackupResponse](
-			httpClient,
-			baseURL+AdminServiceBackupProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("Backup")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		listLeases: connect.NewClient[v1.ListLeasesRequest, v1.ListLeasesResponse](
-			httpClient,
-			baseURL+AdminServiceListLeasesProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ListLeases")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		listOutcomes: connect.NewClient[v1.ListOutcomesRequest, v1.ListOutcomesResponse](
-			httpClient,
-			baseURL+AdminServiceListOutcomesProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ListOutcomes")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		listConsumers: connect.NewClient[v1.ListConsumersRequest, v1.ListConsumersResponse](
-			httpClient,
-			baseURL+AdminServiceListConsumersProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ListConsumers")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		listFailures: connect.NewClient[v1.ListFailuresRequest, v1.ListFailuresResponse](
-			httpClient,
-			baseURL+AdminServiceListFailuresProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ListFailures")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		explainDelivery: connect.NewClient[v1.ExplainDeliveryRequest, v1.ExplainDeliveryResponse](
-			httpClient,
-			baseURL+AdminServiceExplainDeliveryProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("ExplainDelivery")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		getStatsHistory: connect.NewClient[v1.GetStatsHistoryRequest, v1.GetStatsHistoryResponse](
-			httpClient,
-			baseURL+AdminServiceGetStatsHistoryProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("GetStatsHistory")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		watchStats: connect.NewClient[v1.WatchStatsRequest, v1.WatchStatsResponse](
-			httpClient,
-			baseURL+AdminServiceWatchStatsProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("WatchStats")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		createWebLogin: connect.NewClient[v1.CreateWebLoginRequest, v1.CreateWebLoginResponse](
-			httpClient,
-			baseURL+AdminServiceCreateWebLoginProcedure,
-			connect.WithSchema(adminServiceMethods.ByName("CreateWebLogin")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
+// NewAdminServiceClient constructs a client for the bbq.v1.AdminService service. Multiple service
+// clients may share a single connect.Client.
+func NewAdminServiceClient(client *connect.Client) AdminServiceClient {
+	return &adminServiceClient{client: client}
+}
+
+// AdminServiceBackupClientStream is the client stream for the AdminService's Backup RPC.
+type AdminServiceBackupClientStream struct {
+	stream connect.ClientStream
+}
+
+// Receive returns the next response message from the server.
+func (s AdminServiceBackupClientStream) Receive() (*v1.BackupResponse, error) {
+	var res v1.BackupResponse
+	if err := s.stream.Receive(&res); err != nil {
+		return nil, err
 	}
+	return &res, nil
 }
 
-// adminServiceClient implements AdminServiceClient.
-type adminServiceClient struct {
-	getServer       *connect.Client[v1.GetServerRequest, v1.GetServerResponse]
-	createQueue     *connect.Client[v1.CreateQueueRequest, v1.CreateQueueResponse]
-	getQueue        *connect.Client[v1.GetQueueRequest, v1.GetQueueResponse]
-	listQueues      *connect.Client[v1.ListQueuesRequest, v1.ListQueuesResponse]
-	updateQueue     *connect.Client[v1.UpdateQueueRequest, v1.UpdateQueueResponse]
-	deleteQueue     *connect.Client[v1.DeleteQueueRequest, v1.DeleteQueueResponse]
-	purgeQueue      *connect.Client[v1.PurgeQueueRequest, v1.PurgeQueueResponse]
-	peekMessages    *connect.Client[v1.PeekMessagesRequest, v1.PeekMessagesResponse]
-	deleteMessages  *connect.Client[v1.DeleteMessagesRequest, v1.DeleteMessagesResponse]
-	promoteMessages *connect.Client[v1.PromoteMessagesRequest, v1.PromoteMessagesResponse]
-	redriveMessages *connect.Client[v1.RedriveMessagesRequest, v1.RedriveMessagesResponse]
-	createTopic     *connect.Client[v1.CreateTopicRequest, v1.CreateTopicResponse]
-	listTopics      *connect.Client[v1.ListTopicsRequest, v1.ListTopicsResponse]
-	deleteTopic     *connect.Client[v1.DeleteTopicRequest, v1.DeleteTopicResponse]
-	createBinding   *connect.Client[v1.CreateBindingRequest, v1.CreateBindingResponse]
-	deleteBinding   *connect.Client[v1.DeleteBindingRequest, v1.DeleteBindingResponse]
-	createSchedule  *connect.Client[v1.CreateScheduleRequest, v1.CreateScheduleResponse]
-	getSchedule     *connect.Client[v1.GetScheduleRequest, v1.GetScheduleResponse]
-	listSchedules   *connect.Client[v1.ListSchedulesRequest, v1.ListSchedulesResponse]
-	updateSchedule  *connect.Client[v1.UpdateScheduleRequest, v1.UpdateScheduleResponse]
-	deleteSchedule  *connect.Client[v1.DeleteScheduleRequest, v1.DeleteScheduleResponse]
-	runSchedule     *connect.Client[v1.RunScheduleRequest, v1.RunScheduleResponse]
-	createToken     *connect.Client[v1.CreateTokenRequest, v1.CreateTokenResponse]
-	listTokens      *connect.Client[v1.ListTokensRequest, v1.ListTokensResponse]
-	rotateToken     *connect.Client[v1.RotateTokenRequest, v1.RotateTokenResponse]
-	revokeToken     *connect.Client[v1.RevokeTokenRequest, v1.RevokeTokenResponse]
-	backup          *connect.Client[v1.BackupRequest, v1.BackupResponse]
-	listLeases      *connect.Client[v1.ListLeasesRequest, v1.ListLeasesResponse]
-	listOutcomes    *connect.Client[v1.ListOutcomesRequest, v1.ListOutcomesResponse]
-	listConsumers   *connect.Client[v1.ListConsumersRequest, v1.ListConsumersResponse]
-	listFailures    *connect.Client[v1.ListFailuresRequest, v1.ListFailuresResponse]
-	explainDelivery *connect.Client[v1.ExplainDeliveryRequest, v1.ExplainDeliveryResponse]
-	getStatsHistory *connect.Client[v1.GetStatsHistoryRequest, v1.GetStatsHistoryResponse]
-	watchStats      *connect.Client[v1.WatchStatsRequest, v1.WatchStatsResponse]
-	createWebLogin  *connect.Client[v1.CreateWebLoginRequest, v1.CreateWebLoginResponse]
+// Close releases the stream's resources. It is idempotent and is typically deferred to clean up a
+// stream abandoned before io.EOF.
+func (s AdminServiceBackupClientStream) Close() error {
+	return s.stream.Close()
 }
 
-// GetServer calls bbq.v1.AdminService.GetServer.
-func (c *adminServiceClient) GetServer(ctx context.Context, req *v1.GetServerRequest) (*v1.GetServerResponse, error) {
-	response, err := c.getServer.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
+// AdminServiceWatchStatsClientStream is the client stream for the AdminService's WatchStats RPC.
+type AdminServiceWatchStatsClientStream struct {
+	stream connect.ClientStream
+}
+
+// Receive returns the next response message from the server.
+func (s AdminServiceWatchStatsClientStream) Receive() (*v1.WatchStatsResponse, error) {
+	var res v1.WatchStatsResponse
+	if err := s.stream.Receive(&res); err != nil {
+		return nil, err
 	}
-	return nil, err
+	return &res, nil
 }
 
-// CreateQueue calls bbq.v1.AdminService.CreateQueue.
-func (c *adminServiceClient) CreateQueue(ctx context.Context, req *v1.CreateQueueRequest) (*v1.CreateQueueResponse, error) {
-	response, err := c.createQueue.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// GetQueue calls bbq.v1.AdminService.GetQueue.
-func (c *adminServiceClient) GetQueue(ctx context.Context, req *v1.GetQueueRequest) (*v1.GetQueueResponse, error) {
-	response, err := c.getQueue.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ListQueues calls bbq.v1.AdminService.ListQueues.
-func (c *adminServiceClient) ListQueues(ctx context.Context, req *v1.ListQueuesRequest) (*v1.ListQueuesResponse, error) {
-	response, err := c.listQueues.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// UpdateQueue calls bbq.v1.AdminService.UpdateQueue.
-func (c *adminServiceClient) UpdateQueue(ctx context.Context, req *v1.UpdateQueueRequest) (*v1.UpdateQueueResponse, error) {
-	response, err := c.updateQueue.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// DeleteQueue calls bbq.v1.AdminService.DeleteQueue.
-func (c *adminServiceClient) DeleteQueue(ctx context.Context, req *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error) {
-	response, err := c.deleteQueue.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// PurgeQueue calls bbq.v1.AdminService.PurgeQueue.
-func (c *adminServiceClient) PurgeQueue(ctx context.Context, req *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error) {
-	response, err := c.purgeQueue.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// PeekMessages calls bbq.v1.AdminService.PeekMessages.
-func (c *adminServiceClient) PeekMessages(ctx context.Context, req *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error) {
-	response, err := c.peekMessages.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// DeleteMessages calls bbq.v1.AdminService.DeleteMessages.
-func (c *adminServiceClient) DeleteMessages(ctx context.Context, req *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error) {
-	response, err := c.deleteMessages.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// PromoteMessages calls bbq.v1.AdminService.PromoteMessages.
-func (c *adminServiceClient) PromoteMessages(ctx context.Context, req *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error) {
-	response, err := c.promoteMessages.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// RedriveMessages calls bbq.v1.AdminService.RedriveMessages.
-func (c *adminServiceClient) RedriveMessages(ctx context.Context, req *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error) {
-	response, err := c.redriveMessages.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// CreateTopic calls bbq.v1.AdminService.CreateTopic.
-func (c *adminServiceClient) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error) {
-	response, err := c.createTopic.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ListTopics calls bbq.v1.AdminService.ListTopics.
-func (c *adminServiceClient) ListTopics(ctx context.Context, req *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error) {
-	response, err := c.listTopics.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// DeleteTopic calls bbq.v1.AdminService.DeleteTopic.
-func (c *adminServiceClient) DeleteTopic(ctx context.Context, req *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error) {
-	response, err := c.deleteTopic.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// CreateBinding calls bbq.v1.AdminService.CreateBinding.
-func (c *adminServiceClient) CreateBinding(ctx context.Context, req *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error) {
-	response, err := c.createBinding.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// DeleteBinding calls bbq.v1.AdminService.DeleteBinding.
-func (c *adminServiceClient) DeleteBinding(ctx context.Context, req *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error) {
-	response, err := c.deleteBinding.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// CreateSchedule calls bbq.v1.AdminService.CreateSchedule.
-func (c *adminServiceClient) CreateSchedule(ctx context.Context, req *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error) {
-	response, err := c.createSchedule.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// GetSchedule calls bbq.v1.AdminService.GetSchedule.
-func (c *adminServiceClient) GetSchedule(ctx context.Context, req *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error) {
-	response, err := c.getSchedule.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ListSchedules calls bbq.v1.AdminService.ListSchedules.
-func (c *adminServiceClient) ListSchedules(ctx context.Context, req *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error) {
-	response, err := c.listSchedules.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// UpdateSchedule calls bbq.v1.AdminService.UpdateSchedule.
-func (c *adminServiceClient) UpdateSchedule(ctx context.Context, req *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error) {
-	response, err := c.updateSchedule.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// DeleteSchedule calls bbq.v1.AdminService.DeleteSchedule.
-func (c *adminServiceClient) DeleteSchedule(ctx context.Context, req *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error) {
-	response, err := c.deleteSchedule.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// RunSchedule calls bbq.v1.AdminService.RunSchedule.
-func (c *adminServiceClient) RunSchedule(ctx context.Context, req *v1.RunScheduleRequest) (*v1.RunScheduleResponse, error) {
-	response, err := c.runSchedule.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// CreateToken calls bbq.v1.AdminService.CreateToken.
-func (c *adminServiceClient) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error) {
-	response, err := c.createToken.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ListTokens calls bbq.v1.AdminService.ListTokens.
-func (c *adminServiceClient) ListTokens(ctx context.Context, req *v1.ListTokensRequest) (*v1.ListTokensResponse, error) {
-	response, err := c.listTokens.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// RotateToken calls bbq.v1.AdminService.RotateToken.
-func (c *adminServiceClient) RotateToken(ctx context.Context, req *v1.RotateTokenRequest) (*v1.RotateTokenResponse, error) {
-	response, err := c.rotateToken.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// RevokeToken calls bbq.v1.AdminService.RevokeToken.
-func (c *adminServiceClient) RevokeToken(ctx context.Context, req *v1.RevokeTokenRequest) (*v1.RevokeTokenResponse, error) {
-	response, err := c.revokeToken.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// Backup calls bbq.v1.AdminService.Backup.
-func (c *adminServiceClient) Backup(ctx context.Context, req *v1.BackupRequest) (*connect.ServerStreamForClient[v1.BackupResponse], error) {
-	return c.backup.CallServerStream(ctx, connect.NewRequest(req))
-}
-
-// ListLeases calls bbq.v1.AdminService.ListLeases.
-func (c *adminServiceClient) ListLeases(ctx context.Context, req *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error) {
-	response, err := c.listLeases.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ListOutcomes calls bbq.v1.AdminService.ListOutcomes.
-func (c *adminServiceClient) ListOutcomes(ctx context.Context, req *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error) {
-	response, err := c.listOutcomes.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ListConsumers calls bbq.v1.AdminService.ListConsumers.
-func (c *adminServiceClient) ListConsumers(ctx context.Context, req *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error) {
-	response, err := c.listConsumers.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ListFailures calls bbq.v1.AdminService.ListFailures.
-func (c *adminServiceClient) ListFailures(ctx context.Context, req *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error) {
-	response, err := c.listFailures.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// ExplainDelivery calls bbq.v1.AdminService.ExplainDelivery.
-func (c *adminServiceClient) ExplainDelivery(ctx context.Context, req *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error) {
-	response, err := c.explainDelivery.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// GetStatsHistory calls bbq.v1.AdminService.GetStatsHistory.
-func (c *adminServiceClient) GetStatsHistory(ctx context.Context, req *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error) {
-	response, err := c.getStatsHistory.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// WatchStats calls bbq.v1.AdminService.WatchStats.
-func (c *adminServiceClient) WatchStats(ctx context.Context, req *v1.WatchStatsRequest) (*connect.ServerStreamForClient[v1.WatchStatsResponse], error) {
-	return c.watchStats.CallServerStream(ctx, connect.NewRequest(req))
-}
-
-// CreateWebLogin calls bbq.v1.AdminService.CreateWebLogin.
-func (c *adminServiceClient) CreateWebLogin(ctx context.Context, req *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error) {
-	response, err := c.createWebLogin.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
+// Close releases the stream's resources. It is idempotent and is typically deferred to clean up a
+// stream abandoned before io.EOF.
+func (s AdminServiceWatchStatsClientStream) Close() error {
+	return s.stream.Close()
 }
 
 // AdminServiceHandler is an implementation of the bbq.v1.AdminService service.
@@ -908,7 +606,7 @@ type AdminServiceHandler interface {
 	RevokeToken(context.Context, *v1.RevokeTokenRequest) (*v1.RevokeTokenResponse, error)
 	// Streams a consistent backup of the running server. The file is complete only if the stream ends with OK.
 	// Fails with FAILED_PRECONDITION (BACKUP_RUNNING) during another backup.
-	Backup(context.Context, *v1.BackupRequest, *connect.ServerStream[v1.BackupResponse]) error
+	Backup(context.Context, *v1.BackupRequest, AdminServiceBackupServerStream) error
 	// Lists the current leases of a queue and their consumers.
 	//
 	// Unstable: may change in a minor release before 1.0.
@@ -937,7 +635,7 @@ type AdminServiceHandler interface {
 	// Streams queue statistics and rates at a fixed interval.
 	//
 	// Unstable: may change in a minor release before 1.0.
-	WatchStats(context.Context, *v1.WatchStatsRequest, *connect.ServerStream[v1.WatchStatsResponse]) error
+	WatchStats(context.Context, *v1.WatchStatsRequest, AdminServiceWatchStatsServerStream) error
 	// Returns the address of the web page of the node that receives the call, and a code that logs in to the page.
 	// Every call creates a new code. Fails with UNIMPLEMENTED (METHOD_NOT_FOUND) if that node has no web page. A
 	// session of the page cannot make this call.
@@ -946,463 +644,915 @@ type AdminServiceHandler interface {
 	CreateWebLogin(context.Context, *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error)
 }
 
-// NewAdminServiceHandler builds an HTTP handler from the service implementation. It returns the
-// path on which to mount the handler and the handler itself.
-//
-// By default, handlers support the Connect, gRPC, and gRPC-Web protocols with the binary Protobuf
-// and JSON codecs. They also support gzip compression.
-func NewAdminServiceHandler(svc AdminServiceHandler, opts ...connect.HandlerOption) (string, http.Handler) {
-	adminServiceMethods := v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods()
-	adminServiceGetServerHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceGetServerProcedure,
-		svc.GetServer,
-		connect.WithSchema(adminServiceMethods.ByName("GetServer")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
+// RegisterAdminServiceHandler registers svc as the bbq.v1.AdminService implementation on server.
+func RegisterAdminServiceHandler(server *connect.Server, svc AdminServiceHandler) {
+	adapter := adminServiceHandler{svc: svc}
+	server.Register(
+		connect.Method{Spec: adminServiceGetServerSpec(), Handler: adapter.getServer},
+		connect.Method{Spec: adminServiceCreateQueueSpec(), Handler: adapter.createQueue},
+		connect.Method{Spec: adminServiceGetQueueSpec(), Handler: adapter.getQueue},
+		connect.Method{Spec: adminServiceListQueuesSpec(), Handler: adapter.listQueues},
+		connect.Method{Spec: adminServiceUpdateQueueSpec(), Handler: adapter.updateQueue},
+		connect.Method{Spec: adminServiceDeleteQueueSpec(), Handler: adapter.deleteQueue},
+		connect.Method{Spec: adminServicePurgeQueueSpec(), Handler: adapter.purgeQueue},
+		connect.Method{Spec: adminServicePeekMessagesSpec(), Handler: adapter.peekMessages},
+		connect.Method{Spec: adminServiceDeleteMessagesSpec(), Handler: adapter.deleteMessages},
+		connect.Method{Spec: adminServicePromoteMessagesSpec(), Handler: adapter.promoteMessages},
+		connect.Method{Spec: adminServiceRedriveMessagesSpec(), Handler: adapter.redriveMessages},
+		connect.Method{Spec: adminServiceCreateTopicSpec(), Handler: adapter.createTopic},
+		connect.Method{Spec: adminServiceListTopicsSpec(), Handler: adapter.listTopics},
+		connect.Method{Spec: adminServiceDeleteTopicSpec(), Handler: adapter.deleteTopic},
+		connect.Method{Spec: adminServiceCreateBindingSpec(), Handler: adapter.createBinding},
+		connect.Method{Spec: adminServiceDeleteBindingSpec(), Handler: adapter.deleteBinding},
+		connect.Method{Spec: adminServiceCreateScheduleSpec(), Handler: adapter.createSchedule},
+		connect.Method{Spec: adminServiceGetScheduleSpec(), Handler: adapter.getSchedule},
+		connect.Method{Spec: adminServiceListSchedulesSpec(), Handler: adapter.listSchedules},
+		connect.Method{Spec: adminServiceUpdateScheduleSpec(), Handler: adapter.updateSchedule},
+		connect.Method{Spec: adminServiceDeleteScheduleSpec(), Handler: adapter.deleteSchedule},
+		connect.Method{Spec: adminServiceRunScheduleSpec(), Handler: adapter.runSchedule},
+		connect.Method{Spec: adminServiceCreateTokenSpec(), Handler: adapter.createToken},
+		connect.Method{Spec: adminServiceListTokensSpec(), Handler: adapter.listTokens},
+		connect.Method{Spec: adminServiceRotateTokenSpec(), Handler: adapter.rotateToken},
+		connect.Method{Spec: adminServiceRevokeTokenSpec(), Handler: adapter.revokeToken},
+		connect.Method{Spec: adminServiceBackupSpec(), Handler: adapter.backup},
+		connect.Method{Spec: adminServiceListLeasesSpec(), Handler: adapter.listLeases},
+		connect.Method{Spec: adminServiceListOutcomesSpec(), Handler: adapter.listOutcomes},
+		connect.Method{Spec: adminServiceListConsumersSpec(), Handler: adapter.listConsumers},
+		connect.Method{Spec: adminServiceListFailuresSpec(), Handler: adapter.listFailures},
+		connect.Method{Spec: adminServiceExplainDeliverySpec(), Handler: adapter.explainDelivery},
+		connect.Method{Spec: adminServiceGetStatsHistorySpec(), Handler: adapter.getStatsHistory},
+		connect.Method{Spec: adminServiceWatchStatsSpec(), Handler: adapter.watchStats},
+		connect.Method{Spec: adminServiceCreateWebLoginSpec(), Handler: adapter.createWebLogin},
 	)
-	adminServiceCreateQueueHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceCreateQueueProcedure,
-		svc.CreateQueue,
-		connect.WithSchema(adminServiceMethods.ByName("CreateQueue")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceGetQueueHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceGetQueueProcedure,
-		svc.GetQueue,
-		connect.WithSchema(adminServiceMethods.ByName("GetQueue")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceListQueuesHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceListQueuesProcedure,
-		svc.ListQueues,
-		connect.WithSchema(adminServiceMethods.ByName("ListQueues")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceUpdateQueueHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceUpdateQueueProcedure,
-		svc.UpdateQueue,
-		connect.WithSchema(adminServiceMethods.ByName("UpdateQueue")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceDeleteQueueHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceDeleteQueueProcedure,
-		svc.DeleteQueue,
-		connect.WithSchema(adminServiceMethods.ByName("DeleteQueue")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServicePurgeQueueHandler := connect.NewUnaryHandlerSimple(
-		AdminServicePurgeQueueProcedure,
-		svc.PurgeQueue,
-		connect.WithSchema(adminServiceMethods.ByName("PurgeQueue")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServicePeekMessagesHandler := connect.NewUnaryHandlerSimple(
-		AdminServicePeekMessagesProcedure,
-		svc.PeekMessages,
-		connect.WithSchema(adminServiceMethods.ByName("PeekMessages")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceDeleteMessagesHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceDeleteMessagesProcedure,
-		svc.DeleteMessages,
-		connect.WithSchema(adminServiceMethods.ByName("DeleteMessages")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServicePromoteMessagesHandler := connect.NewUnaryHandlerSimple(
-		AdminServicePromoteMessagesProcedure,
-		svc.PromoteMessages,
-		connect.WithSchema(adminServiceMethods.ByName("PromoteMessages")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceRedriveMessagesHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceRedriveMessagesProcedure,
-		svc.RedriveMessages,
-		connect.WithSchema(adminServiceMethods.ByName("RedriveMessages")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceCreateTopicHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceCreateTopicProcedure,
-		svc.CreateTopic,
-		connect.WithSchema(adminServiceMethods.ByName("CreateTopic")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceListTopicsHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceListTopicsProcedure,
-		svc.ListTopics,
-		connect.WithSchema(adminServiceMethods.ByName("ListTopics")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceDeleteTopicHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceDeleteTopicProcedure,
-		svc.DeleteTopic,
-		connect.WithSchema(adminServiceMethods.ByName("DeleteTopic")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceCreateBindingHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceCreateBindingProcedure,
-		svc.CreateBinding,
-		connect.WithSchema(adminServiceMethods.ByName("CreateBinding")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceDeleteBindingHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceDeleteBindingProcedure,
-		svc.DeleteBinding,
-		connect.WithSchema(adminServiceMethods.ByName("DeleteBinding")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceCreateScheduleHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceCreateScheduleProcedure,
-		svc.CreateSchedule,
-		connect.WithSchema(adminServiceMethods.ByName("CreateSchedule")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceGetScheduleHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceGetScheduleProcedure,
-		svc.GetSchedule,
-		connect.WithSchema(adminServiceMethods.ByName("GetSchedule")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceListSchedulesHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceListSchedulesProcedure,
-		svc.ListSchedules,
-		connect.WithSchema(adminServiceMethods.ByName("ListSchedules")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceUpdateScheduleHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceUpdateScheduleProcedure,
-		svc.UpdateSchedule,
-		connect.WithSchema(adminServiceMethods.ByName("UpdateSchedule")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceDeleteScheduleHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceDeleteScheduleProcedure,
-		svc.DeleteSchedule,
-		connect.WithSchema(adminServiceMethods.ByName("DeleteSchedule")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceRunScheduleHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceRunScheduleProcedure,
-		svc.RunSchedule,
-		connect.WithSchema(adminServiceMethods.ByName("RunSchedule")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceCreateTokenHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceCreateTokenProcedure,
-		svc.CreateToken,
-		connect.WithSchema(adminServiceMethods.ByName("CreateToken")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceListTokensHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceListTokensProcedure,
-		svc.ListTokens,
-		connect.WithSchema(adminServiceMethods.ByName("ListTokens")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceRotateTokenHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceRotateTokenProcedure,
-		svc.RotateToken,
-		connect.WithSchema(adminServiceMethods.ByName("RotateToken")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceRevokeTokenHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceRevokeTokenProcedure,
-		svc.RevokeToken,
-		connect.WithSchema(adminServiceMethods.ByName("RevokeToken")),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceBackupHandler := connect.NewServerStreamHandlerSimple(
-		AdminServiceBackupProcedure,
-		svc.Backup,
-		connect.WithSchema(adminServiceMethods.ByName("Backup")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceListLeasesHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceListLeasesProcedure,
-		svc.ListLeases,
-		connect.WithSchema(adminServiceMethods.ByName("ListLeases")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceListOutcomesHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceListOutcomesProcedure,
-		svc.ListOutcomes,
-		connect.WithSchema(adminServiceMethods.ByName("ListOutcomes")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceListConsumersHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceListConsumersProcedure,
-		svc.ListConsumers,
-		connect.WithSchema(adminServiceMethods.ByName("ListConsumers")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceListFailuresHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceListFailuresProcedure,
-		svc.ListFailures,
-		connect.WithSchema(adminServiceMethods.ByName("ListFailures")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceExplainDeliveryHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceExplainDeliveryProcedure,
-		svc.ExplainDelivery,
-		connect.WithSchema(adminServiceMethods.ByName("ExplainDelivery")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceGetStatsHistoryHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceGetStatsHistoryProcedure,
-		svc.GetStatsHistory,
-		connect.WithSchema(adminServiceMethods.ByName("GetStatsHistory")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceWatchStatsHandler := connect.NewServerStreamHandlerSimple(
-		AdminServiceWatchStatsProcedure,
-		svc.WatchStats,
-		connect.WithSchema(adminServiceMethods.ByName("WatchStats")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	adminServiceCreateWebLoginHandler := connect.NewUnaryHandlerSimple(
-		AdminServiceCreateWebLoginProcedure,
-		svc.CreateWebLogin,
-		connect.WithSchema(adminServiceMethods.ByName("CreateWebLogin")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	return "/bbq.v1.AdminService/", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		switch r.URL.Path {
-		case AdminServiceGetServerProcedure:
-			adminServiceGetServerHandler.ServeHTTP(w, r)
-		case AdminServiceCreateQueueProcedure:
-			adminServiceCreateQueueHandler.ServeHTTP(w, r)
-		case AdminServiceGetQueueProcedure:
-			adminServiceGetQueueHandler.ServeHTTP(w, r)
-		case AdminServiceListQueuesProcedure:
-			adminServiceListQueuesHandler.ServeHTTP(w, r)
-		case AdminServiceUpdateQueueProcedure:
-			adminServiceUpdateQueueHandler.ServeHTTP(w, r)
-		case AdminServiceDeleteQueueProcedure:
-			adminServiceDeleteQueueHandler.ServeHTTP(w, r)
-		case AdminServicePurgeQueueProcedure:
-			adminServicePurgeQueueHandler.ServeHTTP(w, r)
-		case AdminServicePeekMessagesProcedure:
-			adminServicePeekMessagesHandler.ServeHTTP(w, r)
-		case AdminServiceDeleteMessagesProcedure:
-			adminServiceDeleteMessagesHandler.ServeHTTP(w, r)
-		case AdminServicePromoteMessagesProcedure:
-			adminServicePromoteMessagesHandler.ServeHTTP(w, r)
-		case AdminServiceRedriveMessagesProcedure:
-			adminServiceRedriveMessagesHandler.ServeHTTP(w, r)
-		case AdminServiceCreateTopicProcedure:
-			adminServiceCreateTopicHandler.ServeHTTP(w, r)
-		case AdminServiceListTopicsProcedure:
-			adminServiceListTopicsHandler.ServeHTTP(w, r)
-		case AdminServiceDeleteTopicProcedure:
-			adminServiceDeleteTopicHandler.ServeHTTP(w, r)
-		case AdminServiceCreateBindingProcedure:
-			adminServiceCreateBindingHandler.ServeHTTP(w, r)
-		case AdminServiceDeleteBindingProcedure:
-			adminServiceDeleteBindingHandler.ServeHTTP(w, r)
-		case AdminServiceCreateScheduleProcedure:
-			adminServiceCreateScheduleHandler.ServeHTTP(w, r)
-		case AdminServiceGetScheduleProcedure:
-			adminServiceGetScheduleHandler.ServeHTTP(w, r)
-		case AdminServiceListSchedulesProcedure:
-			adminServiceListSchedulesHandler.ServeHTTP(w, r)
-		case AdminServiceUpdateScheduleProcedure:
-			adminServiceUpdateScheduleHandler.ServeHTTP(w, r)
-		case AdminServiceDeleteScheduleProcedure:
-			adminServiceDeleteScheduleHandler.ServeHTTP(w, r)
-		case AdminServiceRunScheduleProcedure:
-			adminServiceRunScheduleHandler.ServeHTTP(w, r)
-		case AdminServiceCreateTokenProcedure:
-			adminServiceCreateTokenHandler.ServeHTTP(w, r)
-		case AdminServiceListTokensProcedure:
-			adminServiceListTokensHandler.ServeHTTP(w, r)
-		case AdminServiceRotateTokenProcedure:
-			adminServiceRotateTokenHandler.ServeHTTP(w, r)
-		case AdminServiceRevokeTokenProcedure:
-			adminServiceRevokeTokenHandler.ServeHTTP(w, r)
-		case AdminServiceBackupProcedure:
-			adminServiceBackupHandler.ServeHTTP(w, r)
-		case AdminServiceListLeasesProcedure:
-			adminServiceListLeasesHandler.ServeHTTP(w, r)
-		case AdminServiceListOutcomesProcedure:
-			adminServiceListOutcomesHandler.ServeHTTP(w, r)
-		case AdminServiceListConsumersProcedure:
-			adminServiceListConsumersHandler.ServeHTTP(w, r)
-		case AdminServiceListFailuresProcedure:
-			adminServiceListFailuresHandler.ServeHTTP(w, r)
-		case AdminServiceExplainDeliveryProcedure:
-			adminServiceExplainDeliveryHandler.ServeHTTP(w, r)
-		case AdminServiceGetStatsHistoryProcedure:
-			adminServiceGetStatsHistoryHandler.ServeHTTP(w, r)
-		case AdminServiceWatchStatsProcedure:
-			adminServiceWatchStatsHandler.ServeHTTP(w, r)
-		case AdminServiceCreateWebLoginProcedure:
-			adminServiceCreateWebLoginHandler.ServeHTTP(w, r)
-		default:
-			http.NotFound(w, r)
-		}
-	})
+}
+
+// AdminServiceBackupServerStream is the server stream for the AdminService's Backup RPC.
+type AdminServiceBackupServerStream struct {
+	stream connect.ServerStream
+}
+
+// SendHeaders flushes the response headers without a message. The first Send does this implicitly.
+func (s AdminServiceBackupServerStream) SendHeaders() error {
+	return s.stream.SendHeaders()
+}
+
+// Send sends a response message to the client.
+func (s AdminServiceBackupServerStream) Send(res *v1.BackupResponse) error {
+	return s.stream.Send(res)
+}
+
+// AdminServiceWatchStatsServerStream is the server stream for the AdminService's WatchStats RPC.
+type AdminServiceWatchStatsServerStream struct {
+	stream connect.ServerStream
+}
+
+// SendHeaders flushes the response headers without a message. The first Send does this implicitly.
+func (s AdminServiceWatchStatsServerStream) SendHeaders() error {
+	return s.stream.SendHeaders()
+}
+
+// Send sends a response message to the client.
+func (s AdminServiceWatchStatsServerStream) Send(res *v1.WatchStatsResponse) error {
+	return s.stream.Send(res)
 }
 
 // UnimplementedAdminServiceHandler returns CodeUnimplemented from all methods.
 type UnimplementedAdminServiceHandler struct{}
 
 func (UnimplementedAdminServiceHandler) GetServer(context.Context, *v1.GetServerRequest) (*v1.GetServerResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.GetServer is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.GetServer is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) CreateQueue(context.Context, *v1.CreateQueueRequest) (*v1.CreateQueueResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.CreateQueue is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.CreateQueue is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) GetQueue(context.Context, *v1.GetQueueRequest) (*v1.GetQueueResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.GetQueue is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.GetQueue is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) ListQueues(context.Context, *v1.ListQueuesRequest) (*v1.ListQueuesResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListQueues is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.ListQueues is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) UpdateQueue(context.Context, *v1.UpdateQueueRequest) (*v1.UpdateQueueResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.UpdateQueue is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.UpdateQueue is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) DeleteQueue(context.Context, *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.DeleteQueue is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.DeleteQueue is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) PurgeQueue(context.Context, *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.PurgeQueue is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.PurgeQueue is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) PeekMessages(context.Context, *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.PeekMessages is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.PeekMessages is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) DeleteMessages(context.Context, *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.DeleteMessages is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.DeleteMessages is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) PromoteMessages(context.Context, *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.PromoteMessages is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.PromoteMessages is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.RedriveMessages is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.RedriveMessages is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.CreateTopic is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.CreateTopic is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListTopics is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.ListTopics is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.DeleteTopic is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.DeleteTopic is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) CreateBinding(context.Context, *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.CreateBinding is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.CreateBinding is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) DeleteBinding(context.Context, *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.DeleteBinding is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.DeleteBinding is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) CreateSchedule(context.Context, *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.CreateSchedule is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.CreateSchedule is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) GetSchedule(context.Context, *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.GetSchedule is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.GetSchedule is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) ListSchedules(context.Context, *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListSchedules is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.ListSchedules is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) UpdateSchedule(context.Context, *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.UpdateSchedule is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.UpdateSchedule is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) DeleteSchedule(context.Context, *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.DeleteSchedule is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.DeleteSchedule is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) RunSchedule(context.Context, *v1.RunScheduleRequest) (*v1.RunScheduleResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.RunSchedule is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.RunSchedule is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) CreateToken(context.Context, *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.CreateToken is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.CreateToken is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) ListTokens(context.Context, *v1.ListTokensRequest) (*v1.ListTokensResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListTokens is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.ListTokens is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) RotateToken(context.Context, *v1.RotateTokenRequest) (*v1.RotateTokenResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.RotateToken is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.RotateToken is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) RevokeToken(context.Context, *v1.RevokeTokenRequest) (*v1.RevokeTokenResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.RevokeToken is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.RevokeToken is not implemented")
 }
 
-func (UnimplementedAdminServiceHandler) Backup(context.Context, *v1.BackupRequest, *connect.ServerStream[v1.BackupResponse]) error {
-	return connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.Backup is not implemented"))
+func (UnimplementedAdminServiceHandler) Backup(context.Context, *v1.BackupRequest, AdminServiceBackupServerStream) error {
+	return connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.Backup is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) ListLeases(context.Context, *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListLeases is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.ListLeases is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) ListOutcomes(context.Context, *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListOutcomes is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.ListOutcomes is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) ListConsumers(context.Context, *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListConsumers is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.ListConsumers is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) ListFailures(context.Context, *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ListFailures is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.ListFailures is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) ExplainDelivery(context.Context, *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.ExplainDelivery is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.ExplainDelivery is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) GetStatsHistory(context.Context, *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.GetStatsHistory is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.GetStatsHistory is not implemented")
 }
 
-func (UnimplementedAdminServiceHandler) WatchStats(context.Context, *v1.WatchStatsRequest, *connect.ServerStream[v1.WatchStatsResponse]) error {
-	return connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.WatchStats is not implemented"))
+func (UnimplementedAdminServiceHandler) WatchStats(context.Context, *v1.WatchStatsRequest, AdminServiceWatchStatsServerStream) error {
+	return connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.WatchStats is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) CreateWebLogin(context.Context, *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.AdminService.CreateWebLogin is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.CreateWebLogin is not implemented")
+}
+
+type adminServiceClient struct {
+	client *connect.Client
+}
+
+func (c *adminServiceClient) GetServer(ctx context.Context, req *v1.GetServerRequest) (*v1.GetServerResponse, error) {
+	var res v1.GetServerResponse
+	if err := c.client.CallUnary(ctx, adminServiceGetServerSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) CreateQueue(ctx context.Context, req *v1.CreateQueueRequest) (*v1.CreateQueueResponse, error) {
+	var res v1.CreateQueueResponse
+	if err := c.client.CallUnary(ctx, adminServiceCreateQueueSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) GetQueue(ctx context.Context, req *v1.GetQueueRequest) (*v1.GetQueueResponse, error) {
+	var res v1.GetQueueResponse
+	if err := c.client.CallUnary(ctx, adminServiceGetQueueSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) ListQueues(ctx context.Context, req *v1.ListQueuesRequest) (*v1.ListQueuesResponse, error) {
+	var res v1.ListQueuesResponse
+	if err := c.client.CallUnary(ctx, adminServiceListQueuesSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) UpdateQueue(ctx context.Context, req *v1.UpdateQueueRequest) (*v1.UpdateQueueResponse, error) {
+	var res v1.UpdateQueueResponse
+	if err := c.client.CallUnary(ctx, adminServiceUpdateQueueSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) DeleteQueue(ctx context.Context, req *v1.DeleteQueueRequest) (*v1.DeleteQueueResponse, error) {
+	var res v1.DeleteQueueResponse
+	if err := c.client.CallUnary(ctx, adminServiceDeleteQueueSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) PurgeQueue(ctx context.Context, req *v1.PurgeQueueRequest) (*v1.PurgeQueueResponse, error) {
+	var res v1.PurgeQueueResponse
+	if err := c.client.CallUnary(ctx, adminServicePurgeQueueSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) PeekMessages(ctx context.Context, req *v1.PeekMessagesRequest) (*v1.PeekMessagesResponse, error) {
+	var res v1.PeekMessagesResponse
+	if err := c.client.CallUnary(ctx, adminServicePeekMessagesSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) DeleteMessages(ctx context.Context, req *v1.DeleteMessagesRequest) (*v1.DeleteMessagesResponse, error) {
+	var res v1.DeleteMessagesResponse
+	if err := c.client.CallUnary(ctx, adminServiceDeleteMessagesSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) PromoteMessages(ctx context.Context, req *v1.PromoteMessagesRequest) (*v1.PromoteMessagesResponse, error) {
+	var res v1.PromoteMessagesResponse
+	if err := c.client.CallUnary(ctx, adminServicePromoteMessagesSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) RedriveMessages(ctx context.Context, req *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error) {
+	var res v1.RedriveMessagesResponse
+	if err := c.client.CallUnary(ctx, adminServiceRedriveMessagesSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error) {
+	var res v1.CreateTopicResponse
+	if err := c.client.CallUnary(ctx, adminServiceCreateTopicSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) ListTopics(ctx context.Context, req *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error) {
+	var res v1.ListTopicsResponse
+	if err := c.client.CallUnary(ctx, adminServiceListTopicsSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) DeleteTopic(ctx context.Context, req *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error) {
+	var res v1.DeleteTopicResponse
+	if err := c.client.CallUnary(ctx, adminServiceDeleteTopicSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) CreateBinding(ctx context.Context, req *v1.CreateBindingRequest) (*v1.CreateBindingResponse, error) {
+	var res v1.CreateBindingResponse
+	if err := c.client.CallUnary(ctx, adminServiceCreateBindingSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) DeleteBinding(ctx context.Context, req *v1.DeleteBindingRequest) (*v1.DeleteBindingResponse, error) {
+	var res v1.DeleteBindingResponse
+	if err := c.client.CallUnary(ctx, adminServiceDeleteBindingSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) CreateSchedule(ctx context.Context, req *v1.CreateScheduleRequest) (*v1.CreateScheduleResponse, error) {
+	var res v1.CreateScheduleResponse
+	if err := c.client.CallUnary(ctx, adminServiceCreateScheduleSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) GetSchedule(ctx context.Context, req *v1.GetScheduleRequest) (*v1.GetScheduleResponse, error) {
+	var res v1.GetScheduleResponse
+	if err := c.client.CallUnary(ctx, adminServiceGetScheduleSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) ListSchedules(ctx context.Context, req *v1.ListSchedulesRequest) (*v1.ListSchedulesResponse, error) {
+	var res v1.ListSchedulesResponse
+	if err := c.client.CallUnary(ctx, adminServiceListSchedulesSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) UpdateSchedule(ctx context.Context, req *v1.UpdateScheduleRequest) (*v1.UpdateScheduleResponse, error) {
+	var res v1.UpdateScheduleResponse
+	if err := c.client.CallUnary(ctx, adminServiceUpdateScheduleSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) DeleteSchedule(ctx context.Context, req *v1.DeleteScheduleRequest) (*v1.DeleteScheduleResponse, error) {
+	var res v1.DeleteScheduleResponse
+	if err := c.client.CallUnary(ctx, adminServiceDeleteScheduleSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) RunSchedule(ctx context.Context, req *v1.RunScheduleRequest) (*v1.RunScheduleResponse, error) {
+	var res v1.RunScheduleResponse
+	if err := c.client.CallUnary(ctx, adminServiceRunScheduleSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error) {
+	var res v1.CreateTokenResponse
+	if err := c.client.CallUnary(ctx, adminServiceCreateTokenSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) ListTokens(ctx context.Context, req *v1.ListTokensRequest) (*v1.ListTokensResponse, error) {
+	var res v1.ListTokensResponse
+	if err := c.client.CallUnary(ctx, adminServiceListTokensSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) RotateToken(ctx context.Context, req *v1.RotateTokenRequest) (*v1.RotateTokenResponse, error) {
+	var res v1.RotateTokenResponse
+	if err := c.client.CallUnary(ctx, adminServiceRotateTokenSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) RevokeToken(ctx context.Context, req *v1.RevokeTokenRequest) (*v1.RevokeTokenResponse, error) {
+	var res v1.RevokeTokenResponse
+	if err := c.client.CallUnary(ctx, adminServiceRevokeTokenSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) Backup(ctx context.Context, req *v1.BackupRequest) (AdminServiceBackupClientStream, error) {
+	stream, err := c.client.CallServerStream(ctx, adminServiceBackupSpec(), req)
+	if err != nil {
+		return AdminServiceBackupClientStream{}, err
+	}
+	return AdminServiceBackupClientStream{stream: stream}, nil
+}
+
+func (c *adminServiceClient) ListLeases(ctx context.Context, req *v1.ListLeasesRequest) (*v1.ListLeasesResponse, error) {
+	var res v1.ListLeasesResponse
+	if err := c.client.CallUnary(ctx, adminServiceListLeasesSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) ListOutcomes(ctx context.Context, req *v1.ListOutcomesRequest) (*v1.ListOutcomesResponse, error) {
+	var res v1.ListOutcomesResponse
+	if err := c.client.CallUnary(ctx, adminServiceListOutcomesSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) ListConsumers(ctx context.Context, req *v1.ListConsumersRequest) (*v1.ListConsumersResponse, error) {
+	var res v1.ListConsumersResponse
+	if err := c.client.CallUnary(ctx, adminServiceListConsumersSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) ListFailures(ctx context.Context, req *v1.ListFailuresRequest) (*v1.ListFailuresResponse, error) {
+	var res v1.ListFailuresResponse
+	if err := c.client.CallUnary(ctx, adminServiceListFailuresSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) ExplainDelivery(ctx context.Context, req *v1.ExplainDeliveryRequest) (*v1.ExplainDeliveryResponse, error) {
+	var res v1.ExplainDeliveryResponse
+	if err := c.client.CallUnary(ctx, adminServiceExplainDeliverySpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) GetStatsHistory(ctx context.Context, req *v1.GetStatsHistoryRequest) (*v1.GetStatsHistoryResponse, error) {
+	var res v1.GetStatsHistoryResponse
+	if err := c.client.CallUnary(ctx, adminServiceGetStatsHistorySpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) WatchStats(ctx context.Context, req *v1.WatchStatsRequest) (AdminServiceWatchStatsClientStream, error) {
+	stream, err := c.client.CallServerStream(ctx, adminServiceWatchStatsSpec(), req)
+	if err != nil {
+		return AdminServiceWatchStatsClientStream{}, err
+	}
+	return AdminServiceWatchStatsClientStream{stream: stream}, nil
+}
+
+func (c *adminServiceClient) CreateWebLogin(ctx context.Context, req *v1.CreateWebLoginRequest) (*v1.CreateWebLoginResponse, error) {
+	var res v1.CreateWebLoginResponse
+	if err := c.client.CallUnary(ctx, adminServiceCreateWebLoginSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+type adminServiceHandler struct{ svc AdminServiceHandler }
+
+func (h adminServiceHandler) getServer(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.GetServerRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.GetServer(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) createQueue(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.CreateQueueRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.CreateQueue(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) getQueue(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.GetQueueRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.GetQueue(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) listQueues(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ListQueuesRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ListQueues(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) updateQueue(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.UpdateQueueRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.UpdateQueue(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) deleteQueue(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.DeleteQueueRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.DeleteQueue(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) purgeQueue(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.PurgeQueueRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.PurgeQueue(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) peekMessages(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.PeekMessagesRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.PeekMessages(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) deleteMessages(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.DeleteMessagesRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.DeleteMessages(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) promoteMessages(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.PromoteMessagesRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.PromoteMessages(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) redriveMessages(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.RedriveMessagesRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.RedriveMessages(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) createTopic(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.CreateTopicRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.CreateTopic(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) listTopics(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ListTopicsRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ListTopics(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) deleteTopic(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.DeleteTopicRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.DeleteTopic(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) createBinding(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.CreateBindingRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.CreateBinding(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) deleteBinding(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.DeleteBindingRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.DeleteBinding(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) createSchedule(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.CreateScheduleRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.CreateSchedule(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) getSchedule(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.GetScheduleRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.GetSchedule(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) listSchedules(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ListSchedulesRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ListSchedules(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) updateSchedule(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.UpdateScheduleRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.UpdateSchedule(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) deleteSchedule(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.DeleteScheduleRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.DeleteSchedule(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) runSchedule(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.RunScheduleRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.RunSchedule(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) createToken(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.CreateTokenRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.CreateToken(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) listTokens(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ListTokensRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ListTokens(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) rotateToken(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.RotateTokenRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.RotateToken(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) revokeToken(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.RevokeTokenRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.RevokeToken(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) backup(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.BackupRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	return h.svc.Backup(ctx, &req, AdminServiceBackupServerStream{stream: stream})
+}
+
+func (h adminServiceHandler) listLeases(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ListLeasesRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ListLeases(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) listOutcomes(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ListOutcomesRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ListOutcomes(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) listConsumers(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ListConsumersRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ListConsumers(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) listFailures(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ListFailuresRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ListFailures(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) explainDelivery(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ExplainDeliveryRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ExplainDelivery(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) getStatsHistory(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.GetStatsHistoryRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.GetStatsHistory(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) watchStats(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.WatchStatsRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	return h.svc.WatchStats(ctx, &req, AdminServiceWatchStatsServerStream{stream: stream})
+}
+
+func (h adminServiceHandler) createWebLogin(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.CreateWebLoginRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.CreateWebLogin(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
 }

@@ -6,47 +6,76 @@ package bbqv1connect
 
 import (
 	v1 "bbq.internal/client/gen/bbq/v1"
-	connect "connectrpc.com/connect"
+	connect "connectrpc.com/connect/v2"
 	context "context"
-	errors "errors"
-	http "net/http"
-	strings "strings"
+	sync "sync"
 )
-
-// This is a compile-time assertion to ensure that this generated file and the connect package are
-// compatible. If you get a compiler error that this constant is not defined, this code was
-// generated with a version of connect newer than the one compiled into your binary. You can fix the
-// problem by either regenerating this code with an older version of connect or updating the connect
-// version compiled into your binary.
-const _ = connect.IsAtLeastVersion1_13_0
 
 const (
 	// ClusterServiceName is the fully-qualified name of the ClusterService service.
 	ClusterServiceName = "bbq.v1.ClusterService"
 )
 
-// These constants are the fully-qualified names of the RPCs defined in this package. They're
-// exposed at runtime as Spec.Procedure and as the final two segments of the HTTP route.
+// These constants are the procedure names of the RPCs defined in this package. They're exposed at
+// runtime as Spec.Procedure and as the final two segments of the HTTP route.
 //
 // Note that these are different from the fully-qualified method names used by
 // google.golang.org/protobuf/reflect/protoreflect. To convert from these constants to
 // reflection-formatted method names, remove the leading slash and convert the remaining slash to a
 // period.
 const (
-	// ClusterServiceTransferLeaderProcedure is the fully-qualified name of the ClusterService's
+	// ClusterServiceTransferLeaderProcedure is the procedure name of the ClusterService's
 	// TransferLeader RPC.
 	ClusterServiceTransferLeaderProcedure = "/bbq.v1.ClusterService/TransferLeader"
-	// ClusterServiceRemoveNodeProcedure is the fully-qualified name of the ClusterService's RemoveNode
-	// RPC.
+	// ClusterServiceRemoveNodeProcedure is the procedure name of the ClusterService's RemoveNode RPC.
 	ClusterServiceRemoveNodeProcedure = "/bbq.v1.ClusterService/RemoveNode"
-	// ClusterServiceRotateCaProcedure is the fully-qualified name of the ClusterService's RotateCa RPC.
+	// ClusterServiceRotateCaProcedure is the procedure name of the ClusterService's RotateCa RPC.
 	ClusterServiceRotateCaProcedure = "/bbq.v1.ClusterService/RotateCa"
-	// ClusterServiceFinalizeUpgradeProcedure is the fully-qualified name of the ClusterService's
+	// ClusterServiceFinalizeUpgradeProcedure is the procedure name of the ClusterService's
 	// FinalizeUpgrade RPC.
 	ClusterServiceFinalizeUpgradeProcedure = "/bbq.v1.ClusterService/FinalizeUpgrade"
-	// ClusterServiceGetClusterProcedure is the fully-qualified name of the ClusterService's GetCluster
-	// RPC.
+	// ClusterServiceGetClusterProcedure is the procedure name of the ClusterService's GetCluster RPC.
 	ClusterServiceGetClusterProcedure = "/bbq.v1.ClusterService/GetCluster"
+)
+
+var (
+	clusterServiceTransferLeaderSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_cluster_service_proto.Services().ByName("ClusterService").Methods().ByName("TransferLeader"),
+			Procedure:  ClusterServiceTransferLeaderProcedure,
+		}
+	})
+	clusterServiceRemoveNodeSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_cluster_service_proto.Services().ByName("ClusterService").Methods().ByName("RemoveNode"),
+			Procedure:  ClusterServiceRemoveNodeProcedure,
+		}
+	})
+	clusterServiceRotateCaSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_cluster_service_proto.Services().ByName("ClusterService").Methods().ByName("RotateCa"),
+			Procedure:  ClusterServiceRotateCaProcedure,
+		}
+	})
+	clusterServiceFinalizeUpgradeSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_cluster_service_proto.Services().ByName("ClusterService").Methods().ByName("FinalizeUpgrade"),
+			Procedure:        ClusterServiceFinalizeUpgradeProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	clusterServiceGetClusterSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_cluster_service_proto.Services().ByName("ClusterService").Methods().ByName("GetCluster"),
+			Procedure:        ClusterServiceGetClusterProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
 )
 
 // ClusterServiceClient is a client for the bbq.v1.ClusterService service.
@@ -73,104 +102,10 @@ type ClusterServiceClient interface {
 	GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error)
 }
 
-// NewClusterServiceClient constructs a client for the bbq.v1.ClusterService service. By default, it
-// uses the Connect protocol with the binary Protobuf Codec, asks for gzipped responses, and sends
-// uncompressed requests. To use the gRPC or gRPC-Web protocols, supply the connect.WithGRPC() or
-// connect.WithGRPCWeb() options.
-//
-// The URL supplied here should be the base URL for the Connect or gRPC server (for example,
-// http://api.acme.com or https://acme.com/grpc).
-func NewClusterServiceClient(httpClient connect.HTTPClient, baseURL string, opts ...connect.ClientOption) ClusterServiceClient {
-	baseURL = strings.TrimRight(baseURL, "/")
-	clusterServiceMethods := v1.File_bbq_v1_cluster_service_proto.Services().ByName("ClusterService").Methods()
-	return &clusterServiceClient{
-		transferLeader: connect.NewClient[v1.TransferLeaderRequest, v1.TransferLeaderResponse](
-			httpClient,
-			baseURL+ClusterServiceTransferLeaderProcedure,
-			connect.WithSchema(clusterServiceMethods.ByName("TransferLeader")),
-			connect.WithClientOptions(opts...),
-		),
-		removeNode: connect.NewClient[v1.RemoveNodeRequest, v1.RemoveNodeResponse](
-			httpClient,
-			baseURL+ClusterServiceRemoveNodeProcedure,
-			connect.WithSchema(clusterServiceMethods.ByName("RemoveNode")),
-			connect.WithClientOptions(opts...),
-		),
-		rotateCa: connect.NewClient[v1.RotateCaRequest, v1.RotateCaResponse](
-			httpClient,
-			baseURL+ClusterServiceRotateCaProcedure,
-			connect.WithSchema(clusterServiceMethods.ByName("RotateCa")),
-			connect.WithClientOptions(opts...),
-		),
-		finalizeUpgrade: connect.NewClient[v1.FinalizeUpgradeRequest, v1.FinalizeUpgradeResponse](
-			httpClient,
-			baseURL+ClusterServiceFinalizeUpgradeProcedure,
-			connect.WithSchema(clusterServiceMethods.ByName("FinalizeUpgrade")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
-		getCluster: connect.NewClient[v1.GetClusterRequest, v1.GetClusterResponse](
-			httpClient,
-			baseURL+ClusterServiceGetClusterProcedure,
-			connect.WithSchema(clusterServiceMethods.ByName("GetCluster")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-	}
-}
-
-// clusterServiceClient implements ClusterServiceClient.
-type clusterServiceClient struct {
-	transferLeader  *connect.Client[v1.TransferLeaderRequest, v1.TransferLeaderResponse]
-	removeNode      *connect.Client[v1.RemoveNodeRequest, v1.RemoveNodeResponse]
-	rotateCa        *connect.Client[v1.RotateCaRequest, v1.RotateCaResponse]
-	finalizeUpgrade *connect.Client[v1.FinalizeUpgradeRequest, v1.FinalizeUpgradeResponse]
-	getCluster      *connect.Client[v1.GetClusterRequest, v1.GetClusterResponse]
-}
-
-// TransferLeader calls bbq.v1.ClusterService.TransferLeader.
-func (c *clusterServiceClient) TransferLeader(ctx context.Context, req *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error) {
-	response, err := c.transferLeader.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// RemoveNode calls bbq.v1.ClusterService.RemoveNode.
-func (c *clusterServiceClient) RemoveNode(ctx context.Context, req *v1.RemoveNodeRequest) (*v1.RemoveNodeResponse, error) {
-	response, err := c.removeNode.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// RotateCa calls bbq.v1.ClusterService.RotateCa.
-func (c *clusterServiceClient) RotateCa(ctx context.Context, req *v1.RotateCaRequest) (*v1.RotateCaResponse, error) {
-	response, err := c.rotateCa.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// FinalizeUpgrade calls bbq.v1.ClusterService.FinalizeUpgrade.
-func (c *clusterServiceClient) FinalizeUpgrade(ctx context.Context, req *v1.FinalizeUpgradeRequest) (*v1.FinalizeUpgradeResponse, error) {
-	response, err := c.finalizeUpgrade.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// GetCluster calls bbq.v1.ClusterService.GetCluster.
-func (c *clusterServiceClient) GetCluster(ctx context.Context, req *v1.GetClusterRequest) (*v1.GetClusterResponse, error) {
-	response, err := c.getCluster.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
+// NewClusterServiceClient constructs a client for the bbq.v1.ClusterService service. Multiple
+// service clients may share a single connect.Client.
+func NewClusterServiceClient(client *connect.Client) ClusterServiceClient {
+	return &clusterServiceClient{client: client}
 }
 
 // ClusterServiceHandler is an implementation of the bbq.v1.ClusterService service.
@@ -197,82 +132,144 @@ type ClusterServiceHandler interface {
 	GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error)
 }
 
-// NewClusterServiceHandler builds an HTTP handler from the service implementation. It returns the
-// path on which to mount the handler and the handler itself.
-//
-// By default, handlers support the Connect, gRPC, and gRPC-Web protocols with the binary Protobuf
-// and JSON codecs. They also support gzip compression.
-func NewClusterServiceHandler(svc ClusterServiceHandler, opts ...connect.HandlerOption) (string, http.Handler) {
-	clusterServiceMethods := v1.File_bbq_v1_cluster_service_proto.Services().ByName("ClusterService").Methods()
-	clusterServiceTransferLeaderHandler := connect.NewUnaryHandlerSimple(
-		ClusterServiceTransferLeaderProcedure,
-		svc.TransferLeader,
-		connect.WithSchema(clusterServiceMethods.ByName("TransferLeader")),
-		connect.WithHandlerOptions(opts...),
+// RegisterClusterServiceHandler registers svc as the bbq.v1.ClusterService implementation on
+// server.
+func RegisterClusterServiceHandler(server *connect.Server, svc ClusterServiceHandler) {
+	adapter := clusterServiceHandler{svc: svc}
+	server.Register(
+		connect.Method{Spec: clusterServiceTransferLeaderSpec(), Handler: adapter.transferLeader},
+		connect.Method{Spec: clusterServiceRemoveNodeSpec(), Handler: adapter.removeNode},
+		connect.Method{Spec: clusterServiceRotateCaSpec(), Handler: adapter.rotateCa},
+		connect.Method{Spec: clusterServiceFinalizeUpgradeSpec(), Handler: adapter.finalizeUpgrade},
+		connect.Method{Spec: clusterServiceGetClusterSpec(), Handler: adapter.getCluster},
 	)
-	clusterServiceRemoveNodeHandler := connect.NewUnaryHandlerSimple(
-		ClusterServiceRemoveNodeProcedure,
-		svc.RemoveNode,
-		connect.WithSchema(clusterServiceMethods.ByName("RemoveNode")),
-		connect.WithHandlerOptions(opts...),
-	)
-	clusterServiceRotateCaHandler := connect.NewUnaryHandlerSimple(
-		ClusterServiceRotateCaProcedure,
-		svc.RotateCa,
-		connect.WithSchema(clusterServiceMethods.ByName("RotateCa")),
-		connect.WithHandlerOptions(opts...),
-	)
-	clusterServiceFinalizeUpgradeHandler := connect.NewUnaryHandlerSimple(
-		ClusterServiceFinalizeUpgradeProcedure,
-		svc.FinalizeUpgrade,
-		connect.WithSchema(clusterServiceMethods.ByName("FinalizeUpgrade")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	clusterServiceGetClusterHandler := connect.NewUnaryHandlerSimple(
-		ClusterServiceGetClusterProcedure,
-		svc.GetCluster,
-		connect.WithSchema(clusterServiceMethods.ByName("GetCluster")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	return "/bbq.v1.ClusterService/", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		switch r.URL.Path {
-		case ClusterServiceTransferLeaderProcedure:
-			clusterServiceTransferLeaderHandler.ServeHTTP(w, r)
-		case ClusterServiceRemoveNodeProcedure:
-			clusterServiceRemoveNodeHandler.ServeHTTP(w, r)
-		case ClusterServiceRotateCaProcedure:
-			clusterServiceRotateCaHandler.ServeHTTP(w, r)
-		case ClusterServiceFinalizeUpgradeProcedure:
-			clusterServiceFinalizeUpgradeHandler.ServeHTTP(w, r)
-		case ClusterServiceGetClusterProcedure:
-			clusterServiceGetClusterHandler.ServeHTTP(w, r)
-		default:
-			http.NotFound(w, r)
-		}
-	})
 }
 
 // UnimplementedClusterServiceHandler returns CodeUnimplemented from all methods.
 type UnimplementedClusterServiceHandler struct{}
 
 func (UnimplementedClusterServiceHandler) TransferLeader(context.Context, *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.TransferLeader is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.ClusterService.TransferLeader is not implemented")
 }
 
 func (UnimplementedClusterServiceHandler) RemoveNode(context.Context, *v1.RemoveNodeRequest) (*v1.RemoveNodeResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.RemoveNode is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.ClusterService.RemoveNode is not implemented")
 }
 
 func (UnimplementedClusterServiceHandler) RotateCa(context.Context, *v1.RotateCaRequest) (*v1.RotateCaResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.RotateCa is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.ClusterService.RotateCa is not implemented")
 }
 
 func (UnimplementedClusterServiceHandler) FinalizeUpgrade(context.Context, *v1.FinalizeUpgradeRequest) (*v1.FinalizeUpgradeResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.FinalizeUpgrade is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.ClusterService.FinalizeUpgrade is not implemented")
 }
 
 func (UnimplementedClusterServiceHandler) GetCluster(context.Context, *v1.GetClusterRequest) (*v1.GetClusterResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.ClusterService.GetCluster is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.ClusterService.GetCluster is not implemented")
+}
+
+type clusterServiceClient struct {
+	client *connect.Client
+}
+
+func (c *clusterServiceClient) TransferLeader(ctx context.Context, req *v1.TransferLeaderRequest) (*v1.TransferLeaderResponse, error) {
+	var res v1.TransferLeaderResponse
+	if err := c.client.CallUnary(ctx, clusterServiceTransferLeaderSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *clusterServiceClient) RemoveNode(ctx context.Context, req *v1.RemoveNodeRequest) (*v1.RemoveNodeResponse, error) {
+	var res v1.RemoveNodeResponse
+	if err := c.client.CallUnary(ctx, clusterServiceRemoveNodeSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *clusterServiceClient) RotateCa(ctx context.Context, req *v1.RotateCaRequest) (*v1.RotateCaResponse, error) {
+	var res v1.RotateCaResponse
+	if err := c.client.CallUnary(ctx, clusterServiceRotateCaSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *clusterServiceClient) FinalizeUpgrade(ctx context.Context, req *v1.FinalizeUpgradeRequest) (*v1.FinalizeUpgradeResponse, error) {
+	var res v1.FinalizeUpgradeResponse
+	if err := c.client.CallUnary(ctx, clusterServiceFinalizeUpgradeSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *clusterServiceClient) GetCluster(ctx context.Context, req *v1.GetClusterRequest) (*v1.GetClusterResponse, error) {
+	var res v1.GetClusterResponse
+	if err := c.client.CallUnary(ctx, clusterServiceGetClusterSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+type clusterServiceHandler struct{ svc ClusterServiceHandler }
+
+func (h clusterServiceHandler) transferLeader(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.TransferLeaderRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.TransferLeader(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h clusterServiceHandler) removeNode(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.RemoveNodeRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.RemoveNode(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h clusterServiceHandler) rotateCa(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.RotateCaRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.RotateCa(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h clusterServiceHandler) finalizeUpgrade(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.FinalizeUpgradeRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.FinalizeUpgrade(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h clusterServiceHandler) getCluster(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.GetClusterRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.GetCluster(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
 }

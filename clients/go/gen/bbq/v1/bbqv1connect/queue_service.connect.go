@@ -6,54 +6,123 @@ package bbqv1connect
 
 import (
 	v1 "bbq.internal/client/gen/bbq/v1"
-	connect "connectrpc.com/connect"
+	connect "connectrpc.com/connect/v2"
 	context "context"
-	errors "errors"
-	http "net/http"
-	strings "strings"
+	sync "sync"
 )
-
-// This is a compile-time assertion to ensure that this generated file and the connect package are
-// compatible. If you get a compiler error that this constant is not defined, this code was
-// generated with a version of connect newer than the one compiled into your binary. You can fix the
-// problem by either regenerating this code with an older version of connect or updating the connect
-// version compiled into your binary.
-const _ = connect.IsAtLeastVersion1_13_0
 
 const (
 	// QueueServiceName is the fully-qualified name of the QueueService service.
 	QueueServiceName = "bbq.v1.QueueService"
 )
 
-// These constants are the fully-qualified names of the RPCs defined in this package. They're
-// exposed at runtime as Spec.Procedure and as the final two segments of the HTTP route.
+// These constants are the procedure names of the RPCs defined in this package. They're exposed at
+// runtime as Spec.Procedure and as the final two segments of the HTTP route.
 //
 // Note that these are different from the fully-qualified method names used by
 // google.golang.org/protobuf/reflect/protoreflect. To convert from these constants to
 // reflection-formatted method names, remove the leading slash and convert the remaining slash to a
 // period.
 const (
-	// QueueServicePublishProcedure is the fully-qualified name of the QueueService's Publish RPC.
+	// QueueServicePublishProcedure is the procedure name of the QueueService's Publish RPC.
 	QueueServicePublishProcedure = "/bbq.v1.QueueService/Publish"
-	// QueueServiceSubscribeProcedure is the fully-qualified name of the QueueService's Subscribe RPC.
+	// QueueServiceSubscribeProcedure is the procedure name of the QueueService's Subscribe RPC.
 	QueueServiceSubscribeProcedure = "/bbq.v1.QueueService/Subscribe"
-	// QueueServiceReceiveProcedure is the fully-qualified name of the QueueService's Receive RPC.
+	// QueueServiceReceiveProcedure is the procedure name of the QueueService's Receive RPC.
 	QueueServiceReceiveProcedure = "/bbq.v1.QueueService/Receive"
-	// QueueServiceAckProcedure is the fully-qualified name of the QueueService's Ack RPC.
+	// QueueServiceAckProcedure is the procedure name of the QueueService's Ack RPC.
 	QueueServiceAckProcedure = "/bbq.v1.QueueService/Ack"
-	// QueueServiceNackProcedure is the fully-qualified name of the QueueService's Nack RPC.
+	// QueueServiceNackProcedure is the procedure name of the QueueService's Nack RPC.
 	QueueServiceNackProcedure = "/bbq.v1.QueueService/Nack"
-	// QueueServiceExtendProcedure is the fully-qualified name of the QueueService's Extend RPC.
+	// QueueServiceExtendProcedure is the procedure name of the QueueService's Extend RPC.
 	QueueServiceExtendProcedure = "/bbq.v1.QueueService/Extend"
-	// QueueServiceHeartbeatProcedure is the fully-qualified name of the QueueService's Heartbeat RPC.
+	// QueueServiceHeartbeatProcedure is the procedure name of the QueueService's Heartbeat RPC.
 	QueueServiceHeartbeatProcedure = "/bbq.v1.QueueService/Heartbeat"
-	// QueueServiceTransactProcedure is the fully-qualified name of the QueueService's Transact RPC.
+	// QueueServiceTransactProcedure is the procedure name of the QueueService's Transact RPC.
 	QueueServiceTransactProcedure = "/bbq.v1.QueueService/Transact"
-	// QueueServiceGetMessageProcedure is the fully-qualified name of the QueueService's GetMessage RPC.
+	// QueueServiceGetMessageProcedure is the procedure name of the QueueService's GetMessage RPC.
 	QueueServiceGetMessageProcedure = "/bbq.v1.QueueService/GetMessage"
-	// QueueServiceCancelMessageProcedure is the fully-qualified name of the QueueService's
-	// CancelMessage RPC.
+	// QueueServiceCancelMessageProcedure is the procedure name of the QueueService's CancelMessage RPC.
 	QueueServiceCancelMessageProcedure = "/bbq.v1.QueueService/CancelMessage"
+)
+
+var (
+	queueServicePublishSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_queue_service_proto.Services().ByName("QueueService").Methods().ByName("Publish"),
+			Procedure:  QueueServicePublishProcedure,
+		}
+	})
+	queueServiceSubscribeSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeServer,
+			Schema:     v1.File_bbq_v1_queue_service_proto.Services().ByName("QueueService").Methods().ByName("Subscribe"),
+			Procedure:  QueueServiceSubscribeProcedure,
+		}
+	})
+	queueServiceReceiveSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_queue_service_proto.Services().ByName("QueueService").Methods().ByName("Receive"),
+			Procedure:  QueueServiceReceiveProcedure,
+		}
+	})
+	queueServiceAckSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_queue_service_proto.Services().ByName("QueueService").Methods().ByName("Ack"),
+			Procedure:        QueueServiceAckProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	queueServiceNackSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_queue_service_proto.Services().ByName("QueueService").Methods().ByName("Nack"),
+			Procedure:        QueueServiceNackProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	queueServiceExtendSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_queue_service_proto.Services().ByName("QueueService").Methods().ByName("Extend"),
+			Procedure:        QueueServiceExtendProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	queueServiceHeartbeatSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_queue_service_proto.Services().ByName("QueueService").Methods().ByName("Heartbeat"),
+			Procedure:        QueueServiceHeartbeatProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	queueServiceTransactSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_bbq_v1_queue_service_proto.Services().ByName("QueueService").Methods().ByName("Transact"),
+			Procedure:  QueueServiceTransactProcedure,
+		}
+	})
+	queueServiceGetMessageSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_queue_service_proto.Services().ByName("QueueService").Methods().ByName("GetMessage"),
+			Procedure:        QueueServiceGetMessageProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	queueServiceCancelMessageSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_queue_service_proto.Services().ByName("QueueService").Methods().ByName("CancelMessage"),
+			Procedure:        QueueServiceCancelMessageProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
 )
 
 // QueueServiceClient is a client for the bbq.v1.QueueService service.
@@ -67,7 +136,7 @@ type QueueServiceClient interface {
 	// immediately, and the server counts a crash. If the server ends the stream, as at a restart, the leases last for
 	// `broker.session_grace_ms` (15 s) and can still be settled. To stop cleanly, set `AckRequest.leave`. See
 	// docs/reference/protocol.md.
-	Subscribe(context.Context, *v1.SubscribeRequest) (*connect.ServerStreamForClient[v1.SubscribeResponse], error)
+	Subscribe(context.Context, *v1.SubscribeRequest) (QueueServiceSubscribeClientStream, error)
 	// Long-polls for messages. The leases are not tied to the connection: each lease lasts until the message is settled
 	// or the lease expires.
 	Receive(context.Context, *v1.ReceiveRequest) (*v1.ReceiveResponse, error)
@@ -98,184 +167,30 @@ type QueueServiceClient interface {
 	CancelMessage(context.Context, *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error)
 }
 
-// NewQueueServiceClient constructs a client for the bbq.v1.QueueService service. By default, it
-// uses the Connect protocol with the binary Protobuf Codec, asks for gzipped responses, and sends
-// uncompressed requests. To use the gRPC or gRPC-Web protocols, supply the connect.WithGRPC() or
-// connect.WithGRPCWeb() options.
-//
-// The URL supplied here should be the base URL for the Connect or gRPC server (for example,
-// http://api.acme.com or https://acme.com/grpc).
-func NewQueueServiceClient(httpClient connect.HTTPClient, baseURL string, opts ...connect.ClientOption) QueueServiceClient {
-	baseURL = strings.TrimRight(baseURL, "/")
-	queueServiceMethods := v1.File_bbq_v1_queue_service_proto.Services().ByName("QueueService").Methods()
-	return &queueServiceClient{
-		publish: connect.NewClient[v1.PublishRequest, v1.PublishResponse](
-			httpClient,
-			baseURL+QueueServicePublishProcedure,
-			connect.WithSchema(queueServiceMethods.ByName("Publish")),
-			connect.WithClientOptions(opts...),
-		),
-		subscribe: connect.NewClient[v1.SubscribeRequest, v1.SubscribeResponse](
-			httpClient,
-			baseURL+QueueServiceSubscribeProcedure,
-			connect.WithSchema(queueServiceMethods.ByName("Subscribe")),
-			connect.WithClientOptions(opts...),
-		),
-		receive: connect.NewClient[v1.ReceiveRequest, v1.ReceiveResponse](
-			httpClient,
-			baseURL+QueueServiceReceiveProcedure,
-			connect.WithSchema(queueServiceMethods.ByName("Receive")),
-			connect.WithClientOptions(opts...),
-		),
-		ack: connect.NewClient[v1.AckRequest, v1.AckResponse](
-			httpClient,
-			baseURL+QueueServiceAckProcedure,
-			connect.WithSchema(queueServiceMethods.ByName("Ack")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
-		nack: connect.NewClient[v1.NackRequest, v1.NackResponse](
-			httpClient,
-			baseURL+QueueServiceNackProcedure,
-			connect.WithSchema(queueServiceMethods.ByName("Nack")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
-		extend: connect.NewClient[v1.ExtendRequest, v1.ExtendResponse](
-			httpClient,
-			baseURL+QueueServiceExtendProcedure,
-			connect.WithSchema(queueServiceMethods.ByName("Extend")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
-		heartbeat: connect.NewClient[v1.HeartbeatRequest, v1.HeartbeatResponse](
-			httpClient,
-			baseURL+QueueServiceHeartbeatProcedure,
-			connect.WithSchema(queueServiceMethods.ByName("Heartbeat")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
-		transact: connect.NewClient[v1.TransactRequest, v1.TransactResponse](
-			httpClient,
-			baseURL+QueueServiceTransactProcedure,
-			connect.WithSchema(queueServiceMethods.ByName("Transact")),
-			connect.WithClientOptions(opts...),
-		),
-		getMessage: connect.NewClient[v1.GetMessageRequest, v1.GetMessageResponse](
-			httpClient,
-			baseURL+QueueServiceGetMessageProcedure,
-			connect.WithSchema(queueServiceMethods.ByName("GetMessage")),
-			connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-			connect.WithClientOptions(opts...),
-		),
-		cancelMessage: connect.NewClient[v1.CancelMessageRequest, v1.CancelMessageResponse](
-			httpClient,
-			baseURL+QueueServiceCancelMessageProcedure,
-			connect.WithSchema(queueServiceMethods.ByName("CancelMessage")),
-			connect.WithIdempotency(connect.IdempotencyIdempotent),
-			connect.WithClientOptions(opts...),
-		),
+// NewQueueServiceClient constructs a client for the bbq.v1.QueueService service. Multiple service
+// clients may share a single connect.Client.
+func NewQueueServiceClient(client *connect.Client) QueueServiceClient {
+	return &queueServiceClient{client: client}
+}
+
+// QueueServiceSubscribeClientStream is the client stream for the QueueService's Subscribe RPC.
+type QueueServiceSubscribeClientStream struct {
+	stream connect.ClientStream
+}
+
+// Receive returns the next response message from the server.
+func (s QueueServiceSubscribeClientStream) Receive() (*v1.SubscribeResponse, error) {
+	var res v1.SubscribeResponse
+	if err := s.stream.Receive(&res); err != nil {
+		return nil, err
 	}
+	return &res, nil
 }
 
-// queueServiceClient implements QueueServiceClient.
-type queueServiceClient struct {
-	publish       *connect.Client[v1.PublishRequest, v1.PublishResponse]
-	subscribe     *connect.Client[v1.SubscribeRequest, v1.SubscribeResponse]
-	receive       *connect.Client[v1.ReceiveRequest, v1.ReceiveResponse]
-	ack           *connect.Client[v1.AckRequest, v1.AckResponse]
-	nack          *connect.Client[v1.NackRequest, v1.NackResponse]
-	extend        *connect.Client[v1.ExtendRequest, v1.ExtendResponse]
-	heartbeat     *connect.Client[v1.HeartbeatRequest, v1.HeartbeatResponse]
-	transact      *connect.Client[v1.TransactRequest, v1.TransactResponse]
-	getMessage    *connect.Client[v1.GetMessageRequest, v1.GetMessageResponse]
-	cancelMessage *connect.Client[v1.CancelMessageRequest, v1.CancelMessageResponse]
-}
-
-// Publish calls bbq.v1.QueueService.Publish.
-func (c *queueServiceClient) Publish(ctx context.Context, req *v1.PublishRequest) (*v1.PublishResponse, error) {
-	response, err := c.publish.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// Subscribe calls bbq.v1.QueueService.Subscribe.
-func (c *queueServiceClient) Subscribe(ctx context.Context, req *v1.SubscribeRequest) (*connect.ServerStreamForClient[v1.SubscribeResponse], error) {
-	return c.subscribe.CallServerStream(ctx, connect.NewRequest(req))
-}
-
-// Receive calls bbq.v1.QueueService.Receive.
-func (c *queueServiceClient) Receive(ctx context.Context, req *v1.ReceiveRequest) (*v1.ReceiveResponse, error) {
-	response, err := c.receive.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// Ack calls bbq.v1.QueueService.Ack.
-func (c *queueServiceClient) Ack(ctx context.Context, req *v1.AckRequest) (*v1.AckResponse, error) {
-	response, err := c.ack.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// Nack calls bbq.v1.QueueService.Nack.
-func (c *queueServiceClient) Nack(ctx context.Context, req *v1.NackRequest) (*v1.NackResponse, error) {
-	response, err := c.nack.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// Extend calls bbq.v1.QueueService.Extend.
-func (c *queueServiceClient) Extend(ctx context.Context, req *v1.ExtendRequest) (*v1.ExtendResponse, error) {
-	response, err := c.extend.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// Heartbeat calls bbq.v1.QueueService.Heartbeat.
-func (c *queueServiceClient) Heartbeat(ctx context.Context, req *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error) {
-	response, err := c.heartbeat.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// Transact calls bbq.v1.QueueService.Transact.
-func (c *queueServiceClient) Transact(ctx context.Context, req *v1.TransactRequest) (*v1.TransactResponse, error) {
-	response, err := c.transact.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// GetMessage calls bbq.v1.QueueService.GetMessage.
-func (c *queueServiceClient) GetMessage(ctx context.Context, req *v1.GetMessageRequest) (*v1.GetMessageResponse, error) {
-	response, err := c.getMessage.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
-}
-
-// CancelMessage calls bbq.v1.QueueService.CancelMessage.
-func (c *queueServiceClient) CancelMessage(ctx context.Context, req *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error) {
-	response, err := c.cancelMessage.CallUnary(ctx, connect.NewRequest(req))
-	if response != nil {
-		return response.Msg, err
-	}
-	return nil, err
+// Close releases the stream's resources. It is idempotent and is typically deferred to clean up a
+// stream abandoned before io.EOF.
+func (s QueueServiceSubscribeClientStream) Close() error {
+	return s.stream.Close()
 }
 
 // QueueServiceHandler is an implementation of the bbq.v1.QueueService service.
@@ -289,7 +204,7 @@ type QueueServiceHandler interface {
 	// immediately, and the server counts a crash. If the server ends the stream, as at a restart, the leases last for
 	// `broker.session_grace_ms` (15 s) and can still be settled. To stop cleanly, set `AckRequest.leave`. See
 	// docs/reference/protocol.md.
-	Subscribe(context.Context, *v1.SubscribeRequest, *connect.ServerStream[v1.SubscribeResponse]) error
+	Subscribe(context.Context, *v1.SubscribeRequest, QueueServiceSubscribeServerStream) error
 	// Long-polls for messages. The leases are not tied to the connection: each lease lasts until the message is settled
 	// or the lease expires.
 	Receive(context.Context, *v1.ReceiveRequest) (*v1.ReceiveResponse, error)
@@ -320,146 +235,279 @@ type QueueServiceHandler interface {
 	CancelMessage(context.Context, *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error)
 }
 
-// NewQueueServiceHandler builds an HTTP handler from the service implementation. It returns the
-// path on which to mount the handler and the handler itself.
-//
-// By default, handlers support the Connect, gRPC, and gRPC-Web protocols with the binary Protobuf
-// and JSON codecs. They also support gzip compression.
-func NewQueueServiceHandler(svc QueueServiceHandler, opts ...connect.HandlerOption) (string, http.Handler) {
-	queueServiceMethods := v1.File_bbq_v1_queue_service_proto.Services().ByName("QueueService").Methods()
-	queueServicePublishHandler := connect.NewUnaryHandlerSimple(
-		QueueServicePublishProcedure,
-		svc.Publish,
-		connect.WithSchema(queueServiceMethods.ByName("Publish")),
-		connect.WithHandlerOptions(opts...),
+// RegisterQueueServiceHandler registers svc as the bbq.v1.QueueService implementation on server.
+func RegisterQueueServiceHandler(server *connect.Server, svc QueueServiceHandler) {
+	adapter := queueServiceHandler{svc: svc}
+	server.Register(
+		connect.Method{Spec: queueServicePublishSpec(), Handler: adapter.publish},
+		connect.Method{Spec: queueServiceSubscribeSpec(), Handler: adapter.subscribe},
+		connect.Method{Spec: queueServiceReceiveSpec(), Handler: adapter.receive},
+		connect.Method{Spec: queueServiceAckSpec(), Handler: adapter.ack},
+		connect.Method{Spec: queueServiceNackSpec(), Handler: adapter.nack},
+		connect.Method{Spec: queueServiceExtendSpec(), Handler: adapter.extend},
+		connect.Method{Spec: queueServiceHeartbeatSpec(), Handler: adapter.heartbeat},
+		connect.Method{Spec: queueServiceTransactSpec(), Handler: adapter.transact},
+		connect.Method{Spec: queueServiceGetMessageSpec(), Handler: adapter.getMessage},
+		connect.Method{Spec: queueServiceCancelMessageSpec(), Handler: adapter.cancelMessage},
 	)
-	queueServiceSubscribeHandler := connect.NewServerStreamHandlerSimple(
-		QueueServiceSubscribeProcedure,
-		svc.Subscribe,
-		connect.WithSchema(queueServiceMethods.ByName("Subscribe")),
-		connect.WithHandlerOptions(opts...),
-	)
-	queueServiceReceiveHandler := connect.NewUnaryHandlerSimple(
-		QueueServiceReceiveProcedure,
-		svc.Receive,
-		connect.WithSchema(queueServiceMethods.ByName("Receive")),
-		connect.WithHandlerOptions(opts...),
-	)
-	queueServiceAckHandler := connect.NewUnaryHandlerSimple(
-		QueueServiceAckProcedure,
-		svc.Ack,
-		connect.WithSchema(queueServiceMethods.ByName("Ack")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	queueServiceNackHandler := connect.NewUnaryHandlerSimple(
-		QueueServiceNackProcedure,
-		svc.Nack,
-		connect.WithSchema(queueServiceMethods.ByName("Nack")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	queueServiceExtendHandler := connect.NewUnaryHandlerSimple(
-		QueueServiceExtendProcedure,
-		svc.Extend,
-		connect.WithSchema(queueServiceMethods.ByName("Extend")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	queueServiceHeartbeatHandler := connect.NewUnaryHandlerSimple(
-		QueueServiceHeartbeatProcedure,
-		svc.Heartbeat,
-		connect.WithSchema(queueServiceMethods.ByName("Heartbeat")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	queueServiceTransactHandler := connect.NewUnaryHandlerSimple(
-		QueueServiceTransactProcedure,
-		svc.Transact,
-		connect.WithSchema(queueServiceMethods.ByName("Transact")),
-		connect.WithHandlerOptions(opts...),
-	)
-	queueServiceGetMessageHandler := connect.NewUnaryHandlerSimple(
-		QueueServiceGetMessageProcedure,
-		svc.GetMessage,
-		connect.WithSchema(queueServiceMethods.ByName("GetMessage")),
-		connect.WithIdempotency(connect.IdempotencyNoSideEffects),
-		connect.WithHandlerOptions(opts...),
-	)
-	queueServiceCancelMessageHandler := connect.NewUnaryHandlerSimple(
-		QueueServiceCancelMessageProcedure,
-		svc.CancelMessage,
-		connect.WithSchema(queueServiceMethods.ByName("CancelMessage")),
-		connect.WithIdempotency(connect.IdempotencyIdempotent),
-		connect.WithHandlerOptions(opts...),
-	)
-	return "/bbq.v1.QueueService/", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		switch r.URL.Path {
-		case QueueServicePublishProcedure:
-			queueServicePublishHandler.ServeHTTP(w, r)
-		case QueueServiceSubscribeProcedure:
-			queueServiceSubscribeHandler.ServeHTTP(w, r)
-		case QueueServiceReceiveProcedure:
-			queueServiceReceiveHandler.ServeHTTP(w, r)
-		case QueueServiceAckProcedure:
-			queueServiceAckHandler.ServeHTTP(w, r)
-		case QueueServiceNackProcedure:
-			queueServiceNackHandler.ServeHTTP(w, r)
-		case QueueServiceExtendProcedure:
-			queueServiceExtendHandler.ServeHTTP(w, r)
-		case QueueServiceHeartbeatProcedure:
-			queueServiceHeartbeatHandler.ServeHTTP(w, r)
-		case QueueServiceTransactProcedure:
-			queueServiceTransactHandler.ServeHTTP(w, r)
-		case QueueServiceGetMessageProcedure:
-			queueServiceGetMessageHandler.ServeHTTP(w, r)
-		case QueueServiceCancelMessageProcedure:
-			queueServiceCancelMessageHandler.ServeHTTP(w, r)
-		default:
-			http.NotFound(w, r)
-		}
-	})
+}
+
+// QueueServiceSubscribeServerStream is the server stream for the QueueService's Subscribe RPC.
+type QueueServiceSubscribeServerStream struct {
+	stream connect.ServerStream
+}
+
+// SendHeaders flushes the response headers without a message. The first Send does this implicitly.
+func (s QueueServiceSubscribeServerStream) SendHeaders() error {
+	return s.stream.SendHeaders()
+}
+
+// Send sends a response message to the client.
+func (s QueueServiceSubscribeServerStream) Send(res *v1.SubscribeResponse) error {
+	return s.stream.Send(res)
 }
 
 // UnimplementedQueueServiceHandler returns CodeUnimplemented from all methods.
 type UnimplementedQueueServiceHandler struct{}
 
 func (UnimplementedQueueServiceHandler) Publish(context.Context, *v1.PublishRequest) (*v1.PublishResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.Publish is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.QueueService.Publish is not implemented")
 }
 
-func (UnimplementedQueueServiceHandler) Subscribe(context.Context, *v1.SubscribeRequest, *connect.ServerStream[v1.SubscribeResponse]) error {
-	return connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.Subscribe is not implemented"))
+func (UnimplementedQueueServiceHandler) Subscribe(context.Context, *v1.SubscribeRequest, QueueServiceSubscribeServerStream) error {
+	return connect.NewError(connect.CodeUnimplemented, "bbq.v1.QueueService.Subscribe is not implemented")
 }
 
 func (UnimplementedQueueServiceHandler) Receive(context.Context, *v1.ReceiveRequest) (*v1.ReceiveResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.Receive is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.QueueService.Receive is not implemented")
 }
 
 func (UnimplementedQueueServiceHandler) Ack(context.Context, *v1.AckRequest) (*v1.AckResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.Ack is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.QueueService.Ack is not implemented")
 }
 
 func (UnimplementedQueueServiceHandler) Nack(context.Context, *v1.NackRequest) (*v1.NackResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.Nack is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.QueueService.Nack is not implemented")
 }
 
 func (UnimplementedQueueServiceHandler) Extend(context.Context, *v1.ExtendRequest) (*v1.ExtendResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.Extend is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.QueueService.Extend is not implemented")
 }
 
 func (UnimplementedQueueServiceHandler) Heartbeat(context.Context, *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.Heartbeat is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.QueueService.Heartbeat is not implemented")
 }
 
 func (UnimplementedQueueServiceHandler) Transact(context.Context, *v1.TransactRequest) (*v1.TransactResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.Transact is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.QueueService.Transact is not implemented")
 }
 
 func (UnimplementedQueueServiceHandler) GetMessage(context.Context, *v1.GetMessageRequest) (*v1.GetMessageResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.GetMessage is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.QueueService.GetMessage is not implemented")
 }
 
 func (UnimplementedQueueServiceHandler) CancelMessage(context.Context, *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error) {
-	return nil, connect.NewError(connect.CodeUnimplemented, errors.New("bbq.v1.QueueService.CancelMessage is not implemented"))
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.QueueService.CancelMessage is not implemented")
+}
+
+type queueServiceClient struct {
+	client *connect.Client
+}
+
+func (c *queueServiceClient) Publish(ctx context.Context, req *v1.PublishRequest) (*v1.PublishResponse, error) {
+	var res v1.PublishResponse
+	if err := c.client.CallUnary(ctx, queueServicePublishSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *queueServiceClient) Subscribe(ctx context.Context, req *v1.SubscribeRequest) (QueueServiceSubscribeClientStream, error) {
+	stream, err := c.client.CallServerStream(ctx, queueServiceSubscribeSpec(), req)
+	if err != nil {
+		return QueueServiceSubscribeClientStream{}, err
+	}
+	return QueueServiceSubscribeClientStream{stream: stream}, nil
+}
+
+func (c *queueServiceClient) Receive(ctx context.Context, req *v1.ReceiveRequest) (*v1.ReceiveResponse, error) {
+	var res v1.ReceiveResponse
+	if err := c.client.CallUnary(ctx, queueServiceReceiveSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *queueServiceClient) Ack(ctx context.Context, req *v1.AckRequest) (*v1.AckResponse, error) {
+	var res v1.AckResponse
+	if err := c.client.CallUnary(ctx, queueServiceAckSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *queueServiceClient) Nack(ctx context.Context, req *v1.NackRequest) (*v1.NackResponse, error) {
+	var res v1.NackResponse
+	if err := c.client.CallUnary(ctx, queueServiceNackSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *queueServiceClient) Extend(ctx context.Context, req *v1.ExtendRequest) (*v1.ExtendResponse, error) {
+	var res v1.ExtendResponse
+	if err := c.client.CallUnary(ctx, queueServiceExtendSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *queueServiceClient) Heartbeat(ctx context.Context, req *v1.HeartbeatRequest) (*v1.HeartbeatResponse, error) {
+	var res v1.HeartbeatResponse
+	if err := c.client.CallUnary(ctx, queueServiceHeartbeatSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *queueServiceClient) Transact(ctx context.Context, req *v1.TransactRequest) (*v1.TransactResponse, error) {
+	var res v1.TransactResponse
+	if err := c.client.CallUnary(ctx, queueServiceTransactSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *queueServiceClient) GetMessage(ctx context.Context, req *v1.GetMessageRequest) (*v1.GetMessageResponse, error) {
+	var res v1.GetMessageResponse
+	if err := c.client.CallUnary(ctx, queueServiceGetMessageSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *queueServiceClient) CancelMessage(ctx context.Context, req *v1.CancelMessageRequest) (*v1.CancelMessageResponse, error) {
+	var res v1.CancelMessageResponse
+	if err := c.client.CallUnary(ctx, queueServiceCancelMessageSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+type queueServiceHandler struct{ svc QueueServiceHandler }
+
+func (h queueServiceHandler) publish(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.PublishRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.Publish(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h queueServiceHandler) subscribe(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.SubscribeRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	return h.svc.Subscribe(ctx, &req, QueueServiceSubscribeServerStream{stream: stream})
+}
+
+func (h queueServiceHandler) receive(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ReceiveRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.Receive(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h queueServiceHandler) ack(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.AckRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.Ack(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h queueServiceHandler) nack(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.NackRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.Nack(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h queueServiceHandler) extend(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ExtendRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.Extend(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h queueServiceHandler) heartbeat(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.HeartbeatRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.Heartbeat(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h queueServiceHandler) transact(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.TransactRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.Transact(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h queueServiceHandler) getMessage(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.GetMessageRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.GetMessage(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h queueServiceHandler) cancelMessage(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.CancelMessageRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.CancelMessage(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
 }
