@@ -14,17 +14,18 @@
     <license><name>Apache-2.0</name><url>https://www.apache.org/licenses/LICENSE-2.0</url></license>
   </licenses>
 
-  <!-- gRPC, protobuf and Jackson are the oldest supported versions, so that the client raises none in its host.
-       Generated code runs only on its own version of protobuf and later ones. conformance/oldest checks the range.
-       All versions are pinned here. checksums.sha256 has the hash of every jar on the runtime and test class paths. -->
+  <!-- All versions are pinned here. checksums.sha256 has the hash of every jar on the runtime and test class paths.
+       A host may choose older versions; conformance/oldest checks the range. -->
   <properties>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <grpc.version>1.69.0</grpc.version>
-    <protobuf.version>3.25.5</protobuf.version>
-    <jackson.version>2.18.2</jackson.version>
-    <opentelemetry.version>1.69.0</opentelemetry.version>
-    <junit.version>5.14.4</junit.version>
+    <grpc.version>1.86.0</grpc.version>
+    <protobuf.version>4.37.1</protobuf.version>
+    <!-- Stays behind: generated code fails on an older runtime, and gRPC gives a host protobuf-java 3.25. -->
+    <protoc.version>3.25.5</protoc.version>
+    <jackson.version>3.3.1</jackson.version>
+    <opentelemetry.version>1.69.1</opentelemetry.version>
+    <junit.version>6.1.3</junit.version>
     <bbq.directory>${project.basedir}/target</bbq.directory>
     <!-- The platform whose protoc and gRPC plugin conformance/prepare verifies; that script sets it. -->
     <bbq.platform>linux-x86_64</bbq.platform>
@@ -37,19 +38,11 @@
     <dependency><groupId>com.google.protobuf</groupId><artifactId>protobuf-java</artifactId><version>${protobuf.version}</version></dependency>
     <!-- Reads profiles. -->
     <dependency>
-      <groupId>com.fasterxml.jackson.dataformat</groupId><artifactId>jackson-dataformat-toml</artifactId><version>${jackson.version}</version>
+      <groupId>tools.jackson.dataformat</groupId><artifactId>jackson-dataformat-toml</artifactId><version>${jackson.version}</version>
     </dependency>
     <!-- JSON bodies, with java.time and Optional. -->
     <dependency>
-      <groupId>com.fasterxml.jackson.core</groupId><artifactId>jackson-databind</artifactId>
-      <version>${jackson.version}</version>
-    </dependency>
-    <dependency>
-      <groupId>com.fasterxml.jackson.datatype</groupId><artifactId>jackson-datatype-jsr310</artifactId>
-      <version>${jackson.version}</version>
-    </dependency>
-    <dependency>
-      <groupId>com.fasterxml.jackson.datatype</groupId><artifactId>jackson-datatype-jdk8</artifactId>
+      <groupId>tools.jackson.core</groupId><artifactId>jackson-databind</artifactId>
       <version>${jackson.version}</version>
     </dependency>
     <!-- Tracing; used only if the application has OpenTelemetry on its class path, in the application's version. -->
@@ -79,36 +72,46 @@
     </resources>
     <plugins>
       <plugin>
-        <artifactId>maven-compiler-plugin</artifactId><version>3.14.1</version>
+        <artifactId>maven-enforcer-plugin</artifactId><version>3.8.0</version>
+        <executions><execution><goals><goal>enforce</goal></goals></execution></executions>
+        <configuration>
+          <rules>
+            <requireJavaVersion><version>25</version></requireJavaVersion>
+            <requireMavenVersion><version>3.10</version></requireMavenVersion>
+          </rules>
+        </configuration>
+      </plugin>
+      <plugin>
+        <artifactId>maven-compiler-plugin</artifactId><version>3.16.0</version>
         <configuration><compilerArgs><arg>-Xlint:all,-processing,-try</arg></compilerArgs></configuration>
       </plugin>
       <plugin>
         <!-- Generates the package bbq.v1 from proto/. Maven downloads protoc and the gRPC plugin for this platform. -->
-        <groupId>io.github.ascopes</groupId><artifactId>protobuf-maven-plugin</artifactId><version>3.10.3</version>
+        <groupId>io.github.ascopes</groupId><artifactId>protobuf-maven-plugin</artifactId><version>5.1.14</version>
         <executions><execution><goals><goal>generate</goal></goals></execution></executions>
         <configuration>
-          <protocVersion>${protobuf.version}</protocVersion>
+          <protoc>${protoc.version}</protoc>
           <sourceDirectories><sourceDirectory>${project.basedir}/../../proto</sourceDirectory></sourceDirectories>
-          <binaryMavenPlugins>
-            <binaryMavenPlugin>
+          <plugins>
+            <plugin kind="binary-maven">
               <groupId>io.grpc</groupId><artifactId>protoc-gen-grpc-java</artifactId><version>${grpc.version}</version>
               <options>@generated=omit</options>
-            </binaryMavenPlugin>
-          </binaryMavenPlugins>
+            </plugin>
+          </plugins>
           <!-- Regenerate everything, so that a message removed from proto/ leaves no class behind. -->
           <incrementalCompilation>false</incrementalCompilation>
           <cleanOutputDirectories>true</cleanOutputDirectories>
         </configuration>
       </plugin>
-      <plugin><artifactId>maven-resources-plugin</artifactId><version>3.4.0</version></plugin>
-      <plugin><artifactId>maven-surefire-plugin</artifactId><version>3.5.4</version></plugin>
+      <plugin><artifactId>maven-resources-plugin</artifactId><version>3.5.0</version></plugin>
+      <plugin><artifactId>maven-surefire-plugin</artifactId><version>3.7.0</version></plugin>
       <plugin><artifactId>maven-jar-plugin</artifactId><version>3.5.1</version></plugin>
       <plugin>
-        <artifactId>maven-source-plugin</artifactId><version>3.3.1</version>
+        <artifactId>maven-source-plugin</artifactId><version>3.5.0</version>
         <executions><execution><id>sources</id><goals><goal>jar-no-fork</goal></goals></execution></executions>
       </plugin>
       <plugin>
-        <artifactId>maven-javadoc-plugin</artifactId><version>3.11.2</version>
+        <artifactId>maven-javadoc-plugin</artifactId><version>3.12.0</version>
         <executions><execution><id>documentation</id><goals><goal>jar</goal></goals></execution></executions>
         <configuration>
           <!-- The generated code is documented in proto/. -->
@@ -117,13 +120,13 @@
           <quiet>true</quiet>
         </configuration>
       </plugin>
-      <plugin><artifactId>maven-install-plugin</artifactId><version>3.1.4</version></plugin>
+      <plugin><artifactId>maven-install-plugin</artifactId><version>3.2.0</version></plugin>
       <plugin><artifactId>maven-clean-plugin</artifactId><version>3.5.0</version></plugin>
-      <plugin><artifactId>maven-deploy-plugin</artifactId><version>3.1.4</version></plugin>
+      <plugin><artifactId>maven-deploy-plugin</artifactId><version>3.2.0</version></plugin>
       <!-- Unused, but pinned because its default version differs between Maven releases. -->
-      <plugin><artifactId>maven-site-plugin</artifactId><version>3.21.0</version></plugin>
+      <plugin><artifactId>maven-site-plugin</artifactId><version>3.22.0</version></plugin>
       <plugin>
-        <artifactId>maven-dependency-plugin</artifactId><version>3.9.0</version>
+        <artifactId>maven-dependency-plugin</artifactId><version>3.11.0</version>
         <executions>
           <!-- Not bound to a phase: conformance/prepare runs it to check the two generators against checksums.sha256. -->
           <execution>
@@ -133,7 +136,7 @@
               <outputDirectory>${bbq.directory}/plugins</outputDirectory>
               <artifactItems>
                 <artifactItem>
-                  <groupId>com.google.protobuf</groupId><artifactId>protoc</artifactId><version>${protobuf.version}</version>
+                  <groupId>com.google.protobuf</groupId><artifactId>protoc</artifactId><version>${protoc.version}</version>
                   <classifier>${bbq.platform}</classifier><type>exe</type><destFileName>protoc</destFileName>
                 </artifactItem>
                 <artifactItem>

@@ -1,9 +1,9 @@
 package bbq.client;
 
-import com.fasterxml.jackson.core.io.JsonStringEncoder;
 import java.time.Duration;
 import java.util.Locale;
 import java.util.regex.Pattern;
+import tools.jackson.core.io.JsonStringEncoder;
 
 /**
  * The log record of a failed attempt, in logfmt. Its keys and outcomes are the same in all clients.
@@ -81,6 +81,8 @@ record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Na
     if (UNQUOTED.matcher(value).matches()) {
       return value;
     }
-    return '"' + new String(JsonStringEncoder.getInstance().quoteAsString(value)) + '"';
+    StringBuilder quoted = new StringBuilder("\"");
+    JsonStringEncoder.getInstance().quoteAsString(value, quoted);
+    return quoted.append('"').toString();
   }
 }

@@ -131,19 +131,18 @@ final class Channels {
     if (connecting == null) {
       CompletableFuture<ManagedChannel> pass = new CompletableFuture<>();
       connecting = pass;
-      Threads.run(
-          () -> {
-            try {
-              ManagedChannel channel = tryAddresses();
-              failure = null;
-              endPass();
-              pass.complete(channel);
-            } catch (RuntimeException | Error error) {
-              Threads.reportFatalCause(error);
-              Threads.after(FAILURE_SHARED, this::endPass);
-              pass.completeExceptionally(error);
-            }
-          });
+      Threads.run(() -> {
+        try {
+          ManagedChannel channel = tryAddresses();
+          failure = null;
+          endPass();
+          pass.complete(channel);
+        } catch (RuntimeException | Error error) {
+          Threads.reportFatalCause(error);
+          Threads.after(FAILURE_SHARED, this::endPass);
+          pass.completeExceptionally(error);
+        }
+      });
     }
     return connecting;
   }

@@ -354,29 +354,27 @@ public final class Client implements AutoCloseable {
   private Published publishOne(PublishRequest.Builder request, Message message) {
     List<Message> messages = List.of(message);
     Tracing.Span span = connection.tracing().send(destination(request), messages, false);
-    return span.during(
-        () -> {
-          Message traced = span.injectInto(messages).get(0);
-          Published published = storing(() -> batcher.publish(request.build(), traced, deadline()));
-          if (!request.hasTopic()) {
-            span.setMessageId(published.sequence());
-          }
-          return published;
-        });
+    return span.during(() -> {
+      Message traced = span.injectInto(messages).get(0);
+      Published published = storing(() -> batcher.publish(request.build(), traced, deadline()));
+      if (!request.hasTopic()) {
+        span.setMessageId(published.sequence());
+      }
+      return published;
+    });
   }
 
   private List<Published> publishAll(PublishRequest.Builder request, List<Message> messages) {
     Tracing.Span span = connection.tracing().send(destination(request), messages, true);
-    return span.during(
-        () -> {
-          if (messages.isEmpty()) {
-            return List.of();
-          }
-          span.injectInto(messages).forEach(message -> request.addMessages(message.wire()));
-          return storing(() -> producers.publish(request, deadline())).stream()
-              .map(Published::of)
-              .toList();
-        });
+    return span.during(() -> {
+      if (messages.isEmpty()) {
+        return List.of();
+      }
+      span.injectInto(messages).forEach(message -> request.addMessages(message.wire()));
+      return storing(() -> producers.publish(request, deadline())).stream()
+          .map(Published::of)
+          .toList();
+    });
   }
 
   static String destination(PublishRequest.Builder request) {
@@ -603,19 +601,17 @@ public final class Client implements AutoCloseable {
             .build();
     PlainCalls origin = plainCalls(request.getQueue());
     Tracing.Span span = connection.tracing().receive(request.getQueue());
-    return span.during(
-        () -> {
-          List<Delivery> deliveries =
-              outstanding
-                  .polling(
-                      () -> connection.unary(QueueServiceGrpc.getReceiveMethod(), named, deadline))
-                  .getDeliveriesList()
-                  .stream()
-                  .map(wire -> new Delivery(wire, origin))
-                  .toList();
-          span.recordReceived(deliveries);
-          return deliveries;
-        });
+    return span.during(() -> {
+      List<Delivery> deliveries =
+          outstanding
+              .polling(() -> connection.unary(QueueServiceGrpc.getReceiveMethod(), named, deadline))
+              .getDeliveriesList()
+              .stream()
+              .map(wire -> new Delivery(wire, origin))
+              .toList();
+      span.recordReceived(deliveries);
+      return deliveries;
+    });
   }
 
   /** Acks messages by receipt. Returns the receipts that failed; all others succeeded. */

@@ -5,7 +5,6 @@ import bbq.v1.ExtendRequest;
 import bbq.v1.ExtendResponse;
 import bbq.v1.PublishRequest;
 import bbq.v1.TransactRequest;
-import com.fasterxml.jackson.core.type.TypeReference;
 import com.google.protobuf.ByteString;
 import java.time.Duration;
 import java.time.Instant;
@@ -14,6 +13,7 @@ import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
+import tools.jackson.core.type.TypeReference;
 
 /**
  * A message that is leased to this consumer until it is settled (acked or nacked) or the lease
@@ -499,19 +499,16 @@ public final class Delivery {
   /** Acks the message. The result is the delivery to process, or empty if the ack has failed. */
   CompletableFuture<Optional<Delivery>> ackBeforeStart() {
     return settle(Optional.empty())
-        .handle(
-            (done, error) -> {
-              if (error != null) {
-                Endings.log(
-                    this,
-                    "is skipped, because it is at most once and its ack failed: " + error,
-                    null);
-                return Optional.empty();
-              }
-              bbq.v1.Delivery acked =
-                  wire.toBuilder().clearReceipt().clearAckFirst().clearLeaseExpiresAt().build();
-              return Optional.of(new Delivery(acked, origin));
-            });
+        .handle((done, error) -> {
+          if (error != null) {
+            Endings.log(
+                this, "is skipped, because it is at most once and its ack failed: " + error, null);
+            return Optional.empty();
+          }
+          bbq.v1.Delivery acked =
+              wire.toBuilder().clearReceipt().clearAckFirst().clearLeaseExpiresAt().build();
+          return Optional.of(new Delivery(acked, origin));
+        });
   }
 
   private void await(CompletableFuture<Void> settled) {

@@ -156,14 +156,13 @@ final class Endings {
    */
   private static Future<?> futureOf(CompletionStage<?> stage) {
     CompletableFuture<Object> future = new CompletableFuture<>();
-    stage.whenComplete(
-        (value, failure) -> {
-          if (failure == null) {
-            future.complete(value);
-          } else {
-            future.completeExceptionally(failure);
-          }
-        });
+    stage.whenComplete((value, failure) -> {
+      if (failure == null) {
+        future.complete(value);
+      } else {
+        future.completeExceptionally(failure);
+      }
+    });
     return future;
   }
 
@@ -226,15 +225,11 @@ final class Endings {
     // If the handler has settled the message itself, this returns the outcome of that settlement.
     delivery
         .settle(Optional.ofNullable(nack))
-        .whenComplete(
-            (done, error) -> {
-              if (error != null && error != failure) {
-                log(
-                    delivery,
-                    "was handled, but not settled, and may be redelivered: " + error,
-                    null);
-              }
-            });
+        .whenComplete((done, error) -> {
+          if (error != null && error != failure) {
+            log(delivery, "was handled, but not settled, and may be redelivered: " + error, null);
+          }
+        });
   }
 
   /** Logs a warning about a delivery, with the stack trace of {@code error} unless that is null. */

@@ -47,11 +47,10 @@ final class Failures {
     String causes =
         chain(failure).stream()
             .skip(1)
-            .map(
-                cause ->
-                    "\nCaused by: "
-                        + headline(cause, CAUSES_BYTES_RESERVED)
-                        + frames(cause).stream().findFirst().orElse(""))
+            .map(cause ->
+                "\nCaused by: "
+                    + headline(cause, CAUSES_BYTES_RESERVED)
+                    + frames(cause).stream().findFirst().orElse(""))
             .collect(Collectors.joining());
     boolean isAlone = frames.isEmpty() && causes.isEmpty();
     String headline = headline(failure, isAlone ? Nack.REASON_BYTES_MAX : MESSAGE_BYTES_MAX);
@@ -120,14 +119,13 @@ final class Failures {
     }
     return (end == 0 ? frames : frames.subList(0, end))
         .stream()
-            .map(
-                frame ->
-                    "\n\tat "
-                        + new StackTraceElement(
-                            frame.getClassName(),
-                            frame.getMethodName(),
-                            frame.getFileName(),
-                            frame.getLineNumber()))
+            .map(frame ->
+                "\n\tat "
+                    + new StackTraceElement(
+                        frame.getClassName(),
+                        frame.getMethodName(),
+                        frame.getFileName(),
+                        frame.getLineNumber()))
             .toList();
   }
 

@@ -1,35 +1,52 @@
 package bbq.client;
 
-import com.fasterxml.jackson.core.JsonGenerationException;
-import com.fasterxml.jackson.core.JsonGenerator;
-import com.fasterxml.jackson.core.JsonProcessingException;
-import com.fasterxml.jackson.core.util.JsonGeneratorDelegate;
-import com.fasterxml.jackson.databind.DeserializationFeature;
-import com.fasterxml.jackson.databind.MapperFeature;
-import com.fasterxml.jackson.databind.ObjectMapper;
-import com.fasterxml.jackson.databind.ObjectReader;
-import com.fasterxml.jackson.databind.SerializationFeature;
-import com.fasterxml.jackson.databind.cfg.CoercionAction;
-import com.fasterxml.jackson.databind.cfg.CoercionInputShape;
-import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
-import com.fasterxml.jackson.databind.json.JsonMapper;
-import com.fasterxml.jackson.databind.type.LogicalType;
-import com.fasterxml.jackson.datatype.jdk8.Jdk8Module;
-import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
+import com.fasterxml.jackson.annotation.JsonAutoDetect.Visibility;
 import com.google.protobuf.ByteString;
-import java.io.IOException;
 import java.lang.reflect.Type;
+import tools.jackson.core.JacksonException;
+import tools.jackson.core.JsonGenerator;
+import tools.jackson.core.StreamReadConstraints;
+import tools.jackson.core.StreamWriteConstraints;
+import tools.jackson.core.exc.StreamWriteException;
+import tools.jackson.core.json.JsonFactory;
+import tools.jackson.core.util.JsonGeneratorDelegate;
+import tools.jackson.databind.DeserializationFeature;
+import tools.jackson.databind.MapperFeature;
+import tools.jackson.databind.ObjectMapper;
+import tools.jackson.databind.ObjectReader;
+import tools.jackson.databind.cfg.CoercionAction;
+import tools.jackson.databind.cfg.CoercionInputShape;
+import tools.jackson.databind.cfg.DateTimeFeature;
+import tools.jackson.databind.cfg.EnumFeature;
+import tools.jackson.databind.exc.InvalidDefinitionException;
+import tools.jackson.databind.json.JsonMapper;
+import tools.jackson.databind.type.LogicalType;
 
 /**
  * Encodes and decodes JSON bodies with Jackson, in the form that the clients of other languages
  * use.
  */
 final class Json {
+  private static final int DEPTH_MAX = 1000;
+
+  // Queues hold bodies that Jackson 2 has written, and Jackson 3's defaults give another format.
   private static final ObjectMapper MAPPER =
-      JsonMapper.builder()
-          .addModules(new JavaTimeModule(), new Jdk8Module())
-          .disable(SerializationFeature.WRITE_DATES_AS_TIMESTAMPS)
-          .disable(SerializationFeature.WRITE_DURATIONS_AS_TIMESTAMPS)
+      JsonMapper.builder(
+              JsonFactory.builderWithJackson2Defaults()
+                  .streamReadConstraints(
+                      StreamReadConstraints.builder().maxNestingDepth(DEPTH_MAX).build())
+                  .streamWriteConstraints(
+                      StreamWriteConstraints.builder().maxNestingDepth(DEPTH_MAX).build())
+                  .build())
+          .configureForJackson2()
+          .addModule(new TextValues())
+          .accessorNaming(new PropertyNames())
+          .changeDefaultVisibility(visible ->
+              visible
+                  .withCreatorVisibility(Visibility.ANY)
+                  .withScalarConstructorVisibility(Visibility.ANY))
+          .disable(DateTimeFeature.WRITE_DATES_AS_TIMESTAMPS)
+          .disable(DateTimeFeature.WRITE_DURATIONS_AS_TIMESTAMPS)
           // A consumer may gain a field before its producers. Jackson reads a missing one as null.
           .disable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES)
           // A producer may add a field before its consumers know it.
@@ -43,7 +60,7 @@ final class Json {
                   text.setCoercion(CoercionInputShape.Integer, CoercionAction.Fail)
                       .setCoercion(CoercionInputShape.Float, CoercionAction.Fail)
                       .setCoercion(CoercionInputShape.Boolean, CoercionAction.Fail))
-          .enable(DeserializationFeature.FAIL_ON_NUMBERS_FOR_ENUMS)
+          .enable(EnumFeature.FAIL_ON_NUMBERS_FOR_ENUMS)
           .enable(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)
           .build();
 
@@ -53,9 +70,9 @@ final class Json {
     ByteString.Output body = ByteString.newOutput();
     try (JsonGenerator generator = new FiniteNumbers(MAPPER.createGenerator(body))) {
       MAPPER.writeValue(generator, value);
-    } catch (IOException | StackOverflowError invalid) {
+    } catch (JacksonException | StackOverflowError invalid) {
       String why =
-          invalid instanceof JsonProcessingException known ? known.getOriginalMessage() : "a cycle";
+          invalid instanceof JacksonException known ? known.getOriginalMessage() : "a cycle";
       throw new IllegalArgumentException(
           "cannot encode a " + value.getClass().getName() + " as JSON: " + why, invalid);
     }
@@ -72,7 +89,7 @@ final class Json {
       throw new IllegalArgumentException(
           "Jackson cannot create a " + type.getTypeName() + ": " + unusable.getOriginalMessage(),
           unusable);
-    } catch (IOException invalid) {
+    } catch (JacksonException invalid) {
       throw new Permanent(
           "the body is not JSON for a " + type.getTypeName() + ": " + invalid.getMessage());
     }
@@ -94,28 +111,31 @@ final class Json {
     }
 
     @Override
-    public void writeNumber(double number) throws IOException {
+    public JsonGenerator writeNumber(double number) {
       check(number);
       super.writeNumber(number);
+      return this;
     }
 
     @Override
-    public void writeNumber(float number) throws IOException {
+    public JsonGenerator writeNumber(float number) {
       check(number);
       super.writeNumber(number);
+      return this;
     }
 
     @Override
-    public void writeArray(double[] numbers, int offset, int length) throws IOException {
+    public JsonGenerator writeArray(double[] numbers, int offset, int length) {
       for (int i = offset; i < offset + length; i++) {
         check(numbers[i]);
       }
       super.writeArray(numbers, offset, length);
+      return this;
     }
 
-    private void check(double number) throws IOException {
+    private void check(double number) {
       if (!Double.isFinite(number)) {
-        throw new JsonGenerationException("JSON has no " + number, this);
+        throw new StreamWriteException(this, "JSON has no " + number);
       }
     }
   }

@@ -65,7 +65,7 @@ public final class Kind<T> {
    *
    * @param name the {@link Message#kind() kind} of its messages: 1 to 128 bytes, without control
    *     characters
-   * @param argument a record, or any other class that Jackson 2 can write and read. For a kind
+   * @param argument a record, or any other class that Jackson 3 can write and read. For a kind
    *     without an argument, use an empty record, or {@code Void} with the value null
    */
   public static <T> Kind<T> of(String name, Class<T> argument) {

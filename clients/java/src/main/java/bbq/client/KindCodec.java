@@ -1,16 +1,15 @@
 package bbq.client;
 
-import com.fasterxml.jackson.core.JsonParser;
-import com.fasterxml.jackson.core.JsonProcessingException;
-import com.fasterxml.jackson.core.JsonToken;
-import com.fasterxml.jackson.databind.ObjectReader;
-import com.fasterxml.jackson.databind.util.TokenBuffer;
 import com.google.protobuf.ByteString;
-import java.io.IOException;
 import java.util.ArrayList;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import tools.jackson.core.JacksonException;
+import tools.jackson.core.JsonParser;
+import tools.jackson.core.JsonToken;
+import tools.jackson.databind.ObjectReader;
+import tools.jackson.databind.util.TokenBuffer;
 
 /**
  * Converts between a kind's argument and a message's body; see "Wire format" in
@@ -61,13 +60,13 @@ final class KindCodec<T> {
     ByteString json = Json.encode(argument);
     try {
       reader.readValue(json.newInput());
-    } catch (IOException unreadable) {
+    } catch (JacksonException unreadable) {
       // For example, Jackson writes a field for a method such as isValid(), and cannot read it.
       throw new IllegalArgumentException(
           "a worker could not read this "
               + type.getName()
               + " from its JSON: "
-              + describe(unreadable)
+              + unreadable.getOriginalMessage()
               + "; give the class a constructor for its fields, and put @JsonIgnore on other"
               + " getters",
           unreadable);
@@ -84,33 +83,33 @@ final class KindCodec<T> {
         throw new IncompatibleCall("the argument is null, not a " + type.getName());
       }
       return type == Void.class ? null : argument;
-    } catch (IOException mismatch) {
-      throw new IncompatibleCall(describe(mismatch));
+    } catch (JacksonException mismatch) {
+      throw new IncompatibleCall(mismatch.getOriginalMessage());
     }
   }
 
-  private T bind(Call call) throws IOException, IncompatibleCall {
+  private T bind(Call call) throws IncompatibleCall {
     if (call.args().size() == 1 && call.kwargs().isEmpty()) {
       TokenBuffer only = call.args().get(0);
       // An object is never tried as a field: a newer version's argument could fit there by chance.
       boolean mayBeField = !call.names().isEmpty() && only.firstToken() != JsonToken.START_OBJECT;
       if (!mayBeField) {
-        return reader.readValue(only.asParser(reader));
+        return reader.readValue(only);
       }
       try {
-        T argument = reader.readValue(only.asParser(reader));
+        T argument = reader.readValue(only);
         if (argument != null) {
           return argument;
         }
-      } catch (JsonProcessingException notTheArgument) {
+      } catch (JacksonException notTheArgument) {
         // Python's welcome.enqueue(7) means {"user_id": 7}.
       }
     }
-    return reader.readValue(asObject(call).asParser(reader));
+    return reader.readValue(asObject(call));
   }
 
   /** Returns one object with a field for each argument. */
-  private static TokenBuffer asObject(Call call) throws IOException, IncompatibleCall {
+  private static TokenBuffer asObject(Call call) throws IncompatibleCall {
     if (call.args().size() > call.names().size()) {
       int count = call.args().size() + (call.kwargs().isEmpty() ? 0 : 1);
       throw new IncompatibleCall("the call has " + count + " arguments, and a kind takes one");
@@ -121,10 +120,10 @@ final class KindCodec<T> {
         throw new IncompatibleCall("the call has two values for " + call.names().get(i));
       }
     }
-    TokenBuffer object = new TokenBuffer(null, false);
+    TokenBuffer object = TokenBuffer.forGeneration();
     object.writeStartObject();
     for (Map.Entry<String, TokenBuffer> field : fields.entrySet()) {
-      object.writeFieldName(field.getKey());
+      object.writeName(field.getKey());
       object.append(field.getValue());
     }
     object.writeEndObject();
@@ -140,7 +139,7 @@ final class KindCodec<T> {
       requireCall(parser.nextToken() == JsonToken.START_OBJECT);
       boolean hasArguments = false;
       boolean hasOtherKeys = false;
-      for (String key = parser.nextFieldName(); key != null; key = parser.nextFieldName()) {
+      for (String key = parser.nextName(); key != null; key = parser.nextName()) {
         boolean isArguments = key.equals("args") || key.equals("kwargs");
         hasArguments |= isArguments;
         hasOtherKeys |= !isArguments;
@@ -148,13 +147,13 @@ final class KindCodec<T> {
       }
       requireCall((hasArguments || !hasOtherKeys) && parser.nextToken() == null);
       return call;
-    } catch (IOException malformed) {
-      throw new Permanent("the body of a job is not JSON: " + describe(malformed));
+    } catch (JacksonException malformed) {
+      throw new Permanent("the body of a job is not JSON: " + malformed.getOriginalMessage());
     }
   }
 
   /** Reads the value of one of the body's keys into {@code call}. */
-  private static void parseValue(String key, JsonParser parser, Call call) throws IOException {
+  private static void parseValue(String key, JsonParser parser, Call call) {
     JsonToken start = parser.nextToken();
     if (key.equals("args") && start != JsonToken.VALUE_NULL) {
       requireCall(start == JsonToken.START_ARRAY);
@@ -163,13 +162,13 @@ final class KindCodec<T> {
       }
     } else if (key.equals("kwargs") && start != JsonToken.VALUE_NULL) {
       requireCall(start == JsonToken.START_OBJECT);
-      for (String name = parser.nextFieldName(); name != null; name = parser.nextFieldName()) {
+      for (String name = parser.nextName(); name != null; name = parser.nextName()) {
         parser.nextToken();
         call.kwargs().put(name, copyValue(parser));
       }
     } else if (key.equals("names") && start == JsonToken.START_ARRAY) {
       while (parser.nextToken() != JsonToken.END_ARRAY) {
-        call.names().add(parser.getText());
+        call.names().add(parser.getString());
         parser.skipChildren();
       }
     } else {
@@ -177,8 +176,8 @@ final class KindCodec<T> {
     }
   }
 
-  private static TokenBuffer copyValue(JsonParser parser) throws IOException {
-    TokenBuffer value = new TokenBuffer(parser);
+  private static TokenBuffer copyValue(JsonParser parser) {
+    TokenBuffer value = TokenBuffer.forBuffering(parser, parser.objectReadContext());
     value.copyCurrentStructure(parser);
     return value;
   }
@@ -189,11 +188,5 @@ final class KindCodec<T> {
           "the body of a job must be empty, or like {\"args\": [{\"id\": 7}]}; build it with"
               + " Kind.message");
     }
-  }
-
-  private static String describe(IOException error) {
-    return error instanceof JsonProcessingException known
-        ? known.getOriginalMessage()
-        : error.toString();
   }
 }

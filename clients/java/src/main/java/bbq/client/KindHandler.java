@@ -1,7 +1,7 @@
 package bbq.client;
 
-import com.fasterxml.jackson.databind.node.TextNode;
 import java.util.Optional;
+import tools.jackson.databind.node.StringNode;
 
 /**
  * The function that a worker runs for each job of a {@link Kind}; see {@link Router#on(Kind,
@@ -29,7 +29,7 @@ public interface KindHandler<T> {
     default void handle(Delivery job, T argument) throws Exception {
       Object result = Endings.await(start(job, argument));
       if (result != null) {
-        job.setResult(result instanceof String text ? TextNode.valueOf(text) : result);
+        job.setResult(result instanceof String text ? StringNode.valueOf(text) : result);
       }
     }
   }

@@ -1,7 +1,6 @@
 package bbq.client;
 
 import bbq.v1.IfExists;
-import com.fasterxml.jackson.core.type.TypeReference;
 import com.google.protobuf.ByteString;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
@@ -9,6 +8,7 @@ import java.time.Instant;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
+import tools.jackson.core.type.TypeReference;
 
 /**
  * A message body with its options: {@code Message.of("hello").priority(5).attribute("from",
@@ -35,7 +35,7 @@ public final class Message {
 
   /**
    * Creates a message whose body is this value as JSON, with the attribute {@code content-type:
-   * application/json}. Jackson 2 encodes it, so its annotations apply; times are written in ISO
+   * application/json}. Jackson 3 encodes it, so its annotations apply; times are written in ISO
    * 8601.
    *
    * @throws IllegalArgumentException if JSON cannot represent the value, as with NaN or a cycle

@@ -1,11 +1,11 @@
 package bbq.client;
 
 import bbq.v1.JobState;
-import com.fasterxml.jackson.core.type.TypeReference;
 import com.google.protobuf.ByteString;
 import java.lang.reflect.Type;
 import java.time.Instant;
 import java.util.Optional;
+import tools.jackson.core.type.TypeReference;
 
 /**
  * The state of a message with an id or, once it has finished, its outcome. Immutable. All times are

@@ -156,13 +156,12 @@ final class OpenTelemetryTracing extends Tracing {
 
     @Override
     void endWith(CompletableFuture<?> future) {
-      future.whenComplete(
-          (result, error) -> {
-            if (result instanceof Published published) {
-              setMessageId(published.sequence());
-            }
-            end(error);
-          });
+      future.whenComplete((result, error) -> {
+        if (result instanceof Published published) {
+          setMessageId(published.sequence());
+        }
+        end(error);
+      });
     }
 
     private io.opentelemetry.api.trace.Span span() {

@@ -173,18 +173,17 @@ final class Outstanding {
   private void logLosses(String when) {
     Map<String, Integer> messages = new TreeMap<>(unreported);
     publishers.forEach(one -> messages.merge(one.queue(), one.unconfirmed().size(), Integer::sum));
-    messages.forEach(
-        (queue, count) -> {
-          if (count > 0) {
-            log.warn(
-                when
-                    + count
-                    + " messages for the queue "
-                    + queue
-                    + " were not confirmed and may not be "
-                    + "stored; Publisher.close() waits for them and throws their error");
-          }
-        });
+    messages.forEach((queue, count) -> {
+      if (count > 0) {
+        log.warn(
+            when
+                + count
+                + " messages for the queue "
+                + queue
+                + " were not confirmed and may not be "
+                + "stored; Publisher.close() waits for them and throws their error");
+      }
+    });
     int others =
         writes.size() + subscriptions.stream().mapToInt(one -> one.unconfirmed().size()).sum();
     if (others > 0) {

@@ -113,23 +113,21 @@ final class PlainCalls implements Origin {
     List<String> receipts = List.of(settlement.receipt());
     Map<String, ByteString> results =
         Reports.byReceipt(settlement.receipt(), settlement.ackResult());
-    background.execute(
-        () -> {
-          try {
-            List<ReceiptFailure> failures =
-                settlement
-                    .span()
-                    .within(
-                        () ->
-                            settlement
-                                .nack()
-                                .map(how -> nack(receipts, how))
-                                .orElseGet(() -> ack(receipts, results)));
-            settlement.complete(failures.isEmpty() ? null : failures.get(0));
-          } catch (RuntimeException | Error error) {
-            settlement.result().completeExceptionally(error);
-          }
-        });
+    background.execute(() -> {
+      try {
+        List<ReceiptFailure> failures =
+            settlement
+                .span()
+                .within(() ->
+                    settlement
+                        .nack()
+                        .map(how -> nack(receipts, how))
+                        .orElseGet(() -> ack(receipts, results)));
+        settlement.complete(failures.isEmpty() ? null : failures.get(0));
+      } catch (RuntimeException | Error error) {
+        settlement.result().completeExceptionally(error);
+      }
+    });
   }
 
   @Override

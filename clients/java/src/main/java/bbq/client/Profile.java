@@ -1,7 +1,5 @@
 package bbq.client;
 
-import com.fasterxml.jackson.databind.JsonNode;
-import com.fasterxml.jackson.dataformat.toml.TomlMapper;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -9,6 +7,9 @@ import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
 import java.util.function.Function;
+import tools.jackson.core.JacksonException;
+import tools.jackson.databind.JsonNode;
+import tools.jackson.dataformat.toml.TomlMapper;
 
 /**
  * The server's address and the client's credentials. Certificates and keys are PEM text or the path
@@ -150,7 +151,7 @@ public record Profile(
     JsonNode table;
     try {
       table = new TomlMapper().readTree(Files.readString(path));
-    } catch (IOException error) {
+    } catch (IOException | JacksonException error) {
       String why = error.getMessage().lines().findFirst().orElse("it cannot be read");
       throw new ProfileException(
           "cannot read the profile "
@@ -171,7 +172,7 @@ public record Profile(
       if (!PATH_KEYS.contains(key) && !TEXT_KEYS.contains(key)) {
         throw new ProfileException(path + ": unknown key `" + key + "`");
       }
-      if (!entry.getValue().isTextual()) {
+      if (!entry.getValue().isString()) {
         throw new ProfileException(path + ": `" + key + "` must be a string");
       }
     }
@@ -187,8 +188,8 @@ public record Profile(
         file(table, "client_key", base),
         text(table, "transport", "auto"),
         file(table, "token_file", base),
-        table.path("discovery").booleanValue(),
-        table.path("allow_plaintext").booleanValue());
+        table.path("discovery").booleanValue(false),
+        table.path("allow_plaintext").booleanValue(false));
   }
 
   /**
@@ -361,7 +362,7 @@ public record Profile(
   }
 
   private static String text(JsonNode table, String key, String fallback) {
-    return table.has(key) ? table.get(key).textValue() : fallback;
+    return table.has(key) ? table.get(key).stringValue() : fallback;
   }
 
   private static String file(JsonNode table, String key, Path base) {

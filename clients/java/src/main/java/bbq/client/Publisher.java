@@ -121,20 +121,19 @@ public final class Publisher implements AutoCloseable {
       }
       unconfirmed.add(recorded);
       CompletableFuture<Published> confirmed = new CompletableFuture<>();
-      result.whenComplete(
-          (published, thrown) -> {
-            CallException error = thrown == null ? null : describe(thrown);
-            record(
-                recorded,
-                error,
-                () -> {
-                  if (error == null) {
-                    confirmed.complete(published);
-                  } else {
-                    confirmed.completeExceptionally(error.withStorageOutcome());
-                  }
-                });
-          });
+      result.whenComplete((published, thrown) -> {
+        CallException error = thrown == null ? null : describe(thrown);
+        record(
+            recorded,
+            error,
+            () -> {
+              if (error == null) {
+                confirmed.complete(published);
+              } else {
+                confirmed.completeExceptionally(error.withStorageOutcome());
+              }
+            });
+      });
       return confirmed;
     }
   }
@@ -191,10 +190,9 @@ public final class Publisher implements AutoCloseable {
   Optional<PublisherStoppedException> error() {
     synchronized (lock) {
       return Optional.ofNullable(firstFailure)
-          .map(
-              first ->
-                  new PublisherStoppedException(
-                      first, stored, notStored, unknown + unconfirmed.size()));
+          .map(first ->
+              new PublisherStoppedException(
+                  first, stored, notStored, unknown + unconfirmed.size()));
     }
   }
 

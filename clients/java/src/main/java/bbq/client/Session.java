@@ -492,9 +492,8 @@ final class Session implements Origin {
                   receipts.subList(0, Math.min(receipts.size(), PlainCalls.RECEIPTS_MAX)))
               .build();
     }
-    opening.context.run(
-        () ->
-            QueueServiceGrpc.newStub(connection.withHeaders(channel)).subscribe(request, opening));
+    opening.context.run(() ->
+        QueueServiceGrpc.newStub(connection.withHeaders(channel)).subscribe(request, opening));
   }
 
   /** One Subscribe call. */

@@ -20,9 +20,6 @@ import java.util.concurrent.atomic.AtomicLong;
 final class Threads {
   private static final long IDLE_SECONDS = 10;
 
-  /** From this version on, {@code synchronized} no longer pins a virtual thread. */
-  private static final int VIRTUAL_SINCE = 24;
-
   private static final ExecutorService CALLS = pool(named("bbq-call", Threads::platformThread));
   private static final ScheduledThreadPoolExecutor TIMER =
       new ScheduledThreadPoolExecutor(1, named("bbq-timer", Threads::platformThread));
@@ -92,9 +89,8 @@ final class Threads {
 
   /** Returns a pool for a worker's handlers. Its threads have the caller's context class loader. */
   static ExecutorService forHandlers() {
-    boolean hasVirtualThreads = Runtime.version().feature() >= VIRTUAL_SINCE;
-    return pool(
-        named("bbq-handler", hasVirtualThreads ? virtualThreads() : Threads::platformThread));
+    ThreadFactory virtual = Thread.ofVirtual().inheritInheritableThreadLocals(false).factory();
+    return pool(named("bbq-handler", virtual));
   }
 
   /** The JVM reveals its shutdown only by refusing to change the hooks. This thread is not one. */
@@ -117,15 +113,14 @@ final class Threads {
     AtomicLong count = new AtomicLong();
     return task -> {
       Thread thread =
-          factory.newThread(
-              () -> {
-                try {
-                  task.run();
-                } catch (RuntimeException | Error error) {
-                  reportFatal(error);
-                  throw error;
-                }
-              });
+          factory.newThread(() -> {
+            try {
+              task.run();
+            } catch (RuntimeException | Error error) {
+              reportFatal(error);
+              throw error;
+            }
+          });
       thread.setPriority(Thread.NORM_PRIORITY);
       thread.setName(name + "-" + count.incrementAndGet());
       thread.setDaemon(true);
@@ -137,16 +132,5 @@ final class Threads {
   /** The thread inherits no thread-local values from whoever happens to need it first. */
   private static Thread platformThread(Runnable task) {
     return new Thread(null, task, "bbq", 0, false);
-  }
-
-  private static ThreadFactory virtualThreads() {
-    try {
-      Object builder = Thread.class.getMethod("ofVirtual").invoke(null);
-      Class<?> type = Class.forName("java.lang.Thread$Builder");
-      type.getMethod("inheritInheritableThreadLocals", boolean.class).invoke(builder, false);
-      return (ThreadFactory) type.getMethod("factory").invoke(builder);
-    } catch (ReflectiveOperationException missing) {
-      throw new IllegalStateException("this Java has no virtual threads", missing);
-    }
   }
 }

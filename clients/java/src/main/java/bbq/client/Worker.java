@@ -81,14 +81,10 @@ final class Worker {
     threads = tracing.withCurrentContext(pool);
     byName
         .byQueue()
-        .forEach(
-            (queue, handler) ->
-                queues.add(
-                    new Slots(
-                        connection,
-                        plain.apply(queue),
-                        handler,
-                        byName.optionsOf(queue, options))));
+        .forEach((queue, handler) ->
+            queues.add(
+                new Slots(
+                    connection, plain.apply(queue), handler, byName.optionsOf(queue, options))));
   }
 
   /** Blocks until the worker has stopped. Throws the error that has stopped it, if any. */
@@ -400,26 +396,24 @@ final class Worker {
         return;
       }
       Tracing.Span span = tracing.process(delivery);
-      span.within(
-          () -> {
-            startedAtNanos = System.nanoTime();
-            setThread(Thread.currentThread());
-            delivery.onLost(
-                why -> {
-                  Endings.log(
-                      delivery,
-                      "is cancelled, because " + why + "; it keeps its slot until it returns",
-                      null);
-                  interrupt();
-                });
-            delivery.onCancelRequested(this::interrupt);
-            Throwable failure = Endings.run(handler, delivery);
-            delivery.onLost(null);
-            setThread(null);
-            span.end(failure);
-            Endings.finish(delivery, failure, Duration.ofNanos(System.nanoTime() - startedAtNanos));
-            return null;
-          });
+      span.within(() -> {
+        startedAtNanos = System.nanoTime();
+        setThread(Thread.currentThread());
+        delivery.onLost(why -> {
+          Endings.log(
+              delivery,
+              "is cancelled, because " + why + "; it keeps its slot until it returns",
+              null);
+          interrupt();
+        });
+        delivery.onCancelRequested(this::interrupt);
+        Throwable failure = Endings.run(handler, delivery);
+        delivery.onLost(null);
+        setThread(null);
+        span.end(failure);
+        Endings.finish(delivery, failure, Duration.ofNanos(System.nanoTime() - startedAtNanos));
+        return null;
+      });
     }
 
     /** Also clears an interrupt that was meant for an earlier handler. */

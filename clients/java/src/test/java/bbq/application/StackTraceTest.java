@@ -18,10 +18,9 @@ class StackTraceTest {
   void theHandlersFrameSurvivesBetweenADeepLibraryAndDeepMiddleware() {
     WorkOptions options =
         new WorkOptions()
-            .middleware(
-                (job, next) -> {
-                  intercept(50, job, next);
-                });
+            .middleware((job, next) -> {
+              intercept(50, job, next);
+            });
     assertHasBothEnds(TestDelivery.of("x").run(job -> importOrders(), options).reason());
   }
 

@@ -82,12 +82,11 @@ class AdminTest extends AdminServiceImplBase {
 
   @Test
   void eachCallInOneLambdaIsRetriedSeparately() {
-    client.admin(
-        calls -> {
-          calls.createToken(CREATE);
-          failures.add(Status.UNAVAILABLE.asRuntimeException());
-          return calls.getQueue(GET);
-        });
+    client.admin(calls -> {
+      calls.createToken(CREATE);
+      failures.add(Status.UNAVAILABLE.asRuntimeException());
+      return calls.getQueue(GET);
+    });
     assertEquals(List.of("create", "get", "get"), List.copyOf(made));
   }
 

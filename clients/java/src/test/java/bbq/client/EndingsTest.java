@@ -55,14 +55,13 @@ class EndingsTest {
   void middlewareSeesTheFailureOfAFutureAndCanChangeIt() {
     WorkOptions forgiving =
         new WorkOptions()
-            .middleware(
-                (job, next) -> {
-                  try {
-                    next.handle(job);
-                  } catch (IOException late) {
-                    throw new Snooze(DELAY);
-                  }
-                });
+            .middleware((job, next) -> {
+              try {
+                next.handle(job);
+              } catch (IOException late) {
+                throw new Snooze(DELAY);
+              }
+            });
     Handler.Async failing = job -> CompletableFuture.failedFuture(new IOException());
     assertEquals(Kind.SNOOZED, TestDelivery.of("x").run(failing, forgiving).kind());
   }
@@ -78,12 +77,10 @@ class EndingsTest {
   void theFutureOfAMiddlewareIsAwaited() {
     WorkOptions options =
         new WorkOptions()
-            .middleware(
-                (job, next) ->
-                    CompletableFuture.runAsync(
-                        () -> {
-                          throw new Permanent("late");
-                        }));
+            .middleware((job, next) ->
+                CompletableFuture.runAsync(() -> {
+                  throw new Permanent("late");
+                }));
     assertEquals(Kind.DEAD_LETTERED, TestDelivery.of("x").run(job -> {}, options).kind());
   }
 
@@ -217,9 +214,8 @@ class EndingsTest {
 
   private static Outcome thrown(Exception failure) {
     return TestDelivery.of("x")
-        .run(
-            job -> {
-              throw failure;
-            });
+        .run(job -> {
+          throw failure;
+        });
   }
 }

@@ -349,11 +349,10 @@ class JobsTest {
   @Test
   void aTestDeliveryShowsTheResultAndTheProgress() {
     TestDelivery test = TestDelivery.of(job("a")).requestCancel();
-    test.run(
-        job -> {
-          job.reportProgress(50);
-          return job.isCancelRequested();
-        });
+    test.run(job -> {
+      job.reportProgress(50);
+      return job.isCancelRequested();
+    });
     assertEquals("true", new String(test.result(), UTF_8));
     assertEquals("50", new String(test.progress(), UTF_8));
   }

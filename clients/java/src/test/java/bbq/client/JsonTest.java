@@ -3,15 +3,20 @@ package bbq.client;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
-import com.fasterxml.jackson.core.type.TypeReference;
 import java.time.DayOfWeek;
+import java.time.Duration;
 import java.time.Instant;
+import java.time.Month;
+import java.time.Year;
 import java.util.ArrayList;
+import java.util.Date;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import org.junit.jupiter.api.Test;
+import tools.jackson.core.type.TypeReference;
 
 /** Tests JSON bodies. */
 class JsonTest {
@@ -82,6 +87,90 @@ class JsonTest {
 
   private static Line line(String fields) {
     return Message.of("{" + fields.replace('\'', '"') + "}").json(Line.class);
+  }
+
+  enum Size {
+    SMALL;
+
+    @Override
+    public String toString() {
+      return "s";
+    }
+  }
+
+  record Formats(
+      Size size, Month month, Year year, Date date, Duration pause, Locale locale, String URL) {}
+
+  /** The expected bodies in this file are what Jackson 2.18 writes, and what queues may hold. */
+  @Test
+  void valuesKeepTheirWireFormat() {
+    var value =
+        new Formats(
+            Size.SMALL,
+            Month.MAY,
+            Year.of(2020),
+            new Date(0),
+            Duration.ofMillis(1500),
+            Locale.US,
+            "a/é🔥");
+    String body =
+        """
+        {"size":"SMALL","month":"MAY","year":"2020","date":"1970-01-01T00:00:00.000+00:00",\
+        "pause":"PT1.5S","locale":"en_US","URL":"a/é\\uD83D\\uDD25"}\
+        """;
+    assertEquals(body, Message.ofJson(value).text());
+    assertEquals(value, Message.of(body).json(Formats.class));
+    assertEquals("\"2020-05-01\"", Message.ofJson(java.sql.Date.valueOf("2020-05-01")).text());
+  }
+
+  static final class Page {
+    public final int views;
+    private String zone = "eu";
+    private String url = "none";
+
+    private Page() {
+      views = 0;
+    }
+
+    public String getZone() {
+      return zone;
+    }
+
+    public String getURL() {
+      return url;
+    }
+
+    public void setURL(String url) {
+      this.url = url;
+    }
+  }
+
+  @Test
+  void aBeanKeepsTheNamesAndTheOrderOfItsProperties() {
+    String body = "{\"views\":3,\"zone\":\"us\",\"url\":\"a\"}";
+    assertEquals(body, Message.ofJson(Message.of(body).json(Page.class)).text());
+  }
+
+  @Test
+  void anEnumIsReadOnlyByItsName() {
+    for (String body :
+        List.of("{'size':'s'}", "{'size':0}", "{'month':5}", "{'month':'5'}", "{'month':{}}")) {
+      assertThrows(
+          Permanent.class, () -> Message.of(body.replace('\'', '"')).json(Formats.class), body);
+    }
+  }
+
+  @Test
+  void nullIsZeroForAPrimitiveButASecondValueIsAPermanentFailure() {
+    assertEquals(0, Message.of("{\"id\":null}").json(Order.class).id());
+    assertThrows(Permanent.class, () -> Message.of("{}{}").json(Order.class));
+  }
+
+  @Test
+  void aBodyMayNestAThousandLevels() {
+    String body = "[".repeat(1000) + "]".repeat(1000);
+    assertEquals(body, Message.ofJson(Message.of(body).json(List.class)).text());
+    assertThrows(Permanent.class, () -> Message.of("[" + body + "]").json(List.class));
   }
 
   @Test

@@ -254,10 +254,9 @@ class KindTest {
   void middlewareSeesTheErrorBeforeItIsFinal() {
     WorkOptions forgiving =
         new WorkOptions()
-            .middleware(
-                (job, next) -> {
-                  assertSame(refusal, assertThrows(IOException.class, () -> next.handle(job)));
-                });
+            .middleware((job, next) -> {
+              assertSame(refusal, assertThrows(IOException.class, () -> next.handle(job)));
+            });
     Router router = failing(WELCOME.attempts(1), refusal);
     assertEquals(Outcome.Kind.ACKED, job().run(router, forgiving).kind());
     assertEquals(List.of(), failures);
@@ -328,16 +327,15 @@ class KindTest {
   @Test
   void aResultIsJsonEvenIfItIsAString() {
     Map<Object, String> encodings = Map.of("hi", "\"hi\"", new Address("a"), "{\"city\":\"a\"}");
-    encodings.forEach(
-        (value, json) -> {
-          TestDelivery job = TestDelivery.of(WELCOME.message(SEVEN).id("a"));
-          job.run(
-              new Router()
-                  .on(
-                      WELCOME.timeout(Duration.ofHours(1)),
-                      (running, welcome) -> CompletableFuture.completedFuture(value)));
-          assertEquals(json, new String(job.result(), UTF_8));
-        });
+    encodings.forEach((value, json) -> {
+      TestDelivery job = TestDelivery.of(WELCOME.message(SEVEN).id("a"));
+      job.run(
+          new Router()
+              .on(
+                  WELCOME.timeout(Duration.ofHours(1)),
+                  (running, welcome) -> CompletableFuture.completedFuture(value)));
+      assertEquals(json, new String(job.result(), UTF_8));
+    });
   }
 
   /** Returns a router whose handler throws, and whose hook adds to {@link #failures}. */

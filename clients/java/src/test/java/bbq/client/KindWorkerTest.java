@@ -118,18 +118,17 @@ class KindWorkerTest {
             "processingTimeout is 60000 ms",
                 new QueueSettings().processingTimeout(Duration.ofMinutes(1)),
             "at-most-once", new QueueSettings().delivery(QueueSettings.DeliveryMode.AT_MOST_ONCE));
-    conflicts.forEach(
-        (problem, settings) -> {
-          String other = newQueue(settings);
-          Router router = succeeding(welcome.queue(other).attempts(3).timeout(HOUR));
-          for (CallException error :
-              List.of(
-                  assertThrows(CallException.class, () -> client.work(router)),
-                  assertThrows(CallException.class, () -> client.work(other, router)))) {
-            assertEquals(Status.Code.FAILED_PRECONDITION, error.code());
-            assertTrue(error.getMessage().contains(problem), error.getMessage());
-          }
-        });
+    conflicts.forEach((problem, settings) -> {
+      String other = newQueue(settings);
+      Router router = succeeding(welcome.queue(other).attempts(3).timeout(HOUR));
+      for (CallException error :
+          List.of(
+              assertThrows(CallException.class, () -> client.work(router)),
+              assertThrows(CallException.class, () -> client.work(other, router)))) {
+        assertEquals(Status.Code.FAILED_PRECONDITION, error.code());
+        assertTrue(error.getMessage().contains(problem), error.getMessage());
+      }
+    });
   }
 
   @Test

@@ -56,20 +56,17 @@ class NamespacesTest {
     Set<String> without =
         Stream.of(QueueServiceGrpc.getServiceDescriptor(), AdminServiceGrpc.getServiceDescriptor())
             .flatMap(service -> service.getMethods().stream())
-            .map(
-                method ->
-                    ((ProtoMethodDescriptorSupplier) method.getSchemaDescriptor())
-                        .getMethodDescriptor())
-            .filter(
-                method -> {
-                  DynamicMessage.Builder request = DynamicMessage.newBuilder(method.getInputType());
-                  method.getInputType().getFields().stream()
-                      .filter(
-                          field ->
-                              field.getType() == FieldDescriptor.Type.STRING && !field.isRepeated())
-                      .forEach(field -> request.setField(field, "a/b"));
-                  return Namespaces.of(request).isEmpty();
-                })
+            .map(method ->
+                ((ProtoMethodDescriptorSupplier) method.getSchemaDescriptor())
+                    .getMethodDescriptor())
+            .filter(method -> {
+              DynamicMessage.Builder request = DynamicMessage.newBuilder(method.getInputType());
+              method.getInputType().getFields().stream()
+                  .filter(field ->
+                      field.getType() == FieldDescriptor.Type.STRING && !field.isRepeated())
+                  .forEach(field -> request.setField(field, "a/b"));
+              return Namespaces.of(request).isEmpty();
+            })
             .map(method -> method.getName())
             .collect(Collectors.toSet());
     assertEquals(

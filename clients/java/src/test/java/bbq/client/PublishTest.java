@@ -230,11 +230,10 @@ class PublishTest {
     var done =
         publisher
             .publish("first")
-            .thenRun(
-                () -> {
-                  IntStream.range(0, 5).forEach(i -> publisher.publish("more"));
-                  publisher.close();
-                });
+            .thenRun(() -> {
+              IntStream.range(0, 5).forEach(i -> publisher.publish("more"));
+              publisher.close();
+            });
     Call first = next(held);
     relay.pass("Publish");
     first.forward();
@@ -274,11 +273,10 @@ class PublishTest {
 
   private List<List<String>> sentBodies() {
     return relay.calls("Publish").stream()
-        .map(
-            call ->
-                call.request(PublishRequest.parser()).getMessagesList().stream()
-                    .map(message -> message.getBody().toStringUtf8())
-                    .toList())
+        .map(call ->
+            call.request(PublishRequest.parser()).getMessagesList().stream()
+                .map(message -> message.getBody().toStringUtf8())
+                .toList())
         .toList();
   }
 }

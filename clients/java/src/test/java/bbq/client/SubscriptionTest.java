@@ -129,10 +129,9 @@ class SubscriptionTest {
       assertThrows(
           IllegalStateException.class,
           () ->
-              jobs.forEach(
-                  job -> {
-                    throw new IllegalStateException("poison");
-                  }));
+              jobs.forEach(job -> {
+                throw new IllegalStateException("poison");
+              }));
     }
     untilCounts(queue, 2, 0);
     assertEquals(

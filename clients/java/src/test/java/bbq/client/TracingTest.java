@@ -75,9 +75,8 @@ class TracingTest {
   private static Map<String, String> attributesOf(SpanData span) {
     Map<String, String> attributesOf = new TreeMap<>();
     span.getAttributes()
-        .forEach(
-            (key, value) ->
-                attributesOf.put(key.getKey().replace("messaging.", ""), value.toString()));
+        .forEach((key, value) ->
+            attributesOf.put(key.getKey().replace("messaging.", ""), value.toString()));
     assertEquals("bbq", attributesOf.remove("system"));
     return attributesOf;
   }
@@ -138,17 +137,16 @@ class TracingTest {
   void aHandlerWorksWithinTheTraceOfItsMessage() throws Exception {
     String next = newQueue();
     Thread working =
-        new Thread(
-            () ->
-                client.work(
-                    queue,
-                    job -> {
-                      if (job.text().equals("bad")) {
-                        throw new IllegalStateException("no such picture");
-                      }
-                      job.ackAndPublish(next, "y");
-                    },
-                    new WorkOptions().stopsOnSignals(false)));
+        new Thread(() ->
+            client.work(
+                queue,
+                job -> {
+                  if (job.text().equals("bad")) {
+                    throw new IllegalStateException("no such picture");
+                  }
+                  job.ackAndPublish(next, "y");
+                },
+                new WorkOptions().stopsOnSignals(false)));
     working.start();
     publishTraced(queue, "good");
     SpanData process = span("process " + queue);

@@ -76,13 +76,12 @@ class WorkerTest {
           "it drains",
           () ->
               relay.calls("Heartbeat").stream()
-                  .anyMatch(
-                      call ->
-                          call.request(HeartbeatRequest.parser())
-                              .getStatus()
-                              .getState()
-                              .name()
-                              .endsWith("DRAINING")));
+                  .anyMatch(call ->
+                      call.request(HeartbeatRequest.parser())
+                          .getStatus()
+                          .getState()
+                          .name()
+                          .endsWith("DRAINING")));
       mayFinish.countDown();
       CompletableFuture.allOf(worked, closed).get();
     }
@@ -167,14 +166,13 @@ class WorkerTest {
   void aRejectedTransactionRetriesTheMessage() throws Exception {
     admin().publish(queue, "x");
     BlockingQueue<Integer> attempts = new LinkedBlockingQueue<>();
-    Threads.run(
-        () ->
-            client.work(
-                queue,
-                job -> {
-                  attempts.add(job.attempt());
-                  job.ackAndPublish(queue + "-none", "y");
-                }));
+    Threads.run(() ->
+        client.work(
+            queue,
+            job -> {
+              attempts.add(job.attempt());
+              job.ackAndPublish(queue + "-none", "y");
+            }));
     assertEquals(List.of(1, 2), List.of(next(attempts), next(attempts)));
   }
 

@@ -57,15 +57,9 @@ final class Check {
       taken.add(
           subscription
               .next(left)
-              .orElseThrow(
-                  () ->
-                      new AssertionError(
-                          "only "
-                              + taken.size()
-                              + " of "
-                              + count
-                              + " deliveries within "
-                              + within)));
+              .orElseThrow(() ->
+                  new AssertionError(
+                      "only " + taken.size() + " of " + count + " deliveries within " + within)));
     }
     return taken;
   }

@@ -54,14 +54,12 @@ final class Child {
 
   private static void useAServer() {
     List<File> directories = new ArrayList<>();
-    Guide.withAServer(
-        server -> {
-          File directory = server.profilePath().getParent().toFile();
-          directories.add(directory);
-          holds(bytes(directory) < 8_000_000, "the server uses " + bytes(directory) + " bytes");
-          holds(
-              ProcessHandle.current().children().count() == 1, "the server is not a child process");
-        });
+    Guide.withAServer(server -> {
+      File directory = server.profilePath().getParent().toFile();
+      directories.add(directory);
+      holds(bytes(directory) < 8_000_000, "the server uses " + bytes(directory) + " bytes");
+      holds(ProcessHandle.current().children().count() == 1, "the server is not a child process");
+    });
     holds(!directories.get(0).exists(), "the server's directory is left");
     holds(ProcessHandle.current().children().count() == 0, "the server's process is left");
   }

@@ -32,10 +32,9 @@ final class Guide {
     Outcome outcome =
         TestDelivery.of(Message.ofJson(new Order(7, 1)))
             .attempt(3)
-            .run(
-                job -> {
-                  ship(job);
-                });
+            .run(job -> {
+              ship(job);
+            });
     assertEquals(Outcome.Kind.ACKED, outcome.kind());
     assertEquals("shipped", outcome.published().get(0).queue());
 
@@ -43,10 +42,9 @@ final class Guide {
     assertEquals(
         Outcome.Kind.DEAD_LETTERED,
         broken
-            .run(
-                job -> {
-                  ship(job);
-                })
+            .run(job -> {
+              ship(job);
+            })
             .kind());
   }
 

@@ -1,7 +1,5 @@
 package bbq.conformance;
 
-import com.fasterxml.jackson.databind.JsonNode;
-import com.fasterxml.jackson.databind.ObjectMapper;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
@@ -9,6 +7,8 @@ import java.io.PrintStream;
 import java.nio.charset.StandardCharsets;
 import java.util.Map;
 import java.util.stream.Stream;
+import tools.jackson.databind.JsonNode;
+import tools.jackson.databind.ObjectMapper;
 
 /** The test process that started this runner. Each request and response is one line of JSON. */
 final class Host {
@@ -19,11 +19,7 @@ final class Host {
 
   /** Sends one line to the host. */
   void say(Map<String, String> line) {
-    try {
-      out.println(JSON.writeValueAsString(line));
-    } catch (IOException error) {
-      throw new AssertionError(error);
-    }
+    out.println(JSON.writeValueAsString(line));
   }
 
   /** Sends one line of plain text. */

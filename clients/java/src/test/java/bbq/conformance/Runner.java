@@ -68,17 +68,16 @@ final class Runner {
     Thread main = Thread.currentThread();
     Runtime.getRuntime()
         .addShutdownHook(
-            new Thread(
-                () -> {
-                  try {
-                    if (isWorking) {
-                      main.join();
-                    }
-                    Runtime.getRuntime().halt(0);
-                  } catch (InterruptedException interrupted) {
-                    throw new AssertionError(interrupted);
-                  }
-                }));
+            new Thread(() -> {
+              try {
+                if (isWorking) {
+                  main.join();
+                }
+                Runtime.getRuntime().halt(0);
+              } catch (InterruptedException interrupted) {
+                throw new AssertionError(interrupted);
+              }
+            }));
   }
 
   private static Profile http2(Profile found) {

@@ -36,7 +36,6 @@ import bbq.v1.ReceiptFailure;
 import bbq.v1.Schedule;
 import bbq.v1.TransactRequest;
 import bbq.v1.UpdateQueueRequest;
-import com.fasterxml.jackson.databind.JsonNode;
 import com.google.protobuf.FieldMask;
 import io.grpc.Status;
 import java.io.IOException;
@@ -57,6 +56,7 @@ import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.IntStream;
+import tools.jackson.databind.JsonNode;
 
 /** The scenarios of clients/conformance/scenarios.md, in the same order. */
 record Scenarios(Host host, Client client, String queue, int messages, int subscriptions) {
@@ -221,14 +221,13 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
 
     client.publish(queue, "two");
     Delivery third = receive();
-    client.admin(
-        calls ->
-            calls.updateQueue(
-                UpdateQueueRequest.newBuilder()
-                    .setName(queue)
-                    .setSettings(QueueSettings.newBuilder().setPaused(true))
-                    .setUpdateMask(FieldMask.newBuilder().addPaths("paused"))
-                    .build()));
+    client.admin(calls ->
+        calls.updateQueue(
+            UpdateQueueRequest.newBuilder()
+                .setName(queue)
+                .setSettings(QueueSettings.newBuilder().setPaused(true))
+                .setUpdateMask(FieldMask.newBuilder().addPaths("paused"))
+                .build()));
     untilCounts(client, queue, 1, 0);
     third.extend(Duration.ofMinutes(1));
     untilCounts(client, queue, 0, 1);
@@ -288,17 +287,16 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
     client.publish(queue, "one");
     List<Long> times = Collections.synchronizedList(new ArrayList<>());
     Thread worker =
-        new Thread(
-            () ->
-                client.work(
-                    queue,
-                    job -> {
-                      times.add(System.nanoTime());
-                      if (job.attempt() == 1) {
-                        job.nack(Nack.after(Duration.ofSeconds(1)));
-                      }
-                    },
-                    new WorkOptions().concurrency(1)));
+        new Thread(() ->
+            client.work(
+                queue,
+                job -> {
+                  times.add(System.nanoTime());
+                  if (job.attempt() == 1) {
+                    job.nack(Nack.after(Duration.ofSeconds(1)));
+                  }
+                },
+                new WorkOptions().concurrency(1)));
     worker.start();
     until("it comes again", () -> times.size() == 2);
     holds(times.get(1) - times.get(0) >= 900_000_000L, "it came back before its delay was over");
@@ -373,23 +371,23 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
 
   private void errors() {
     JsonNode answer = host.ask("errors");
-    Profile profile = Profile.load(Path.of(answer.get("profile").textValue()));
+    Profile profile = Profile.load(Path.of(answer.get("profile").stringValue()));
     Set<String> codes = new HashSet<>();
     try (Client whole = Client.connect(profile)) {
       Client client = whole.withDeadline(Duration.ofSeconds(20));
       for (JsonNode row : answer.get("cases")) {
-        String name = row.get("queue").textValue();
+        String name = row.get("queue").stringValue();
         CallException error =
             fails(
-                row.get("code").textValue(),
-                row.get("reason").textValue(),
+                row.get("code").stringValue(),
+                row.get("reason").stringValue(),
                 () -> client.publish(name, "x"));
         Long retry = row.get("retry_ms").isNull() ? null : row.get("retry_ms").longValue();
         same(
             retry,
             error.retryAfter().map(Duration::toMillis).orElse(null),
             "when to retry " + name);
-        codes.add(row.get("code").textValue());
+        codes.add(row.get("code").stringValue());
       }
     }
     holds(codes.size() >= 12, "there are only the codes " + codes);
@@ -526,7 +524,7 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
   }
 
   private void nodeLost() {
-    Profile profile = Profile.load(Path.of(host.ask("cluster").get("profile").textValue()));
+    Profile profile = Profile.load(Path.of(host.ask("cluster").get("profile").stringValue()));
     try (Client own = Client.connect(profile)) {
       own.ensureQueue(queue);
       Subscription subscription = own.subscribe(queue, TEN_MINUTES);

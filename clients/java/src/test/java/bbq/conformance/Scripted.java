@@ -35,11 +35,10 @@ final class Scripted {
   }
 
   void run(Profile profile, int concurrency) throws InterruptedException {
-    inBackground(
-        () -> {
-          host.lines().map(line -> line.split(" ", 2)).forEach(this::dispatch);
-          Runtime.getRuntime().halt(0);
-        });
+    inBackground(() -> {
+      host.lines().map(line -> line.split(" ", 2)).forEach(this::dispatch);
+      Runtime.getRuntime().halt(0);
+    });
     try (Client client = Client.connect(profile, Duration.ofHours(1))) {
       System.err.println("ready");
       connected.complete(client);
@@ -66,16 +65,15 @@ final class Scripted {
     waiting.stream()
         .filter(job -> job.sequence().equals(words[0]))
         .findFirst()
-        .ifPresent(
-            job -> {
-              if (words[1].equals("stubborn")) {
-                job.isStubborn().set(true);
-                host.say("stubborn " + job.sequence());
-              } else {
-                waiting.remove(job);
-                job.command().complete(words[1]);
-              }
-            });
+        .ifPresent(job -> {
+          if (words[1].equals("stubborn")) {
+            job.isStubborn().set(true);
+            host.say("stubborn " + job.sequence());
+          } else {
+            waiting.remove(job);
+            job.command().complete(words[1]);
+          }
+        });
   }
 
   private void publish(String id, int bytes) {

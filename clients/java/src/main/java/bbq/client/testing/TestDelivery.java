@@ -73,10 +73,9 @@ public final class TestDelivery {
 
   /** Sets the time of publishing; now by default. */
   public TestDelivery publishedAt(Instant time) {
-    return set(
-        () ->
-            wire.setPublishedAt(
-                Timestamp.newBuilder().setSeconds(time.getEpochSecond()).setNanos(time.getNano())));
+    return set(() ->
+        wire.setPublishedAt(
+            Timestamp.newBuilder().setSeconds(time.getEpochSecond()).setNanos(time.getNano())));
   }
 
   private synchronized TestDelivery set(Runnable change) {

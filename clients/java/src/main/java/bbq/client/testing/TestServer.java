@@ -2,8 +2,6 @@ package bbq.client.testing;
 
 import bbq.client.Client;
 import bbq.client.Profile;
-import com.fasterxml.jackson.databind.JsonNode;
-import com.fasterxml.jackson.databind.ObjectMapper;
 import java.io.IOException;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Path;
@@ -11,6 +9,8 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import tools.jackson.databind.JsonNode;
+import tools.jackson.databind.ObjectMapper;
 
 /**
  * A real, throw-away server on a free loopback port: {@code try (var server = TestServer.start())}.
@@ -75,16 +75,15 @@ public final class TestServer implements AutoCloseable {
 
   private static Path awaitProfile(Process process, Path binary) {
     FutureTask<JsonNode> ready =
-        new FutureTask<>(
-            () ->
-                new ObjectMapper()
-                    .readTree(process.inputReader(StandardCharsets.UTF_8).readLine())
-                    .required("profile"));
+        new FutureTask<>(() ->
+            new ObjectMapper()
+                .readTree(process.inputReader(StandardCharsets.UTF_8).readLine())
+                .required("profile"));
     Thread reader = new Thread(ready, "bbq-test-server");
     reader.setDaemon(true);
     reader.start();
     try {
-      return Path.of(ready.get(TIMEOUT_S, TimeUnit.SECONDS).asText());
+      return Path.of(ready.get(TIMEOUT_S, TimeUnit.SECONDS).asString());
     } catch (ExecutionException | TimeoutException failed) {
       throw new IllegalStateException(
           "`"
