@@ -313,7 +313,7 @@ def use_greenlets(client: Client, queue: str) -> None:
 
 
 if __name__ == "__main__":
-    # Since Python 3.12, a fork warns of threads.
+    # A fork warns of threads.
     warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
     function, queue_name, transport = sys.argv[1:]
     globals()[function](replace(Profile.find(), transport=transport), queue_name)

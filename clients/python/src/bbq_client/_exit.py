@@ -11,7 +11,6 @@ import multiprocessing
 import multiprocessing.util
 import os
 import sys
-import threading
 import time
 import traceback
 from contextlib import suppress
@@ -75,28 +74,9 @@ def end_forked_child(error: BaseException | None) -> NoReturn:
         os._exit(code & 0xFF if isinstance(code, int) else 1)
 
 
-def _flush_after_threads() -> None:
-    """`multiprocessing` runs its finalizers before it joins the threads, which may still publish."""
-    cause, main = sys.exception(), threading.current_thread()
-
-    def running() -> list[threading.Thread]:
-        others = set(threading.enumerate()) - {main, threading.current_thread()}
-        return [thread for thread in others if not thread.daemon and thread.is_alive()]
-
-    def join_and_flush() -> None:
-        while threads := running():
-            threads[0].join()
-        flush(cause)
-
-    if running():
-        threading.Thread(target=join_and_flush, name="bbq-exit", daemon=False).start()
-    else:
-        flush(cause)
-
-
 def _register_finalizer(_: object = None) -> None:
-    """A child of `multiprocessing` may end without `atexit`, and starts by clearing all finalizers."""
-    multiprocessing.util.Finalize(None, _flush_after_threads, exitpriority=-100)
+    """A child of `multiprocessing` starts by clearing the `atexit` functions and all finalizers."""
+    multiprocessing.util.Finalize(None, flush, exitpriority=-100)
 
 
 atexit.register(lambda: flush(getattr(sys, "last_value", None)))

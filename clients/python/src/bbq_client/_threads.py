@@ -213,7 +213,7 @@ def in_thread(loop: asyncio.AbstractEventLoop, function: Callable[[], Result]) -
     try:
         _native.start_thread(call)
     except RuntimeError:
-        # Python 3.12 starts no threads while it exits.
+        # Python starts no threads while it exits.
         call()
     return future
 
