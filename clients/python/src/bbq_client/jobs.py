@@ -216,9 +216,8 @@ async def _poll(stub: QueueStub, queue: str, id: str, wait: float, version: int 
     """Waits up to `wait` seconds for the message to finish, or to differ from a `version` other than 0."""
     wait = min(max(wait, 0), POLL_MAX)
     request = proto.GetMessageRequest(queue=queue, id=id, wait=duration(wait), version=version)
-    response: proto.GetMessageResponse
     try:
-        response = await stub.call(request, wait + stub.timeout)
+        response: proto.GetMessageResponse = await stub.call(request, wait + stub.timeout)
     except DeadlineExceeded:
         if not wait:
             raise
