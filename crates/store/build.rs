@@ -6,6 +6,7 @@ fn main() -> Result<(), env::VarError> {
     println!("cargo:rerun-if-changed=fsync.c");
     if env::var("CARGO_CFG_TARGET_OS")? == "linux" {
         cc::Build::new()
+            .std("gnu23")
             .file("fsync.c")
             .define("_GNU_SOURCE", None)
             .cargo_metadata(false)

@@ -190,7 +190,7 @@ impl service::ClusterControl for ClusterAdmin {
                     disk_stalled: peer
                         .is_some_and(|node| node.report.disk_health == bbq_raft::DiskHealth::Stalled),
                     catching_up: peer.is_some_and(|node| node.is_catching_up),
-                    version: peer.map(|node| node.report.version.to_string()).unwrap_or_default(),
+                    version: peer.map_or_default(|node| node.report.version.to_string()),
                     clock_offset: peer.and_then(|node| node.clock_offset_ms).map(signed_duration),
                     max_cluster_version: peer.and_then(|node| node.report.offer).map_or(0, |offer| offer.0),
                     memory_low: peer.is_some_and(|node| node.report.memory_low),
@@ -215,7 +215,7 @@ impl service::ClusterControl for ClusterAdmin {
                     .upgrade
                     .rollback_window
                     .map(|left| signed_duration(left.0.cast_signed())),
-                inconsistency: status.inconsistency.map(|found| found.to_string()).unwrap_or_default(),
+                inconsistency: status.inconsistency.map_or_default(|found| found.to_string()),
                 ca_rotation_in_progress: self.0.authority().is_ok_and(|authority| authority.is_rotating()),
             })
         })

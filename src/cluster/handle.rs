@@ -198,7 +198,7 @@ impl Cluster {
     #[must_use]
     pub fn config(&self) -> ClusterConfig {
         let node = self.lock_node();
-        node.as_ref().map(|node| node.config.borrow().clone()).unwrap_or_default()
+        node.as_ref().map_or_default(|node| node.config.borrow().clone())
     }
 
     /// Stops the node and prevents it from being restarted.

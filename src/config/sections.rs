@@ -463,7 +463,7 @@ impl<A: FromStr> TryFrom<String> for Listen<A> {
 
 impl<A: std::fmt::Display> From<Listen<A>> for String {
     fn from(listen: Listen<A>) -> Self {
-        listen.0.map(|address| address.to_string()).unwrap_or_default()
+        listen.0.map_or_default(|address| address.to_string())
     }
 }
 

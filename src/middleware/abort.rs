@@ -113,7 +113,6 @@ pub(super) fn abortable_body<W: Future<Output = ()> + Send + 'static>(
 mod tests {
     use std::convert::Infallible;
 
-    use http_body::Body as _;
     use http_body_util::BodyExt as _;
     use tokio::sync::oneshot;
 

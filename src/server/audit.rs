@@ -95,7 +95,7 @@ impl AuditTrail {
             request.into_iter().chain(result).reduce(|request, result| format!("{request}; {result}"));
         let identity = self.identity.get();
         let peer = self.peer.as_ref();
-        let address = peer.map(PeerInfo::address_text).unwrap_or_default();
+        let address = peer.map_or_default(PeerInfo::address_text);
         let entry = AuditEntry {
             token: identity.map(|identity| identity.name.as_str()),
             token_id: identity.map(|identity| identity.token_id.as_str()).filter(|id| !id.is_empty()),

@@ -125,7 +125,7 @@ fn build_agent(settings: &JwtSettings) -> anyhow::Result<Agent> {
         None => rustls_native_certs::load_native_certs().certs,
     };
     let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .unversioned_rustls_crypto_provider(bbq_http3::crypto_provider())
         .root_certs(roots.iter().map(|root| Certificate::from_der(root).to_owned()).into());
     // A redirect could lead to a URL without TLS.
     let config = Agent::config_builder().tls_config(tls.build()).max_redirects(0);

@@ -147,9 +147,8 @@ pub async fn run(
     tasks.spawn(memory::monitor(pressure.clone()));
     let queue_metrics = Arc::new(Mutex::new(None::<QueueMetrics>));
     let exported_metrics = Arc::clone(&queue_metrics);
-    let per_queue = Arc::new(move || {
-        lock_ignoring_poison(&exported_metrics).as_ref().map(QueueMetrics::text).unwrap_or_default()
-    });
+    let per_queue =
+        Arc::new(move || lock_ignoring_poison(&exported_metrics).as_ref().map_or_default(QueueMetrics::text));
     let metrics_sources = MetricsSources { recorded: metrics, per_queue };
     let operations = start_operations_listener(&config, metrics_sources, &readiness, &mut tasks).await?;
 

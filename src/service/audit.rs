@@ -53,7 +53,7 @@ impl AuditContext {
 
     #[must_use]
     pub fn fields(&self) -> AuditFields {
-        self.lock().map(|fields| fields.clone()).unwrap_or_default()
+        self.lock().map_or_default(|fields| fields.clone())
     }
 
     fn lock(&self) -> Option<MutexGuard<'_, AuditFields>> {

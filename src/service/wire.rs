@@ -120,7 +120,7 @@ pub(super) fn lease_to_proto(view: LeaseView, clock: &ClockView) -> proto::Lease
 
 /// Encodes a page token, which is empty after the last page.
 pub(super) fn page_token(next: Option<Sequence>) -> String {
-    next.map(|sequence| sequence.to_string()).unwrap_or_default()
+    next.map_or_default(|sequence| sequence.to_string())
 }
 
 pub(super) fn timestamp(at: WallTime) -> WireTimestamp {

@@ -362,7 +362,7 @@ fn encode(message: Message) -> Content {
         key: message.ordering_key.parse().ok().map(|key| OrderingKey([0, key])),
         deduplication: message.deduplication_id.parse::<u128>().ok().map(IdHash::from),
         priority: Priority::new(message.priority).unwrap(),
-        delay: message.delay.map(time).unwrap_or_default(),
+        delay: message.delay.map_or_default(time),
         time_to_live: message.time_to_live.map(time),
         fairness_key: None,
         id: message.id.parse::<u128>().ok().map(|id| MessageId {

@@ -158,7 +158,7 @@ impl Client {
         if !self.consumer_name.is_empty() {
             return self.consumer_name.to_string();
         }
-        let program = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
+        let program = std::env::args_os().next().map_or_default(PathBuf::from);
         let program = program.file_name().unwrap_or_default();
         let host = hostname::get().unwrap_or_default();
         default_consumer_name(&program.to_string_lossy(), &host.to_string_lossy(), std::process::id())

@@ -207,7 +207,7 @@ impl Poller {
     /// The status, after the server has waited up to `wait` for the outcome, or for another `version`.
     async fn poll(&mut self, wait: Duration) -> Result<MessageStatus, Error> {
         let now = Instant::now();
-        let pause = self.not_before.map(|at| at.saturating_duration_since(now)).unwrap_or_default().min(wait);
+        let pause = self.not_before.map_or_default(|at| at.saturating_duration_since(now)).min(wait);
         self.rpc.sleep(pause).await;
         let wait = wait.saturating_sub(pause);
         let response = match self.get(wait).await {

@@ -35,7 +35,7 @@ impl LivenessFile {
 
     /// Touches the file every 5 s. Logs the first of a run of failures.
     pub(crate) async fn keep_touching(self) -> Infallible {
-        let Some(path) = self.0 else { return std::future::pending().await };
+        let Some(path) = self.0 else { std::future::pending::<!>().await };
         let mut is_failing = false;
         loop {
             tokio::time::sleep(TOUCH_INTERVAL).await;

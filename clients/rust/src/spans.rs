@@ -101,10 +101,10 @@ impl Span {
 
     /// Ends the span of a single publish, and records the message's sequence number.
     pub(crate) fn end_publish(&self, result: Result<u64, &Error>) {
-        if let Ok(sequence) = result {
-            if self.0.span().is_recording() {
-                self.0.span().set_attribute(message_id_attribute(sequence));
-            }
+        if let Ok(sequence) = result
+            && self.0.span().is_recording()
+        {
+            self.0.span().set_attribute(message_id_attribute(sequence));
         }
         self.end(&result.map_err(Error::clone));
     }

@@ -403,7 +403,7 @@ pub fn maybe_applied(status: &Status) -> Status {
 #[must_use]
 pub fn publish_error(status: &Status) -> crate::proto::PublishError {
     let info = status.get_details_error_info();
-    let (reason, metadata) = info.map(|info| (info.reason, info.metadata)).unwrap_or_default();
+    let (reason, metadata) = info.map_or_default(|info| (info.reason, info.metadata));
     crate::proto::PublishError {
         code: status.code().into(),
         message: status.message().to_owned(),

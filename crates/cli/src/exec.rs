@@ -120,8 +120,7 @@ async fn run_for_delivery(command: &str, stdout: StdoutUse, delivery: &Delivery)
     variables.push(("BBQ_MESSAGE_ID".to_owned(), delivery.message().id.clone()));
     variables.push(("BBQ_SEQUENCE".to_owned(), delivery.sequence().to_string()));
     variables.push(("BBQ_ATTEMPT".to_owned(), delivery.attempt().to_string()));
-    variables
-        .push(("BBQ_PUBLISHED_AT".to_owned(), delivery.published_at().map(format_time).unwrap_or_default()));
+    variables.push(("BBQ_PUBLISHED_AT".to_owned(), delivery.published_at().map_or_default(format_time)));
     variables.push(("BBQ_ORDERING_KEY".to_owned(), delivery.message().ordering_key.clone()));
     variables.push(("BBQ_FAIRNESS_KEY".to_owned(), delivery.message().fairness_key.clone()));
     variables.push(("BBQ_PRIORITY".to_owned(), delivery.message().priority.to_string()));

@@ -188,7 +188,7 @@ fn table_cells(group: &proto::FailureGroup) -> [String; 6] {
         group.retrying.to_string(),
         group.dead.to_string(),
         last_failure.and_then(|failure| format_timestamp(failure.failed_at)).unwrap_or_default(),
-        group.examples.first().map(|example| example.kind.clone()).unwrap_or_default(),
+        group.examples.first().map_or_default(|example| example.kind.clone()),
         group.summary.clone(),
     ]
 }

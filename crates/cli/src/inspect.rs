@@ -196,9 +196,9 @@ fn peeked_row(peeked: &proto::PeekedMessage) -> ([String; 13], Value) {
         ready_at.unwrap_or_default(),
         preview(record::message_key(&message).as_bytes()),
         if message.priority == 0 { String::new() } else { message.priority.to_string() },
-        dead_letter.map(|dead_letter| dead_letter.source_queue.clone()).unwrap_or_default(),
-        message.attributes.get("bbq-dead-letter-reason").map(|reason| summary(reason)).unwrap_or_default(),
-        peeked.last_failure.as_ref().map(failure_text).unwrap_or_default(),
+        dead_letter.map_or_default(|dead_letter| dead_letter.source_queue.clone()),
+        message.attributes.get("bbq-dead-letter-reason").map_or_default(|reason| summary(reason)),
+        peeked.last_failure.as_ref().map_or_default(failure_text),
         preview(&message.body),
     ];
     (cells, json.into())

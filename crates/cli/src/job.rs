@@ -276,7 +276,7 @@ fn change_text(status: &MessageStatus) -> String {
         JobState::Retrying | JobState::Dead => summary(&status.last_error),
         _ => String::new(),
     };
-    let until = format_timestamp(status.ready_at).map(|at| format!(", ready at {at}")).unwrap_or_default();
+    let until = format_timestamp(status.ready_at).map_or_default(|at| format!(", ready at {at}"));
     let separator = if detail.is_empty() { "" } else { ": " };
     escape(&format!("{}{until}{separator}{detail}", state_text(status)))
 }

@@ -208,7 +208,7 @@ impl Publish {
 
     /// The queue's name. clap requires it unless `--topic` is given.
     fn queue_name(&self) -> String {
-        self.queue.as_ref().map(|queue| queue.to_string_lossy().into_owned()).unwrap_or_default()
+        self.queue.as_ref().map_or_default(|queue| queue.to_string_lossy().into_owned())
     }
 
     fn take_bodies(&mut self) -> Vec<Bytes> {

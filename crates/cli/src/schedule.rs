@@ -223,7 +223,7 @@ impl SpecArgs {
             MissedFlag::FireOnce => MissedPolicy::FireOnce,
             MissedFlag::Skip => MissedPolicy::Skip,
         });
-        let message = base.message.map(Message::from).unwrap_or_default();
+        let message = base.message.map_or_default(Message::from);
         let (id, replace) = match self.skip_unfinished {
             Some(true) => (format!("schedule:{name}"), false),
             Some(false) if !message.replace => (String::new(), false),

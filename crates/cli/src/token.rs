@@ -74,8 +74,7 @@ impl TokenCall {
         with_client(global, async |client| match self {
             Self::Create(CreateTokenArgs { name, mut grants, ttl, certificate: None, sqs, namespace }) => {
                 if grants.is_empty() {
-                    let queue_pattern =
-                        namespace.as_ref().map(|name| format!("{name}/*")).unwrap_or_default();
+                    let queue_pattern = namespace.as_ref().map_or_default(|name| format!("{name}/*"));
                     grants.push(proto::Grant { permission: proto::Permission::Manage.into(), queue_pattern });
                 }
                 let request = proto::CreateTokenRequest {
@@ -151,9 +150,8 @@ fn print_secret(output: &mut Output, token: &proto::Token, access_key_id: &str, 
         json.insert("secret".to_owned(), secret.into());
         secret.to_owned()
     };
-    let expiry = format_timestamp(token.expires_at)
-        .map(|expiry| format!(", valid until {expiry}"))
-        .unwrap_or_default();
+    let expiry =
+        format_timestamp(token.expires_at).map_or_default(|expiry| format!(", valid until {expiry}"));
     print_stderr(format_args!("token {}{expiry}; save this secret, it is shown only once:", token.id));
     files::restrict_new_stdout();
     output.print_result(text, &json.into())

@@ -213,7 +213,7 @@ fn table_cells(
             .map(|rate| format!("{rate:.0}"));
     let size = HumanBytes(stats.bytes).to_string();
     // Whole seconds are enough at the default interval.
-    let oldest = age.map(|age| format_duration(Duration::from_secs(age.as_secs()))).unwrap_or_default();
+    let oldest = age.map_or_default(|age| format_duration(Duration::from_secs(age.as_secs())));
     let name = report.queue.clone();
     let state = queue_state(&stats, is_paused);
     [

@@ -64,7 +64,7 @@ fn add_queue_facts(queue: &Queue, facts: &mut Facts) {
     let record = queue.record();
     facts.add_number(record.id.0.into());
     facts.add_bytes(record.name.as_str().as_bytes());
-    facts.add_bytes(&postcard::to_allocvec(&record.settings).expect("settings can be encoded"));
+    facts.add_bytes(&postcard::to_vec(&record.settings).expect("settings can be encoded"));
     facts.add_bytes(&record.labels.to_row().unwrap_or_default());
     facts.add_number(record.next_sequence.0);
     let Depth { ready, scheduled, retrying, leased, blocked, dead, bytes } = queue.depth();

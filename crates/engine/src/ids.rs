@@ -172,7 +172,7 @@ impl Engine {
             let mut record = IdRecord::new(hash, holder);
             if is_message_id {
                 (record.text, record.kind) = content.id_and_kind();
-                record.publisher = envelope.id.map(|id| id.publisher).unwrap_or_default();
+                record.publisher = envelope.id.map_or_default(|id| id.publisher);
                 record.published_at = envelope.first_published_at.unwrap_or(holder.stored_at);
             }
             effects.changes.push(Change::Ids { queue: id, change: IdChange::Added(kind, Box::new(record)) });

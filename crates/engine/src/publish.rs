@@ -311,7 +311,7 @@ impl Engine {
         let holder_at = |index: u32| {
             let content = messages[index as usize].clone();
             let listed = sub_queues.binary_search_by_key(&index, |&(index, _)| index);
-            let sub_queue = listed.map(|at| sub_queues[at].1).unwrap_or_default();
+            let sub_queue = listed.map_or_default(|at| sub_queues[at].1);
             (IdHolder::new(first.plus(index.into()), &content, sub_queue, now), content)
         };
         let holders: Vec<_> = with_ids.into_iter().map(holder_at).collect();

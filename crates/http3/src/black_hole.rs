@@ -85,10 +85,10 @@ impl Controller for BlackHoleCubic {
     fn on_mtu_update(&mut self, new_mtu: u16) {
         // The MTU also changes when a probe succeeds, but then it grows.
         self.is_just_found = new_mtu < self.mtu;
-        if let Some(suspicion) = self.suspicion.take() {
-            if self.is_just_found {
-                self.cubic = suspicion.cubic_before;
-            }
+        if let Some(suspicion) = self.suspicion.take()
+            && self.is_just_found
+        {
+            self.cubic = suspicion.cubic_before;
         }
         self.mtu = new_mtu;
         self.cubic.on_mtu_update(new_mtu);

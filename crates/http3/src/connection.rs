@@ -1,7 +1,4 @@
 //! The QUIC connection as the `h3` crate sees it: `h3-quinn`, with guarded input and with [`RequestStream`]s.
-//!
-//! Invariant: `stop_sending` and `recv_id` of h3-quinn 0.0.10 are never called during a pending read, where
-//! they panic.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -43,16 +40,14 @@ impl quic::Connection<Bytes> for Connection {
     ) -> Poll<Result<GuardedRecvStream, ConnectionErrorIncoming>> {
         let inner = ready!(quic::Connection::<Bytes>::poll_accept_recv(&mut self.inner, cx))?;
         Poll::Ready(Ok(GuardedRecvStream {
-            id: inner.recv_id(),
             inner,
-            is_read_pending: false,
             connection: self.opener.connection.clone(),
             guard: FrameGuard::for_control(),
         }))
     }
 
-    /// Never ready: the server hands its streams to h3's `create_resolver`. Of those that h3 0.0.8 accepts
-    /// itself, it remembers forever each one that ends before its headers.
+    /// Never ready: the server hands its streams to h3's `create_resolver`, because it decides for each
+    /// whether to admit it, and keeps its [`SendHandle`](crate::SendHandle).
     fn poll_accept_bidi(
         &mut self,
         _: &mut Context<'_>,
@@ -137,10 +132,6 @@ impl quic::OpenStreams<Bytes> for Opener {
 /// A unidirectional stream of the peer, whose bytes are checked before h3 buffers them.
 pub struct GuardedRecvStream {
     inner: h3_quinn::RecvStream,
-    id: StreamId,
-    /// Whether the last read returned `Pending`. If so, the quinn stream is inside h3-quinn's read future,
-    /// and h3-quinn's other methods cannot access it.
-    is_read_pending: bool,
     connection: quinn::Connection,
     guard: FrameGuard,
 }
@@ -150,10 +141,9 @@ impl quic::RecvStream for GuardedRecvStream {
 
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamErrorIncoming>> {
         let polled = self.guard.poll_next(|| self.inner.poll_data(cx));
-        self.is_read_pending = polled.is_pending();
         let Poll::Ready(Err(error)) = &polled else { return polled };
         if let Some(failure) = StreamFailure::within(error) {
-            close(&self.connection, failure.code(), b"a control frame is too long or malformed");
+            close(&self.connection, failure.code(), b"a control frame is too long");
             let connection_error =
                 ConnectionErrorIncoming::Undefined(Arc::new(quinn::ConnectionError::LocallyClosed));
             return Poll::Ready(Err(StreamErrorIncoming::ConnectionErrorIncoming { connection_error }));
@@ -161,16 +151,12 @@ impl quic::RecvStream for GuardedRecvStream {
         polled
     }
 
-    /// Does nothing during a pending read. quinn then stops the stream when it is dropped, with code 0,
-    /// which the peer must treat as H3_NO_ERROR (RFC 9114 §8).
     fn stop_sending(&mut self, code: u64) {
-        if !self.is_read_pending {
-            self.inner.stop_sending(code);
-        }
+        self.inner.stop_sending(code);
     }
 
     fn recv_id(&self) -> StreamId {
-        self.id
+        self.inner.recv_id()
     }
 }
 

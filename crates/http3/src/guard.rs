@@ -1,4 +1,4 @@
-//! Keeps from h3 the frames that it mishandles (RFC 9114 §7.1). Each rule names the version of h3 that needs it.
+//! Keeps from h3 the frames that it mishandles (RFC 9114 §7.1). Each rule says what h3 0.0.9 would do without it.
 //!
 //! The guard follows only the types and lengths of frames. Their order and their content are left to h3.
 //!
@@ -10,15 +10,12 @@ use std::mem::take;
 use std::task::{Poll, ready};
 
 use bytes::Bytes;
-use h3::error::Code;
 use h3::proto::varint::VarInt;
 use h3::quic::StreamErrorIncoming;
 
 use crate::failure::StreamFailure;
 
 const DATA: u64 = 0x00;
-/// CANCEL_PUSH, PUSH_PROMISE, GOAWAY and MAX_PUSH_ID, whose payloads begin with an id.
-const FRAMES_WITH_ID: [u64; 4] = [0x03, 0x05, 0x07, 0x0d];
 /// The type of the control stream (RFC 9114 §6.2.1).
 const CONTROL_STREAM: u64 = 0;
 /// The longest control frame, in bytes. A SETTINGS frame with dozens of entries is far shorter.
@@ -94,8 +91,6 @@ impl FrameGuard {
                 };
                 self.input = chunk;
             }
-            // h3 0.0.8 reads a chunk for each frame header and each piece of data that it returns. If a chunk
-            // could hold several frames, h3's buffer would grow faster than it is drained, past flow control.
             if let Some(piece) = self.step()? {
                 return Poll::Ready(Ok(Some(piece)));
             }
@@ -121,11 +116,11 @@ impl FrameGuard {
                 if frame_type == DATA {
                     return Ok(Some(part));
                 }
-                // h3 0.0.8 keeps the chunks of an incomplete frame, and each would pin a whole packet buffer.
+                // h3 keeps the chunks of an incomplete frame, and each would pin a whole packet buffer.
                 if is_known(frame_type) {
                     self.withheld.extend_from_slice(&part);
                 }
-                self.release_if_complete(frame_type)
+                Ok(self.release_if_complete(frame_type))
             }
         }
     }
@@ -133,7 +128,7 @@ impl FrameGuard {
     fn begin_frame(&mut self, frame_type: u64, length: u64) -> Result<Option<Bytes>, StreamFailure> {
         self.expect_payload(frame_type, length);
         if frame_type == DATA {
-            // h3 0.0.8 takes an empty DATA frame for the end of the body. As the first frame, it rejects it.
+            // h3 takes an empty DATA frame for the end of the body. As the first frame, it rejects it.
             let header = take(&mut self.withheld);
             return Ok((length > 0 || self.leading_bytes.is_some()).then(|| header.into()));
         }
@@ -143,32 +138,27 @@ impl FrameGuard {
         } else if let Some(sum) = &mut self.leading_bytes {
             *sum += frame_bytes;
         }
-        // h3 0.0.8 buffers any other frame whole, whatever its length.
+        // h3 buffers up to 1 MiB of headers for each stream, and closes the connection for more.
         if length.max(self.leading_bytes.unwrap_or(0)) > self.limit {
             return Err(StreamFailure::TooLarge(self.limit));
         }
         if is_known(frame_type) && self.reserve.as_mut().is_some_and(|reserve| !reserve(length)) {
             return Err(StreamFailure::NoMemory);
         }
-        self.release_if_complete(frame_type)
+        Ok(self.release_if_complete(frame_type))
     }
 
-    fn release_if_complete(&mut self, frame_type: u64) -> Result<Option<Bytes>, StreamFailure> {
+    fn release_if_complete(&mut self, frame_type: u64) -> Option<Bytes> {
         if self.state != State::FrameHeader {
-            return Ok(None);
+            return None;
         }
         let frame = take(&mut self.withheld);
-        // h3 0.0.8 waits forever for the rest of a short id, and reads the bytes after an id as the next frame,
-        // which would hide that frame from the guard. This also refuses PUSH_PROMISE; we never enable push.
-        if FRAMES_WITH_ID.contains(&frame_type) && integers::<3>(&frame).is_none() {
-            return Err(StreamFailure::Protocol(Code::H3_FRAME_ERROR));
-        }
-        // Unknown frames must be ignored, but h3 0.0.8 reads type 0x41 as the start of WebTransport data.
-        Ok(is_known(frame_type).then(|| frame.into()))
+        // Unknown frames must be ignored, but h3 reads type 0x41 as the start of WebTransport data.
+        is_known(frame_type).then(|| frame.into())
     }
 
-    /// h3 0.0.8 can take a truncated DATA frame for a complete body, and then panics. For other truncated frames
-    /// and for an empty response it closes the connection, which would end all other calls and their leases.
+    /// For a truncated frame or an empty response, h3 closes the connection, which would end all other calls and
+    /// their leases.
     fn check_end(&self) -> Result<(), StreamFailure> {
         let is_between_frames = self.state == State::FrameHeader && self.withheld.is_empty();
         let is_complete = is_between_frames && self.leading_bytes.is_none();

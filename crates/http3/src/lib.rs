@@ -23,3 +23,13 @@ pub use connection::{Connection, Opener};
 pub use failure::StreamFailure;
 pub use guard::FrameGuard;
 pub use stream::{RecvHalf, RequestStream, SendHalf, SendHandle};
+
+/// The cryptography of all TLS connections, over QUIC and TCP. It is independent of the process's default provider.
+#[must_use]
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but aws-lc-rs is a large build of C code"
+)]
+pub fn crypto_provider() -> std::sync::Arc<quinn::rustls::crypto::CryptoProvider> {
+    quinn::rustls::crypto::ring::default_provider().into()
+}

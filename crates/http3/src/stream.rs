@@ -1,6 +1,6 @@
 //! A request stream of quinn, in the form that h3 reads and writes.
 //!
-//! h3-quinn 0.0.10 keeps quinn's streams private, so its user sees STOP_SENDING only at the next write
+//! h3-quinn 0.0.12 keeps quinn's streams private, so its user sees STOP_SENDING only at the next write
 //! (hyperium/h3 issue 350). An idle Subscribe would then keep its leases. [`SendHandle`] closes that gap.
 //!
 //! Invariant: a half that is dropped before its end is reset or stopped with an HTTP/3 code.
@@ -132,7 +132,7 @@ impl quic::SendStream<Bytes> for SendHalf {
             ready!(pin!(state.stream.write_chunks(std::slice::from_mut(&mut self.unsent))).poll(cx))
                 .map_err(StreamFailure::from)?;
             if self.unsent.is_empty() {
-                self.unsent = self.frame.as_deref_mut().map(next_write).unwrap_or_default();
+                self.unsent = self.frame.as_deref_mut().map_or_default(next_write);
             }
         }
         self.frame = None;

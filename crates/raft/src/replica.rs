@@ -132,10 +132,8 @@ impl Replica {
         events: &mut UnboundedReceiver<StoreEvent>,
         hash_log_path: Option<&Path>,
     ) -> Result<(Self, u64), RecoveryError> {
-        let hash_log_error = |error| RecoveryError::Hashes {
-            path: hash_log_path.map(Path::to_owned).unwrap_or_default(),
-            error,
-        };
+        let hash_log_error =
+            |error| RecoveryError::Hashes { path: hash_log_path.map_or_default(Path::to_owned), error };
         let engine = restore_engine(snapshot);
         let hash_log = hash_log_path.map(HashLog::open).transpose().map_err(hash_log_error)?;
         let last_entry_time = engine.record().now;

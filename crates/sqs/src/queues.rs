@@ -251,7 +251,7 @@ impl Call {
     ) -> Result<Vec<Name>, Error> {
         let mut request = proto::ListQueuesRequest {
             page_size: PAGE_SIZE_MAX,
-            page_token: after.as_ref().map(Name::full).unwrap_or_default(),
+            page_token: after.as_ref().map_or_default(Name::full),
             prefix: format!("{}{prefix}", self.prefix),
         };
         let is_in_namespace =

@@ -448,7 +448,7 @@ impl Store {
 
     /// The cost of both memtables.
     fn usage(&self) -> Usage {
-        self.active.usage() + self.frozen_memtable().map(Memtable::usage).unwrap_or_default()
+        self.active.usage() + self.frozen_memtable().map_or_default(Memtable::usage)
     }
 
     /// The bytes that count towards the limit for leases. The last publish that was admitted can exceed the

@@ -64,7 +64,7 @@ impl LineQueue {
             Priority::High => QUEUE_BYTES_MAX,
         };
         let reserve = |queued: usize| Some(queued + line.len()).filter(|&total| total <= limit);
-        self.queued_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve).is_ok()
+        self.queued_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, reserve).is_ok()
             && self.sender.send(Input::Line(line.into())).is_ok()
     }
 }

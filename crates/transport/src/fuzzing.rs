@@ -67,12 +67,12 @@ fn read_body(input: GuardedInput, may_have_data: impl Fn(usize) -> bool) -> (Vec
         assert!(is_rejected || !frames.stream.has_remaining(), "h3 has buffered input");
         let end = match frame {
             Ok(None) => return (body, true),
-            Ok(Some(Frame::Data(length))) if may_have_data(index) => body.len().saturating_add(length.0),
+            Ok(Some(Frame::Data(length))) if may_have_data(index) => body.len() as u64 + length.0,
             Ok(Some(Frame::Data(_))) | Err(_) => break,
             Ok(Some(_)) => continue,
         };
-        assert!(body.len() < end, "h3 takes an empty DATA frame for the end");
-        while body.len() < end {
+        assert!((body.len() as u64) < end, "h3 takes an empty DATA frame for the end");
+        while (body.len() as u64) < end {
             let Ok(data) = complete(|cx| frames.poll_data(cx)) else { return (body, false) };
             body.extend_from_slice(data.expect("a truncated frame looks complete").chunk());
             assert!(!frames.stream.has_remaining(), "h3 has buffered data");

@@ -476,7 +476,7 @@ mod tests {
 
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(&generated.ca).unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = bbq_http3::crypto_provider();
         let client =
             rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let client = client.unwrap().with_root_certificates(roots).with_no_client_auth();

@@ -122,10 +122,9 @@ pub fn set_origin_header<B>(request: &mut Request<B>) {
         return;
     };
     let transport = HeaderValue::from_static(peer.client_transport().as_str());
-    let address = address.map(|address| address.to_string()).unwrap_or_default();
-    let remaining =
-        expires_at.map(|expiry| (expiry - Instant::now()).as_millis().to_string()).unwrap_or_default();
-    let names = certificate.as_ref().map(|names| format!(";{names}")).unwrap_or_default();
+    let address = address.map_or_default(|address| address.to_string());
+    let remaining = expires_at.map_or_default(|expiry| (expiry - Instant::now()).as_millis().to_string());
+    let names = certificate.as_ref().map_or_default(|names| format!(";{names}"));
     if let Ok(value) = HeaderValue::try_from(format!("{address};{remaining}{names}")) {
         request.headers_mut().insert(ORIGIN_HEADER, value);
         request.headers_mut().insert(TRANSPORT_HEADER, transport);
@@ -202,7 +201,7 @@ mod tests {
     fn resolved_names(mut request: Request<()>, proxy: &str) -> String {
         resolve(&mut request, &[proxy.to_owned().try_into().unwrap()]);
         let peer = request.extensions().get::<PeerInfo>().unwrap();
-        peer.certificate.as_ref().map(ToString::to_string).unwrap_or_default()
+        peer.certificate.as_ref().map_or_default(ToString::to_string)
     }
 
     #[test]

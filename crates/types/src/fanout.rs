@@ -11,7 +11,7 @@ use crate::id::{QueueId, Sequence};
 use crate::message::Content;
 
 /// A list that stores a single item inline, without allocating.
-pub type SmallList<T> = SmallVec<[T; 1]>;
+pub type SmallList<T> = SmallVec<T, 1>;
 
 /// A range of a publication's messages that goes to one queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -85,7 +85,7 @@ impl Labels {
     #[must_use]
     pub fn to_row(&self) -> Option<Bytes> {
         let labels = self.0.as_deref()?;
-        Some(postcard::to_allocvec(labels).expect("a map of strings can be encoded").into())
+        Some(postcard::to_vec(labels).expect("a map of strings can be encoded").into())
     }
 
     /// The inverse of [`Self::to_row`]. `None` if the row is malformed or exceeds a limit.

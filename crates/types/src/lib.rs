@@ -71,7 +71,6 @@ pub use message::{
 };
 pub use message_id::{IdClaim, IdHash, IdKey, IdKind, MessageId, PublisherId};
 pub use name::{NameError, QueueName, ScheduleName};
-pub use numbered::Append;
 pub use opaque_row::{InvalidRow, RowChange, RowKey, RowKind, RowTable};
 pub use page::{
     EntrySet, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageEntry, PageId, PageIn, PageKind, PageRecord, PageSummary,

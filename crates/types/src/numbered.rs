@@ -11,9 +11,13 @@
 //!
 //! Invariant: while a new field is zero, a record has the same bytes as before the field existed.
 
+use std::convert::Infallible;
+
 use postcard::de_flavors::Slice;
-use postcard::ser_flavors::Flavor;
-use postcard::{Deserializer, Error, Serializer};
+use postcard::{DecodeError, Deserializer, DeserializerError, Serializer, SerializerError, UnexpectedEnd};
+
+type WriteResult = Result<(), SerializerError<Infallible, Infallible>>;
+type ReadResult<T> = Result<T, DeserializerError<UnexpectedEnd, Infallible>>;
 
 /// The encoding of `None`, `false`, 0, an empty string, list or record, and a first variant without fields.
 const ZERO: &[u8] = &[0];
@@ -82,30 +86,6 @@ fn key(number: usize) -> usize {
     (number << 3) | 2
 }
 
-/// Lets postcard write to the end of an existing buffer.
-#[derive(Debug)]
-pub struct Append<'a>(pub &'a mut Vec<u8>);
-
-impl Flavor for Append<'_> {
-    type Output = ();
-
-    #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
-    }
-
-    #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
-}
-
 /// Encodes all fields of a record into one buffer.
 pub(crate) struct RecordWriter {
     bytes: Vec<u8>,
@@ -120,10 +100,10 @@ impl RecordWriter {
     pub(crate) fn field(
         &mut self,
         number: usize,
-        encode: impl FnOnce(&mut Serializer<Append<'_>>) -> postcard::Result<()>,
-    ) -> postcard::Result<()> {
+        encode: impl FnOnce(&mut Serializer<&mut Vec<u8>>) -> WriteResult,
+    ) -> WriteResult {
         let start = self.bytes.len();
-        encode(&mut Serializer { output: Append(&mut self.bytes) })?;
+        encode(&mut Serializer::from_flavor(&mut self.bytes))?;
         let bytes = &mut self.bytes;
         if bytes[start..] == *ZERO {
             bytes.truncate(start);
@@ -132,7 +112,7 @@ impl RecordWriter {
         // The length is known only now, so the header is appended and then rotated in front of the value.
         let length = bytes.len() - start;
         for varint in [key(number), length] {
-            prost::encode_length_delimiter(varint, bytes).map_err(|_| Error::SerializeBufferFull)?;
+            prost::encode_length_delimiter(varint, bytes).expect("a Vec has room for a varint");
         }
         bytes[start..].rotate_left(length);
         Ok(())
@@ -157,39 +137,39 @@ impl<'de> RecordReader<'de> {
     pub(crate) fn field<T>(
         &mut self,
         number: usize,
-        decode: impl FnOnce(&mut Deserializer<'de, Slice<'de>>) -> postcard::Result<T>,
-    ) -> postcard::Result<T> {
+        decode: impl FnOnce(&mut Deserializer<'de, Slice<'de>>) -> ReadResult<T>,
+    ) -> ReadResult<T> {
         let mut input = Deserializer::from_bytes(self.take_value(number)?);
         let value = decode(&mut input)?;
-        if input.finalize()?.is_empty() { Ok(value) } else { Err(Error::DeserializeBadEncoding) }
+        if input.finalize()?.is_empty() { Ok(value) } else { Err(DeserializerError::TrailingBytes) }
     }
 
     /// Consumes the next field if it has this `number`. Otherwise the field is absent, and its value is zero.
-    fn take_value(&mut self, number: usize) -> postcard::Result<&'de [u8]> {
+    fn take_value(&mut self, number: usize) -> ReadResult<&'de [u8]> {
         let mut input = self.remaining;
         if input.is_empty() || read_varint(&mut input)? != key(number) {
             return Ok(ZERO);
         }
         let length = read_varint(&mut input)?;
-        let (value, rest) = input.split_at_checked(length).ok_or(Error::DeserializeUnexpectedEnd)?;
+        let (value, rest) = input.split_at_checked(length).ok_or(DecodeError::Pop(UnexpectedEnd))?;
         self.remaining = rest;
         Ok(value)
     }
 
     /// Fails if a field is left, whose number is then unknown, repeated or out of order. Skipping it, as protobuf
     /// does, would let replicas diverge silently.
-    pub(crate) fn finish(self) -> postcard::Result<()> {
-        if self.remaining.is_empty() { Ok(()) } else { Err(Error::DeserializeBadEncoding) }
+    pub(crate) fn finish(self) -> ReadResult<()> {
+        if self.remaining.is_empty() { Ok(()) } else { Err(DeserializerError::TrailingBytes) }
     }
 }
 
-fn read_varint(input: &mut &[u8]) -> postcard::Result<usize> {
-    prost::decode_length_delimiter(input).map_err(|_| Error::DeserializeBadVarint)
+fn read_varint(input: &mut &[u8]) -> ReadResult<usize> {
+    prost::decode_length_delimiter(input).map_err(|_| DecodeError::BadVarint.into())
 }
 
 #[cfg(test)]
 mod tests {
-    use postcard::{from_bytes, to_allocvec};
+    use postcard::{from_bytes, to_vec};
     use prost::Message as _;
 
     #[derive(Debug, PartialEq)]
@@ -209,17 +189,17 @@ mod tests {
 
     #[test]
     fn an_added_field_changes_no_bytes_while_it_is_zero() {
-        let old_bytes = to_allocvec(&Old { count: 300, name: "a".into() }).unwrap();
+        let old_bytes = to_vec(&Old { count: 300, name: "a".into() }).unwrap();
         assert_eq!(old_bytes, [8, 0x0a, 2, 0xac, 2, 0x12, 2, 1, b'a']);
         let new = New { count: 300, name: "a".into(), limit: None };
-        assert_eq!(to_allocvec(&new).unwrap(), old_bytes);
+        assert_eq!(to_vec(&new).unwrap(), old_bytes);
         assert_eq!(from_bytes::<New>(&old_bytes).unwrap(), new);
     }
 
     #[test]
     fn an_older_reader_rejects_an_added_field_that_is_set() {
         let new = New { count: 0, name: String::new(), limit: Some(0) };
-        let bytes = to_allocvec(&new).unwrap();
+        let bytes = to_vec(&new).unwrap();
         assert_eq!(bytes, [5, 0x82, 1, 2, 1, 0]);
         assert_eq!(from_bytes::<New>(&bytes).unwrap(), new);
         assert!(from_bytes::<Old>(&bytes).is_err());
@@ -238,7 +218,7 @@ mod tests {
             ("bytes after the value", &[0x0a, 2, 7, 7]),
         ];
         for (fault, fields) in cases {
-            assert!(from_bytes::<Old>(&to_allocvec(fields).unwrap()).is_err(), "{fault}");
+            assert!(from_bytes::<Old>(&to_vec(fields).unwrap()).is_err(), "{fault}");
         }
     }
 
@@ -250,9 +230,9 @@ mod tests {
             name: Vec<u8>,
         }
         let record = Old { count: 1, name: "a".repeat(300) };
-        let bytes = to_allocvec(&record).unwrap();
+        let bytes = to_vec(&record).unwrap();
         let fields = Fields::decode_length_delimited(bytes.as_slice()).unwrap();
-        assert_eq!(fields.name, to_allocvec(&record.name).unwrap());
+        assert_eq!(fields.name, to_vec(&record.name).unwrap());
         assert_eq!(from_bytes::<Old>(&bytes).unwrap(), record);
     }
 }

@@ -141,7 +141,6 @@ fn connect_code(code: Code) -> (&'static str, StatusCode) {
 #[cfg(test)]
 mod tests {
     use bbq_api::proto;
-    use prost::Message as _;
 
     use super::super::schema::Schema;
     use super::*;

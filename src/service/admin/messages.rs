@@ -96,7 +96,7 @@ impl Services {
         let mut groups: Vec<_> = groups.into_iter().map(named).collect();
         groups.sort_by_cached_key(|group| (Reverse(group.retrying + group.dead), group.summary.clone()));
         caller.audit.set_result(&format!("groups listed: {}", groups.len()));
-        let dead_letter_queue = scan.dead_letter_queue().map(ToString::to_string).unwrap_or_default();
+        let dead_letter_queue = scan.dead_letter_queue().map_or_default(ToString::to_string);
         Ok(proto::ListFailuresResponse { groups, next_page_token: scan.page_token(), dead_letter_queue })
     }
 

@@ -65,8 +65,7 @@ impl Services {
                 };
                 for view in page.items.iter().filter(is_visible) {
                     if queues.len() == page_size || label_bytes >= PAGE_LABEL_BYTES {
-                        let next_page_token =
-                            queues.last().map(|queue| queue.name.clone()).unwrap_or_default();
+                        let next_page_token = queues.last().map_or_default(|queue| queue.name.clone());
                         return Ok(proto::ListQueuesResponse { queues, next_page_token });
                     }
                     label_bytes += view.record.labels.bytes();

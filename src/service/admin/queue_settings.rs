@@ -222,7 +222,7 @@ impl ProtoField for Option<QueueName> {
     }
 
     fn to_proto(&self) -> String {
-        self.as_ref().map(ToString::to_string).unwrap_or_default()
+        self.as_ref().map_or_default(ToString::to_string)
     }
 }
 

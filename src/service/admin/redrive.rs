@@ -58,7 +58,7 @@ impl Services {
         let (queue, selector) = self.authorize_selector(caller, &request.queue, request.selector)?;
         caller.audit.extend_request(&[
             audit::labelled("target", &request.target_queue),
-            limit.map(|max| format!("at most {max}")).unwrap_or_default(),
+            limit.map_or_default(|max| format!("at most {max}")),
         ]);
         let resumed = Cursor::parse(&request.page_token)?;
         let target = match request.target_queue.as_str() {

@@ -148,7 +148,7 @@ impl Services {
                 let schedule = to_proto(&name, schedule);
                 bytes += schedule.encoded_len();
                 if schedules.len() as u64 == u64::from(page_size) || bytes > PAGE_BYTES_MAX {
-                    let next_page_token = schedules.last().map(|last| last.name.clone()).unwrap_or_default();
+                    let next_page_token = schedules.last().map_or_default(|last| last.name.clone());
                     return Ok(proto::ListSchedulesResponse { schedules, next_page_token });
                 }
                 schedules.push(schedule);

@@ -93,7 +93,7 @@ impl Services {
         let mut rest = self.tokens.list().into_iter().filter(|token| token.id >= request.page_token);
         let page_size = usize::try_from(page_size).unwrap_or(1);
         let tokens = rest.by_ref().take(page_size).map(token_to_proto).collect();
-        let next_page_token = rest.next().map(|token| token.id).unwrap_or_default();
+        let next_page_token = rest.next().map_or_default(|token| token.id);
         Ok(proto::ListTokensResponse { tokens, next_page_token })
     }
 }
@@ -182,7 +182,7 @@ fn token_to_proto(token: Token) -> proto::Token {
         grants,
         created_at: Some(token.created_at.into()),
         expires_at: token.expires_at.map(Into::into),
-        certificate_name: token.certificate.map(Into::into).unwrap_or_default(),
+        certificate_name: token.certificate.map_or_default(Into::into),
         last_used_at: token.last_used_at.map(Into::into),
         sqs: token.access_key.map(|key| proto::SqsAccess { namespace: key.namespace }),
     }

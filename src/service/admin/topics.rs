@@ -59,7 +59,7 @@ impl Services {
                 let topic = topic_to_proto(caller, view, self.broker.clock());
                 bytes += topic.encoded_len();
                 if topics.len() == page_size || (bytes > PAGE_BYTES_MAX && !topics.is_empty()) {
-                    let next_page_token = topics.last().map(|topic| topic.name.clone()).unwrap_or_default();
+                    let next_page_token = topics.last().map_or_default(|topic| topic.name.clone());
                     return Ok(proto::ListTopicsResponse { topics, next_page_token });
                 }
                 topics.push(topic);

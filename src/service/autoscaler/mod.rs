@@ -63,7 +63,7 @@ impl Services {
         let credentials = credentials.map_err(|_| status::no_trigger_token())?;
         let identity = authenticator.verify(credentials, &bbq_types::Owner::Token("KEDA".into())).await;
         let identity = identity.map_err(|_| status::no_trigger_token())?;
-        let queue = metadata.get("queue").map(String::as_str).unwrap_or_default();
+        let queue = metadata.get("queue").map_or_default(String::as_str);
         let queue = validate::queue_name(&format!("{METADATA_FIELD}.queue"), queue)?;
         let mut services = self.clone();
         services.authorize_identity(&identity, &VIEW_PERMISSIONS, &queue, IfMissing::Pass)?;

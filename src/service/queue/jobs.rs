@@ -126,7 +126,7 @@ impl Services {
         let dead_letter =
             status.location.take().filter(|(queue, _)| status.is_finished() && is_visible(queue));
         let (dead_letter_queue, dead_letter_sequence) =
-            dead_letter.map(|(queue, sequence)| (queue.to_string(), sequence.0)).unwrap_or_default();
+            dead_letter.map_or_default(|(queue, sequence)| (queue.to_string(), sequence.0));
         proto::GetMessageResponse {
             status: Some(status_to_proto(status, self.broker.clock())),
             dead_letter_queue,
@@ -225,7 +225,7 @@ impl Services {
                 .into_iter()
                 .map(|status| status_to_proto(status, self.broker.clock()))
                 .collect(),
-            next_page_token: page.next.map(|next| format!("{:x}", next.0)).unwrap_or_default(),
+            next_page_token: page.next.map_or_default(|next| format!("{:x}", next.0)),
         })
     }
 }

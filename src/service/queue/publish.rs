@@ -47,7 +47,7 @@ impl Services {
         if !is_independent {
             let submission = Submission { id, parts: [part].into(), ..Submission::default() };
             let result = self.broker.submit(submission).await.map_err(to_status)?.pop();
-            return Ok(result.map(|result| publish_response(caller, result, count)).unwrap_or_default());
+            return Ok(result.map_or_default(|result| publish_response(caller, result, count)));
         }
         let (result, refused) =
             self.broker.publish_independently(id, part, invalid, after_refusal).await.map_err(to_status)?;

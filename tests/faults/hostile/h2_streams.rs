@@ -84,7 +84,7 @@ fn subscriptions(server: &Server, count: usize, session_prefix: Option<&str>) ->
         let request = proto::SubscribeRequest {
             queue: "large".to_owned(),
             max_in_flight: 100,
-            session: session_prefix.map(|prefix| format!("{prefix}-{stream}")).unwrap_or_default(),
+            session: session_prefix.map_or_default(|prefix| format!("{prefix}-{stream}")),
             ..Default::default()
         };
         bytes.extend(frame(HEADERS, END_HEADERS, stream, &block));

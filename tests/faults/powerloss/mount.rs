@@ -10,10 +10,10 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use fuser::{
-    BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
-    Generation, INodeNo, LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, Session, TimeOrNow,
-    WriteFlags,
+    BackgroundSession, Config, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
+    Generation, INodeNo, LockOwner, Mode, MountOption, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
+    SecurityContext, Session, SetAttr, WriteFlags,
 };
 use rand::rngs::StdRng;
 use tokio::sync::watch;
@@ -238,10 +238,6 @@ fn offset(at: u64) -> Result<usize, Errno> {
     usize::try_from(at).map_err(|_| Errno::EFBIG)
 }
 
-fn permissions(mode: u32) -> u16 {
-    u16::try_from(mode & 0o7777).expect("twelve bits")
-}
-
 impl Filesystem for FuseDriver {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let work = |disk: &mut Disk| attributes(disk, disk.lookup(parent.0, name)?);
@@ -257,25 +253,16 @@ impl Filesystem for FuseDriver {
         &self,
         _: &Request,
         inode: INodeNo,
-        mode: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        changes: SetAttr,
         _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
+        _: bool,
         reply: ReplyAttr,
     ) {
         let work = |disk: &mut Disk| {
-            if let Some(mode) = mode {
-                disk.chmod(inode.0, permissions(mode))?;
+            if let Some(mode) = changes.mode {
+                disk.chmod(inode.0, mode.bits())?;
             }
-            if let Some(size) = size {
+            if let Some(size) = changes.size {
                 disk.resize(inode.0, offset(size)?)?;
             }
             attributes(disk, inode.0)
@@ -283,10 +270,20 @@ impl Filesystem for FuseDriver {
         self.0.with(reply, work, |reply, found| reply.attr(&TTL, &found));
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        umask: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let work = |disk: &mut Disk| {
             let kind = Kind::Directory(super::disk::Directory::default());
-            let inode = disk.add(parent.0, name, permissions(mode & !umask), kind)?;
+            let inode = disk.add(parent.0, name, (mode & !umask).bits(), kind)?;
             attributes(disk, inode)
         };
         self.0.with(reply, work, |reply, found| reply.entry(&TTL, &found, Generation(0)));
@@ -297,14 +294,17 @@ impl Filesystem for FuseDriver {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        _: i32,
+        mode: Mode,
+        umask: Mode,
+        _: OpenFlags,
+        _: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let work = |disk: &mut Disk| {
             let kind = Kind::File(File::default());
-            let inode = disk.add(parent.0, name, permissions(mode & !umask), kind)?;
+            let inode = disk.add(parent.0, name, (mode & !umask).bits(), kind)?;
             attributes(disk, inode)
         };
         self.0.with(reply, work, |reply, found| {
@@ -328,6 +328,7 @@ impl Filesystem for FuseDriver {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let work = |disk: &mut Disk| {
@@ -343,7 +344,7 @@ impl Filesystem for FuseDriver {
         self.0.with(reply, work, |reply, ()| reply.ok());
     }
 
-    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         let opened = |reply: ReplyOpen, ()| reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
         self.0.with(reply, |_| Ok(()), opened);
     }
@@ -430,14 +431,14 @@ impl Filesystem for FuseDriver {
         _: FileHandle,
         at: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let work = |disk: &mut Disk| {
             let size = disk.file(inode.0)?.bytes().len();
             let from = offset(at)?;
             let until = offset(at.saturating_add(length))?;
-            match mode {
+            match mode.bits() {
                 0 if until > size => disk.resize(inode.0, until),
                 0 | KEEP_SIZE => Ok(()),
                 PUNCH_HOLE if from < size => {

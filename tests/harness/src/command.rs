@@ -11,14 +11,8 @@ use super::process::Process;
 ///
 /// Cargo builds it only for the tests of the root package. For the others, the `make` targets do.
 pub fn bbq_path() -> PathBuf {
-    if let Some(path) = ["BBQ_BINARY", "CARGO_BIN_EXE_bbq"].into_iter().find_map(std::env::var_os) {
-        return path.into();
-    }
-    // A test's executable is in `PROFILE/deps`, and the server in `PROFILE`.
-    let executable = std::env::current_exe().expect("the path of this test");
-    let path = executable.ancestors().nth(2).expect("a test is in a target directory").join("bbq");
-    assert!(path.is_file(), "{} is missing: build it, or name another with BBQ_BINARY", path.display());
-    path
+    let path = ["BBQ_BINARY", "CARGO_BIN_EXE_bbq"].into_iter().find_map(std::env::var_os);
+    path.expect("Cargo builds no `bbq` for this package: run the test with `make`, or set BBQ_BINARY").into()
 }
 
 /// A command line to run.

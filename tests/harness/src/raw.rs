@@ -92,9 +92,9 @@ impl Raw {
 pub fn expect_status<T>(outcome: Result<T, Status>) -> (Code, String, String, String) {
     let Err(status) = outcome else { panic!("the call succeeded") };
     let details = status.get_error_details();
-    let reason = details.error_info().map(|info| info.reason.clone()).unwrap_or_default();
+    let reason = details.error_info().map_or_default(|info| info.reason.clone());
     let field = details.bad_request().and_then(|bad| bad.field_violations.first());
-    let field = field.map(|violation| violation.field.clone()).unwrap_or_default();
+    let field = field.map_or_default(|violation| violation.field.clone());
     (status.code(), reason, field, status.message().to_owned())
 }
 

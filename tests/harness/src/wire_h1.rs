@@ -23,8 +23,7 @@ impl Http1 {
     pub async fn connect(server: &Server, address: SocketAddr) -> io::Result<Self> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(server.data().join("ca.pem")).unwrap()).unwrap();
-        let builder =
-            rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = rustls::ClientConfig::builder_with_provider(bbq_http3::crypto_provider());
         let config = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
         let connector = TlsConnector::from(Arc::new(config.with_no_client_auth()));
         let tcp = TcpStream::connect(address).await?;

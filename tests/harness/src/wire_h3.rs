@@ -41,7 +41,7 @@ pub fn client_config(profile: &Profile, transport: quinn::TransportConfig) -> qu
     let Some(Pem::File(ca)) = &profile.ca else { panic!("the profile names the authority's file") };
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).expect("the server wrote it")).expect("it is a certificate");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = bbq_http3::crypto_provider();
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring knows TLS 1.3")

@@ -235,7 +235,7 @@ static LINK_PROGRAM: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| {
     let program = directory.join("link");
     let new = directory.join(format!("link-{}", std::process::id()));
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/namespaces/link.c");
-    execute(Command::new("cc").args(["-O2", source, "-o"]).arg(&new))?;
+    execute(Command::new("cc").args(["-std=gnu23", "-O2", source, "-o"]).arg(&new))?;
     std::fs::rename(new, &program).unwrap();
     Ok(program)
 });

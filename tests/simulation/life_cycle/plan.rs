@@ -66,7 +66,7 @@ impl Job {
         let mut body = self.id.to_be_bytes().to_vec();
         body.resize(body.len() + padding, 0);
         let mut message = bbq_client::proto::Message::from(bbq_client::Message::new(body));
-        message.id = envelope.id.map(|id| text_of(id.hash)).unwrap_or_default();
+        message.id = envelope.id.map_or_default(|id| text_of(id.hash));
         Content::new(envelope, &prost::Message::encode_to_vec(&message))
     }
 

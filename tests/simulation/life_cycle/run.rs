@@ -1013,7 +1013,7 @@ impl Run<'_> {
             attributes: vec![PackedAttributes::default(); jobs.len()],
         };
         let acks = ack.iter().map(|ack| (name(ack.queue), vec![Ok(ack.receipt)])).collect();
-        let results = ack.map(Ack::results).unwrap_or_default();
+        let results = ack.map_or_default(Ack::results);
         let result = handle.submit(Submission { id: None, acks, results, parts: [part].into() }).await;
         let result = result.map(|mut parts| parts.pop().expect("there is a result for the part"));
         match (&result, ack) {

@@ -77,7 +77,7 @@ impl Call<'_> {
     async fn over_http_2(&self, server: &Server) -> HeaderMap {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(server.data().join("ca.pem")).unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = bbq_http3::crypto_provider();
         let builder = rustls::ClientConfig::builder_with_provider(provider);
         let builder = builder.with_safe_default_protocol_versions().unwrap();
         let mut config = builder.with_root_certificates(roots).with_no_client_auth();

@@ -94,8 +94,11 @@ impl FakeClock {
         let directory = tempfile::tempdir().unwrap();
         let library = directory.path().join("wall_clock.so");
         let source = bbq_harness::root().join("tests/harness/c/wall_clock.c");
-        let built =
-            Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).output();
+        let built = Command::new("cc")
+            .args(["-std=gnu23", "-shared", "-fPIC", "-O1", "-o"])
+            .arg(&library)
+            .arg(source)
+            .output();
         assert!(built.as_ref().is_ok_and(|output| output.status.success()), "cc failed: {built:?}");
         Self { directory, library }
     }

@@ -115,11 +115,10 @@ fn build_tls_config(
     roots: rustls::RootCertStore,
     identity: Option<(String, String)>,
 ) -> Result<rustls::ClientConfig, Error> {
-    let builder =
-        rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| Error::internal(error.to_string()))?
-            .with_root_certificates(roots);
+    let builder = rustls::ClientConfig::builder_with_provider(bbq_http3::crypto_provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| Error::internal(error.to_string()))?
+        .with_root_certificates(roots);
     Ok(match identity {
         None => builder.with_no_client_auth(),
         Some((chain, key)) => {

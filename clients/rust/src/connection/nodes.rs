@@ -49,7 +49,7 @@ impl Nodes {
         if self.advertised.as_ref() == Some(advertised) {
             return;
         }
-        let first_url = self.all().nth(self.index).map(|target| target.url.clone()).unwrap_or_default();
+        let first_url = self.all().nth(self.index).map_or_default(|target| target.url.clone());
         let addresses = advertised.to_str().unwrap_or_default().split(',').take(LEARNED_MAX).map(str::trim);
         let configured = &self.configured;
         self.learned = addresses

@@ -150,13 +150,12 @@ impl Certificate {
     }
 
     pub fn quic(&self) -> quinn::ServerConfig {
-        let mut tls =
-            rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-                .with_protocol_versions(&[&rustls::version::TLS13])
-                .unwrap()
-                .with_no_client_auth()
-                .with_single_cert(self.chain.clone(), self.key_der.clone_key())
-                .unwrap();
+        let mut tls = rustls::ServerConfig::builder_with_provider(bbq_http3::crypto_provider())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(self.chain.clone(), self.key_der.clone_key())
+            .unwrap();
         tls.alpn_protocols = vec![b"h3".to_vec()];
         quinn::ServerConfig::with_crypto(Arc::new(
             quinn::crypto::rustls::QuicServerConfig::try_from(tls).unwrap(),

@@ -1,12 +1,11 @@
 //! Tests of the client against fake servers that each test controls, over real loopback sockets.
-//! `declaring` starts the real server. Other such tests are in `tests/suite/client.rs` and `tests/interop/clients`.
+//! The tests against the real server are in `tests/suite` (`client.rs`, `declaring.rs`) and `tests/interop/clients`.
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "tests")]
 
 mod batching;
 mod closing;
 mod deadlines;
-mod declaring;
 mod errors;
 mod fake;
 mod http3;

@@ -204,7 +204,7 @@ impl Accounts {
     }
 
     fn account_of(&self, queue: QueueId) -> Account {
-        self.totals.queue(queue).map(|(_, key)| self.totals.account(key)).unwrap_or_default()
+        self.totals.queue(queue).map_or_default(|(_, key)| self.totals.account(key))
     }
 
     /// How many bytes are left of `factor` times the quota of a queue's namespace; `u64::MAX` without one.

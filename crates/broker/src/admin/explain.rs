@@ -195,8 +195,7 @@ impl Explainer<'_> {
 
     /// Explains a message whose priority and key do not matter, or are known to the engine.
     fn sequence(&self, sequence: Sequence) -> Explanation {
-        let priority =
-            self.queue.delivery_state(sequence).map(|it| it.sub_queue.priority()).unwrap_or_default();
+        let priority = self.queue.delivery_state(sequence).map_or_default(|it| it.sub_queue.priority());
         self.message(ExplainTarget { sequence, priority, key: None, fairness_key: None, expires_at: None })
     }
 
@@ -384,7 +383,7 @@ impl Explainer<'_> {
             let text = format!(
                 "A worker holds one message at a time that is suspected of crashing it, and none can take \
                  another now{}.",
-                held.map(|(held, _)| format!(": one holds message {held}")).unwrap_or_default()
+                held.map_or_default(|(held, _)| format!(": one holds message {held}"))
             );
             return Explanation::new(Reason::Busy, text, self.load_advice());
         }
@@ -537,7 +536,7 @@ impl Explainer<'_> {
     fn throttled_workers(&self, next: LeaseOwnerId, until: Timestamp) -> Explanation {
         let name = self.name();
         let consumers = self.state.consumers();
-        let consumer = consumers.describe(next).map(|(consumer, ..)| consumer).unwrap_or_default();
+        let consumer = consumers.describe(next).map_or_default(|(consumer, ..)| consumer);
         let consumer = describe_consumer(&consumer);
         let remaining = self.remaining(until);
         if !consumers.ring(self.queue.record().id).is_some_and(|ring| ring.is_paced(next, self.now)) {

@@ -114,7 +114,7 @@ impl Timetable {
     /// Formats `at` in RFC 3339, with the zone's offset.
     #[must_use]
     pub fn format_local(&self, at: WallTime) -> String {
-        self.zoned(at).map(|at| at.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()).unwrap_or_default()
+        self.zoned(at).map_or_default(|at| at.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string())
     }
 }
 

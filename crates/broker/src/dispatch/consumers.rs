@@ -237,8 +237,7 @@ impl Consumers {
     pub(crate) fn ids_of_queue(&self, queue: QueueId) -> Vec<LeaseOwnerId> {
         self.by_queue
             .get(&queue)
-            .map(|queue_consumers| queue_consumers.ring.consumer_ids().collect())
-            .unwrap_or_default()
+            .map_or_default(|queue_consumers| queue_consumers.ring.consumer_ids().collect())
     }
 
     /// The queues that have consumers, in no particular order.
@@ -300,7 +299,7 @@ impl Consumers {
         match channel {
             DeliveryChannel::Stream(stream) => {
                 for deliveries in self.unsent_batches.split_and_track(id, unsent, deliveries) {
-                    let number = progress.as_mut().map(|it| it.on_response(batch.now)).unwrap_or_default();
+                    let number = progress.as_mut().map_or_default(|it| it.on_response(batch.now));
                     batch.send_after_commit(to_stream(
                         stream.clone(),
                         StreamEvent::DeliveryBatch(deliveries, number),

@@ -531,8 +531,7 @@ impl<'a> MoveBuilder<'a> {
             content = content_for_move(message, claim, self.attributes(message, SHORT_TEXT_BYTES));
         }
         self.quota_free = self.quota_free.saturating_sub(growth(&content));
-        let priority =
-            self.queue.delivery_state(sequence).map(|it| it.sub_queue.priority()).unwrap_or_default();
+        let priority = self.queue.delivery_state(sequence).map_or_default(|it| it.sub_queue.priority());
         MoveEntry {
             sequence,
             size,

@@ -102,7 +102,7 @@ pub(super) fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanou
         }
     }
     // An independent publish may have no messages left.
-    all_fanouts.retain(|fanout: &mut Fanout| fanout.count > 0);
+    all_fanouts.retain(|fanout: &Fanout| fanout.count > 0);
     Ok(all_fanouts)
 }
 
@@ -285,10 +285,9 @@ fn check_sub_queues(publication: &Publication, limit: usize) -> Result<(), Broke
         return Ok(());
     }
     let kind_of = |content: &Content| {
-        content
-            .envelope()
-            .map(|envelope| (envelope.priority, envelope.delay.0 > 0 || envelope.fairness_key.is_some()))
-            .unwrap_or_default()
+        content.envelope().map_or_default(|envelope| {
+            (envelope.priority, envelope.delay.0 > 0 || envelope.fairness_key.is_some())
+        })
     };
     let kinds: Vec<_> = messages.iter().map(kind_of).collect();
     if kinds.iter().all(|kind| *kind == kinds[0]) {

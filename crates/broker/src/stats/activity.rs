@@ -175,7 +175,7 @@ impl DepthTotals {
     fn recount(&mut self, engine: &Engine, id: QueueId, activity: Activity) -> Recount {
         let Activity { published, acked, failed, .. } = activity;
         let queue = engine.queue(id);
-        let depth = queue.map(Queue::depth).unwrap_or_default();
+        let depth = queue.map_or_default(Queue::depth);
         let is_dead_letter_queue = queue.is_some_and(|queue| engine.is_dead_letter_queue(queue));
         let backlog = if is_dead_letter_queue { 0 } else { depth.messages() };
         let new = Counted { depth, backlog, published, acked, failed };

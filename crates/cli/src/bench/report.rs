@@ -103,7 +103,7 @@ impl Usage {
             Some(address) => Some(scrape_metrics(address).await?),
             None => None,
         };
-        let server = target.pid().map(platform::process_usage).unwrap_or_default();
+        let server = target.pid().map_or_default(platform::process_usage);
         Ok(Self {
             client_cpu_s: platform::process_usage(std::process::id()).cpu_seconds,
             server_cpu_s: server.cpu_seconds,

@@ -33,7 +33,8 @@ const LAST_ACK_AT: usize = 56;
 /// # Errors
 /// If the kernel lacks `tcp_diag`, a sandbox forbids netlink, or no file descriptor is free.
 pub fn tcp_info(local: SocketAddr, remote: SocketAddr) -> io::Result<TcpInfo> {
-    let mut socket = Socket::new(AF_NETLINK.into(), Type::DGRAM.nonblocking(), Some(NETLINK_SOCK_DIAG.into()))?;
+    let mut socket =
+        Socket::new(AF_NETLINK.into(), Type::DGRAM.nonblocking(), Some(NETLINK_SOCK_DIAG.into()))?;
     // The kernel queues its reply before this returns.
     socket.send(&encode_request(local, remote))?;
     let mut reply = [0; 2048];
@@ -99,7 +100,9 @@ mod tests {
 
     #[test]
     fn a_connection_is_found_in_each_address_family() {
-        for (listen, host) in [("127.0.0.1:0", "127.0.0.1"), ("[::1]:0", "::1"), ("[::ffff:127.0.0.1]:0", "127.0.0.1")] {
+        for (listen, host) in
+            [("127.0.0.1:0", "127.0.0.1"), ("[::1]:0", "::1"), ("[::ffff:127.0.0.1]:0", "127.0.0.1")]
+        {
             let listener = TcpListener::bind(listen).unwrap();
             let _client = TcpStream::connect((host, listener.local_addr().unwrap().port())).unwrap();
             let (server, mut remote) = listener.accept().unwrap();

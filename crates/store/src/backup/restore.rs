@@ -570,6 +570,6 @@ fn parent(directory: &Path) -> &Path {
 
 /// A sibling of `directory`, so that the final rename stays on one file system.
 fn temporary_path(directory: &Path) -> PathBuf {
-    let name = directory.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    let name = directory.file_name().map_or_default(|name| name.to_string_lossy().into_owned());
     parent(directory).join(format!(".{name}.restoring"))
 }

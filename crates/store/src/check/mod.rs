@@ -264,7 +264,7 @@ fn check_raft_state(state: RaftState, report: &mut Report) -> Result<(), OpenErr
 fn check_other_files(directory: &Path, report: &mut Report) -> Result<(), OpenError> {
     for entry in fs::read_dir(directory).context("list", directory)? {
         let path = entry.context("list", directory)?.path();
-        let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        let name = path.file_name().map_or_default(|name| name.to_string_lossy().into_owned());
         if name.starts_with(TRUNCATED_PREFIX) {
             report.add_leftover(
                 &path,

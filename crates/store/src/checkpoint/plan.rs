@@ -105,7 +105,7 @@ fn producer_writes(
 ) -> Result<RowWrites, ReadError> {
     let mut writes = Vec::with_capacity(changed.len());
     for (name, producer) in changed {
-        let encoded = producer.as_ref().map(producer::encode).unwrap_or_default();
+        let encoded = producer.as_ref().map_or_default(producer::encode);
         let mut page = 0;
         for bytes in encoded.chunks(producer::PAGE_BYTES) {
             writes.push((producer::key(name, page), Some(bytes.to_vec())));

@@ -120,7 +120,7 @@ impl Bitmap {
         let mut input = Input::new(verify_checksum(value, first)?);
         match input.u8()? {
             WORDS_KIND => {
-                for word in bitmap.words.iter_mut() {
+                for word in &mut bitmap.words {
                     *word = input.u64()?;
                 }
             }

@@ -4,14 +4,14 @@
 //! The order of fields and variants is the layout, so a released struct never changes, and an enum only gains
 //! variants at its end. Records with field numbers can gain fields; see `docs/internals/format.md`.
 
-use bbq_types::Append;
+use postcard::{DecodeError, DeserializerError};
 use serde::{Deserialize, Serialize};
 
 use super::Malformed;
 
 /// Appends the encoding of `value` to `out`.
 pub(super) fn append(out: &mut Vec<u8>, value: &impl Serialize) {
-    postcard::serialize_with_flavor(value, Append(out)).expect("every list knows its length");
+    postcard::serialize_with_flavor(value, out).expect("every list knows its length");
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
@@ -31,10 +31,10 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malfo
 /// Decodes a value at the start of `bytes`, and returns it with the bytes after it.
 pub(super) fn decode_prefix<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, &'a [u8]), Malformed> {
     postcard::take_from_bytes(bytes).map_err(|error| match error {
-        postcard::Error::DeserializeUnexpectedEnd => Malformed("unexpected end of data"),
-        postcard::Error::DeserializeBadVarint => Malformed("a number is too large"),
-        postcard::Error::DeserializeBadUtf8 => Malformed("invalid UTF-8"),
-        postcard::Error::DeserializeBadBool | postcard::Error::DeserializeBadOption => {
+        DeserializerError::Decode(DecodeError::Pop(_)) => Malformed("unexpected end of data"),
+        DeserializerError::Decode(DecodeError::BadVarint) => Malformed("a number is too large"),
+        DeserializerError::Decode(DecodeError::BadUtf8) => Malformed("invalid UTF-8"),
+        DeserializerError::Decode(DecodeError::BadBool | DecodeError::BadOption) => {
             Malformed("a flag is neither 0 nor 1")
         }
         _ => Malformed("an unknown variant, or an invalid name or number"),

@@ -177,7 +177,7 @@ impl<'a> Tail<'a> {
             let mut crc = crc32fast::Hasher::new();
             self.prefix_crcs.push(0);
             for block in self.blocks(usize::MAX, 0)? {
-                for step in block?.1.chunks_exact(CRC_STEP) {
+                for step in block?.1.as_chunks::<CRC_STEP>().0 {
                     crc.update(step);
                     self.prefix_crcs.push(crc.clone().finalize());
                     self.hashed_bytes += CRC_STEP;

@@ -208,7 +208,7 @@ impl ResponseWriter<'_> {
             };
             let Some(frame) = frame else { break };
             match frame.map_err(|_| StreamFailure::Stopped)?.into_data() {
-                // Clients that use h3 0.0.8 take an empty DATA frame for the end of the body.
+                // Clients that use h3 0.0.9 take an empty DATA frame for the end of the body.
                 Ok(data) if data.is_empty() => {}
                 Ok(data) => {
                     let _write = window.begin_write(data.len() as u64);

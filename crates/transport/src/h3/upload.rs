@@ -159,7 +159,7 @@ impl UploadState {
                         self.phase = UploadPhase::Trailers;
                         continue;
                     };
-                    // h3 0.0.8 does not check `content-length` (RFC 9114 §4.1.2).
+                    // h3 0.0.9 does not check `content-length` (RFC 9114 §4.1.2).
                     if let Some(expected) = &mut self.expected_bytes {
                         let too_long = StreamFailure::Protocol(Code::H3_MESSAGE_ERROR);
                         *expected = expected.checked_sub(data.remaining() as u64).ok_or(too_long)?;

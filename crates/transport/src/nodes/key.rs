@@ -49,7 +49,7 @@ impl NodeKey {
     pub fn public_key(&self) -> Vec<u8> {
         // ring rejects only a seed of the wrong length.
         let pair = Ed25519KeyPair::from_seed_unchecked(&self.0);
-        pair.map(|pair| pair.public_key().as_ref().to_vec()).unwrap_or_default()
+        pair.map_or_default(|pair| pair.public_key().as_ref().to_vec())
     }
 
     fn certified_key(&self) -> Result<Arc<CertifiedKey>, Error> {
@@ -60,7 +60,7 @@ impl NodeKey {
 
     /// The configuration for accepting a connection that speaks `protocol`.
     pub(super) fn server_config(&self, protocol: &[u8]) -> Result<ServerConfig, Error> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = bbq_http3::crypto_provider();
         let verifier = Arc::new(ProofOfPossession(provider.signature_verification_algorithms));
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
@@ -75,7 +75,7 @@ impl NodeKey {
 
     /// The configuration for opening a connection that speaks `protocol`.
     pub(super) fn client_config(&self, protocol: &[u8]) -> Result<ClientConfig, Error> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = bbq_http3::crypto_provider();
         let verifier = Arc::new(ProofOfPossession(provider.signature_verification_algorithms));
         let resolver = Arc::new(AlwaysResolvesClientRawPublicKeys::new(self.certified_key()?));
         let mut config = ClientConfig::builder_with_provider(provider)

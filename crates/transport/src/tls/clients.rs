@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_http3::crypto_provider;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -19,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::error::IdentityError;
-use super::pem::{self, provider};
+use super::pem;
 use super::x509;
 use crate::peer::PeerInfo;
 
@@ -81,7 +82,7 @@ impl TrustStore {
         }
         let verifier = WebPkiClientVerifier::builder_with_provider(
             pem::build_root_store(&config.ca, &ca_certificates)?,
-            provider(),
+            crypto_provider(),
         )
         .with_crls(crls.clone())
         // A CA need not have a revocation list.

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
+use bbq_http3::crypto_provider;
 use bbq_os::files::{self, PRIVATE_MODE};
 use rcgen::KeyPair;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -22,7 +23,7 @@ use tokio::sync::Notify;
 
 use super::authority::{Authority, ServerKind, VALIDITY_SECS};
 use super::error::IdentityError;
-use super::pem::{self, CertificateFiles, provider};
+use super::pem::{self, CertificateFiles};
 use super::resolver::ReloadingResolver;
 use super::x509;
 
@@ -140,7 +141,8 @@ impl GeneratedFiles {
         for (certificate, root) in chain.iter().zip(roots) {
             verify_signature(&self.certificate, certificate, root)?;
         }
-        pem::load_certified_key(chain, &self.certificate, &self.key, &provider()).map_err(damaged(&self.key))
+        pem::load_certified_key(chain, &self.certificate, &self.key, &crypto_provider())
+            .map_err(damaged(&self.key))
     }
 }
 
@@ -324,7 +326,7 @@ impl GeneratedCertificate {
         let chain = authority.issue(kind, names, key, now)?;
         let chain_text = pem::encode_certificates(&chain);
         let key_der = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-        let certified = CertifiedKey::from_der(chain, key_der, &provider())
+        let certified = CertifiedKey::from_der(chain, key_der, &crypto_provider())
             .map_err(|error| IdentityError::unusable(&files.key, &error))?;
         self.resolver.present(Arc::new(certified));
         write_if_different(&files.key, &key.serialize_pem(), PRIVATE_MODE)?;
@@ -344,7 +346,7 @@ impl GeneratedCertificate {
         let stored = || pem::read_certificates(&self.files.certificate).ok()?.into_iter().next();
         let presented = self.resolver.current().and_then(|certified| certified.cert.first().cloned());
         let earlier = presented.or_else(|| stored().filter(is_intact));
-        earlier.map(|certificate| x509::server_names(&certificate)).unwrap_or_default()
+        earlier.map_or_default(|certificate| x509::server_names(&certificate))
     }
 }
 

@@ -18,12 +18,12 @@ mod x509;
 use std::sync::Arc;
 
 pub use authority::Authority;
+use bbq_http3::crypto_provider;
 use clients::ReloadingClientVerifier;
 pub use clients::{ClientAuth, ClientAuthConfig};
 pub use error::{AUTHORITY_ADVICE, IdentityError};
 pub use generate::{GeneratedCertificate, GeneratedFiles, generate_if_absent};
 pub use pem::CertificateFiles;
-use pem::provider;
 use resolver::ReloadingResolver;
 use rustls::pki_types::CertificateDer;
 use rustls::server::NoServerSessionStorage;
@@ -144,8 +144,8 @@ impl ServerIdentity {
         versions: &[&'static rustls::SupportedProtocolVersion],
         alpn: &[u8],
     ) -> Result<rustls::ServerConfig, rustls::Error> {
-        let builder =
-            rustls::ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions)?;
+        let builder = rustls::ServerConfig::builder_with_provider(crypto_provider())
+            .with_protocol_versions(versions)?;
         let builder = match &self.clients {
             Some(clients) => builder.with_client_cert_verifier(Arc::clone(clients) as _),
             None => builder.with_no_client_auth(),

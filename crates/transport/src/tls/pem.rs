@@ -128,7 +128,3 @@ pub struct CertificateFiles {
     /// The PEM file with the private key of the first certificate.
     pub key: PathBuf,
 }
-
-pub(super) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}

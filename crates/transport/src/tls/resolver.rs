@@ -4,11 +4,12 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
+use bbq_http3::crypto_provider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
 use super::error::IdentityError;
-use super::pem::{self, CertificateFiles, provider};
+use super::pem::{self, CertificateFiles};
 
 /// Supplies each handshake with the most recent certificate.
 #[derive(Debug, Default)]
@@ -29,7 +30,7 @@ impl ReloadingResolver {
     pub(super) fn reload(&self) -> Result<(), IdentityError> {
         if let Some(CertificateFiles { certificate, key }) = &self.files {
             let chain = pem::read_certificates(certificate)?;
-            self.present(pem::load_certified_key(chain, certificate, key, &provider())?);
+            self.present(pem::load_certified_key(chain, certificate, key, &crypto_provider())?);
         }
         Ok(())
     }

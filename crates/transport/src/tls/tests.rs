@@ -37,7 +37,7 @@ fn presented(generated: &GeneratedCertificate) -> Vec<CertificateDer<'static>> {
 /// Whether a client that trusts only the root of `authority` accepts the presented chain.
 fn is_trusted(generated: &GeneratedCertificate, authority: &Authority) -> bool {
     let roots = pem::build_root_store(Path::new(""), std::slice::from_ref(authority.root())).unwrap();
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider()).build().unwrap();
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots, crypto_provider()).build().unwrap();
     let chain = presented(generated);
     let name = "queue.example".try_into().unwrap();
     verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now()).is_ok()

@@ -11,7 +11,6 @@ use h3::quic::{Connection as _, RecvStream as _};
 
 use crate::support::client::{Client, Raw, reset_code, response_frames};
 use crate::support::frames::{self, DATA, HEADERS, head};
-use crate::support::probe::{Event, next};
 use crate::support::{Server, Setup, eventually, within};
 
 const FRAME_ERROR: u64 = 0x106;
@@ -95,18 +94,22 @@ async fn malformed_requests_are_message_errors() {
     assert!(raw.connection.close_reason().is_none());
 }
 
-/// RFC 9114 calls these malformed, but h3 accepts them. The service must see one path, and no other in a header.
+/// Otherwise a proxy and the service could act on different paths (RFC 9114 §4.3).
 #[tokio::test]
-async fn of_repeated_or_misplaced_pseudo_headers_the_last_counts() {
+async fn repeated_or_misplaced_pseudo_headers_are_message_errors() {
     let (server, mut events) = Server::start();
     let raw = Raw::connect(&server).await;
-    let extra = vec![("connection", "close"), (":status", "200"), (":path", "/t/Echo")];
-    let fields = [frames::fields("/t/Hang"), extra].concat();
-    let _recv = raw.send_all(&frames::frame(HEADERS, &frames::section(&fields))).await;
-    assert_eq!(next(&mut events).await, Event::Called("/t/Echo".to_owned()));
+    let good = frames::fields("/t/Echo");
+    let repeated = [vec![(":path", "/t/Hang")], good.clone()].concat();
+    let misplaced = [vec![("accept", "*/*")], good].concat();
+    for fields in [repeated, misplaced] {
+        let mut recv = raw.send_all(&frames::frame(HEADERS, &frames::section(&fields))).await;
+        assert_eq!(reset_code(&mut recv).await, MESSAGE_ERROR, "{fields:?}");
+    }
+    assert!(events.try_recv().is_err(), "the service was never called");
 }
 
-/// h3 would buffer all further input: for the rest of the id, or for the frame that is hidden behind it.
+/// Otherwise h3 could buffer all further input: for the rest of the id, or for a frame that is hidden behind it.
 #[tokio::test]
 async fn a_control_frame_that_is_not_exactly_its_id_ends_the_connection() {
     const MAX_PUSH_ID: u64 = 0x0d;

@@ -60,8 +60,12 @@ impl Site {
         let support = bbq_harness::root().join("tests/harness/c");
         let sources = ["wall_clock.c", "name_lookups.c"].map(|name| support.join(name));
         let mut cc = Command::new("cc");
-        let built =
-            cc.args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).args(sources).arg("-ldl").status();
+        let built = cc
+            .args(["-std=gnu23", "-shared", "-fPIC", "-O1", "-o"])
+            .arg(&library)
+            .args(sources)
+            .arg("-ldl")
+            .status();
         assert!(built.is_ok_and(|status| status.success()), "cc must be able to build {}", library.display());
         Self { directory: directory.to_owned(), library, namespaces, isolation }
     }

@@ -56,7 +56,7 @@ impl Register {
     }
 
     async fn write(self: Arc<Self>, client: Client) {
-        for value in 1.. {
+        for value in 1..=usize::MAX {
             let started = Instant::now();
             self.writes.lock().unwrap().push(Write { started, confirmed: None });
             let writing = client.update_queue(QUEUE, settings(value), vec!["description".to_owned()]);

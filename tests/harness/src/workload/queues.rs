@@ -100,7 +100,7 @@ pub fn name(queue: &str) -> QueueName {
 }
 
 pub fn model(queue: Queue) -> QueueModel {
-    QUEUES.iter().find(|(known, _)| *known == queue).map(|(_, model)| *model).unwrap_or_default()
+    QUEUES.iter().find(|(known, _)| *known == queue).map_or_default(|(_, model)| *model)
 }
 
 /// Whether producers publish to `queue` directly.

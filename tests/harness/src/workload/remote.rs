@@ -104,10 +104,7 @@ impl Remote {
             max_attempts: Some(settings.max_attempts),
             max_messages: settings.max_messages,
             max_bytes: settings.max_bytes,
-            dead_letter_queue: settings
-                .dead_letter_queue
-                .map(|it| self.name(it.as_str()))
-                .unwrap_or_default(),
+            dead_letter_queue: settings.dead_letter_queue.map_or_default(|it| self.name(it.as_str())),
             dead_letter_expired: settings.dead_letter_expired,
             retry_backoff: Some(settings.retry_backoff.map_or(no_backoff, |it| proto::RetryBackoff {
                 initial: time(it.initial),

@@ -147,7 +147,7 @@ fn table(outcomes: &[(Case, Outcome)]) -> String {
             None => String::new(),
         };
         if !row.is_empty() {
-            let goal = scenario.goal.map(|goal| goal.as_secs_f64().to_string()).unwrap_or_default();
+            let goal = scenario.goal.map_or_default(|goal| goal.as_secs_f64().to_string());
             let cells: Vec<_> = columns.iter().map(cell).collect();
             _ = writeln!(table, "| {} | {goal} | {} |", scenario.name, cells.join(" | "));
         }

@@ -114,7 +114,7 @@ pub fn parse_message(word: &str) -> NewMessage {
         }),
         deduplication: take('=').map(|id| hash(id).into()),
         time_to_live: take('^').map(parse_duration),
-        delay: take('~').map(parse_duration).unwrap_or_default(),
+        delay: take('~').map_or_default(parse_duration),
         fairness_key: take('&').map(|key| hash(key).into()),
         key: take('@').map(|key| hash(key).into()),
         priority: Priority::new(take('!').map_or(0, number)).expect("a priority from 0 to 9"),
@@ -123,9 +123,8 @@ pub fn parse_message(word: &str) -> NewMessage {
     // The body's tag and length take a byte each.
     let overhead = Content::new(&envelope, &[]).size() + 2;
     let length = take(':').map_or(1, |size| number(size) - overhead);
-    let message =
-        Body { body: vec![b'.'; length as usize], id: id.map(|(id, _)| id.to_owned()).unwrap_or_default() }
-            .encode_to_vec();
+    let message = Body { body: vec![b'.'; length as usize], id: id.map_or_default(|(id, _)| id.to_owned()) }
+        .encode_to_vec();
     NewMessage { label: label.to_owned(), content: Content::new(&envelope, &message) }
 }
 

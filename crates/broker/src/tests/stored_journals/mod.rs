@@ -78,7 +78,7 @@ fn load(version: ClusterVersion) -> Vec<History> {
 
 /// postcard starts an enum with the index of its variant.
 fn variant_index(command: &Command) -> usize {
-    postcard::take_from_bytes::<usize>(&postcard::to_allocvec(command).unwrap()).unwrap().0
+    postcard::take_from_bytes::<usize>(&postcard::to_vec(command).unwrap()).unwrap().0
 }
 
 /// A deserializer that only notes the variants of the enum that it is asked for.

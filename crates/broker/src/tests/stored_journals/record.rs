@@ -38,7 +38,7 @@ pub(crate) fn save_script(variant: &str) {
     let Some(directory) = DIRECTORY.as_deref() else { return };
     let name = format!("{} ({variant})", std::thread::current().name().unwrap_or("script"));
     let history = History::new(name, LOG.take().into_values().collect());
-    let bytes = postcard::to_allocvec(&history).unwrap();
+    let bytes = postcard::to_vec(&history).unwrap();
     // A test can run several scripts, so its name is not unique.
     fs::write(directory.join(xxh3_64(&bytes).to_string()), &bytes).unwrap();
 }
@@ -55,7 +55,7 @@ pub(super) fn write_journal_if_recording() {
     histories.sort_by(|a, b| a.name.cmp(&b.name));
     histories.extend(cases::all());
     histories.extend(walks::all());
-    let compressed = lz4_flex::block::compress_prepend_size(&postcard::to_allocvec(&histories).unwrap());
+    let compressed = lz4_flex::block::compress_prepend_size(&postcard::to_vec(&histories).unwrap());
 
     let path = path_of(ClusterVersion::NEWEST);
     fs::create_dir_all(path.parent().unwrap()).unwrap();

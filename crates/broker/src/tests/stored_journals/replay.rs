@@ -19,7 +19,7 @@ pub(super) fn decode(payload: &[u8]) -> io::Result<ReplayEntry> {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).unwrap()
+    postcard::to_vec(value).unwrap()
 }
 
 #[derive(Default)]

@@ -22,7 +22,7 @@ pub struct Identity {
 pub fn tls(ca: &CertificateDer<'static>, alpn: &[u8], identity: Option<Identity>) -> rustls::ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add(ca.clone()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = bbq_http3::crypto_provider();
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

@@ -1,7 +1,6 @@
-//! Kinds, queues and schedules that a program declares at its start, against the real server.
+//! Kinds, queues and schedules that a Rust program declares at its start, against the real server.
 
 use std::future::pending;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use bbq_client::proto::{Grant, Permission};
@@ -10,18 +9,15 @@ use bbq_client::{
     CancellationToken, CircuitBreaker, Client, Delivery, DeliveryMode, Error, HandlerError, JobState, Kind,
     Message, Next, Permanent, Profile, RateLimit, Router, ScheduleSpec,
 };
+use bbq_harness::{bbq_path, within};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
-
-use crate::within;
 
 const SECOND: Duration = Duration::from_secs(1);
 const DOUBLE: Kind<i64> = Kind::new("double");
 
-/// Starts the binary that `BBQ_BINARY` names, or else that of this build.
 async fn server() -> TestServer {
-    let built = || std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("bbq");
-    TestServer::start_binary(std::env::var_os("BBQ_BINARY").map_or_else(built, PathBuf::from)).await.unwrap()
+    TestServer::start_binary(bbq_path()).await.unwrap()
 }
 
 async fn client_with(server: &TestServer, permission: Permission) -> Client {
@@ -42,7 +38,7 @@ async fn hang(_job: Delivery, _: i64) -> Result<(), Permanent> {
 }
 
 async fn work_once(router: Router, client: &Client) -> Result<(), Error> {
-    within(router.work(client).until(pending()).stop_after(1).into_future()).await
+    within("the worker", router.work(client).until(pending()).stop_after(1).into_future()).await
 }
 
 #[tokio::test]
@@ -92,7 +88,7 @@ async fn a_worker_creates_and_serves_every_declared_queue() {
 
     DOUBLE.enqueue(client, &((1 << 53) + 1)).id("job").await.unwrap();
     other.enqueue(client, &4).id("job").await.unwrap();
-    within(router().work(client).until(pending()).stop_after(2).into_future()).await.unwrap();
+    within("the worker", router().work(client).until(pending()).stop_after(2).into_future()).await.unwrap();
     assert_eq!(client.get_message("tasks", "job").await.unwrap().result, "18014398509481986");
     assert_eq!(client.get_message("others", "job").await.unwrap().result, "8");
 }
@@ -152,7 +148,7 @@ async fn the_hook_runs_before_the_dead_letter_even_if_middleware_has_failed() {
         }
     });
     let work = router.work(server.client()).middleware(async |_, _: Next| Err("no database"));
-    within(work.until(pending()).stop_after(2).into_future()).await.unwrap();
+    within("the worker", work.until(pending()).stop_after(2).into_future()).await.unwrap();
     assert_eq!(calls.try_recv(), Ok((2, Some(7), false)));
     let status = server.client().get_message("tasks", "job").await.unwrap();
     assert_eq!((status.state(), &*status.last_error), (JobState::Dead, "no database"));
@@ -170,7 +166,7 @@ async fn the_end_of_the_grace_period_is_no_failure_of_the_last_attempt() {
         started.cancel();
         hang(job, number)
     });
-    within(router.work(client).grace(Duration::ZERO).until(stop).into_future()).await.unwrap();
+    within("the worker", router.work(client).grace(Duration::ZERO).until(stop).into_future()).await.unwrap();
 
     work_once(Router::new().handle(kind, double), client).await.unwrap();
     assert_eq!(client.get_message("tasks", "job").await.unwrap().state(), JobState::Succeeded);
