@@ -15,7 +15,7 @@ permissions:
 env:
   # The oldest version that BBQ supports: `rust-version` in Cargo.toml. The stored profile, and so the
   # published binary's checksum, depends on the patch version too.
-  RUSTUP_TOOLCHAIN: "1.95.0"
+  RUSTUP_TOOLCHAIN: "1.100.1"
   CARGO_INCREMENTAL: "0"
 
 jobs:
@@ -29,7 +29,7 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make check-advisories
 
   linux:
@@ -38,7 +38,7 @@ jobs:
     timeout-minutes: 120
     # The tests install Debian's packages, and make network namespaces and FUSE mounts as root.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5
@@ -50,10 +50,22 @@ jobs:
           cache: false
       - uses: actions/setup-node@v6
         with:
-          node-version: "20"
-      - run: >-
-          apt-get update && apt-get install --yes --no-install-recommends
-          fuse3 iproute2 maven openjdk-17-jdk-headless python3-pip python3-venv
+          node-version: "26"
+      - run: apt-get update && apt-get install --yes --no-install-recommends fuse3 iproute2 maven
+      - uses: ./.github/actions/java
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+          micromamba-binary-path: /usr/local/bin/micromamba
+      - name: Python 3.15, and GCC 16 with Debian's libraries
+        run: |
+          micromamba create --yes --prefix /opt/python --override-channels --channel conda-forge python=3.15 pip
+          echo /opt/python/bin >>"$GITHUB_PATH"
+          micromamba create --yes --prefix /opt/gcc --override-channels --channel conda-forge gxx_impl_linux-64=16
+          for tool in cc gcc c++ g++; do
+            printf '#!/bin/sh\nexec /opt/gcc/bin/x86_64-conda-linux-gnu-%s --sysroot=/ "$@"\n' "$tool" >"/usr/local/bin/$tool"
+            chmod +x "/usr/local/bin/$tool"
+          done
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       # The checkout belongs to the runner's user.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -90,7 +102,7 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
@@ -122,10 +134,11 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: actions/setup-node@v6
         with:
-          node-version: "20"
+          node-version: "26"
+      - uses: ./.github/actions/java
       - uses: docker/setup-qemu-action@v3
       - uses: docker/setup-buildx-action@v3
       - uses: actions/download-artifact@v5

@@ -1,5 +1,5 @@
 # From the top of the repository: docker build -f deploy/docker/Dockerfile -t bbq:0.1.0 .
-FROM rust:1.95-bookworm AS toolchain
+FROM rust:1.100-bookworm AS toolchain
 
 FROM toolchain AS build
 # The build installs its linker with pip.

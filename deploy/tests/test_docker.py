@@ -33,7 +33,7 @@ def checkout(tmp_path_factory, public_ca):
     """The files that Docker needs, once the image is built."""
     rust = bash(public_ca.file.parent)
     (rust.directory / "Dockerfile").write_text(RUST_IMAGE)
-    rust(f"strip -o bbq '{BINARY}'; docker build -t rust:1.95-bookworm .")
+    rust(f"strip -o bbq '{BINARY}'; docker build -t rust:1.100-bookworm .")
     directory = tmp_path_factory.mktemp("checkout")
     shutil.copytree(
         ROOT / "deploy/docker", directory / "deploy/docker", ignore=shutil.ignore_patterns("secrets")
