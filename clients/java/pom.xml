@@ -20,8 +20,8 @@
     <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <grpc.version>1.86.0</grpc.version>
-    <protobuf.version>4.37.1</protobuf.version>
-    <!-- Stays behind: generated code fails on an older runtime, and gRPC gives a host protobuf-java 3.25. -->
+    <!-- Both stay behind: classes built with protobuf 4 fail on 3.25, which gRPC gives a host. These run on both. -->
+    <protobuf.version>3.25.9</protobuf.version>
     <protoc.version>3.25.5</protoc.version>
     <jackson.version>3.3.1</jackson.version>
     <opentelemetry.version>1.69.1</opentelemetry.version>
