@@ -13,6 +13,7 @@ if sys.argv[1:2] == ["gevent_first"]:
     monkey.patch_all()
 
 import asyncio
+import io
 import logging
 import multiprocessing
 import os
@@ -133,6 +134,7 @@ def forks(profile: Profile, name: str) -> None:
         fork_while_locked(client)
         fork_while_busy(client, name)
         pools(client, new_queue(client, f"{name}-pools"))
+        crash_in_child(client, new_queue(client, f"{name}-crash"))
         fork_in_handler(client, new_queue(client, f"{name}-handler"))
         asyncio.run(fork_under_asyncio(profile, new_queue(client, f"{name}-asyncio")))
 
@@ -196,6 +198,25 @@ def pools(client: Client, queue: str) -> None:
         pool.close()
         pool.join()
     expect_equal("the messages", stats(client, queue).ready, 10 * len(methods))
+
+
+def crash_in_child(client: Client, queue: str) -> None:
+    """A message that crashes a child uses an attempt, although the child never closed its subscription."""
+    subscriptions = []
+
+    def crash() -> None:
+        subscriptions.append(client.subscribe(queue, lease=LONG_LEASE))
+        next(subscriptions[0])
+        sys.stderr = io.StringIO()
+        raise ValueError("poison")
+
+    client.publish(queue, "x")
+    child = FORK.Process(target=crash)
+    child.start()
+    child.join()
+    expect_equal("the child's exit code", child.exitcode, 1)
+    (job,) = client.receive(queue, wait=TIMEOUT / 3)
+    expect_equal("the attempt", job.attempt, 2)
 
 
 def fork_in_handler(client: Client, queue: str) -> None:

@@ -76,7 +76,9 @@ def end_forked_child(error: BaseException | None) -> NoReturn:
 
 def _register_finalizer(_: object = None) -> None:
     """A child of `multiprocessing` starts by clearing the `atexit` functions and all finalizers."""
-    multiprocessing.util.Finalize(None, flush, exitpriority=-100)
+    # A finalizer cannot see the exception that ended the child. A message that causes one must still use an attempt.
+    cause = ChildProcessError("the process ended before it settled the message")
+    multiprocessing.util.Finalize(None, flush, args=(cause,), exitpriority=-100)
 
 
 atexit.register(lambda: flush(getattr(sys, "last_value", None)))
