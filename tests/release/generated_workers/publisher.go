@@ -14,7 +14,8 @@ import (
 	"syscall"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
 	bbq "example.com/worker/gen/bbq/v1"
 	"example.com/worker/gen/bbq/v1/bbqv1connect"
 	"github.com/quic-go/quic-go/http3"
@@ -33,7 +34,8 @@ func main() {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(read("bbq-data/ca.pem"))
 	client := &http.Client{Transport: forRoute(&http3.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}})}
-	queues := bbqv1connect.NewQueueServiceClient(client, os.Getenv("SCHEME")+"://"+os.Getenv("ADDRESS"), connect.WithGRPC())
+	grpc := connecthttp.NewTransport(client, os.Getenv("SCHEME")+"://"+os.Getenv("ADDRESS"), connecthttp.WithGRPC())
+	queues := bbqv1connect.NewQueueServiceClient(connect.NewClient(grpc))
 	for number, line := range strings.Split(string(read(os.Getenv("JOBS"))), "\n") {
 		if stop.Err() != nil {
 			break

@@ -5,12 +5,14 @@ package main
 import (
 	"context"
 	"fmt"
+	"io"
 	"log"
 	"net/http"
 	"os"
 	"time"
 
-	"connectrpc.com/connect"
+	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
 	bbq "example.com/worker/gen/bbq/v1"
 	"example.com/worker/gen/bbq/v1/bbqv1connect"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -30,7 +32,7 @@ func authorized() context.Context {
 }
 
 func main() {
-	queues := bbqv1connect.NewQueueServiceClient(http.DefaultClient, os.Getenv("URL"))
+	queues := bbqv1connect.NewQueueServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, os.Getenv("URL"))))
 	queue := os.Getenv("QUEUE")
 	publish := func(text string) {
 		must(queues.Publish(authorized(), &bbq.PublishRequest{
@@ -48,13 +50,10 @@ func main() {
 
 	publish("streamed")
 	stream := must(queues.Subscribe(authorized(), &bbq.SubscribeRequest{Queue: queue}))
-	for stream.Receive() {
-		for _, delivery := range stream.Msg().Deliveries {
+	for response, err := stream.Receive(); err != io.EOF; response, err = stream.Receive() {
+		for _, delivery := range must(response, err).Deliveries {
 			fmt.Println(string(delivery.Message.Body))
 			must(queues.Ack(authorized(), &bbq.AckRequest{Queue: queue, Receipts: []string{delivery.Receipt}, Leave: true}))
 		}
-	}
-	if err := stream.Err(); err != nil {
-		log.Fatal(err)
 	}
 }
