@@ -48,7 +48,7 @@ def test_the_calls_in_the_python_table_work_as_printed(client):
 def test_the_calls_in_the_typescript_table_work_as_printed(shell, client):
     for queue in ("jobs", "inbox", "results", "routed", "exports"):
         client.ensure_queue(queue, lease_duration=3600)
-    # Node.js 20 cannot strip types, and `..` stands for the reader's arguments.
+    # The program is JavaScript, and `..` stands for the reader's arguments.
     replacements = {
         "<Order>": "",
         "[..]": '["all"]',
