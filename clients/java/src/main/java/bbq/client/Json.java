@@ -39,7 +39,7 @@ final class Json {
                       StreamWriteConstraints.builder().maxNestingDepth(DEPTH_MAX).build())
                   .build())
           .configureForJackson2()
-          .addModule(new TextValues())
+          .addModules(new TextValues(), new Locales())
           .accessorNaming(new PropertyNames())
           .changeDefaultVisibility(visible ->
               visible

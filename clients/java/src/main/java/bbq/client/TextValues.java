@@ -3,7 +3,6 @@ package bbq.client;
 import com.fasterxml.jackson.annotation.JsonFormat;
 import java.time.Month;
 import java.time.Year;
-import java.util.Locale;
 import tools.jackson.core.JsonParser;
 import tools.jackson.databind.BeanDescription;
 import tools.jackson.databind.DeserializationContext;
@@ -15,9 +14,8 @@ import tools.jackson.databind.ser.ValueSerializerModifier;
 import tools.jackson.databind.ser.std.ToStringSerializer;
 
 /**
- * Writes four types as the strings that Jackson 2 writes, which {@code configureForJackson2} does
- * not do: {@code Month} as "MAY", {@code Year} as "2020", {@code Locale} as "en_US" and {@code
- * java.sql.Date} as "2020-05-01".
+ * Writes three types as the strings that Jackson 2 writes, which {@code configureForJackson2} does
+ * not do: {@code Month} as "MAY", {@code Year} as "2020" and {@code java.sql.Date} as "2020-05-01".
  */
 final class TextValues extends SimpleModule {
   private static final long serialVersionUID = 1L;
@@ -25,7 +23,6 @@ final class TextValues extends SimpleModule {
   TextValues() {
     addSerializer(Month.class, ToStringSerializer.instance);
     addDeserializer(Month.class, new MonthByName());
-    addSerializer(Locale.class, ToStringSerializer.instance);
     setSerializerModifier(new SqlDate());
   }
 

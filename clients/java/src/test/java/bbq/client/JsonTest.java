@@ -15,6 +15,7 @@ import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import tools.jackson.core.type.TypeReference;
 
@@ -121,6 +122,24 @@ class JsonTest {
     assertEquals(body, Message.ofJson(value).text());
     assertEquals(value, Message.of(body).json(Formats.class));
     assertEquals("\"2020-05-01\"", Message.ofJson(java.sql.Date.valueOf("2020-05-01")).text());
+  }
+
+  record Texts(Locale chosen, Map<Locale, String> all) {}
+
+  @Test
+  void everyLocaleArrivesUnchangedAsAValueAndAsAKey() {
+    Locale extended = Locale.forLanguageTag("zh-Hant-TW-u-co-stroke-x-shop");
+    Stream.concat(Locale.availableLocales(), Stream.of(extended))
+        .forEach(locale -> {
+          var texts = new Texts(locale, Map.of(locale, "x"));
+          String body = "{\"chosen\":\"%s\",\"all\":{\"%1$s\":\"x\"}}".formatted(locale);
+          assertEquals(body, Message.ofJson(texts).text());
+          assertEquals(texts, Message.of(body).json(Texts.class));
+        });
+    assertEquals(extended, Message.ofJson(extended.toLanguageTag()).json(Locale.class));
+    for (String body : List.of("5", "\"zh_TW_#toolong\"")) {
+      assertThrows(Permanent.class, () -> Message.of(body).json(Locale.class), body);
+    }
   }
 
   static final class Page {
