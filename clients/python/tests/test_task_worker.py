@@ -279,6 +279,26 @@ def test_a_worker_that_starts_before_its_server_waits_for_it(
         assert worker.log.read_text().count("WARNING bbq_client: the server is back") == 1
 
 
+def test_a_child_whose_worker_ends_during_its_start_exits_quietly(
+    worker: Worker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A child waits here, before any code of the client, from its parent's first message until its parent's end.
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os, select, sys\n"
+        "if '-c' in sys.orig_argv:\n"
+        "    socket, lifeline = map(int, sys.orig_argv[4:6])\n"
+        "    select.select([socket], [], [])\n"
+        "    open(f'{os.getpid()}.child', 'w').close()\n"
+        "    select.select([lifeline], [], [])\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    worker.start("--processes", "1")
+    until(lambda: any(tmp_path.glob("*.child")))
+    worker.process.terminate()
+    until(lambda: has_ended(int(next(tmp_path.glob("*.child")).stem)))
+    assert "Traceback" not in worker.log.read_text()
+
+
 def wait_for_touch(file: Path) -> None:
     until(file.exists)
     os.utime(file, (0, 0))

@@ -307,7 +307,7 @@ def _check_unchanged(sent: Any, received: Any) -> None:
     elif type(sent) is not type(received):
         raise ValueError(
             f"a {type(sent).__name__} is not JSON, and would arrive as a {type(received).__name__}; "
-            "convert it, or annotate the parameter with its type and no other"
+            "convert it, or annotate the parameter with its type and no other, imported outside TYPE_CHECKING"
         )
     elif is_dataclass(sent):
         for field in fields(sent):

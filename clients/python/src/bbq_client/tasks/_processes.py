@@ -354,8 +354,8 @@ def serve() -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     faulthandler.enable(dumps, all_threads=False)
     faulthandler.register(signal.SIGUSR2, dumps, chain=True)
-    parent.send(("done", set(tasks._definitions)))
     with suppress(EOFError, ConnectionError, KeyboardInterrupt):
+        parent.send(("done", set(tasks._definitions)))
         while not timeout.has_interrupted:
             queue, wire, trace, error = parent.recv()
             message, lease = Received(queue, proto.Delivery.FromString(wire)), _RemoteLease(parent)
