@@ -23,7 +23,11 @@ impl CertificateAuthority {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let issuer = CertifiedIssuer::self_signed(
+            params,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        )
+        .unwrap();
         let authority = Self { issuer, directory: tempfile::tempdir().unwrap() };
         authority.write("ca.pem", &authority.pem());
         authority.revoke(&[]);
@@ -55,7 +59,7 @@ impl CertificateAuthority {
         if name.contains("://") {
             params.subject_alt_names = vec![SanType::URI(name.try_into().unwrap())];
         }
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let serial = rand::random::<u64>();
         (params.serial_number, params.not_after) =
             (Some(serial.into()), OffsetDateTime::now_utc() + validity);

@@ -74,7 +74,7 @@ impl fmt::Debug for Authority {
 
 impl Authority {
     pub(super) fn generate() -> Result<Self, IdentityError> {
-        Self::self_signed(&ca_parameters(), &KeyPair::generate()?)
+        Self::self_signed(&ca_parameters(), &new_key()?)
     }
 
     fn self_signed(parameters: &CertificateParams, key: &KeyPair) -> Result<Self, IdentityError> {
@@ -158,7 +158,7 @@ impl Authority {
             return Ok(self.clone());
         }
         let mut parameters = ca_parameters();
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let next = Self::self_signed(&parameters, &key)?;
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.use_authority_key_identifier_extension = true;
@@ -215,6 +215,11 @@ fn to_pkcs8(key: PrivateKeyDer<'static>, certificate: &[u8]) -> Option<PrivatePk
         });
     });
     Some(der.into())
+}
+
+/// A key on P-256. With its defaults, Envoy refuses a server whose key is on P-384, which is rcgen's default.
+pub(super) fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 fn ca_parameters() -> CertificateParams {

@@ -21,7 +21,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
 use tokio::sync::Notify;
 
-use super::authority::{Authority, ServerKind, VALIDITY_SECS};
+use super::authority::{Authority, ServerKind, VALIDITY_SECS, new_key};
 use super::error::IdentityError;
 use super::pem::{self, CertificateFiles};
 use super::resolver::ReloadingResolver;
@@ -272,7 +272,7 @@ impl GeneratedCertificate {
                 // While the CA stays, so does the key. One rename then replaces the certificate atomically.
                 let key_text = stored.ok().and_then(|_| fs::read_to_string(&files.key).ok());
                 let key = key_text.and_then(|text| KeyPair::from_pem(&text).ok());
-                let key = key.map_or_else(KeyPair::generate, Ok)?;
+                let key = key.map_or_else(new_key, Ok)?;
                 let is_first = files.derived().iter().all(|path| !path.exists());
                 self.issue((&authority, kind), &key, now)?;
                 if !is_first {

@@ -62,6 +62,14 @@ fn load_error(files: &CertificateFiles) -> String {
 }
 
 #[test]
+fn the_generated_key_is_on_the_only_curve_that_envoy_accepts_by_default() {
+    let directory = tempfile::tempdir().unwrap();
+    let identity = ServerIdentity::load(&generated(directory.path())).unwrap();
+    let schemes = [rustls::SignatureScheme::ECDSA_NISTP256_SHA256];
+    assert!(identity.resolver.current().unwrap().key.choose_scheme(&schemes).is_some());
+}
+
+#[test]
 fn the_generated_set_loads_and_is_made_once() {
     let directory = tempfile::tempdir().unwrap();
     let files = generated(directory.path());
