@@ -1,7 +1,7 @@
 """Every cluster version's data directories, standalone and of a cluster, and its backup must open, with all their state.
 
 `make stored` runs this file as a program, which adds the archives of a new cluster version to stored/. It never
-replaces one.
+replaces one, and a committed archive is frozen.
 """
 
 import shutil
@@ -15,6 +15,7 @@ import pytest
 from cluster import NODES, Cluster, cluster_version, newest_version
 from conftest import ROOT, Shell
 from launcher import eventually
+from trees import empty_trees
 
 STORED = Path(__file__).resolve().with_name("stored")
 # The oldest supported cluster version.
@@ -46,8 +47,28 @@ seq 20000 | bbq publish $n/jobs
 bbq publish $n/ordered first --key k --dedup-id one
 bbq publish $n/ordered second --key k
 """
+# From this version on, a sample has rows in every tree of the state database.
+EVERY_TREE_SINCE = 22
+FILL_PURGED = """
+bbq queue create $n/purged
+bbq publish $n/purged purged --id purged
+bbq queue purge $n/purged
+"""
+# More delayed messages than the memory of STORE_FLAGS holds, so they are paged out. Their due times are not in
+# publish order, so the pages get copies of the bodies. The first message is paged in again, and stays leased.
+BACKLOG = 12_288
+FILL_BACKLOG = f"""
+bbq queue create $n/backlog
+for first in $(seq 1 256 {BACKLOG}); do
+    seq $first $((first + 255)) | bbq publish $n/backlog --lines - --delay $((30 + first / 256 % 8))d
+done
+bbq message promote $n/backlog 1
+bbq receive $n/backlog --name worker --wait 10s --lease-duration 12h
+"""
 NAMESPACES = ("checkpoint", "journal")
-STORE_FLAGS = "--set store.segment_bytes=16777216 --set store.checkpoint_interval_ms=3600000"
+STORE_FLAGS = (
+    "--set memory=128MiB --set store.segment_bytes=16777216 --set store.checkpoint_interval_ms=3600000"
+)
 
 
 def archive_name(version):
@@ -76,6 +97,7 @@ def unpack(shell, archive):
 
 
 def assert_complete(shell):
+    version = cluster_version(shell)
     for name in NAMESPACES:
         jobs = shell.json(f"bbq peek {name}/jobs")
         large = "".join(f"{number}\n" for number in range(1, 20_001))
@@ -89,12 +111,23 @@ def assert_complete(shell):
             assert error in shell.run(f"bbq peek {name}/{queue} --failures")
         [queue] = shell.json(f"bbq queue show {name}/jobs")
         assert (queue["labels"], queue["settings"]["max_in_flight_per_key"]) == ({"team": "shop"}, 2)
-        assert queue["settings"].get("max_in_flight") == (5 if cluster_version(shell) >= 19 else None)
+        assert queue["settings"].get("max_in_flight") == (5 if version >= 19 else None)
         assert "Europe/Berlin" in shell.run(f"bbq schedule show {name}/yearly")
-        assert ("@every 365d" in shell.run("bbq schedule list")) == (cluster_version(shell) >= 21)
+        assert ("@every 365d" in shell.run("bbq schedule list")) == (version >= 21)
         assert name in shell.run("bbq token list")
         assert "42" in shell.json(f"bbq message show {name}/exports finished")[0]["result"]
         assert shell.json(f"bbq message show {name}/exports waiting")[0]["state"] != "succeeded"
+        if version >= EVERY_TREE_SINCE:
+            assert shell.json(f"bbq message show {name}/purged purged")[0]["state"] == "dropped"
+    if version >= EVERY_TREE_SINCE:
+        [queue] = shell.json("bbq queue show checkpoint/backlog")
+        assert (queue["leased"], queue["scheduled"]) == (1, BACKLOG - 1)
+        # Some messages of every page. Each body is its sequence number.
+        numbers = [str(number) for number in range(1, BACKLOG, 97)]
+        jobs = shell.json(f"bbq peek checkpoint/backlog --count {len(numbers)} {' '.join(numbers)}")
+        assert [job["body"] for job in jobs] == numbers
+        assert [job["state"] for job in jobs] == ["leased"] + ["scheduled"] * (len(numbers) - 1)
+        assert "swept" not in shell.run("bbq queue list")
 
 
 def assert_usable(shell):
@@ -102,6 +135,9 @@ def assert_usable(shell):
         shell.run(f"bbq publish --topic {name}/events --routing-key eu.new routed")
         assert [job["body"] for job in shell.json(f"bbq peek {name}/jobs")][6:] == ["routed"]
         assert shell.run(f"bbq subscribe {name}/ordered --count 2") == "first\nsecond\n"
+    if cluster_version(shell) >= EVERY_TREE_SINCE:
+        shell.run("bbq message promote checkpoint/backlog 300")
+        assert shell.run("bbq subscribe checkpoint/backlog --count 1") == "300\n"
 
 
 def test_every_supported_version_has_its_archives():
@@ -149,20 +185,44 @@ def fill(shell, name):
         shell.run(f"bbq queue update {name}/jobs --max-in-flight 5")
     if cluster_version(shell) >= 21:
         shell.run(f"bbq schedule create {name}/interval --cron '@every 365d' --queue {name}/ticks")
+    if cluster_version(shell) >= EVERY_TREE_SINCE:
+        shell.run(f"n={name}\n{FILL_PURGED}")
+        # Paging can start a checkpoint, which would take the other namespace out of the journal.
+        if name == "checkpoint":
+            shell.run(f"n={name}\n{FILL_BACKLOG}")
     eventually("the dead-letter queue", lambda: f"{name}/jobs.dead" in shell.run("bbq queue list"))
+
+
+def back_up_every_tree(shell, backup, directory):
+    """Takes a checkpoint of the server in `directory`, and a backup of it. Fails if a tree has no rows.
+
+    The checkpoint that deletes a queue adds a row to `sweeps`. The row stays on disk until the next checkpoint.
+    """
+    shell.run(f"""
+        bbq queue create swept
+        bbq publish swept deleted
+        bbq backup {backup}.earlier
+        bbq queue delete swept --yes
+        bbq backup {backup}
+    """)
+    empty = empty_trees(shell.directory / backup, shell.directory / directory)
+    assert not empty, f"these trees have no rows: {', '.join(empty)}; extend `fill`"
 
 
 def store_standalone(shell, archive):
     for name, ending in zip(NAMESPACES, (signal.SIGTERM, signal.SIGKILL)):
         server = shell.serve(f"bbq serve {STORE_FLAGS}")
         shell.environment |= {"BBQ_PROFILE": "bbq-data/client.toml", "BBQ_URL": f"https://{shell.address}"}
+        if name == "journal":
+            back_up_every_tree(shell, "last-checkpoint", "bbq-data")
         fill(shell, name)
         shell.run("bbq token create reader --grant admin >token")
         server.stop(ending)
     # The backup comes from a copy, so that the directory stays as the kill left it.
     shell.run("cp -a bbq-data copy")
     shell.serve("bbq serve --data-dir copy")
-    shell.run(f"BBQ_URL=https://{shell.address} bbq backup backup")
+    shell.environment["BBQ_URL"] = f"https://{shell.address}"
+    back_up_every_tree(shell, "backup", "copy")
     # A server generates its keys and certificates again.
     shell.run(
         f"rm bbq-data/*.pem bbq-data/*.key bbq-data/spare; tar --numeric-owner -czf '{archive}' bbq-data backup token"
@@ -175,6 +235,9 @@ def store_cluster(shell, archive):
         NAMESPACES, (cluster.create, cluster.open), (signal.SIGTERM, signal.SIGKILL)
     ):
         start()
+        if name == "journal":
+            cluster.make_leader(1)
+            back_up_every_tree(shell, "last-checkpoint", "node-1")
         fill(shell, name)
         cluster.wait_until_healthy()
         for node in NODES:
