@@ -51,6 +51,14 @@ JAVA_FORMAT := $(BBQ_TOOLS)/google-java-format-$(call pin,google-java-format.txt
 PRETTIER := $(BBQ_TOOLS)/prettier-$(call pin,prettier/package-lock.json)/bin/prettier
 RUFF := $(BBQ_TOOLS)/ruff-$(call pin,ruff.txt)/bin/ruff
 FORMATTERS := $(BUF) $(JAVA_FORMAT) $(PRETTIER) $(RUFF)
+CHECKSTYLE := $(BBQ_TOOLS)/checkstyle-$(call pin,checkstyle/checksums.sha256)/bin/checkstyle
+OXLINT := $(BBQ_TOOLS)/oxlint-$(call pin,oxlint/package-lock.json)/bin/oxlint
+SHELLCHECK := $(BBQ_TOOLS)/shellcheck-$(call pin,shellcheck.txt)/bin/shellcheck
+STATICCHECK := $(BBQ_TOOLS)/staticcheck-$(call pin,staticcheck/go.mod staticcheck/go.sum)/bin/staticcheck
+LINTERS := $(CHECKSTYLE) $(OXLINT) $(RUFF) $(SHELLCHECK) $(STATICCHECK)
+
+# The commit of 0.1.0, which has no tag.
+FIRST_RELEASE := 9b647a830fdc5911a8dac2a98f6ecf0f55a85f5e
 
 # Tests that run these tools read their paths from the environment.
 export BBQ_TEST_BUF := $(BUF)
@@ -74,7 +82,7 @@ TEST := env BBQ_BINARY=$(DEBUG_BINARY) BBQ_TEST_SCENARIOS=$(SCENARIOS_BINARY) ca
 OPTIMISED_TEST := BBQ_ACCEPTANCE=1 cargo test --locked --release --package bbq-faults --package bbq-simulation
 LONG_RUN := BBQ_BINARY=$(RELEASE_BINARY) $(OPTIMISED_TEST) --test faults -- --nocapture
 
-.PHONY: help demo docs format lint check-advisories check-macos check-workflows generate generate-clients journal test-faults test-interop test-full test-network test-deploy test-sqs \
+.PHONY: help demo docs format lint lint-new history check-frozen check-advisories check-macos check-workflows generate generate-clients journal test-faults test-interop test-full test-network test-deploy test-sqs \
 	test-release test-packages test-upgrade sim powerloss cluster-test soak hostile fuzz crash-test profile release long-runs packages client-packages released stored FORCE
 
 help:
@@ -93,7 +101,7 @@ docs: $(ZENSICAL) ## Build the documentation site, with the clients' API referen
 format: $(FORMATTERS) ## Format the sources in all languages; needs Go, Node.js, Python, Java and Maven
 	@tools/format write $(FORMATTERS)
 
-lint: $(FORMATTERS) $(CARGO_DENY) ## Check formats, lints, licences and API compatibility
+lint: history $(FORMATTERS) $(CARGO_DENY) ## Check formats, lints, licences and API compatibility
 	$(STEP) 'formats' tools/format check $(FORMATTERS)
 	$(STEP) 'lint: proto' $(BUF) lint proto
 	$(STEP) 'API as released' $(BUF) breaking proto --against proto/released.binpb
@@ -102,8 +110,18 @@ lint: $(FORMATTERS) $(CARGO_DENY) ## Check formats, lints, licences and API comp
 	$(STEP) 'shared build' tools/check-features
 	$(STEP) 'licences, sources' $(CARGO_DENY) --locked --workspace check bans licenses sources
 	$(STEP) 'lint: Go' clients/go/lint
-	$(STEP) 'lint: Python' clients/python/lint
+	$(STEP) 'lint: Python' clients/python/lint $(FIRST_RELEASE)
 	$(STEP) 'lint: Rust' cargo clippy --locked --workspace --all-targets -- -D warnings
+
+lint-new: history $(LINTERS) ## Lint the files that 0.1.0 does not have, and check their types; needs Go, Node.js, Python, Java, Maven and micromamba
+	$(STEP) 'lint: new files' $(PREPARE) tools/lint-new $(FIRST_RELEASE) $(LINTERS)
+
+check-frozen: history ## Check that no stored journal or data directory has changed since it was committed
+	$(STEP) 'frozen samples' tools/check-frozen $(FIRST_RELEASE) crates/broker/journals tests/release/stored
+
+history:
+	@git merge-base --is-ancestor $(FIRST_RELEASE) HEAD || \
+	{ echo 'this check needs the git history back to 0.1.0; in a shallow clone, run `git fetch --unshallow`' >&2; exit 1; }
 
 check-advisories: $(CARGO_DENY) ## Check the crates against the RustSec advisories; needs their database from GitHub
 	@tools/advisories $(CARGO_DENY)
@@ -264,5 +282,5 @@ endif
 $(SCENARIOS_BINARY): FORCE
 	$(STEP) 'build: interop' cargo build $(PACKAGES) --bin bbq-scenarios --test interop
 
-$(ACTIONLINT) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(CARGO_DENY) $(ENVOY) $(HELM) $(VALIDATE) $(ZENSICAL) $(JAVA_FORMAT) $(PRETTIER) $(RUFF):
+$(ACTIONLINT) $(BUF) $(GRPCURL) $(PROMTOOL) $(NGINX) $(CARGO_DENY) $(ENVOY) $(HELM) $(VALIDATE) $(ZENSICAL) $(JAVA_FORMAT) $(PRETTIER) $(LINTERS):
 	$(STEP) 'tool: $(@F)' tools/install $(@F) $(@:/bin/$(@F)=)

@@ -44,6 +44,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # The linters and the check of the stored samples compare with earlier commits.
+          fetch-depth: 0
       - uses: actions/setup-go@v6
         with:
           go-version-file: tools/go.mod
