@@ -20,9 +20,9 @@ import java.util.concurrent.atomic.AtomicLong;
 final class Threads {
   private static final long IDLE_SECONDS = 10;
 
-  private static final ExecutorService CALLS = pool(named("bbq-call", Threads::platformThread));
+  private static final ExecutorService CALLS = pool(named("bbq-call"));
   private static final ScheduledThreadPoolExecutor TIMER =
-      new ScheduledThreadPoolExecutor(1, named("bbq-timer", Threads::platformThread));
+      new ScheduledThreadPoolExecutor(1, named("bbq-timer"));
 
   static {
     TIMER.setRemoveOnCancelPolicy(true);
@@ -87,10 +87,13 @@ final class Threads {
     return TIMER.schedule(reporting, delay.toNanos(), TimeUnit.NANOSECONDS);
   }
 
-  /** Returns a pool for a worker's handlers. Its threads have the caller's context class loader. */
+  /**
+   * Returns a pool for a worker's handlers. Its threads have the caller's context class loader.
+   * They are platform threads, because the JVM never preempts a virtual thread: one computing
+   * handler for each core would stall all other handlers, whose timeouts keep running.
+   */
   static ExecutorService forHandlers() {
-    ThreadFactory virtual = Thread.ofVirtual().inheritInheritableThreadLocals(false).factory();
-    return pool(named("bbq-handler", virtual));
+    return pool(named("bbq-handler"));
   }
 
   /** The JVM reveals its shutdown only by refusing to change the hooks. This thread is not one. */
@@ -108,12 +111,12 @@ final class Threads {
         0, Integer.MAX_VALUE, IDLE_SECONDS, TimeUnit.SECONDS, new SynchronousQueue<>(), factory);
   }
 
-  private static ThreadFactory named(String name, ThreadFactory factory) {
+  private static ThreadFactory named(String name) {
     ClassLoader loader = Thread.currentThread().getContextClassLoader();
     AtomicLong count = new AtomicLong();
     return task -> {
       Thread thread =
-          factory.newThread(() -> {
+          platformThread(() -> {
             try {
               task.run();
             } catch (RuntimeException | Error error) {

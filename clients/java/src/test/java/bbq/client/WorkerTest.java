@@ -121,6 +121,25 @@ class WorkerTest {
   }
 
   @Test
+  void handlersThatNeverBlockDoNotStarveAnother() {
+    int jobs = Runtime.getRuntime().availableProcessors() + 1;
+    for (int i = 0; i < jobs; i++) {
+      admin().publish(queue, "x");
+    }
+    CountDownLatch unstarted = new CountDownLatch(jobs);
+    Handler computeUntilAllHaveStarted =
+        job -> {
+          unstarted.countDown();
+          while (unstarted.getCount() > 0 && !Thread.currentThread().isInterrupted()) {
+            Thread.onSpinWait();
+          }
+        };
+    WorkOptions options = new WorkOptions().concurrency(jobs).grace(Duration.ZERO);
+    Threads.run(() -> client.work(queue, computeUntilAllHaveStarted, options));
+    until("more handlers run than there are cores", () -> unstarted.getCount() == 0);
+  }
+
+  @Test
   void eachQueueHasItsOwnHandler() throws Exception {
     String other = newQueue();
     BlockingQueue<String> seen = new LinkedBlockingQueue<>();
