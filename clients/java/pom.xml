@@ -20,8 +20,9 @@
     <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <grpc.version>1.86.0</grpc.version>
+    <protobuf.version>4.37.1</protobuf.version>
     <!-- Both stay behind: classes built with protobuf 4 fail on 3.25, which gRPC gives a host. These run on both. -->
-    <protobuf.version>3.25.9</protobuf.version>
+    <protobuf.build.version>3.25.9</protobuf.build.version>
     <protoc.version>3.25.5</protoc.version>
     <jackson.version>3.3.1</jackson.version>
     <opentelemetry.version>1.69.1</opentelemetry.version>
@@ -150,4 +151,17 @@
       </plugin>
     </plugins>
   </build>
+
+  <profiles>
+    <!-- Active only beside the sources, so a program that depends on the client gets protobuf.version. -->
+    <profile>
+      <id>build</id>
+      <activation><file><exists>${basedir}/src/main/java</exists></file></activation>
+      <dependencies>
+        <dependency>
+          <groupId>com.google.protobuf</groupId><artifactId>protobuf-java</artifactId><version>${protobuf.build.version}</version>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
 </project>
