@@ -35,7 +35,8 @@ pub struct PublisherOptions {
     pub unconfirmed_max: u32,
 }
 
-/// Publishes to one queue in batches; created by [`Client::publisher`]. Clones share one ordered buffer.
+/// Publishes to one queue or topic in batches; created by [`Client::publisher`] or [`Client::topic_publisher`].
+/// Clones share one ordered buffer.
 ///
 /// **A publisher stops at its first failure**, so that it leaves no gap in an ordered queue. It stores no later
 /// message until [`Publisher::publish`] or [`Publisher::flush`] has returned the error. That error is returned once,
@@ -56,7 +57,10 @@ pub struct Publisher {
 
 /// The part of a publisher that its messages refer to.
 struct Shared {
-    queue: String,
+    /// The name of the queue or topic.
+    name: String,
+    /// The destination in a sentence, such as `queue mails`.
+    label: String,
     /// How long a call may take. It starts when the call is sent.
     deadline: Duration,
     tracing: Tracing,
@@ -97,13 +101,13 @@ impl Shared {
 #[derive(Debug)]
 #[must_use = "await the confirmation, or call `flush`, to see errors"]
 pub struct Confirmation {
-    result: oneshot::Receiver<Result<Published, Error>>,
+    result: oneshot::Receiver<Result<proto::PublishResult, Error>>,
 }
 
 struct Unconfirmed {
     publisher: Arc<Shared>,
     span: Span,
-    result_sender: oneshot::Sender<Result<Published, Error>>,
+    result_sender: oneshot::Sender<Result<proto::PublishResult, Error>>,
     /// The message's share of `unconfirmed_max`, released with its confirmation.
     _permit: OwnedSemaphorePermit,
     /// Registers the message as unconfirmed. `Client::close` waits until this token is dropped.
@@ -126,8 +130,11 @@ impl Caller for Unconfirmed {
     }
 
     fn complete(self, result: Result<proto::PublishResult, Error>) {
-        let result = result.map(|result| Published::of(&result));
-        self.span.end_publish(result.as_ref().map(|published| published.sequence));
+        match &result {
+            // A topic's message has a sequence number in each of its queues, and none of its own.
+            Ok(published) if published.sequence == 0 => self.span.end(&result),
+            _ => self.span.end_publish(result.as_ref().map(|published| published.sequence)),
+        }
         self.publisher.unsent.complete();
         let mut progress = self.publisher.progress();
         match &result {
@@ -142,10 +149,10 @@ impl Caller for Unconfirmed {
         drop(progress);
         let Err(Err(error)) = self.result_sender.send(result) else { return };
         if is_first_failure {
-            let queue = &self.publisher.queue;
+            let label = &self.publisher.label;
             let cause = error.without_storage_note();
             warnings::warn(&format!(
-                "the publisher for queue {queue} stops, because a message has failed: {cause}"
+                "the publisher for {label} stops, because a message has failed: {cause}"
             ));
         }
     }
@@ -173,13 +180,32 @@ impl Client {
     /// Like [`Client::publisher`], with custom options. A limit of 0 is treated as 1.
     #[must_use]
     pub fn publisher_with(&self, queue: impl Into<String>, options: PublisherOptions) -> Publisher {
+        let queue = queue.into();
+        self.start_publisher(Destination::queue(&queue), format!("queue {queue}"), queue, options)
+    }
+
+    /// Like [`Client::publisher`], but publishes to `topic` with `routing_key`. [`Confirmation::into_result`]
+    /// tells which queues got a message.
+    #[must_use]
+    pub fn topic_publisher(&self, topic: impl Into<String>, routing_key: &str) -> Publisher {
+        let topic = topic.into();
+        let destination = Destination::topic(&topic, routing_key);
+        self.start_publisher(destination, format!("topic {topic}"), topic, PublisherOptions::default())
+    }
+
+    fn start_publisher(
+        &self,
+        destination: Destination,
+        label: String,
+        name: String,
+        options: PublisherOptions,
+    ) -> Publisher {
         let unconfirmed_max = options.unconfirmed_max.max(1);
         let (inbox, entries) = mpsc::unbounded_channel();
-        let queue = queue.into();
         let batcher = Batcher {
             rpc: self.rpc.clone(),
             producers: self.producers.clone(),
-            destination: Destination::queue(&queue),
+            destination,
             limits: Limits {
                 call_messages: options.call_messages_max,
                 call_bytes: options.call_bytes_max,
@@ -188,10 +214,11 @@ impl Client {
         };
         // The task ends once every clone of the publisher is dropped and all messages are confirmed.
         tokio::spawn(keep_subscriber(batcher.run(entries, |_| {})));
-        let unsent = Unsent::new(format!("unconfirmed messages for queue {queue}, which may be lost"));
+        let unsent = Unsent::new(format!("unconfirmed messages for {label}, which may be lost"));
         Publisher {
             shared: Arc::new(Shared {
-                queue,
+                name,
+                label,
                 deadline: self.rpc.deadline,
                 tracing: self.rpc.tracing.clone(),
                 progress: Mutex::default(),
@@ -232,10 +259,10 @@ impl Publisher {
         let (result_sender, result) = oneshot::channel();
         // The semaphore is never closed, so acquiring a permit cannot fail.
         if let Ok(permit) = Arc::clone(&self.unconfirmed_permits).acquire_owned().await {
-            let queue = &self.shared.queue;
+            let name = &self.shared.name;
             let caller = Unconfirmed {
                 publisher: Arc::clone(&self.shared),
-                span: self.shared.tracing.start_send(queue, std::slice::from_mut(&mut message), false),
+                span: self.shared.tracing.start_send(name, std::slice::from_mut(&mut message), false),
                 result_sender,
                 _permit: permit,
                 _pending: self.pending.token(),
@@ -265,14 +292,29 @@ impl Publisher {
     }
 }
 
-impl Future for Confirmation {
-    type Output = Result<Published, Error>;
+impl Confirmation {
+    /// Like awaiting the confirmation, but returns the server's whole result. For a topic, its `routed` has the
+    /// queues that got the message, each with the sequence number there.
+    ///
+    /// # Errors
+    /// Those of [`Client::publish`].
+    pub async fn into_result(mut self) -> Result<proto::PublishResult, Error> {
+        std::future::poll_fn(|cx| self.poll_result(cx)).await
+    }
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+    fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Result<proto::PublishResult, Error>> {
         let result = ready!(Pin::new(&mut self.result).poll(cx));
         Poll::Ready(result.unwrap_or_else(|_| {
             Err(Error::unavailable("the runtime stopped before the message was confirmed"))
         }))
+    }
+}
+
+impl Future for Confirmation {
+    type Output = Result<Published, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.poll_result(cx).map_ok(|result| Published::of(&result))
     }
 }
 
