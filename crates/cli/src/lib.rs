@@ -15,6 +15,7 @@ mod exec;
 mod failures;
 mod field;
 mod global_args;
+mod input;
 mod inspect;
 mod job;
 mod layout;
@@ -59,6 +60,11 @@ pub enum ClientCommand {
     /// Publish messages to a queue or a topic
     Publish(publish::Publish),
     /// Consume messages continuously, and ack them
+    ///
+    /// A printed message is acked once a reader has taken it out of the pipe, a file has it on disk, or the
+    /// terminal has it. A pipe holds one message at a time, so `| head -1` consumes one, and the others return to
+    /// the queue without using an attempt. A program that starts bbq must therefore read its output before it
+    /// waits for its exit. To ack only after a message is processed, use --exec.
     Subscribe(subscribe::Subscribe),
     /// Fetch messages once, and leave them leased
     Receive(settle::Receive),

@@ -1,7 +1,7 @@
 //! `bbq publish`: publishes arguments, standard input or the lines of a file to a queue or a topic.
 //!
 //! By default, all bodies are published in one atomic call. With `--count` or `--lines`, they are published
-//! in batches, and each batch is a separate call.
+//! in batches, and each batch is a separate call. A signal then ends the input, and what was read is still sent.
 //!
 //! Invariant: only confirmed messages are reported as published. The first failure ends the command, no later message
 //! is stored, and the error says how many were published before it.
@@ -10,31 +10,27 @@ use std::ffi::OsString;
 use std::fmt;
 use std::io::{self, IsTerminal as _};
 use std::os::unix::ffi::OsStringExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, Result, anyhow, bail};
-use bbq_client::{Client, Message, PublishCounts, Published, proto};
+use anyhow::{Result, anyhow, bail};
+use bbq_client::{Client, Message, Published, Publisher, proto};
 use bytes::Bytes;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use clap::error::ErrorKind;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use serde_json::{Value, json};
-use tokio::fs::File;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::argument::{attribute, check_one_value_per_key, duration, integer, time, wait};
-use crate::connection::with_client;
+use crate::connection::{cancel_on_signal, with_client};
 use crate::global_args::GlobalArgs;
+use crate::input::{STANDARD_INPUT, open_input, read_line, read_standard_input};
 use crate::output::{Output, print_stderr};
 use crate::record::{count_with_noun, count_with_verb, json_object};
 
-/// The maximum size of a body that is read from a file or standard input. No server accepts a larger message,
-/// and the limit keeps input without line breaks from filling the memory.
-const BODY_BYTES_MAX: u64 = 256 << 20;
 /// The maximum number of pending confirmations. It equals the publisher's default limit.
 const UNCONFIRMED_MAX: usize = 10_000;
 
@@ -51,7 +47,9 @@ pub struct Publish {
     /// The routing key that bindings match against: words separated by dots
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true, requires = "topic")]
     routing_key: String,
-    /// The message bodies [default: all of standard input as one message]
+    /// The message bodies; - for all of standard input as one message [default: -]
+    ///
+    /// To publish a hyphen itself, pipe it in: printf - | bbq publish QUEUE
     #[arg(value_name = "BODY")]
     bodies: Vec<OsString>,
     /// Publish each line of a file as a message; - for standard input
@@ -63,6 +61,20 @@ pub struct Publish {
     count: u64,
     #[command(flatten)]
     properties: MessageProperties,
+}
+
+enum Destination {
+    Queue(String),
+    Topic(TopicTarget),
+}
+
+impl Destination {
+    fn publisher(&self, client: &Client) -> Publisher {
+        match self {
+            Self::Queue(queue) => client.publisher(queue),
+            Self::Topic(TopicTarget { topic, routing_key }) => client.topic_publisher(topic, routing_key),
+        }
+    }
 }
 
 /// The properties of every published message.
@@ -144,17 +156,27 @@ impl Publish {
     pub(super) async fn run(mut self, global: &GlobalArgs) -> Result<()> {
         self.reject_shared_id()?;
         check_one_value_per_key("--attr", &self.properties.attributes)?;
-        if let Some(topic) = self.topic.take() {
-            return self.publish_to_topic(topic, global).await;
+        let destination = self.take_destination()?;
+        if let Some(path) = &self.lines {
+            let mut reader = open_input(path).await?;
+            return with_client(global, async |client| {
+                let stop = cancel_on_signal()?;
+                let next = async || {
+                    tokio::select! {
+                        // The whole lines in the buffer have left the pipe, so they are published first.
+                        biased;
+                        line = read_line(&mut reader) => line,
+                        () = stop.cancelled() => bail!("interrupted"),
+                    }
+                };
+                self.publish_batched(&client, &destination, next, ProgressBar::no_length(), global).await
+            })
+            .await;
         }
-        if let Some(path) = self.lines.take() {
-            return with_client(global, async |client| self.publish_lines(client, &path, global).await).await;
-        }
-        let bodies =
-            if self.bodies.is_empty() { vec![read_standard_input().await?] } else { self.take_bodies() };
+        let bodies = self.take_bodies().await?;
         with_client(global, async |client| match self.count {
-            1 => self.publish_atomically(client, &bodies, global).await,
-            _ => self.publish_repeatedly(client, &bodies, global).await,
+            1 => self.publish_atomically(&client, &destination, &bodies, global).await,
+            _ => self.publish_repeatedly(&client, &destination, &bodies, global).await,
         })
         .await
     }
@@ -179,48 +201,59 @@ impl Publish {
     }
 
     /// With `--topic`, the first positional argument is a body instead of a queue.
-    async fn publish_to_topic(mut self, topic: String, global: &GlobalArgs) -> Result<()> {
+    fn take_destination(&mut self) -> Result<Destination> {
+        let Some(topic) = self.topic.take() else {
+            // clap requires the queue unless `--topic` is given.
+            let queue = self.queue.take().unwrap_or_default();
+            return Ok(Destination::Queue(queue.to_string_lossy().into_owned()));
+        };
         self.bodies.splice(0..0, self.queue.take());
         if self.lines.is_some() && !self.bodies.is_empty() {
             let message = "the argument '--lines <FILE>' cannot be used with '[BODY]...'";
             return Err(usage_error(ErrorKind::ArgumentConflict, message).into());
         }
-        let target = TopicTarget { topic, routing_key: std::mem::take(&mut self.routing_key) };
-        if let Some(path) = self.lines.take() {
-            let mut reader = open_input(&path).await?;
-            let next =
-                async || Ok(read_line(&mut reader).await?.map(|body| self.properties.build_message(body)));
-            return with_client(global, async |client| target.publish_batched(client, next, global).await)
-                .await;
-        }
-        let bodies =
-            if self.bodies.is_empty() { vec![read_standard_input().await?] } else { self.take_bodies() };
-        let messages = bodies.into_iter().map(|body| self.properties.build_message(body)).collect::<Vec<_>>();
-        with_client(global, async |client| match self.count {
-            1 => target.publish_atomically(client, messages, global).await,
-            count => {
-                let mut pending = (0..count).flat_map(|_| messages.iter().cloned());
-                target.publish_batched(client, async || Ok(pending.next()), global).await
+        Ok(Destination::Topic(TopicTarget { topic, routing_key: std::mem::take(&mut self.routing_key) }))
+    }
+
+    async fn take_bodies(&mut self) -> Result<Vec<Bytes>> {
+        if self.bodies.is_empty() {
+            if io::stdin().is_terminal() {
+                let message = "nothing to publish: pass BODY or --lines, or pipe a message to standard input";
+                return Err(usage_error(ErrorKind::MissingRequiredArgument, message).into());
             }
-        })
-        .await
-    }
-
-    /// The queue's name. clap requires it unless `--topic` is given.
-    fn queue_name(&self) -> String {
-        self.queue.as_ref().map_or_default(|queue| queue.to_string_lossy().into_owned())
-    }
-
-    fn take_bodies(&mut self) -> Vec<Bytes> {
-        self.bodies.drain(..).map(|body| body.into_vec().into()).collect()
+            self.bodies.push(STANDARD_INPUT.into());
+        }
+        if self.bodies.iter().filter(|&body| body == STANDARD_INPUT).count() > 1 {
+            let message =
+                "standard input is one message, so give - only once; `--lines -` publishes each line";
+            return Err(usage_error(ErrorKind::ArgumentConflict, message).into());
+        }
+        let mut bodies = Vec::new();
+        for body in std::mem::take(&mut self.bodies) {
+            bodies.push(if body == STANDARD_INPUT {
+                read_standard_input().await?
+            } else {
+                body.into_vec().into()
+            });
+        }
+        Ok(bodies)
     }
 
     /// Publishes all bodies in one atomic call.
-    async fn publish_atomically(&self, client: Client, bodies: &[Bytes], global: &GlobalArgs) -> Result<()> {
+    async fn publish_atomically(
+        &self,
+        client: &Client,
+        destination: &Destination,
+        bodies: &[Bytes],
+        global: &GlobalArgs,
+    ) -> Result<()> {
         let messages = bodies.iter().map(|body| self.properties.build_message(body.clone())).collect();
+        let queue = match destination {
+            Destination::Queue(queue) => queue,
+            Destination::Topic(target) => return target.publish_atomically(client, messages, global).await,
+        };
         let mut output = Output::new(global);
-        let queue = self.queue_name();
-        for Published { sequence, duplicate } in client.publish_all(&queue, messages).await? {
+        for Published { sequence, duplicate } in client.publish_all(queue, messages).await? {
             let note = if duplicate { " (a duplicate)" } else { "" };
             let json = json!({"queue": queue, "sequence": sequence, "duplicate": duplicate});
             output.print_result(format_args!("{sequence}{note}"), &json)?;
@@ -231,30 +264,33 @@ impl Publish {
         Ok(())
     }
 
-    async fn publish_repeatedly(&self, client: Client, bodies: &[Bytes], global: &GlobalArgs) -> Result<()> {
+    async fn publish_repeatedly(
+        &self,
+        client: &Client,
+        destination: &Destination,
+        bodies: &[Bytes],
+        global: &GlobalArgs,
+    ) -> Result<()> {
         let total = self.count.saturating_mul(u64::try_from(bodies.len()).unwrap_or(u64::MAX));
         let mut pending = (0..self.count).flat_map(|_| bodies).cloned();
-        let next = async || Ok(pending.next());
-        self.publish_batched(client, next, ProgressBar::new(total), global).await
-    }
-
-    async fn publish_lines(&self, client: Client, path: &Path, global: &GlobalArgs) -> Result<()> {
-        let mut reader = open_input(path).await?;
-        let next = async || read_line(&mut reader).await;
-        self.publish_batched(client, next, ProgressBar::no_length(), global).await
+        let stop = cancel_on_signal()?;
+        let next =
+            async || if stop.is_cancelled() { Err(anyhow!("interrupted")) } else { Ok(pending.next()) };
+        self.publish_batched(client, destination, next, ProgressBar::new(total), global).await
     }
 
     /// Publishes bodies through a batching publisher until `next` returns `None`.
     async fn publish_batched(
         &self,
-        client: Client,
+        client: &Client,
+        destination: &Destination,
         mut next: impl AsyncFnMut() -> Result<Option<Bytes>>,
         progress: ProgressBar,
         global: &GlobalArgs,
     ) -> Result<()> {
         let started = Instant::now();
         progress.set_style(progress_style(&progress));
-        let publisher = client.publisher(self.queue_name());
+        let publisher = destination.publisher(client);
         let (confirmations, mut unconfirmed) = mpsc::channel(UNCONFIRMED_MAX);
         let sender = publisher.clone();
         let send = async move {
@@ -269,7 +305,7 @@ impl Publish {
         let mut tally = PublishTally::default();
         let confirm = async {
             while let Some(confirmation) = unconfirmed.recv().await {
-                tally.add(confirmation.await?);
+                tally.add(&confirmation.into_result().await?);
                 progress.set_position(tally.published);
             }
             Ok::<(), anyhow::Error>(())
@@ -285,7 +321,7 @@ impl Publish {
                 count_with_verb(tally.published, "message")
             ),
         })?;
-        tally.print(&self.queue_name(), started.elapsed(), global)
+        tally.print(destination, started.elapsed(), global)
     }
 }
 
@@ -316,18 +352,45 @@ struct PublishTally {
     duplicates: u64,
     first_sequence: Option<u64>,
     last_sequence: Option<u64>,
+    /// The copies that a topic has made.
+    copies: u64,
+    /// The messages that a topic has discarded, because no binding matched.
+    unroutable: u64,
 }
 
 impl PublishTally {
-    fn add(&mut self, Published { sequence, duplicate }: Published) {
+    fn add(&mut self, result: &proto::PublishResult) {
+        let proto::PublishResult { sequence, duplicate, .. } = *result;
+        self.copies += result.routed.len() as u64;
+        self.unroutable += u64::from(sequence == 0 && result.routed.is_empty());
         self.published += 1;
         self.duplicates += u64::from(duplicate);
         self.first_sequence = self.first_sequence.min(Some(sequence)).or(Some(sequence));
         self.last_sequence = self.last_sequence.max(Some(sequence));
     }
 
-    fn print(&self, queue: &str, elapsed: Duration, global: &GlobalArgs) -> Result<()> {
+    fn print(&self, destination: &Destination, elapsed: Duration, global: &GlobalArgs) -> Result<()> {
         let seconds = elapsed.as_secs_f64();
+        match destination {
+            Destination::Queue(queue) => self.print_for_queue(queue, seconds, global),
+            Destination::Topic(target) => self.print_for_topic(&target.topic, seconds, global),
+        }
+    }
+
+    fn print_for_topic(&self, topic: &str, seconds: f64, global: &GlobalArgs) -> Result<()> {
+        let Self { published, copies, unroutable, .. } = *self;
+        let json = json!({
+            "topic": topic, "published": published, "stored": copies, "unroutable": unroutable,
+            "seconds": seconds,
+        });
+        let text = format!(
+            "{} published to {topic} in {seconds:.1} s: {copies} stored, {unroutable} unroutable",
+            count_with_noun(published, "message")
+        );
+        Output::new(global).print_result(text, &json)
+    }
+
+    fn print_for_queue(&self, queue: &str, seconds: f64, global: &GlobalArgs) -> Result<()> {
         let json = json_object([
             ("queue", queue.into()),
             ("published", self.published.into()),
@@ -370,52 +433,6 @@ fn format_rate(per_second: f64) -> String {
     if per_second < 10.0 { format!("{per_second:.1}/s") } else { format!("{per_second:.0}/s") }
 }
 
-/// Opens a file, or standard input for `-`.
-async fn open_input(path: &Path) -> Result<BufReader<Box<dyn AsyncRead + Send + Unpin>>> {
-    let source: Box<dyn AsyncRead + Send + Unpin> = if path == Path::new("-") {
-        Box::new(tokio::io::stdin())
-    } else {
-        let file = File::open(path).await;
-        Box::new(file.with_context(|| format!("cannot read {}", path.display()))?)
-    };
-    Ok(BufReader::new(source))
-}
-
-async fn read_standard_input() -> Result<Bytes> {
-    if io::stdin().is_terminal() {
-        let message = "nothing to publish: pass BODY or --lines, or pipe a message to standard input";
-        return Err(usage_error(ErrorKind::MissingRequiredArgument, message).into());
-    }
-    let mut body = Vec::new();
-    let mut input = tokio::io::stdin().take(BODY_BYTES_MAX + 1);
-    input.read_to_end(&mut body).await.context("cannot read standard input")?;
-    if u64::try_from(body.len()).is_ok_and(|length| length > BODY_BYTES_MAX) {
-        bail!("standard input is longer than {BODY_BYTES_MAX} bytes, which is too large for one message");
-    }
-    Ok(body.into())
-}
-
-/// Reads the next line without its `\n`, which the last line may lack. Returns `None` at the end of input.
-async fn read_line(reader: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Bytes>> {
-    let mut line = Vec::new();
-    let mut limited = reader.take(BODY_BYTES_MAX + 1);
-    let bytes_read = limited.read_until(b'\n', &mut line).await.context("cannot read the next line")?;
-    if bytes_read == 0 {
-        return Ok(None);
-    }
-    if line.last() == Some(&b'\n') {
-        line.pop();
-    } else if u64::try_from(line.len()).is_ok_and(|length| length > BODY_BYTES_MAX) {
-        bail!("a line is longer than {BODY_BYTES_MAX} bytes, which is too large for one message");
-    }
-    Ok(Some(line.into()))
-}
-
-/// The maximum number of messages in a batch for a topic.
-const TOPIC_BATCH_MESSAGES: usize = 500;
-/// The total body size at which a batch for a topic is sent, even if it has fewer messages.
-const TOPIC_BATCH_BYTES: usize = 1 << 20;
-
 /// The destination of `bbq publish --topic`.
 pub(super) struct TopicTarget {
     pub(super) topic: String,
@@ -426,7 +443,7 @@ impl TopicTarget {
     /// Publishes all messages in one atomic call, and prints the queues that received each.
     pub(super) async fn publish_atomically(
         &self,
-        client: Client,
+        client: &Client,
         messages: Vec<Message>,
         global: &GlobalArgs,
     ) -> Result<()> {
@@ -452,62 +469,6 @@ impl TopicTarget {
         }
         Ok(())
     }
-
-    /// Publishes messages in batches until `next` returns `None`, and prints the totals.
-    pub(super) async fn publish_batched(
-        &self,
-        client: Client,
-        mut next: impl AsyncFnMut() -> Result<Option<Message>>,
-        global: &GlobalArgs,
-    ) -> Result<()> {
-        let started = Instant::now();
-        let mut published = 0_u64;
-        let mut stored = 0_u64;
-        let mut unroutable = 0_u64;
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        loop {
-            let message = next().await?;
-            let is_end_of_input = message.is_none();
-            if let Some(message) = message {
-                bytes += message.body.len();
-                batch.push(message);
-            }
-            if is_end_of_input || batch.len() >= TOPIC_BATCH_MESSAGES || bytes >= TOPIC_BATCH_BYTES {
-                let messages = std::mem::take(&mut batch);
-                bytes = 0;
-                let count = messages.len() as u64;
-                let routed = client.publish_all_to_topic(&self.topic, &self.routing_key, messages).await;
-                let routed = routed.map_err(|error| {
-                    let unknown = if error.is_unprocessed() { 0 } else { count };
-                    error.with_publish_counts(PublishCounts {
-                        stored: published,
-                        not_stored: count - unknown,
-                        unknown,
-                    })
-                })?;
-                for routed in routed {
-                    published += 1;
-                    stored += u64::try_from(routed.len()).unwrap_or(u64::MAX);
-                    unroutable += u64::from(routed.is_empty());
-                }
-            }
-            if is_end_of_input {
-                break;
-            }
-        }
-        let seconds = started.elapsed().as_secs_f64();
-        let json = json!({
-            "topic": self.topic, "published": published, "stored": stored, "unroutable": unroutable,
-            "seconds": seconds,
-        });
-        let text = format!(
-            "{} published to {} in {seconds:.1} s: {stored} stored, {unroutable} unroutable",
-            count_with_noun(published, "message"),
-            self.topic
-        );
-        Output::new(global).print_result(text, &json)
-    }
 }
 
 fn routed_json(routed: &proto::RoutedMessage) -> Value {
@@ -518,33 +479,21 @@ fn routed_json(routed: &proto::RoutedMessage) -> Value {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn each_line_is_a_message() {
-        for (text, expected) in [
-            ("", vec![]),
-            ("a\nb\n", vec!["a", "b"]),
-            ("a\n\nb", vec!["a", "", "b"]),
-            ("\n", vec![""]),
-            ("a\r\n", vec!["a\r"]),
-        ] {
-            let mut reader = text.as_bytes();
-            let mut lines = Vec::new();
-            while let Some(line) = read_line(&mut reader).await.unwrap() {
-                lines.push(String::from_utf8(line.to_vec()).unwrap());
-            }
-            assert_eq!(lines, expected, "{text:?}");
-        }
-    }
-
     #[test]
     fn the_tally_counts_duplicates() {
         let mut tally = PublishTally::default();
         for sequence in [5, 6, 4] {
-            tally.add(Published { sequence, duplicate: sequence == 4 });
+            tally.add(&proto::PublishResult { sequence, duplicate: sequence == 4, ..Default::default() });
         }
         assert_eq!(
             tally,
-            PublishTally { published: 3, duplicates: 1, first_sequence: Some(4), last_sequence: Some(6) }
+            PublishTally {
+                published: 3,
+                duplicates: 1,
+                first_sequence: Some(4),
+                last_sequence: Some(6),
+                ..Default::default()
+            }
         );
         assert_eq!(tally.text("q", 0.04), "3 messages published to q in 0.0 s: 2 stored, 1 duplicate");
     }

@@ -8,4 +8,5 @@ mod exec;
 mod ids;
 mod jobs;
 mod output;
+mod publishing;
 mod user_errors;
