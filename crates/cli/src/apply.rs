@@ -7,24 +7,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
-use bbq_client::{Client, Error, PageRequest, proto};
+use bbq_client::{Client, Error, proto};
 use bbq_types::SettingsField;
 use clap::Args;
 use serde_json::{Map, Value, json};
 
 use crate::connection::with_client;
 use crate::declaration::{Declaration, DeclaredQueue, DeclaredTopic};
+use crate::deletion::{Consent, Intent, deletes, of_queue};
 use crate::global_args::GlobalArgs;
-use crate::output::{Output, confirm_on_terminal, print_stderr};
-use crate::record::{count_with_noun, unquoted};
+use crate::output::Output;
+use crate::record::unquoted;
 use crate::schedule::{SpecArgs, changed_fields, default_spec, spec_json};
 use crate::settings::{merge_parts, parts_as_flags, settings_json, with_defaults};
-
-/// The number of messages after which counting those that a shorter time to live would delete stops.
-const COUNT_MAX: u64 = 100_000;
+use crate::side_effects::SideEffects;
 
 /// `--dry-run` found differences. The process exits with code 3 and prints no error.
 #[derive(Debug, thiserror::Error)]
@@ -45,9 +43,8 @@ pub struct Apply {
     /// queues that it omits. Whatever is paused stays paused
     #[arg(long)]
     prune: bool,
-    /// Do not ask on a terminal before a change that deletes messages
-    #[arg(short, long)]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 /// How to treat the settings, bindings and schedules that exist but are not in the file.
@@ -68,8 +65,7 @@ struct ApplyStep {
     changes: Vec<Change>,
     /// The further changes that `--prune` would make.
     undeclared: Vec<Change>,
-    /// How many messages the changes delete, counted up to [`COUNT_MAX`].
-    deleted_messages: u64,
+    side_effects: SideEffects,
 }
 
 enum Operation {
@@ -95,7 +91,7 @@ impl Apply {
             let steps = plan(&client, declaration, undeclared).await?;
             warn_about_default_names(&client, &steps).await;
             if !self.dry_run {
-                self.announce_deletions(&steps)?;
+                self.confirm_deletions(&steps).await?;
             }
             let count = steps.len();
             for (done, step) in steps.into_iter().enumerate() {
@@ -118,13 +114,18 @@ impl Apply {
         .await
     }
 
-    /// Says which steps delete messages before any is applied, and asks on a terminal.
-    fn announce_deletions(&self, steps: &[ApplyStep]) -> Result<()> {
-        let deleting: Vec<_> = steps.iter().filter(|step| step.deleted_messages > 0).collect();
-        for step in &deleting {
-            print_stderr(format_args!("warning: the change of queue {} {}", step.name, step.deletion_text()));
+    /// Confirms all that the steps delete, before any is applied.
+    async fn confirm_deletions(&self, steps: &[ApplyStep]) -> Result<()> {
+        let mut effects = Vec::new();
+        for step in steps {
+            effects.extend(step.side_effects.phrases().iter().map(|effect| of_queue(effect, &step.name)));
         }
-        if deleting.is_empty() || self.yes { Ok(()) } else { confirm_on_terminal("apply the file?") }
+        let intent = if effects.is_empty() { Intent::Named } else { Intent::SideEffect };
+        for kind in ["binding", "schedule"] {
+            let pruned = steps.iter().filter(|step| step.kind == kind && step.action_name() == "delete");
+            effects.extend(deletes(pruned.count() as u64, kind));
+        }
+        self.consent.confirm(intent, async || Ok(effects)).await
     }
 }
 
@@ -159,8 +160,8 @@ async fn plan(client: &Client, declaration: Declaration, undeclared: Undeclared)
         let mut step =
             queue_step(queue, existing.as_ref().and_then(|queue| queue.settings.as_ref()), undeclared);
         if let (Some(existing), Operation::UpdateQueue(settings)) = (&existing, &step.operation) {
-            let counted = count_deleted(client, existing, settings, &step.update_mask()).await;
-            step.deleted_messages = counted.with_context(|| format!("queue {}", step.name))?;
+            let counted = SideEffects::of(client, existing, settings, &step.update_mask()).await;
+            step.side_effects = counted.with_context(|| format!("queue {}", step.name))?;
         }
         steps.push(step);
     }
@@ -272,49 +273,6 @@ async fn validate_steps(client: &Client, steps: &[ApplyStep]) -> Result<()> {
             step.changes.iter().any(|(field, current, _)| field == "dead_letter_queue" && !current.is_null());
     }
     Ok(())
-}
-
-/// How many messages are deleted at once if the settings of `queue` that `mask` names change to `desired`.
-///
-/// Lowering `max_messages` or `max_bytes` deletes none: DROP_OLDEST never drops more than a publish adds.
-async fn count_deleted(
-    client: &Client,
-    queue: &proto::Queue,
-    desired: &proto::QueueSettings,
-    mask: &[String],
-) -> Result<u64, Error> {
-    let current = queue.settings.clone().unwrap_or_default();
-    let is_changed = |field: SettingsField| mask.iter().any(|name| name == field.name());
-    let after = |field| if is_changed(field) { desired } else { &current };
-    let discards = after(SettingsField::DiscardDeadLetters).discard_dead_letters;
-    let mut count = if discards { queue.stats.unwrap_or_default().dead_letter_pending } else { 0 };
-    #[expect(clippy::disallowed_methods, reason = "the server reports publish times by the wall clock")]
-    let now = SystemTime::now();
-    let time_to_live = desired.time_to_live.and_then(|time| Duration::try_from(time).ok());
-    let cutoff = time_to_live.filter(|time| !time.is_zero()).and_then(|time| now.checked_sub(time));
-    let deletes_expired = !after(SettingsField::DeadLetterExpired).dead_letter_expired;
-    if !is_changed(SettingsField::TimeToLive) || !deletes_expired {
-        return Ok(count);
-    }
-    let Some(cutoff) = cutoff else { return Ok(count) };
-    // Messages are listed in publish order, so the first one that is young enough ends the scan.
-    let mut token = String::new();
-    loop {
-        let page_request = PageRequest { size: 1000, token };
-        let page = client.peek(&queue.name, proto::MessageState::Unspecified, page_request).await?;
-        for message in &page.items {
-            let published_at = message.published_at.and_then(|at| SystemTime::try_from(at).ok());
-            if published_at.is_none_or(|at| at > cutoff) || count >= COUNT_MAX {
-                return Ok(count);
-            }
-            let is_kept = matches!(message.state(), proto::MessageState::Leased | proto::MessageState::Dead);
-            count += u64::from(!is_kept);
-        }
-        token = page.next_page_token;
-        if token.is_empty() {
-            return Ok(count);
-        }
-    }
 }
 
 fn queue_step(
@@ -430,7 +388,14 @@ fn topic_steps(
 
 impl ApplyStep {
     fn new(kind: &'static str, name: String, operation: Operation) -> Self {
-        Self { kind, name, operation, changes: Vec::new(), undeclared: Vec::new(), deleted_messages: 0 }
+        Self {
+            kind,
+            name,
+            operation,
+            changes: Vec::new(),
+            undeclared: Vec::new(),
+            side_effects: SideEffects::default(),
+        }
     }
 
     /// Validates this step on the server without applying it.
@@ -511,11 +476,6 @@ impl ApplyStep {
         }
     }
 
-    fn deletion_text(&self) -> String {
-        let at_least = if self.deleted_messages >= COUNT_MAX { "at least " } else { "" };
-        format!("deletes {at_least}{}", count_with_noun(self.deleted_messages, "message"))
-    }
-
     fn text(&self) -> String {
         // The file omits the whole binding or schedule, not only some of its settings.
         let is_omitted = self.undeclared.iter().any(|(field, ..)| field == self.kind);
@@ -543,8 +503,8 @@ impl ApplyStep {
                 false => format!("\n  ? {name}: {current} (not in the file; --prune makes it {default})"),
             };
         }
-        if self.deleted_messages > 0 {
-            text += &format!("\n  ! {}", self.deletion_text());
+        for effect in self.side_effects.phrases() {
+            text += &format!("\n  ! {effect}");
         }
         text
     }
@@ -558,7 +518,7 @@ impl ApplyStep {
         json!({
             "kind": self.kind, "name": self.name, "action": self.action_name(),
             "changes": by_field(&self.changes), "undeclared": by_field(&self.undeclared),
-            "deleted_messages": self.deleted_messages, "done": done,
+            "deleted_messages": self.side_effects.messages, "done": done,
         })
     }
 }

@@ -9,10 +9,11 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::connection::with_client;
+use crate::deletion::Consent;
 use crate::global_args::GlobalArgs;
 use crate::inspect::{failure_json, failure_origin, preview};
 use crate::output::Column::{self, Number, Text};
-use crate::output::{Output, confirm_on_terminal, escape, escape_lines, is_interactive, print_stderr};
+use crate::output::{Output, escape, escape_lines, print_stderr};
 use crate::record::{
     bytes_json, count_with_noun, count_with_verb, format_timestamp, json_object, message_label, text_json,
 };
@@ -41,9 +42,8 @@ pub struct Failures {
     /// Delete the messages that a flag such as --group selects; on a terminal, ask first
     #[arg(long, requires = "selector")]
     delete: bool,
-    /// Do not ask
-    #[arg(short, long)]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 impl Failures {
@@ -137,12 +137,7 @@ impl Failures {
     }
 
     async fn delete(&self, client: &Client, output: &mut Output) -> Result<()> {
-        if !self.yes && is_interactive() {
-            let groups = client.failures(&self.queue, self.selector()?).await?.groups;
-            let count: u64 = groups.iter().map(|group| group.retrying + group.dead).sum();
-            let messages = count_with_noun(count, "failed message");
-            confirm_on_terminal(format_args!("delete {messages} of {}?", self.queue))?;
-        }
+        self.consent.confirm_selection(client, &self.queue, &self.selector()?).await?;
         let totals = Action::Delete.apply(client, &self.queue, &self.selector()?).await?;
         let deleted = totals.changed;
         if deleted == 0 {

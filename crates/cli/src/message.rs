@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 
 use crate::argument::{attribute, check_one_value_per_key, integer};
 use crate::connection::with_client;
+use crate::deletion::Consent;
 use crate::failures::warn_of_hidden_dead_letters;
 use crate::global_args::GlobalArgs;
 use crate::job::JobCommand;
@@ -48,7 +49,12 @@ pub enum MessageCommand {
 #[derive(Debug, Subcommand)]
 pub enum SelectionCommand {
     /// Delete messages in any state; if a message is leased, its consumer is notified
-    Delete(SelectionArgs),
+    Delete {
+        #[command(flatten)]
+        selection: SelectionArgs,
+        #[command(flatten)]
+        consent: Consent,
+    },
     /// Make scheduled and retrying messages ready now
     Promote(SelectionArgs),
 }
@@ -105,9 +111,11 @@ impl MessageCommand {
 
 impl SelectionCommand {
     async fn run(self, global: &GlobalArgs) -> Result<()> {
-        let (action, command, SelectionArgs { queue, selector }) = match self {
-            Self::Delete(args) => (Action::Delete, "message delete", args),
-            Self::Promote(args) => (Action::Promote, "message promote", args),
+        let (action, command, SelectionArgs { queue, selector }, consent) = match self {
+            Self::Delete { selection, consent } => {
+                (Action::Delete, "message delete", selection, Some(consent))
+            }
+            Self::Promote(selection) => (Action::Promote, "message promote", selection, None),
         };
         let selector = selector.to_proto()?;
         check_unambiguous(&selector, &queue, command)?;
@@ -116,6 +124,9 @@ impl SelectionCommand {
                 warn_of_hidden_dead_letters(&client, &queue).await;
             }
             warn_of_earlier_dead_letters(&client, &queue, &selector).await;
+            if let Some(consent) = consent {
+                consent.confirm_selection(&client, &queue, &selector).await?;
+            }
             let totals = action.apply(&client, &queue, &selector).await?;
             let verb = action.past_tense();
             let json = json_object([("queue", queue.as_str().into()), (verb, totals.changed.into())]);

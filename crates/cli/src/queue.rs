@@ -14,9 +14,10 @@ use serde_json::{Value, json};
 use crate::argument::{attribute, check_one_value_per_key};
 use crate::connection::with_client;
 use crate::declaration::{Declaration, DeclaredQueue};
+use crate::deletion::{Consent, Intent, deletes, message_count, of_queue};
 use crate::global_args::GlobalArgs;
 use crate::output::Column::{self, Number, Text};
-use crate::output::{Output, confirm_on_terminal, is_interactive, print_stderr};
+use crate::output::{Output, print_stderr};
 use crate::record::{
     circuit_state_name, count_with_noun, count_with_verb, empty_list_hint, field_line, format_timestamp,
     json_object, queue_state,
@@ -24,6 +25,7 @@ use crate::record::{
 use crate::settings::{
     SettingsArgs, check_complete, flag_names, has_parts, merge_parts, settings_json, split_into_flags,
 };
+use crate::side_effects::SideEffects;
 
 /// The columns of `list`. BLOCKED, TO DLQ (`dead_letter_pending`), WAITING KEYS, STATE and DESCRIPTION appear
 /// only if some queue has a value.
@@ -79,6 +81,9 @@ pub enum QueueCommand {
     /// Show message counts and rates continuously
     Watch(super::watch::WatchArgs),
     /// Change the given settings and labels of a queue
+    ///
+    /// A change that deletes asks first on a terminal, and needs --yes elsewhere: a shorter --time-to-live or
+    /// --outcome-retention, --discard-dead-letters, or drop-oldest with a limit below what the queue holds.
     Update(UpdateQueueArgs),
     /// Stop delivery; the queue still accepts messages
     Pause {
@@ -94,14 +99,15 @@ pub enum QueueCommand {
     Delete {
         /// The queue
         name: String,
-        /// Do not ask
-        #[arg(short, long)]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
-    /// Delete all messages that are not leased
+    /// Delete all messages that are not leased; on a terminal, ask first
     Purge {
         /// The queue
         name: String,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -131,6 +137,8 @@ pub struct UpdateQueueArgs {
     /// Remove a label; may be repeated
     #[arg(long = "remove-label", value_name = "KEY")]
     remove_labels: Vec<String>,
+    #[command(flatten)]
+    consent: Consent,
     #[command(flatten)]
     settings: SettingsArgs,
 }
@@ -185,14 +193,14 @@ impl QueueCommand {
                     Updated::by(&client, pause_request(&name, proto::QueueSettings::default())).await?;
                 updated.print(&mut output, "was resumed", "was not paused")
             }
-            Self::Delete { name, yes } => {
-                if !yes && is_interactive() {
-                    confirm_deletion(&client, &name).await?;
-                }
+            Self::Delete { name, consent } => {
+                confirm_deletion(&client, &name, &consent, message_count).await?;
                 client.delete_queue(&name).await?;
                 output.print_result(format_args!("queue {name} was deleted"), &json!({"deleted": name}))
             }
-            Self::Purge { name } => {
+            Self::Purge { name, consent } => {
+                confirm_deletion(&client, &name, &consent, |stats| message_count(stats) - stats.leased)
+                    .await?;
                 let purged = client.purge_queue(&name).await?;
                 warn_if_leased_messages_stay(&client, &name).await;
                 let json = json!({"queue": name, "purged": purged});
@@ -249,22 +257,36 @@ async fn warn_if_leased_messages_stay(client: &Client, name: &str) {
     }
 }
 
-/// Asks before a queue that holds messages is deleted.
-async fn confirm_deletion(client: &Client, name: &str) -> Result<()> {
-    let stats = client.get_queue(name).await?.stats.unwrap_or_default();
-    let messages = stats.ready
-        + stats.scheduled
-        + stats.retrying
-        + stats.leased
-        + stats.blocked
-        + stats.dead_letter_pending;
-    if messages == 0 {
-        return Ok(());
+/// Confirms the deletion of the messages that `count` finds in the queue's statistics.
+async fn confirm_deletion(
+    client: &Client,
+    name: &str,
+    consent: &Consent,
+    count: impl FnOnce(&proto::QueueStats) -> u64,
+) -> Result<()> {
+    let effects = async || {
+        let stats = client.get_queue(name).await?.stats.unwrap_or_default();
+        Ok(Vec::from_iter(deletes(count(&stats), "message").map(|effect| of_queue(&effect, name))))
+    };
+    consent.confirm(Intent::Named, effects).await
+}
+
+/// What an update would delete. Fails if the update deletes and is invalid, so that nobody confirms it in vain.
+async fn update_effects(
+    client: &Client,
+    name: &str,
+    settings: &proto::QueueSettings,
+    mask: &[String],
+) -> Result<Vec<String>> {
+    let queue = match client.get_queue(name).await {
+        Err(Error::NotFound(_)) => return Ok(Vec::new()),
+        queue => queue?,
+    };
+    let effects = SideEffects::of(client, &queue, settings, mask).await?.phrases();
+    if !effects.is_empty() {
+        client.check_update_queue(name, settings.clone(), mask.to_vec()).await?;
     }
-    confirm_on_terminal(format_args!(
-        "queue {name} holds {}; delete it?",
-        count_with_noun(messages, "message")
-    ))
+    Ok(effects.iter().map(|effect| of_queue(effect, name)).collect())
 }
 
 async fn create_queues_from_file(client: &Client, file: &Path, output: &mut Output) -> Result<()> {
@@ -315,7 +337,7 @@ pub(super) async fn warn_if_default_name(client: &Client, name: &str) {
 }
 
 async fn update(client: &Client, args: UpdateQueueArgs, output: &mut Output) -> Result<()> {
-    let UpdateQueueArgs { name, labels, remove_labels, settings } = args;
+    let UpdateQueueArgs { name, labels, remove_labels, consent, settings } = args;
     check_one_value_per_key("--label", &labels)?;
     if let Some((key, _)) = labels.iter().find(|(key, _)| remove_labels.contains(key)) {
         bail!("--label sets {key:?} and --remove-label removes it; give only one of them");
@@ -337,6 +359,9 @@ async fn update(client: &Client, args: UpdateQueueArgs, output: &mut Output) -> 
             check_complete(&settings)?;
         }
     }
+    consent
+        .confirm(Intent::SideEffect, async || update_effects(client, &name, &settings, &mask).await)
+        .await?;
     let request = proto::UpdateQueueRequest {
         name: name.clone(),
         settings: Some(settings),

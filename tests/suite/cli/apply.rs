@@ -289,8 +289,10 @@ async fn a_change_that_deletes_messages_says_how_many_beforehand() {
     assert_eq!(deleted("time_to_live = \"1ms\"\ndead_letter_expired = true").await, 0);
     server.until_counts("a", 2, 1).await;
     let (_directory, path) = file("[queues.a]\ntime_to_live = \"1ms\"\n");
-    let applied = server.run(&["apply", "-f", &path]).await;
-    assert_eq!(applied.stderr, "warning: the change of queue a deletes 2 messages\n");
+    let error = server.run(&["apply", "-f", &path]).await.error_line();
+    assert!(error.contains("deletes 2 messages of queue a; add --yes"), "{error}");
+    server.until_counts("a", 2, 1).await;
+    assert!(server.run(&["apply", "-f", &path, "--yes"]).await.ok().ends_with("! deletes 2 messages\n"));
     server.until_counts("a", 0, 1).await;
 }
 

@@ -178,7 +178,7 @@ async fn a_queue_that_waits_for_a_repair_holds_up_no_other_queue() {
     cluster.stop(2).await;
 
     // The expiry sweep runs into the damage, whose only intact copy is on the stopped node.
-    cluster.run(&["queue", "update", "ledger", "--time-to-live", "1s"]).await.ok();
+    cluster.run(&["queue", "update", "ledger", "--time-to-live", "1s", "--yes"]).await.ok();
     cluster.until_metric(0, "bbq_damaged_values", |values| values > 0.0).await;
     cluster.run(&["queue", "update", "other", "--time-to-live", "1s", "--dead-letter-expired"]).await.ok();
     let client = cluster.client();

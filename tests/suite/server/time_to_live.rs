@@ -62,7 +62,7 @@ async fn a_time_to_live_can_be_set_and_unset_on_a_queue_in_use() {
     let server = Server::start().await;
     server.run(&["queue", "create", "q"]).await.ok();
     server.run(&["publish", "q", "a", "b"]).await.ok();
-    server.run(&["queue", "update", "q", "--time-to-live", "10ms"]).await.ok();
+    server.run(&["queue", "update", "q", "--time-to-live", "10ms", "--yes"]).await.ok();
     until_empty(&server, "q").await;
     server.run(&["queue", "update", "q", "--time-to-live", "0s"]).await.ok();
     assert_eq!(show_queue(&server, "q").await["settings"]["time_to_live"], Value::Null);
