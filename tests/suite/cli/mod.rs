@@ -1,6 +1,7 @@
 //! The command line, against a real server.
 
 mod apply;
+mod bench;
 mod check;
 mod client_ids;
 mod commands;

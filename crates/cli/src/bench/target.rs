@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use bbq_client::{Client, Profile, Transport, proto};
+use bbq_client::{Client, Error, Profile, Transport, proto};
 use clap::{Args, ValueEnum};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -16,7 +16,12 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::connection::load_profile;
+use crate::deletion::message_count;
 use crate::global_args::GlobalArgs;
+use crate::record::count_with_noun;
+
+/// The description of a benchmark's queue, which marks the queue as safe to use again.
+const QUEUE_DESCRIPTION: &str = "Created by bbq bench";
 
 pub struct BenchServer {
     profile: Profile,
@@ -65,19 +70,32 @@ impl BenchServer {
         Ok(Client::connect_within(Duration::ZERO, self.profile.clone()).await?)
     }
 
-    /// Creates the benchmark's queue. Fails if it exists and is not empty.
+    /// Creates the benchmark's queue. Fails if it exists, unless an earlier benchmark has left it empty. Even an
+    /// empty queue can have workers, which would take the benchmark's messages for jobs.
     pub async fn create_queue(&self, client: &Client, queue: &str) -> Result<()> {
+        let existing = match client.get_queue(queue).await {
+            Err(Error::NotFound(_)) => None,
+            existing => existing?.settings,
+        };
+        if existing.is_some_and(|settings| settings.description != QUEUE_DESCRIPTION) {
+            bail!("queue {queue} exists, and `bbq bench` has not created it; give --queue a new name");
+        }
         let durability = match self.durability {
             BenchDurability::Synced => proto::Durability::Synced,
             BenchDurability::Buffered => proto::Durability::Buffered,
         };
-        let settings = proto::QueueSettings { durability: durability.into(), ..Default::default() };
+        let settings = proto::QueueSettings {
+            durability: durability.into(),
+            description: QUEUE_DESCRIPTION.to_owned(),
+            ..Default::default()
+        };
         let created = client.create_queue(queue, settings).await?;
-        let stats = created.stats.unwrap_or_default();
-        if stats.ready + stats.leased > 0 {
+        let held = message_count(&created.stats.unwrap_or_default());
+        if held > 0 {
             bail!(
-                "queue {queue} is not empty; purge it (`bbq queue purge {queue}`) or specify another queue \
-                 with --queue"
+                "queue {queue} holds {}; give --queue a new name or, if an interrupted benchmark has left them, \
+                 run `bbq queue purge {queue}`",
+                count_with_noun(held, "message")
             );
         }
         Ok(())

@@ -2,10 +2,12 @@
 //!
 //! It reports confirmed and end-to-end throughput, latency percentiles and resource usage, and fails if any
 //! message is missing or left over.
+//!
+//! Invariant: only messages of this run are acked. Any other message ends the run, and returns to the queue.
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -16,9 +18,9 @@ use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
-use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
 
 use super::report::{Report, Usage, latency_histogram};
 use super::target::{BenchServer, TargetArgs};
@@ -36,7 +38,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct Workload {
-    /// The queue; it is created if missing and must be empty
+    /// The queue to create; one that exists is used only if an earlier run has created it and left it empty
     #[arg(long, default_value = "bench")]
     queue: String,
     /// The total number of messages
@@ -82,8 +84,12 @@ struct BenchRun {
     total: u64,
     random_bytes: Vec<u8>,
     started: Instant,
+    /// A random number that is added to each send timestamp, so that no other body has a plausible one.
+    timestamp_base: u64,
     received_count: AtomicU64,
-    all_received: Notify,
+    has_foreign_message: AtomicBool,
+    /// Makes each consumer exit once it is idle.
+    ended: CancellationToken,
     bar: ProgressBar,
 }
 
@@ -140,7 +146,9 @@ impl Workload {
             random_bytes,
             started: Instant::now(),
             received_count: AtomicU64::new(0),
-            all_received: Notify::new(),
+            timestamp_base: rand::random(),
+            has_foreign_message: AtomicBool::new(false),
+            ended: CancellationToken::new(),
             bar: progress_bar(self.messages),
         });
         let mut consumers = JoinSet::new();
@@ -181,6 +189,13 @@ impl Workload {
         let delivery_time = run.started.elapsed() - started;
         futures_util::future::join_all(connections.iter().map(Client::close)).await;
         run.bar.finish_and_clear();
+        if run.has_foreign_message.load(Ordering::Relaxed) {
+            bail!(
+                "another program publishes to queue {}; its messages are still there, perhaps with some of the \
+                 benchmark's. Give --queue a name that nothing else uses",
+                self.queue
+            );
+        }
         Ok(Measurement { publish_time, delivery_time, latencies: all_latencies })
     }
 
@@ -234,10 +249,13 @@ struct Producer {
 impl Producer {
     /// Waits until the next message is due. `None` after the last.
     async fn next(&mut self) -> Option<Message> {
+        if self.run.has_foreign_message.load(Ordering::Relaxed) {
+            return None;
+        }
         self.messages_left = self.messages_left.checked_sub(1)?;
         self.pacer.wait_until_due().await;
         let mut body = BytesMut::with_capacity(self.size);
-        body.put_u64(self.run.now_us());
+        body.put_u64(self.run.now_us().wrapping_add(self.run.timestamp_base));
         let offset = self.random.random_range(0..RANDOM_BUFFER_BYTES);
         body.put_slice(&self.run.random_bytes[offset..offset + self.size - TIMESTAMP_BYTES]);
         let id = if self.has_ids { format!("{:032x}", self.random.random::<u128>()) } else { String::new() };
@@ -267,15 +285,20 @@ async fn consume(run: Arc<BenchRun>, mut subscription: Subscription) -> Result<H
         let delivery = tokio::select! {
             biased;
             delivery = subscription.next() => delivery,
-            () = run.all_received.notified() => break,
+            () = run.ended.cancelled() => break,
         };
         let delivery = delivery.context("the stream ended")??;
-        let sent_at_us = delivery.body().first_chunk().map_or(0, |stamp| u64::from_be_bytes(*stamp));
-        latencies.saturating_record(run.now_us().saturating_sub(sent_at_us).max(1));
+        let Some(latency_us) = run.latency_us(delivery.body()) else {
+            run.has_foreign_message.store(true, Ordering::Relaxed);
+            run.ended.cancel();
+            // Closing the subscription returns the message, and counts no attempt.
+            break;
+        };
+        latencies.saturating_record(latency_us.max(1));
         delivery.ack_later();
         run.bar.inc(1);
         if run.received_count.fetch_add(1, Ordering::Relaxed) + 1 >= run.total {
-            run.stop_consumers();
+            run.ended.cancel();
             break;
         }
     }
@@ -288,12 +311,10 @@ impl BenchRun {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Wakes all consumers so that they exit.
-    fn stop_consumers(&self) {
-        self.all_received.notify_waiters();
-        for _ in 0..1000 {
-            self.all_received.notify_one();
-        }
+    /// The time since `body` was sent. `None` if this run has not sent it.
+    fn latency_us(&self, body: &[u8]) -> Option<u64> {
+        let sent_at_us = u64::from_be_bytes(*body.first_chunk()?).wrapping_sub(self.timestamp_base);
+        self.now_us().checked_sub(sent_at_us)
     }
 }
 
