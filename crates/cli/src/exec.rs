@@ -14,14 +14,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use bbq_client::{Delivery, Nack, RESULT_BYTES_MAX, Settlement};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::process::{ChildStdout, Command};
+use tokio::process::ChildStdout;
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::sync::CancellationToken;
 
-use super::output::{Output, print_stderr};
+use super::output::{Output, OutputClosed, print_stderr};
+use super::process_group::{Ending, ProcessGroup};
 use super::record::{format_time, json_object, message_label, text_json};
 
 /// The exit code that dead-letters the message: `EX_DATAERR` in sysexits.h.
@@ -45,15 +46,16 @@ Run a command for each message, with `sh -c`. Its exit code settles the message:
 The exit status and the last 512 bytes of standard error are kept as the message's last failure. A message \
 from an at-most-once queue is never retried.
 
-A command is killed, with its children, if the server reports its lease as lost, or after `bbq message \
-cancel`. While the server is out of reach, commands go on, and their results are sent when it is back.
+A command is killed, with its children, if the server reports its lease as lost, after `bbq message cancel`, \
+and if bbq itself is killed. The background processes of a command that has failed are killed too. While the \
+server is out of reach, commands go on, and their results are sent when it is back.
 
 On SIGTERM or Ctrl-C, no new commands start and running ones get --grace to finish. After that, or on a \
 further Ctrl-C, they are killed and their messages return to the queue, which counts no attempt.
 
-bbq sends commands only SIGKILL, and a killed one is never acked. Let a supervisor signal bbq alone \
-(systemd: KillMode=mixed): a command that traps its SIGTERM and exits with 0 is acked. After a `kill -9` of \
-bbq itself, its running commands go on beside their retries.
+During such a stop, a message also returns, whatever the exit code, if its command's process group was \
+signalled too, as under systemd, or if the command leaves background processes behind. bbq cannot see a signal \
+that goes to the command's process alone, so a trap should not exit with 0.
 
 The body is on standard input. The environment has
   BBQ_QUEUE         the queue's name
@@ -82,6 +84,7 @@ pub(super) enum StdoutUse {
 /// How a command ended.
 struct Exit {
     status: ExitStatus,
+    ending: Ending,
     /// The end of its standard error.
     stderr_tail: Vec<u8>,
     /// The start of its standard output, if that is the result.
@@ -113,7 +116,12 @@ impl Exit {
 }
 
 /// Runs `sh -c command` for a delivery and waits for it to exit. Kills it if the delivery is cancelled.
-async fn run_for_delivery(command: &str, stdout: StdoutUse, delivery: &Delivery) -> Result<Exit> {
+async fn run_for_delivery(
+    command: &str,
+    stdout: StdoutUse,
+    delivery: &Delivery,
+    stop: &CancellationToken,
+) -> Result<Exit> {
     let mut variables = attribute_variables(delivery.attributes());
     variables.push(("BBQ_QUEUE".to_owned(), delivery.queue().to_owned()));
     variables.push(("BBQ_KIND".to_owned(), delivery.message().kind.clone()));
@@ -128,7 +136,7 @@ async fn run_for_delivery(command: &str, stdout: StdoutUse, delivery: &Delivery)
     variables.retain(|(_, value)| !value.contains('\0'));
     let is_result = stdout == StdoutUse::Result && delivery.id().is_some() && !delivery.receipt().is_empty();
     let stdout = if is_result { Stdio::piped() } else { Stdio::inherit() };
-    run_shell(command, variables, stdout, delivery.body(), &delivery.lost()).await
+    run_shell(command, variables, stdout, delivery.body(), &delivery.lost(), stop).await
 }
 
 async fn run_shell(
@@ -137,20 +145,12 @@ async fn run_shell(
     stdout: Stdio,
     body: &[u8],
     kill: &CancellationToken,
+    stop: &CancellationToken,
 ) -> Result<Exit> {
-    let mut child = Command::new("sh")
-        .arg("-c")
-        .arg(command)
-        .envs(variables)
-        .stdin(Stdio::piped())
-        .stdout(stdout)
-        .stderr(Stdio::piped())
-        // A separate process group shields the command from Ctrl-C, and lets us kill its children too.
-        .process_group(0)
-        .kill_on_drop(true)
-        .spawn()
-        .context("cannot run sh")?;
-    let mut group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
+    let (mut child, group) = ProcessGroup::spawn(command, |shell| {
+        shell.envs(variables).stdout(stdout).stderr(Stdio::piped());
+    })
+    .await?;
     let input = child.stdin.take();
     let write_body = async move {
         if let Some(mut input) = input
@@ -189,15 +189,15 @@ async fn run_shell(
         }
     };
     let Some(status) = kill.run_until_cancelled(exited).await else {
-        drop(group);
+        group.kill().await;
         // Even SIGKILL does not end a process that waits for a hung disk.
         let status = child.wait().await.context("cannot wait for the command")?;
         // The command may have exited just before the kill.
         finish_stdout(stdout, &mut stdout_buffer, &mut stdout_head);
-        return Ok(Exit { status, stderr_tail, stdout_head });
+        return Ok(Exit { status, ending: Ending::Finished, stderr_tail, stdout_head });
     };
     let status = status?;
-    group.0 = None;
+    let ending = group.end(status, stop).await;
     if is_open {
         // A background process may keep the pipe open, so take what is there instead of waiting for its end.
         let length = rustix::io::read(&stderr, &mut buffer[..]).unwrap_or(0);
@@ -205,7 +205,7 @@ async fn run_shell(
         tokio::spawn(async move { tokio::io::copy(&mut stderr, &mut tokio::io::stderr()).await });
     }
     finish_stdout(stdout, &mut stdout_buffer, &mut stdout_head);
-    Ok(Exit { status, stderr_tail, stdout_head })
+    Ok(Exit { status, ending, stderr_tail, stdout_head })
 }
 
 /// Appends `output` to `head`, up to one byte more than a result may have, which marks it as too large.
@@ -231,19 +231,6 @@ async fn forward_stderr(output: &[u8], tail: &mut Vec<u8>) {
     _ = stderr.flush().await;
 }
 
-/// Kills a command's process group on drop. Killing only `sh` would leave its children working on a message
-/// that another consumer now has.
-struct ProcessGroup(Option<Pid>);
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        if let Some(group) = self.0 {
-            // The group may have exited already.
-            _ = kill_process_group(group, Signal::KILL);
-        }
-    }
-}
-
 /// Converts attributes to environment variables, sorted by key so that name collisions resolve
 /// deterministically. Skips values with a NUL byte, which the environment cannot hold.
 fn attribute_variables(attributes: &HashMap<String, String>) -> Vec<(String, String)> {
@@ -260,6 +247,8 @@ fn attribute_variables(attributes: &HashMap<String, String>) -> Vec<(String, Str
 pub(super) struct CommandRunner {
     command: String,
     stdout: StdoutUse,
+    /// Cancelled by the first SIGTERM or Ctrl-C.
+    stop: CancellationToken,
     /// Cancelling this token stops the worker. That happens on a signal, or after an error.
     pub(super) stop_fetching: CancellationToken,
     results: Mutex<ResultRecorder>,
@@ -284,8 +273,14 @@ impl CommandRunner {
     ) -> Arc<Self> {
         let stop_fetching = stop.child_token();
         let tracker = Some(SettlementTracker::start());
-        let results = ResultRecorder { output, snooze, stop, tracker, first_error: Ok(()) };
-        Arc::new(Self { command: command.to_owned(), stdout, stop_fetching, results: Mutex::new(results) })
+        let results = ResultRecorder { output, snooze, stop: stop.clone(), tracker, first_error: Ok(()) };
+        Arc::new(Self {
+            command: command.to_owned(),
+            stdout,
+            stop,
+            stop_fetching,
+            results: Mutex::new(results),
+        })
     }
 
     /// The worker's handler: runs the command, and then settles the message.
@@ -297,7 +292,7 @@ impl CommandRunner {
         // The worker drops this handler if it cancels it. The task then keeps the delivery, and with it the
         // slot, until the command has exited.
         tokio::spawn(async move {
-            let exit = run_for_delivery(&runner.command, runner.stdout, &delivery).await;
+            let exit = run_for_delivery(&runner.command, runner.stdout, &delivery, &runner.stop).await;
             // A cancelled message still has its lease.
             if delivery.lost().is_cancelled() && !delivery.cancel_requested().is_cancelled() {
                 return;
@@ -348,12 +343,16 @@ impl ResultRecorder {
             }
         };
         let status = exit.status;
+        let is_interrupted = exit.ending == Ending::Interrupted;
+        // Every further command that prints would fail too, and use an attempt.
+        let has_lost_reader = !status.success() && bbq_os::sink::has_lost_reader(io::stdout());
         let (outcome, nack) = match (status.code(), self.snooze) {
-            (Some(0), _) => ("acked", None),
+            (Some(0), _) if !is_interrupted => ("acked", None),
             _ if !is_redeliverable => ("lost", None),
             _ if delivery.cancel_requested().is_cancelled() => {
                 ("cancelled", Some(Nack { reason: exit.reason(), ..Nack::new() }))
             }
+            _ if is_interrupted || has_lost_reader => ("returned", Some(Nack::unstarted())),
             (Some(EXIT_DEAD_LETTER), _) => ("dead-lettered", Some(Nack::dead_letter(exit.reason()))),
             (Some(EXIT_SNOOZE), Some(delay)) => ("snoozed", Some(Nack::snooze(delay))),
             // A supervisor such as systemd sends SIGTERM to the commands too.
@@ -369,7 +368,11 @@ impl ResultRecorder {
         });
         if !matches!(outcome, "acked" | "snoozed") {
             let note = if is_redeliverable { outcome } else { "delivered at most once and lost" };
-            print_stderr(format_args!("{label}: the command ended with {status}, {note}"));
+            let how = if is_interrupted { "was interrupted and ended" } else { "ended" };
+            print_stderr(format_args!("{label}: the command {how} with {status}, {note}"));
+        }
+        if has_lost_reader {
+            return Err(OutputClosed.into());
         }
         let json = json_object([
             ("queue", queue.into()),

@@ -1,7 +1,7 @@
 //! Everything that commands print: results as text, tables or JSON lines, hints, and progress bars.
 //!
 //! Invariants:
-//! - A line has been flushed when the call returns, so its message may then be acked.
+//! - A line has been flushed when the call returns. That is not enough to ack its message; see `printer`.
 //! - Control characters are escaped on a terminal, where a body or a name could otherwise move the cursor or
 //!   hide text. Bodies written to a file or pipe are unchanged.
 //! - A closed pipe is not a failure; see [`OutputClosed`].
@@ -64,17 +64,20 @@ impl<W: Write> Output<W> {
 
     /// Prints one result.
     pub fn print_result(&mut self, text: impl Display, json: &Value) -> Result<()> {
-        match self.format {
-            Format::Text => self.write_untrusted(text.to_string().as_bytes()),
-            Format::Json => self.write_line(json.to_string().as_bytes()),
-        }
+        self.print_message(text.to_string().as_bytes(), || json.clone())
     }
 
     /// Prints a message: its raw bytes as text, or all its fields as JSON.
     pub(super) fn print_message(&mut self, text: &[u8], json: impl FnOnce() -> Value) -> Result<()> {
+        self.write(&self.message_line(text, json))
+    }
+
+    /// The line that [`Output::print_message`] prints, with its newline.
+    pub(super) fn message_line(&self, text: &[u8], json: impl FnOnce() -> Value) -> Vec<u8> {
         match self.format {
-            Format::Text => self.write_untrusted(text),
-            Format::Json => self.write_line(json().to_string().as_bytes()),
+            Format::Text if self.is_terminal => line_of(escape_bytes(text).as_bytes()),
+            Format::Text => line_of(text),
+            Format::Json => line_of(json().to_string().as_bytes()),
         }
     }
 
@@ -134,20 +137,25 @@ impl<W: Write> Output<W> {
         self.write_line(frame.as_bytes())
     }
 
-    /// Prints untrusted text, escaped if the output is a terminal.
-    fn write_untrusted(&mut self, text: &[u8]) -> Result<()> {
-        if self.is_terminal { self.write_line(escape_bytes(text).as_bytes()) } else { self.write_line(text) }
+    fn write_line(&mut self, text: &[u8]) -> Result<()> {
+        self.write(&line_of(text))
     }
 
-    fn write_line(&mut self, text: &[u8]) -> Result<()> {
-        // Write the line in one call, so that it does not interleave with other writers of the pipe.
-        let mut line = Vec::with_capacity(text.len() + 1);
-        line.extend_from_slice(text);
-        line.push(b'\n');
-        self.writer.write_all(&line).and_then(|()| self.writer.flush()).map_err(|error| match error.kind() {
-            io::ErrorKind::BrokenPipe => OutputClosed.into(),
-            _ => anyhow!("cannot write to standard output: {error}"),
-        })
+    fn write(&mut self, line: &[u8]) -> Result<()> {
+        self.writer.write_all(line).and_then(|()| self.writer.flush()).map_err(|error| write_error(&error))
+    }
+}
+
+/// Appends the newline. A line is written in one call, so that it does not interleave with other writers of a pipe.
+fn line_of(text: &[u8]) -> Vec<u8> {
+    [text, b"\n"].concat()
+}
+
+/// Describes a failure of standard output.
+pub(super) fn write_error(error: &io::Error) -> anyhow::Error {
+    match error.kind() {
+        io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => OutputClosed.into(),
+        _ => anyhow!("cannot write to standard output: {error}"),
     }
 }
 
@@ -270,25 +278,6 @@ pub fn print_stderr(text: impl Display) {
     } else {
         eprintln!("{text}");
     }
-}
-
-/// Asks a yes-or-no question if a person is at the terminal, and fails unless the answer is yes. Blocks.
-pub(super) fn confirm_on_terminal(question: impl Display) -> Result<()> {
-    if !is_interactive() {
-        return Ok(());
-    }
-    eprint!("{} [y/N] ", escape(&question.to_string()));
-    let mut answer = String::new();
-    tokio::task::block_in_place(|| io::stdin().read_line(&mut answer))?;
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(anyhow!("not confirmed, so nothing was changed; --yes skips the question")),
-    }
-}
-
-/// Whether [`confirm_on_terminal`] would ask.
-pub(super) fn is_interactive() -> bool {
-    io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
 /// Returns a progress bar for bytes, drawn on standard error if that is a terminal.

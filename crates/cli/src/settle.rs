@@ -7,15 +7,17 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use bbq_client::{FailedReceipt, ReceiptFailure};
+use bbq_client::{Client, Delivery, FailedReceipt, ReceiptFailure};
 use clap::Args;
 use serde_json::json;
 
 use crate::argument::{duration, integer, lease_extension, nack_delay, wait};
-use crate::connection::with_client;
+use crate::connection::{cancel_on_signal, with_client};
 use crate::global_args::GlobalArgs;
 use crate::output::Output;
-use crate::record;
+use crate::poller::Poller;
+use crate::printer::Printer;
+use crate::record::{self, count_with_verb};
 
 #[derive(Debug, Args)]
 struct ReceiptArgs {
@@ -154,7 +156,7 @@ pub struct Receive {
     /// The consumer name that `bbq leases` shows [default: bbq@HOST:PID]
     #[arg(long, value_name = "CONSUMER", default_value = "", hide_default_value = true)]
     name: String,
-    /// Ack the messages after printing them
+    /// Ack each message once a reader or a file has it, as `bbq subscribe` does, and return the others
     #[arg(long)]
     ack: bool,
 }
@@ -164,20 +166,36 @@ impl Receive {
         let mut output = Output::new(global);
         with_client(global, async |client| {
             let client = client.with_consumer_name(&self.name);
-            let deliveries = client.receive(&self.queue, self.max, self.wait, self.lease_duration).await?;
-            let mut settlements = Vec::new();
-            for delivery in deliveries {
-                let line = [delivery.receipt().as_bytes(), b"\t", delivery.body()].concat();
-                output.print_message(&line, || record::delivery_json(&delivery))?;
-                if self.ack {
-                    settlements.push(delivery.ack());
-                }
+            if self.ack {
+                return self.print_and_ack(client, Printer::start(global)?).await;
             }
-            for settlement in settlements {
-                settlement.await?;
+            for delivery in client.receive(&self.queue, self.max, self.wait, self.lease_duration).await? {
+                output.print_message(&received_text(&delivery), || record::delivery_json(&delivery))?;
             }
             Ok(())
         })
         .await
     }
+
+    async fn print_and_ack(&self, client: Client, mut printer: Printer) -> Result<()> {
+        let mut poller = Poller::new(client, &self.queue, self.lease_duration);
+        let deliveries = poller.receive(self.max, self.wait).await?;
+        let stop = cancel_on_signal()?;
+        for delivery in deliveries {
+            let text = received_text(&delivery);
+            printer.push(delivery, &text);
+        }
+        let result = stop.run_until_cancelled(printer.drain()).await;
+        let leftover = printer.finish().await;
+        poller.give_back(&leftover.unprinted).await;
+        leftover.check_lost(result.unwrap_or(Ok(())))?;
+        if leftover.failed_count > 0 {
+            bail!("{} printed, but not acked", count_with_verb(leftover.failed_count, "message"));
+        }
+        Ok(())
+    }
+}
+
+fn received_text(delivery: &Delivery) -> Vec<u8> {
+    [delivery.receipt().as_bytes(), b"\t", delivery.body()].concat()
 }

@@ -4,25 +4,28 @@
 //! `--count` it polls with Receive instead, because a stream would take more messages than are needed.
 //! `--no-ack`, at-most-once queues and queues with a single active consumer work only with a stream.
 //!
-//! Invariants: a message is settled (acked or nacked) only after it was printed or its `--exec` command has
+//! Invariants: a message is acked only after its line has arrived (see `printer`) or its `--exec` command has
 //! exited. `bbq subscribe` exits only after all settlements have completed.
 
-use std::collections::VecDeque;
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use bbq_client::proto::{self, DeliveryMode};
-use bbq_client::{Client, Delivery, Error, Nack, Subscription};
+use bbq_client::{Client, Delivery, Error, Subscription};
 use clap::Args;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::argument::{command, duration, integer};
 use crate::connection::{cancel_on_signal, cancel_on_signals, lazy_client, with_client};
-use crate::exec::{CommandRunner, EXEC_HELP, SettlementTracker, StdoutUse};
+use crate::exec::{CommandRunner, EXEC_HELP, StdoutUse};
 use crate::global_args::GlobalArgs;
 use crate::output::{Output, print_stderr};
+use crate::poller::Poller;
+use crate::printer::{Printer, STOP_GRACE};
 use crate::record::{self, count_with_verb};
 
 /// The long-poll time of one Receive call.
@@ -73,7 +76,8 @@ pub struct Subscribe {
     #[arg(long, value_name = "FILE", requires = "exec")]
     liveness_file: Option<PathBuf>,
     /// The maximum number of messages leased to this consumer at once; `bbq queue update --max-in-flight`
-    /// limits all consumers together [default: 100; with --exec, the value of --parallel]
+    /// limits all consumers together [default: 100, or 1 if the queue has a processing timeout; with --exec,
+    /// the value of --parallel]
     #[arg(long, value_name = "COUNT", value_parser = integer::<u32>(1..=u32::MAX.into()),
         allow_negative_numbers = true)]
     max_in_flight: Option<u32>,
@@ -87,16 +91,10 @@ pub struct Subscribe {
 
 enum DeliverySource {
     Stream(Box<Subscription>),
-    Poller(Poller),
-}
-
-struct Poller {
-    client: Client,
-    queue: String,
-    lease_duration: Option<Duration>,
-    /// The maximum number of messages per call.
-    batch_size: u64,
-    buffered_deliveries: VecDeque<Delivery>,
+    /// Taking a message from this stream deletes it.
+    AtMostOnceStream(Box<Subscription>),
+    /// With the maximum number of messages per call.
+    Poller(Poller, u64),
 }
 
 impl Subscribe {
@@ -110,8 +108,12 @@ impl Subscribe {
         }
         with_client(global, async |client| {
             let stop = cancel_on_signal()?;
-            let source = self.open_source(client.with_consumer_name(&self.name)).await?;
-            self.print_messages(source, &stop, &mut Output::new(global)).await
+            let client = client.with_consumer_name(&self.name);
+            let settings = self.fetch_settings(&client).await?;
+            if self.no_ack {
+                return self.print_unacked(&client, &settings, &stop, Output::new(global)).await;
+            }
+            self.print_and_ack(client, &settings, &stop, Printer::start(global)?).await
         })
         .await
     }
@@ -166,147 +168,175 @@ impl Subscribe {
     }
 
     async fn fetch_settings(&self, client: &Client) -> Result<proto::QueueSettings> {
-        Ok(client.get_queue(&self.queue).await?.settings.unwrap_or_default())
+        match client.get_queue(&self.queue).await {
+            // Consuming creates a default dead-letter queue, and fails for any other name.
+            Err(Error::NotFound(_)) => Ok(proto::QueueSettings::default()),
+            queue => Ok(queue?.settings.unwrap_or_default()),
+        }
     }
 
-    async fn open_source(&self, client: Client) -> Result<DeliverySource> {
-        if self.should_poll(&client).await? {
-            let batch_size = self.max_in_flight.map_or(RECEIVE_MAX, u64::from).clamp(1, RECEIVE_MAX);
-            let queue = self.queue.clone();
-            let lease_duration = self.lease_duration;
-            return Ok(DeliverySource::Poller(Poller {
-                client,
-                queue,
-                lease_duration,
-                batch_size,
-                buffered_deliveries: VecDeque::new(),
-            }));
+    /// Polls or streams; see the module documentation.
+    async fn open_source(&self, client: Client, settings: &proto::QueueSettings) -> Result<DeliverySource> {
+        // A message that waited behind others for a slow reader would time out, and use an attempt unread.
+        let in_flight = self.max_in_flight.or(settings.processing_timeout.map(|_| 1));
+        if settings.delivery() == DeliveryMode::AtMostOnce {
+            // Receive removes at-most-once messages, and those that are not printed would be lost.
+            return Ok(DeliverySource::AtMostOnceStream(self.open_stream(&client, in_flight).await?));
         }
+        if self.count.is_none() || settings.single_active_consumer {
+            return Ok(DeliverySource::Stream(self.open_stream(&client, in_flight).await?));
+        }
+        let batch_size = in_flight.map_or(RECEIVE_MAX, u64::from).min(RECEIVE_MAX);
+        Ok(DeliverySource::Poller(Poller::new(client, &self.queue, self.lease_duration), batch_size))
+    }
+
+    async fn open_stream(&self, client: &Client, in_flight: Option<u32>) -> Result<Box<Subscription>> {
         // With --no-ack, every message stays in flight, so the in-flight limit must be as large as --count.
         let in_flight_limit_for_count =
             self.count.and_then(|count| u32::try_from(count.min(IN_FLIGHT_MAX)).ok());
         let mut builder = client.subscribe(&self.queue);
-        if let Some(in_flight) = self.max_in_flight.or(in_flight_limit_for_count) {
+        if let Some(in_flight) = in_flight.or(in_flight_limit_for_count) {
             builder = builder.max_in_flight(in_flight);
         }
         if let Some(lease_duration) = self.lease_duration {
             builder = builder.lease_duration(lease_duration);
         }
-        Ok(DeliverySource::Stream(Box::new(builder.start().await?)))
+        Ok(Box::new(builder.start().await?))
     }
 
-    /// Whether to poll with Receive instead of streaming; see the module documentation.
-    async fn should_poll(&self, client: &Client) -> Result<bool> {
-        if self.count.is_none() && !self.no_ack {
-            return Ok(false);
-        }
-        let settings = self.fetch_settings(client).await?;
-        let is_at_most_once = settings.delivery() == DeliveryMode::AtMostOnce;
-        if is_at_most_once && self.no_ack {
+    /// Prints messages and keeps them leased, until `--count` is reached or `stop` is cancelled.
+    async fn print_unacked(
+        &self,
+        client: &Client,
+        settings: &proto::QueueSettings,
+        stop: &CancellationToken,
+        mut output: Output,
+    ) -> Result<()> {
+        if settings.delivery() == DeliveryMode::AtMostOnce {
             bail!(
                 "queue {0} delivers at most once, so --no-ack cannot keep its messages; inspect them with \
                  `bbq peek {0}`, or omit --no-ack",
                 self.queue
             );
         }
-        // Receive removes at-most-once messages, and those that are not printed would be lost.
-        Ok(!is_at_most_once && !self.no_ack && !settings.single_active_consumer)
+        let mut subscription = self.open_stream(client, self.max_in_flight).await?;
+        let print = async {
+            let mut unacked = Vec::new();
+            while self.count != Some(unacked.len() as u64) {
+                let delivery = next_delivery(&mut subscription).await?;
+                output.print_message(delivery.body(), || record::delivery_json(&delivery))?;
+                unacked.push(delivery);
+            }
+            Ok(())
+        };
+        let result = stop.run_until_cancelled(print).await;
+        // Closing requeues the messages.
+        subscription.close().await;
+        result.unwrap_or(Ok(()))
     }
 
-    /// Prints messages until `--count` is reached or `stop` is cancelled, then waits for the settlements.
-    async fn print_messages(
+    /// Prints messages until `--count` is reached or `stop` is cancelled, and returns the others to the queue.
+    async fn print_and_ack(
         &self,
-        mut source: DeliverySource,
+        client: Client,
+        settings: &proto::QueueSettings,
         stop: &CancellationToken,
-        output: &mut Output,
+        mut printer: Printer,
     ) -> Result<()> {
-        let tracker = SettlementTracker::start();
-        let mut unacked = Vec::new();
-        let mut remaining = self.count;
-        let mut result = Ok(());
-        while remaining != Some(0) && result.is_ok() {
-            result = tokio::select! {
-                biased;
-                () = stop.cancelled() => break,
-                delivery = source.next(remaining) => match delivery {
-                    Ok(delivery) => self.print_and_ack(delivery, &tracker, &mut unacked, output),
-                    Err(error) => Err(error.into()),
-                },
-            };
-            remaining = remaining.map(|remaining| remaining - 1);
+        let mut source = self.open_source(client, settings).await?;
+        let result = self.feed(&mut source, &mut printer, stop).await;
+        let leftover = printer.finish().await;
+        match source {
+            DeliverySource::Stream(subscription) | DeliverySource::AtMostOnceStream(subscription) => {
+                subscription.close().await;
+            }
+            DeliverySource::Poller(poller, _) => poller.give_back(&leftover.unprinted).await,
         }
-        source.requeue_buffered(&tracker);
-        let failed_count = tracker.finish().await;
-        if let DeliverySource::Stream(subscription) = source {
-            // Closing also requeues the messages that --no-ack left leased.
-            drop(unacked);
-            subscription.close().await;
-        }
-        result?;
-        self.check_settled(failed_count)
+        leftover.check_lost(result)?;
+        self.check_settled(leftover.failed_count)
     }
 
-    fn print_and_ack(
+    async fn feed(
         &self,
-        delivery: Delivery,
-        tracker: &SettlementTracker,
-        unacked: &mut Vec<Delivery>,
-        output: &mut Output,
+        source: &mut DeliverySource,
+        printer: &mut Printer,
+        stop: &CancellationToken,
     ) -> Result<()> {
-        let printed = output.print_message(delivery.body(), || record::delivery_json(&delivery));
-        if let Err(error) = printed {
-            // A closed output is not the message's fault.
-            tracker.track(delivery.nack_with(Nack::unstarted()));
-            return Err(error);
+        let is_at_most_once = matches!(source, DeliverySource::AtMostOnceStream(_));
+        let is_poller = matches!(source, DeliverySource::Poller(..));
+        // An interrupted poll leaves its messages leased, and an at-most-once message is lost if it is taken in vain.
+        let is_cancel_safe = !is_poller && !is_at_most_once;
+        loop {
+            let remaining = self.count.map_or(u64::MAX, |count| count - printer.accepted_count());
+            if remaining == 0 && printer.is_idle() {
+                return Ok(());
+            }
+            if is_at_most_once && printer.is_idle() && printer.accepted_count() > 0 {
+                printer.linger().await;
+            }
+            let may_fetch = remaining > 0 && (is_cancel_safe || printer.is_idle());
+            let has_asked = Cell::new(false);
+            let mut next = std::pin::pin!(async {
+                has_asked.set(true);
+                source.next(remaining).await
+            });
+            let ending = tokio::select! {
+                biased;
+                () = stop.cancelled() => Ok(()),
+                advanced = printer.advance() => match advanced {
+                    Ok(()) => continue,
+                    Err(error) => Err(error),
+                },
+                deliveries = &mut next, if may_fetch => {
+                    push_bodies(printer, deliveries?);
+                    continue;
+                }
+            };
+            // The answer may be on its way. Without a reader, waiting for an at-most-once message would lose it.
+            let must_wait = has_asked.get() && (is_poller || is_at_most_once && ending.is_ok());
+            if must_wait && let Ok(Ok(deliveries)) = timeout(STOP_GRACE, next).await {
+                push_bodies(printer, deliveries);
+            }
+            return ending;
         }
-        if !self.no_ack {
-            tracker.track(delivery.ack());
-        } else {
-            unacked.push(delivery);
-        }
-        Ok(())
+    }
+}
+
+fn push_bodies(printer: &mut Printer, deliveries: Vec<Delivery>) {
+    for delivery in deliveries {
+        let body = delivery.body().clone();
+        printer.push(delivery, &body);
     }
 }
 
 impl DeliverySource {
-    /// Returns the next delivery, fetching at most `remaining`. If the future is dropped during a poll, the
-    /// fetched messages stay leased until they expire.
-    async fn next(&mut self, remaining: Option<u64>) -> Result<Delivery, Error> {
+    /// Returns the next deliveries, at most `remaining`. If the future is dropped during a poll, the fetched
+    /// messages stay leased until they expire.
+    async fn next(&mut self, remaining: u64) -> Result<Vec<Delivery>, Error> {
         match self {
-            Self::Stream(subscription) => match subscription.next().await {
-                Some(delivery) => delivery,
-                None => std::future::pending().await,
-            },
-            Self::Poller(poller) => poller.next(remaining.unwrap_or(u64::MAX)).await,
-        }
-    }
-
-    /// Nacks polled messages that were never printed. A stream needs no such step, because closing it
-    /// requeues its messages.
-    fn requeue_buffered(&mut self, tracker: &SettlementTracker) {
-        if let Self::Poller(poller) = self {
-            for delivery in poller.buffered_deliveries.drain(..) {
-                tracker.track(delivery.nack_with(Nack::unstarted()));
+            Self::Stream(subscription) | Self::AtMostOnceStream(subscription) => {
+                Ok(vec![next_delivery(subscription).await?])
+            }
+            Self::Poller(poller, batch_size) => {
+                let max = u32::try_from(remaining.min(*batch_size)).unwrap_or(1);
+                match poller.receive(max, LONG_POLL_WAIT).await {
+                    Err(
+                        error @ (Error::Unavailable(_) | Error::Connect { .. } | Error::DeadlineExceeded(_)),
+                    ) => {
+                        tracing::warn!(%error, "trying again");
+                        tokio::time::sleep(RETRY_DELAY).await;
+                        Ok(Vec::new())
+                    }
+                    received => received,
+                }
             }
         }
     }
 }
 
-impl Poller {
-    async fn next(&mut self, remaining: u64) -> Result<Delivery, Error> {
-        loop {
-            if let Some(delivery) = self.buffered_deliveries.pop_front() {
-                return Ok(delivery);
-            }
-            let max = u32::try_from(remaining.min(self.batch_size)).unwrap_or(1);
-            match self.client.receive(&self.queue, max, LONG_POLL_WAIT, self.lease_duration).await {
-                Ok(deliveries) => self.buffered_deliveries.extend(deliveries),
-                Err(error @ (Error::Unavailable(_) | Error::Connect { .. } | Error::DeadlineExceeded(_))) => {
-                    tracing::warn!(%error, "trying again");
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                Err(error) => return Err(error),
-            }
-        }
+async fn next_delivery(subscription: &mut Subscription) -> Result<Delivery, Error> {
+    match subscription.next().await {
+        Some(delivery) => delivery,
+        None => std::future::pending().await,
     }
 }

@@ -2,4 +2,5 @@
 
 pub mod files;
 pub mod platform;
+pub mod sink;
 pub mod toml_file;

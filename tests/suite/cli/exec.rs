@@ -10,25 +10,25 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// Builds commands that announce their start and then block on a FIFO until the gate opens.
-struct Gate {
+pub(super) struct Gate {
     _directory: TempDir,
     path: PathBuf,
 }
 
 impl Gate {
-    async fn new() -> Self {
+    pub(super) async fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("gate");
         assert!(tokio::process::Command::new("mkfifo").arg(&path).status().await.unwrap().success());
         Self { _directory: directory, path }
     }
 
-    fn command(&self, end: &str) -> String {
+    pub(super) fn command(&self, end: &str) -> String {
         format!("echo begun $BBQ_SEQUENCE $BBQ_ATTR_KIND; cat {} > /dev/null; {end}", self.path.display())
     }
 
     /// Releases all waiting commands and all future ones.
-    fn open(&self) {
+    pub(super) fn open(&self) {
         let path = self.path.clone();
         // Each open blocks until a command reads. The last one blocks until the test process exits.
         std::thread::spawn(move || while OpenOptions::new().write(true).open(&path).is_ok() {});
@@ -36,7 +36,7 @@ impl Gate {
 }
 
 /// A queue without a backoff, so that a nacked message is ready at once.
-async fn server_with(messages: &[&str]) -> Server {
+pub(super) async fn server_with(messages: &[&str]) -> Server {
     let server = Server::start().await;
     server.run(&["queue", "create", "q", "--retry-initial", "0s"]).await.ok();
     server.run(&[&["publish", "q", "--attr", "kind=x"], messages].concat()).await.ok();
@@ -294,11 +294,11 @@ async fn hanging_worker(server: &Server, args: &[&str]) -> (Process, Pid) {
     (worker, child)
 }
 
-async fn until_exited(child: Pid) {
+pub(super) async fn until_exited(child: Pid) {
     eventually("the child has exited", async || test_kill_process(child).is_err().then_some(())).await;
 }
 
-async fn next_attempt(server: &Server) -> Value {
+pub(super) async fn next_attempt(server: &Server) -> Value {
     server.run(&["receive", "q", "--wait", "60s", "--json"]).await.json()[0]["attempt"].clone()
 }
 

@@ -223,6 +223,21 @@ pub fn browser_opener() -> Option<&'static str> {
     has_display.then_some("xdg-open")
 }
 
+/// Whether [`unread_in_pipe`] is still right after the pipe's last reader has closed it.
+pub const COUNTS_UNREAD_AFTER_CLOSE: bool = true;
+
+/// The bytes in a pipe that no reader has taken, given its write end (`FIONREAD` in pipe(7)).
+pub fn unread_in_pipe(pipe: &File) -> io::Result<u64> {
+    Ok(rustix::io::ioctl_fionread(pipe)?)
+}
+
+/// Sets the capacity of a pipe, rounded up to a page, and returns the previous capacity. A pipe of one page is
+/// writable only while it is empty. Returns `None` if the pipe holds too much to shrink.
+pub fn resize_pipe(pipe: &File, bytes: usize) -> Option<usize> {
+    let previous = rustix::pipe::fcntl_getpipe_size(pipe).ok()?;
+    rustix::pipe::fcntl_setpipe_size(pipe, bytes).ok().map(|_| previous)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

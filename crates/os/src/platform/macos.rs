@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 use std::time::Duration;
 
@@ -101,4 +102,24 @@ pub fn switch_user(_uid: u32, _gid: u32, _has_access: impl FnOnce() -> bool) -> 
 #[must_use]
 pub fn browser_opener() -> Option<&'static str> {
     Some("open")
+}
+
+/// A pipe without a reader reports no bytes, so the last message that a reader took may be delivered again.
+pub const COUNTS_UNREAD_AFTER_CLOSE: bool = false;
+
+/// `FIONREAD` is always 0 on the write end, but XNU's `pipe_stat` gives the count as the size. Fails for a named
+/// pipe, which belongs to a device and is built on sockets.
+pub fn unread_in_pipe(pipe: &File) -> io::Result<u64> {
+    let metadata = pipe.metadata()?;
+    if metadata.dev() == 0 { Ok(metadata.len()) } else { Err(io::ErrorKind::Unsupported.into()) }
+}
+
+/// Always fails: neither rustix nor nix wraps `SO_NWRITE`.
+pub fn unread_in_socket(_socket: &File) -> io::Result<u64> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Does nothing, so a writer finds out only by polling that the pipe is empty.
+pub fn resize_pipe(_pipe: &File, _bytes: usize) -> Option<usize> {
+    None
 }

@@ -16,7 +16,7 @@ cfg_select! {
         mod linux;
         mod sock_diag;
         pub use linux::*;
-        pub use sock_diag::tcp_info;
+        pub use sock_diag::{tcp_info, unread_in_socket};
     }
     target_os = "macos" => {
         mod macos;
