@@ -5,7 +5,8 @@ use bbq_harness::pages::{DocShell, block, blocks, marked_blocks, page};
 use bbq_harness::ports::non_ephemeral_address;
 
 /// Pages whose commands need only a server and run from top to bottom.
-const PAGES: [&str; 7] = [
+const PAGES: [&str; 8] = [
+    "guides/shell",
     "reference/queues",
     "reference/flow-control",
     "reference/schedules",
