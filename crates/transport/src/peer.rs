@@ -51,6 +51,26 @@ impl Transport {
     }
 }
 
+/// A certificate has more than one SPIFFE ID, so it is unclear whose it is (X509-SVID §2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("it has several SPIFFE IDs, and only one is allowed; issue a certificate for each")]
+pub struct SeveralSpiffeIds;
+
+/// The names by which a certificate with these subject alternative names identifies a caller.
+///
+/// # Errors
+/// If several `uris` have the scheme `spiffe`. Malformed ones count, because the CA may have checked only those.
+pub fn certificate_names<'a>(
+    uris: impl Iterator<Item = &'a str> + Clone,
+    dns: impl Iterator<Item = &'a str>,
+) -> Result<CertificateNames, SeveralSpiffeIds> {
+    let schemes = uris.clone().filter_map(|uri| Some(uri.split_once(':')?.0));
+    if schemes.filter(|scheme| scheme.eq_ignore_ascii_case("spiffe")).count() > 1 {
+        return Err(SeveralSpiffeIds);
+    }
+    Ok(CertificateNames::new(uris, dns))
+}
+
 /// The peer of a call, in the extensions of its request. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerInfo {

@@ -4,13 +4,11 @@
 //! certificate expires, and closed at once when a reload revokes the certificate.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bbq_http3::crypto_provider;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use serde::{Deserialize, Serialize};
@@ -20,12 +18,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::error::IdentityError;
-use super::pem;
+use super::trust::{Refusal, TrustFiles, TrustStore};
 use super::x509;
 use crate::peer::PeerInfo;
 
 /// How often a connection compares its certificate's expiry with the wall clock.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The shortest time between two log lines about refused certificates.
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Whether clients must present a certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,61 +54,41 @@ pub struct ClientAuthConfig {
 #[derive(Debug)]
 pub(super) struct ReloadingClientVerifier {
     config: ClientAuthConfig,
-    current: watch::Sender<TrustStore>,
-}
-
-#[derive(Debug)]
-struct TrustStore {
-    contents: (Vec<CertificateDer<'static>>, Vec<CertificateRevocationListDer<'static>>),
-    verifier: Arc<dyn ClientCertVerifier>,
-    ca_expiry: Option<u64>,
-    crl_expiry: Option<u64>,
-}
-
-impl TrustStore {
-    fn read(config: &ClientAuthConfig) -> Result<Self, IdentityError> {
-        let ca_certificates = pem::read_certificates(&config.ca)?;
-        let mut crls = config.crl.as_deref().map(pem::read_revocation_lists).transpose()?.unwrap_or_default();
-        // The verifier uses the first revocation list that it finds for a CA, so the newest must come first.
-        crls.sort_by_cached_key(|crl| x509::crl_issued_at(crl));
-        crls.reverse();
-        if config.crl.is_some() {
-            for name in ca_certificates.iter().filter_map(|ca| x509::subject_without_crl(ca, &crls)) {
-                tracing::warn!(
-                    ca = name,
-                    "tls.client_crl has no revocation list for this CA, so revocation is not checked for it"
-                );
-            }
-        }
-        let verifier = WebPkiClientVerifier::builder_with_provider(
-            pem::build_root_store(&config.ca, &ca_certificates)?,
-            crypto_provider(),
-        )
-        .with_crls(crls.clone())
-        // A CA need not have a revocation list.
-        .allow_unknown_revocation_status()
-        .build()
-        .map_err(|error| IdentityError::unusable(config.crl.as_ref().unwrap_or(&config.ca), &error))?;
-        let ca_expiry = x509::first_expiry(&ca_certificates);
-        let crl_expiry = x509::first_crl_expiry(&crls);
-        Ok(Self { contents: (ca_certificates, crls), verifier, ca_expiry, crl_expiry })
-    }
+    current: watch::Sender<Arc<TrustStore>>,
+    /// When a refusal was last logged.
+    logged_at: Mutex<Option<Instant>>,
 }
 
 impl ReloadingClientVerifier {
     pub(super) fn load(config: ClientAuthConfig) -> Result<Self, IdentityError> {
-        let current = watch::Sender::new(TrustStore::read(&config)?);
-        Ok(Self { config, current })
+        let current = watch::Sender::new(Arc::new(TrustStore::new(TrustFiles::read(&config)?, &config)?));
+        Ok(Self { config, current, logged_at: Mutex::default() })
     }
 
     pub(super) fn reload(&self) -> Result<(), IdentityError> {
-        let reloaded = TrustStore::read(&self.config)?;
+        let files = TrustFiles::read(&self.config)?;
         // Replace the trust store only if the files have changed, because each replacement costs a signature
         // check per connection.
-        if reloaded.contents != self.current.borrow().contents {
-            self.current.send_replace(reloaded);
+        if files != self.trust_store().files {
+            self.current.send_replace(Arc::new(TrustStore::new(files, &self.config)?));
         }
         Ok(())
+    }
+
+    /// Tells the operator why a certificate from a trusted CA is refused. Its client sees only a TLS alert.
+    fn log_refusal(&self, leaf: &CertificateDer<'_>, refusal: &Refusal) {
+        let mut logged_at = self.logged_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if !matches!(refusal, Refusal::Chain(_))
+            && logged_at.is_none_or(|at| at.elapsed() >= REFUSAL_LOG_INTERVAL)
+        {
+            *logged_at = Some(Instant::now());
+            let names = x509::client_names(leaf).ok().map(|names| names.to_string());
+            tracing::warn!(
+                names,
+                subject = x509::common_name(leaf),
+                "a client certificate is refused: {refusal}"
+            );
+        }
     }
 
     /// Records the names and expiry of a verified chain in `peer`. Until the returned handle is dropped, a
@@ -121,7 +101,7 @@ impl ReloadingClientVerifier {
         evict: CancellationToken,
     ) -> Option<AbortOnDropHandle<()>> {
         let (leaf, intermediates) = chain.split_first()?;
-        peer.certificate = Some(x509::client_names(leaf));
+        peer.certificate = x509::client_names(leaf).ok();
         let now = UnixTime::now().as_secs();
         // Ignore intermediates that have already expired: they cannot have been part of the verified path.
         let not_after = chain.iter().filter_map(|it| x509::expires_at(it)).filter(|&at| at + 1 >= now).min();
@@ -137,8 +117,8 @@ impl ReloadingClientVerifier {
         let mut trust_updates = self.current.subscribe();
         Some(AbortOnDropHandle::new(tokio::spawn(async move {
             // `wait_for` also checks the current value, which covers a reload during the handshake.
-            let rejects_certificate = |trust_store: &TrustStore| {
-                trust_store.verifier.verify_client_cert(&leaf, &intermediates, UnixTime::now()).is_err()
+            let rejects_certificate = |trust_store: &Arc<TrustStore>| {
+                trust_store.verify(&leaf, &intermediates, UnixTime::now()).is_err()
             };
             let is_rejected = tokio::select! {
                 update = trust_updates.wait_for(rejects_certificate) => update.is_ok(),
@@ -152,15 +132,15 @@ impl ReloadingClientVerifier {
     }
 
     pub(super) fn ca_expiry(&self) -> Option<u64> {
-        self.current.borrow().ca_expiry
+        x509::first_expiry(&self.trust_store().files.cas)
     }
 
     pub(super) fn crl_expiry(&self) -> Option<u64> {
-        self.current.borrow().crl_expiry
+        self.trust_store().crl_expiry()
     }
 
-    fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
-        Arc::clone(&self.current.borrow().verifier)
+    fn trust_store(&self) -> Arc<TrustStore> {
+        Arc::clone(&self.current.borrow())
     }
 }
 
@@ -191,8 +171,11 @@ impl ClientCertVerifier for ReloadingClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.verifier().verify_client_cert(leaf, intermediates, now);
-        verified.inspect_err(|_| metrics::counter!("bbq_client_certificates_refused_total").increment(1))
+        self.trust_store().verify(leaf, intermediates, now).map_err(|refusal| {
+            metrics::counter!("bbq_client_certificates_refused_total").increment(1);
+            self.log_refusal(leaf, &refusal);
+            refusal.into()
+        })
     }
 
     fn verify_tls12_signature(
@@ -201,7 +184,7 @@ impl ClientCertVerifier for ReloadingClientVerifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.verifier().verify_tls12_signature(message, leaf, signature)
+        self.trust_store().chains.verify_tls12_signature(message, leaf, signature)
     }
 
     fn verify_tls13_signature(
@@ -210,11 +193,11 @@ impl ClientCertVerifier for ReloadingClientVerifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.verifier().verify_tls13_signature(message, leaf, signature)
+        self.trust_store().chains.verify_tls13_signature(message, leaf, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.verifier().supported_verify_schemes()
+        self.trust_store().chains.supported_verify_schemes()
     }
 }
 

@@ -11,8 +11,10 @@ mod error;
 mod generate;
 mod pem;
 mod resolver;
+mod revocation;
 #[cfg(test)]
 mod tests;
+mod trust;
 mod x509;
 
 use std::sync::Arc;

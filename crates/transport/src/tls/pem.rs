@@ -16,10 +16,12 @@ use rustls::sign::CertifiedKey;
 
 use super::error::IdentityError;
 
+const SECTION_START: &str = "-----BEGIN ";
+
 /// Reads all certificates in a file. Fails if there are none.
 pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let text = read_pem_file(path)?;
-    let parsed: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&text).collect();
+    let parsed: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let certificates = parsed.map_err(|error| not_pem(path, &error))?;
     if certificates.is_empty() {
         return Err(IdentityError::NoCertificate { path: path.to_owned() });
@@ -60,9 +62,20 @@ pub(super) fn build_root_store(
 pub(super) fn read_revocation_lists(
     path: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, IdentityError> {
-    let parsed: Result<Vec<_>, _> =
-        CertificateRevocationListDer::pem_slice_iter(&read_pem_file(path)?).collect();
-    let lists = parsed.map_err(|error| not_pem(path, &error))?;
+    let text = read_pem_file(path)?;
+    if text.contains('\0') {
+        let reason = "a part is binary or UTF-16; convert each list to PEM in ASCII".to_owned();
+        return Err(IdentityError::NotPem { path: path.to_owned(), reason });
+    }
+    // The parser skips a section that does not begin a line, and drops one that has no end. An older list would then
+    // apply, so each section is parsed on its own.
+    let mut lists = Vec::new();
+    for rest in text.split(SECTION_START).skip(1) {
+        for list in CertificateRevocationListDer::pem_slice_iter(format!("{SECTION_START}{rest}").as_bytes())
+        {
+            lists.push(list.map_err(|error| not_pem(path, &error))?);
+        }
+    }
     if lists.is_empty() {
         let reason = "contains no revocation list; it must have a `-----BEGIN X509 CRL-----` section";
         return Err(IdentityError::unusable(path, &reason));
@@ -73,20 +86,21 @@ pub(super) fn read_revocation_lists(
 /// Reads the first private key in a file.
 pub(super) fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, IdentityError> {
     let text = read_pem_file(path)?;
-    PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
         pem::Error::NoItemsFound => IdentityError::NoKey { path: path.to_owned() },
         other => not_pem(path, &other),
     })
 }
 
-/// Reads a file that must have at least one PEM section.
-fn read_pem_file(path: &Path) -> Result<Vec<u8>, IdentityError> {
-    let text = fs::read(path).map_err(|source| match source.kind() {
+/// Reads a file that must have at least one PEM section. Drops byte order marks, which would hide the section
+/// that follows. A file that was joined from several can have them anywhere.
+fn read_pem_file(path: &Path) -> Result<String, IdentityError> {
+    let bytes = fs::read(path).map_err(|source| match source.kind() {
         io::ErrorKind::NotFound => IdentityError::Missing { path: path.to_owned() },
         _ => IdentityError::Io { path: path.to_owned(), source },
     })?;
-    let marker = b"-----BEGIN ";
-    if !text.windows(marker.len()).any(|window| window == marker) {
+    let text = String::from_utf8_lossy(&bytes).replace('\u{feff}', "");
+    if !text.contains(SECTION_START) {
         return Err(IdentityError::NotPem { path: path.to_owned(), reason: "no section found".to_owned() });
     }
     Ok(text)

@@ -1,14 +1,15 @@
-//! Reads names and dates from X.509 certificates and revocation lists, and checks signatures.
+//! Reads names and dates from X.509 certificates, and checks signatures.
 //!
 //! Validating the chain of a peer is left to rustls.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use bbq_types::CertificateNames;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use rustls::pki_types::CertificateDer;
 use rustls::server::ParsedCertificate;
-use x509_parser::prelude::{CertificateRevocationList, FromDer as _, GeneralName, X509Certificate};
+use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
+
+use crate::peer::{SeveralSpiffeIds, certificate_names};
 
 /// The certificate's `notAfter`, in seconds since the Unix epoch.
 pub(super) fn expires_at(certificate: &[u8]) -> Option<u64> {
@@ -23,24 +24,14 @@ pub(super) fn first_expiry<'a>(
     certificates.into_iter().filter_map(|certificate| expires_at(certificate)).min()
 }
 
-/// The earliest `nextUpdate` among the first revocation list of each CA, which is the one that is used.
-pub(super) fn first_crl_expiry(crls: &[CertificateRevocationListDer<'_>]) -> Option<u64> {
-    let mut by_issuer = BTreeMap::new();
-    for (_, crl) in crls.iter().filter_map(|crl| CertificateRevocationList::from_der(crl).ok()) {
-        let next_update = crl.next_update().map(|time| time.timestamp());
-        by_issuer.entry(crl.issuer().to_string()).or_insert(next_update);
-    }
-    by_issuer.into_values().flatten().min()?.try_into().ok()
-}
-
 /// The URI and DNS subject alternative names. The common name is ignored, because CAs seldom restrict it.
-pub(super) fn client_names(certificate: &[u8]) -> CertificateNames {
+pub(super) fn client_names(certificate: &[u8]) -> Result<CertificateNames, SeveralSpiffeIds> {
     let names = alternative_names(certificate).unwrap_or_default();
     let uris =
         names.iter().filter_map(|name| if let GeneralName::URI(uri) = name { Some(*uri) } else { None });
     let dns =
         names.iter().filter_map(|name| if let GeneralName::DNSName(dns) = name { Some(*dns) } else { None });
-    CertificateNames::new(uris, dns)
+    certificate_names(uris, dns)
 }
 
 /// The DNS and IP subject alternative names.
@@ -73,19 +64,6 @@ pub(super) fn common_name(certificate: &[u8]) -> Option<String> {
 pub(super) fn public_key(certificate: &[u8]) -> Option<Vec<u8>> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     Some(parsed.public_key().subject_public_key.data.to_vec())
-}
-
-/// A revocation list's `thisUpdate`, in seconds since the Unix epoch.
-pub(super) fn crl_issued_at(crl: &[u8]) -> Option<i64> {
-    Some(CertificateRevocationList::from_der(crl).ok()?.1.last_update().timestamp())
-}
-
-/// The subject name of the CA certificate `ca`, if that CA issued none of the revocation lists in
-/// `crls`.
-pub(super) fn subject_without_crl(ca: &[u8], crls: &[CertificateRevocationListDer<'_>]) -> Option<String> {
-    let (_, ca) = X509Certificate::from_der(ca).ok()?;
-    let mut crls = crls.iter().filter_map(|crl| CertificateRevocationList::from_der(crl).ok());
-    (!crls.any(|(_, crl)| crl.issuer() == ca.subject())).then(|| ca.subject().to_string())
 }
 
 fn alternative_names(certificate: &[u8]) -> Option<Vec<GeneralName<'_>>> {
