@@ -10,7 +10,7 @@ use bbq_telemetry::{audit, logs, traces};
 use bbq_transport::h2::H2Settings;
 use bbq_transport::h3::H3Settings;
 use bbq_transport::http1::Http1Settings;
-use bbq_transport::origin::Proxy;
+use bbq_transport::origin::{Proxy, ProxyPeer};
 use bbq_transport::quic::QuicSettings;
 use bbq_transport::tls::ClientAuth;
 use bbq_types::{DEFAULT_QUOTA_KEY, MemoryBudget, NamespaceQuotas, QueueName, Reloadable, TokenQuotas};
@@ -132,7 +132,8 @@ pub struct Tls {
     /// A PEM file with the CAs for client certificates. If unset, the server does not request a client certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_ca: Option<PathBuf>,
-    /// A PEM file with certificate revocation lists for `client_ca`.
+    /// A PEM file with the certificate revocation lists of every CA in `client_ca`, and of their intermediate CAs. If
+    /// it is set, a certificate that no list covers is refused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_crl: Option<PathBuf>,
     /// Whether a client certificate is optional or required.
@@ -157,7 +158,7 @@ pub struct AuthSettings {
     pub app_token_file: Option<PathBuf>,
     /// Proxies whose `x-forwarded-client-cert` is trusted. Each proxy can impersonate any certificate identity. A
     /// name from the proxy's certificate applies to `listen`. An IP address, a network or `unix` applies only to
-    /// `plaintext.listen`.
+    /// `plaintext.listen`. Add `+append` to the entry of a proxy that appends to the header.
     pub proxies: Vec<Proxy>,
 }
 
@@ -338,12 +339,12 @@ impl Config {
             return Err(InvalidSetting { key: "plaintext.listen", reason });
         }
         for proxy in &self.auth.proxies {
-            let needed = match (proxy, listen) {
-                (Proxy::Certificate(_), _)
-                | (Proxy::Network(_), Some(PlaintextAddress::Tcp(_)))
-                | (Proxy::UnixSocket, Some(PlaintextAddress::Unix(_))) => continue,
-                (Proxy::Network(_), _) => "a TCP address",
-                (Proxy::UnixSocket, _) => "unix:/path",
+            let needed = match (&proxy.peer, listen) {
+                (ProxyPeer::Certificate(_), _)
+                | (ProxyPeer::Network(_), Some(PlaintextAddress::Tcp(_)))
+                | (ProxyPeer::UnixSocket, Some(PlaintextAddress::Unix(_))) => continue,
+                (ProxyPeer::Network(_), _) => "a TCP address",
+                (ProxyPeer::UnixSocket, _) => "unix:/path",
             };
             let reason = format!(
                 "has {}, but a proxy is trusted by its address only on the plaintext listener; set \

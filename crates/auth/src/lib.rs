@@ -4,6 +4,7 @@
 //! [`identity::Identity`].
 
 mod authenticator;
+pub mod forwarded;
 pub mod identity;
 pub mod jwt;
 mod signal;

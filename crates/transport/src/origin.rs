@@ -27,10 +27,25 @@ const ORIGIN_HEADER: HeaderName = HeaderName::from_static("bbq-origin");
 const TRANSPORT_HEADER: HeaderName = HeaderName::from_static("bbq-origin-transport");
 const SIGNED_BY_HEADER: HeaderName = HeaderName::from_static("bbq-signed-by");
 
-/// Identifies a trusted proxy.
+/// The request extension with the names in a proxy's `x-forwarded-client-cert`.
+#[derive(Clone, Debug)]
+pub struct ForwardedCertificate(pub CertificateNames);
+
+/// Marks the [`Proxy`] that appends to `x-forwarded-client-cert`.
+const APPEND_SUFFIX: &str = "+append";
+
+/// A trusted proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub enum Proxy {
+pub struct Proxy {
+    pub peer: ProxyPeer,
+    /// Whether the proxy appends to `x-forwarded-client-cert`, instead of overwriting it.
+    pub appends: bool,
+}
+
+/// Identifies a [`Proxy`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProxyPeer {
     /// A proxy on the plaintext listener whose address is in this network.
     Network(IpNet),
     /// A proxy whose client certificate matches this pattern.
@@ -40,18 +55,20 @@ pub enum Proxy {
 }
 
 impl Proxy {
-    fn matches(&self, peer: &PeerInfo) -> bool {
-        match self {
-            Self::Network(network) => {
+    /// Whether `peer` is this proxy.
+    #[must_use]
+    pub fn matches(&self, peer: &PeerInfo) -> bool {
+        match &self.peer {
+            ProxyPeer::Network(network) => {
                 peer.transport == Transport::H2c
                     && peer.address.is_some_and(|address| network.contains(&address.ip().to_canonical()))
             }
-            Self::Certificate(pattern) => peer
+            ProxyPeer::Certificate(pattern) => peer
                 .certificate
                 .iter()
                 .flat_map(CertificateNames::patterns)
                 .any(|presented| presented == *pattern),
-            Self::UnixSocket => peer.transport == Transport::H2c && peer.address.is_none(),
+            ProxyPeer::UnixSocket => peer.transport == Transport::H2c && peer.address.is_none(),
         }
     }
 }
@@ -60,14 +77,17 @@ impl TryFrom<String> for Proxy {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        if text == "unix" {
-            return Ok(Self::UnixSocket);
+        let (name, appends) =
+            text.strip_suffix(APPEND_SUFFIX).map_or((text.as_str(), false), |name| (name, true));
+        if name == "unix" {
+            return Ok(Self { peer: ProxyPeer::UnixSocket, appends });
         }
-        let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-        network.map(Self::Network).or_else(|_| text.parse().map(Self::Certificate)).map_err(|_| {
+        let network = name.parse().or_else(|_| name.parse::<IpAddr>().map(IpNet::from));
+        let peer = network.map(ProxyPeer::Network).or_else(|_| name.parse().map(ProxyPeer::Certificate));
+        peer.map(|peer| Self { peer, appends }).map_err(|_| {
             format!(
                 "{text:?} is not a valid proxy; specify an IP address, a network such as 10.0.0.0/8, a name \
-                 from the proxy's certificate, or `unix`"
+                 from the proxy's certificate, or `unix`, and optionally `{APPEND_SUFFIX}` after it"
             )
         })
     }
@@ -75,11 +95,12 @@ impl TryFrom<String> for Proxy {
 
 impl From<Proxy> for String {
     fn from(proxy: Proxy) -> Self {
-        match proxy {
-            Proxy::Network(network) => network.to_string(),
-            Proxy::Certificate(pattern) => pattern.into(),
-            Proxy::UnixSocket => "unix".to_owned(),
-        }
+        let name = match proxy.peer {
+            ProxyPeer::Network(network) => network.to_string(),
+            ProxyPeer::Certificate(pattern) => pattern.into(),
+            ProxyPeer::UnixSocket => "unix".to_owned(),
+        };
+        if proxy.appends { name + APPEND_SUFFIX } else { name }
     }
 }
 
@@ -92,7 +113,8 @@ pub fn resolve<B>(request: &mut Request<B>, proxies: &[Proxy]) {
         // A missing header means that the client has no certificate. The client must never inherit the
         // proxy's certificate.
         Transport::H3 | Transport::H2 | Transport::H2c if proxies.iter().any(|proxy| proxy.matches(peer)) => {
-            Some(PeerInfo { certificate: certificate_from_proxy(request.headers()), ..peer.clone() })
+            let certificate = request.extensions().get().map(|ForwardedCertificate(names)| names.clone());
+            Some(PeerInfo { certificate, ..peer.clone() })
         }
         Transport::H3 | Transport::H2 | Transport::H2c | Transport::H1 | Transport::Web | Transport::Sqs => {
             None
@@ -148,46 +170,6 @@ fn origin_from_node(headers: &HeaderMap, node: &PeerInfo) -> Option<PeerInfo> {
     })
 }
 
-/// Reads the client's certificate names from `x-forwarded-client-cert`. Each proxy appends an element to that
-/// header, and only the last element comes from the proxy that we trust.
-fn certificate_from_proxy(headers: &HeaderMap) -> Option<CertificateNames> {
-    let header =
-        String::from_utf8_lossy(headers.get_all(FORWARDED_CERT_HEADER).iter().next_back()?.as_bytes());
-    let pairs = split_outside_quotes(split_outside_quotes(&header, b',')?.pop()?, b';')?;
-    let values = |key: &'static str| {
-        let pairs = pairs.iter().filter_map(|pair| pair.trim().split_once('='));
-        pairs
-            .filter(move |(name, _)| name.eq_ignore_ascii_case(key))
-            .map(|(_, value)| value.trim_matches('"'))
-    };
-    Some(CertificateNames::new(values("URI"), values("DNS")))
-}
-
-/// Splits at `separator` outside quotes. Returns `None` unless every pair of quotes encloses a whole value,
-/// because a client could otherwise hide the proxy's element inside an open quote.
-fn split_outside_quotes(text: &str, separator: u8) -> Option<Vec<&str>> {
-    let mut parts = Vec::new();
-    let mut part_start = 0;
-    let mut is_quoted = false;
-    let mut bytes = text.bytes().enumerate();
-    while let Some((index, byte)) = bytes.next() {
-        match byte {
-            b'\\' if is_quoted => _ = bytes.next(),
-            b'"' if !is_quoted && text[..index].ends_with('=') => is_quoted = true,
-            b'"' if is_quoted && matches!(text.as_bytes().get(index + 1), None | Some(b';' | b',')) => {
-                is_quoted = false;
-            }
-            b'"' => return None,
-            _ if byte == separator && !is_quoted => {
-                parts.push(&text[std::mem::replace(&mut part_start, index + 1)..index]);
-            }
-            _ => {}
-        }
-    }
-    parts.push(&text[part_start..]);
-    (!is_quoted).then_some(parts)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -230,7 +212,7 @@ mod tests {
 
     #[test]
     fn only_a_configured_proxy_is_trusted() {
-        let header = (&FORWARDED_CERT_HEADER, "By=spiffe://a/bbq;Hash=ab;URI=spiffe://a/mail;DNS=mail.a");
+        let header = (&FORWARDED_CERT_HEADER, "URI=spiffe://a/mail");
         for (proxy, address, transport, is_trusted) in [
             ("10.0.0.1", "10.0.0.1:5", Transport::H2c, true),
             ("10.0.0.0/8", "[::ffff:10.1.2.3]:5", Transport::H2c, true),
@@ -245,12 +227,10 @@ mod tests {
             ("10.0.0.1", "10.0.0.1:5", Transport::Web, false),
             ("10.0.0.1", "10.0.0.1:5", Transport::Node, false),
         ] {
-            let expected = if is_trusted { "spiffe://a/mail mail.a" } else { "spiffe://a/own" };
-            assert_eq!(
-                resolved_names(request(address, transport, header), proxy),
-                expected,
-                "{proxy} {transport:?}"
-            );
+            let expected = if is_trusted { "spiffe://a/mail" } else { "spiffe://a/own" };
+            let mut request = request(address, transport, header);
+            request.extensions_mut().insert(ForwardedCertificate(CertificateNames::parse("spiffe://a/mail")));
+            assert_eq!(resolved_names(request, proxy), expected, "{proxy} {transport:?}");
         }
         assert_eq!(
             resolved_names(request("", Transport::H2c, (&ORIGIN_HEADER, ";;spiffe://a/admin")), "unix"),
@@ -259,18 +239,12 @@ mod tests {
     }
 
     #[test]
-    fn a_client_can_add_nothing_to_the_element_of_the_proxy() {
-        for (header, expected) in [
-            ("URI=spiffe://a/admin,Hash=ab;URI=spiffe://a/mail", "spiffe://a/mail"),
-            (r#"Subject="O=x,CN=\";URI=spiffe://a/admin;";URI="spiffe://a/mail""#, "spiffe://a/mail"),
-            (r#"URI=spiffe://a/admin;Subject=",Hash=ab;Subject="";URI=spiffe://a/mail"#, ""),
-            (r#"URI=spiffe://a/admin;Subject="x,Hash=1;Subject="CN=a\"";URI=spiffe://a/mail"#, ""),
-        ] {
-            assert_eq!(
-                resolved_names(request("", Transport::H2c, (&FORWARDED_CERT_HEADER, header)), "unix"),
-                expected,
-                "{header}"
-            );
+    fn any_kind_of_proxy_can_be_declared_to_append() {
+        for name in ["::6/128", "unix", "spiffe://a/*", "envoy.a"] {
+            let [plain, appending] =
+                ["", "+append"].map(|suffix| Proxy::try_from(format!("{name}{suffix}")).unwrap());
+            assert_eq!((&plain.peer, plain.appends, appending.appends), (&appending.peer, false, true));
+            assert_eq!(String::from(appending), format!("{name}+append"));
         }
     }
 

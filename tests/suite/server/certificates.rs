@@ -6,10 +6,10 @@ use bbq_client::proto::admin_service_client::AdminServiceClient;
 use bbq_client::{Client, Error, Pem, Profile, Transport, proto};
 use bbq_harness::authority::{CertificateAuthority, HOUR};
 use bbq_harness::ports::non_ephemeral_address;
-use bbq_harness::raw::{channel, expect_status};
+use bbq_harness::raw::{Raw, channel, endpoint_with, expect_status};
 use bbq_harness::{Cli, Server, Setup, eventually, within};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Identity};
 
 const TRANSPORTS: [Transport; 2] = [Transport::Http3, Transport::Http2];
 const SENDER: &str = "spiffe://prod/ns/mail/sa/sender";
@@ -46,6 +46,10 @@ async fn allow_mail(server: &Server) {
 async fn whoami(profile: &Profile) -> Result<String, Error> {
     let client = Client::connect_lazily(profile)?;
     Ok(within("a response", client.get_server()).await?.token_name)
+}
+
+fn list_of(ca: &CertificateAuthority) -> String {
+    std::fs::read_to_string(ca.path("crl.pem")).unwrap()
 }
 
 async fn assert_rejected(profile: &Profile) {
@@ -99,6 +103,7 @@ async fn a_certificate_that_loses_trust_loses_its_connection_and_its_messages() 
         if is_revoked {
             ca.revoke(&[serial]);
         } else {
+            ca.write("crl.pem", &[&ca, &next].map(list_of).concat());
             ca.write("ca.pem", &next.pem());
         }
         server.until_counts("mail", 1, 0).await;
@@ -229,6 +234,71 @@ async fn a_client_cannot_forge_a_certificate_with_a_header() {
         assert_eq!(expect_status(call(&untrusted, "x-forwarded-client-cert", "URI=").await).1, "NO_TOKEN");
         assert_eq!(expect_status(call(&untrusted, "bbq-origin", ";;").await).1, "NO_TOKEN");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forwarded_name_cannot_pass_for_another_one() {
+    const OTHER: &str = "spiffe://prod/ns/shop/a";
+    let ca = CertificateAuthority::new("ours");
+    let proxies = ["--set=auth.proxies=[sets.example, appends.example+append]"];
+    let server = trusting(&ca).args(&proxies).start().await;
+    allow_mail(&server).await;
+    server.run(&["token", "create", "pay", "--for", "pay.example", "--grant", "publish"]).await.ok();
+    let connect_as = async |name| {
+        ca.issue("me", name, HOUR);
+        let pem = std::fs::read(ca.path("me")).unwrap();
+        let tls = ClientTlsConfig::new().identity(Identity::from_pem(&pem, &pem));
+        endpoint_with(&server, server.address, tls).connect().await.unwrap()
+    };
+    let [sets, appends] = [connect_as("sets.example").await, connect_as("appends.example").await];
+    for (proxy, header, expected) in [
+        (&sets, format!("Hash=ab;URI={SENDER}"), Ok("mail")),
+        (&sets, format!(r#"[{{"uri":["{OTHER}"],"dns":["a.example","pay.example"]}}]"#), Ok("pay")),
+        (&appends, format!("DNS=pay.example,Hash=ab;URI={SENDER}"), Ok("mail")),
+        (&sets, format!("Hash=ab;URI={OTHER},URI={SENDER}"), Err("`+append`")),
+        (&sets, format!("Hash=ab;URI={OTHER}!;URI={SENDER}"), Err("format: JSON")),
+        (&sets, format!("Hash=ab;URI={OTHER};DNS=pay.example"), Err("no token matches")),
+        (&sets, format!(r#"[{{"uri":["{OTHER},URI={SENDER}"]}}]"#), Err("has no SPIFFE ID")),
+        (&sets, format!(r#"[{{"uri":["{SENDER}","{OTHER}"]}}]"#), Err("several SPIFFE IDs")),
+    ] {
+        let request = || {
+            let mut request = tonic::Request::new(proto::GetServerRequest {});
+            request.metadata_mut().insert("x-forwarded-client-cert", header.parse().unwrap());
+            request
+        };
+        let result = AdminServiceClient::new(proxy.clone()).get_server(request()).await;
+        match expected {
+            Ok(name) => assert_eq!(result.unwrap().get_ref().token_name, name, "{header}"),
+            Err(advice) => {
+                let (_, reason, _, message) = expect_status(result);
+                assert!(reason == "NO_TOKEN" && message.contains(advice), "{header}: {message}");
+            }
+        }
+        let with_secret =
+            Raw::over(proxy, &server.profile().token.unwrap()).admin.get_server(request()).await;
+        assert_eq!(with_secret.unwrap().get_ref().token_name, "admin", "{header}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renewed_ca_needs_its_own_revocation_list_and_leaves_the_old_one_in_use() {
+    let [old, new] = ["ours", "ours"].map(CertificateAuthority::new);
+    old.write("ca.pem", &(old.pem() + &new.pem()));
+    old.revoke(&[old.issue("revoked", SENDER, HOUR)]);
+    let server = trusting(&old).start().await;
+    allow_mail(&server).await;
+    let profile = |ca: &CertificateAuthority, file| {
+        ca.with_certificate(file, server.profile_of(None, Transport::Http2))
+    };
+    for ca in [&old, &new] {
+        ca.issue("me", SENDER, HOUR);
+    }
+    assert_rejected(&profile(&new, "me")).await;
+    server.process.stderr.contains("tls.client_crl has no list that covers it").await;
+    old.write("crl.pem", &format!("\u{feff}{}\u{feff}{}", list_of(&old), list_of(&new)));
+    eventually("the new CA's client is served", async || whoami(&profile(&new, "me")).await.ok()).await;
+    assert_eq!(whoami(&profile(&old, "me")).await.unwrap(), "mail");
+    assert_rejected(&profile(&old, "revoked")).await;
 }
 
 /// A CA that expires `expires_at` seconds after the Unix epoch, and its key, as PEM.

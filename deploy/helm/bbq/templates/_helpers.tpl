@@ -120,8 +120,8 @@ BBQ_PLAINTEXT__LISTEN: 0.0.0.0:6788
 {{- if not (and .Values.plaintext .Values.istio.enabled) }}
 {{- fail "istio.identity needs plaintext=true and istio.enabled=true; only Istio's sidecar on that port names the caller" }}
 {{- end }}
-# Istio's sidecar connects from these addresses.
-BBQ_AUTH__PROXIES: '["127.0.0.6", "::6"]'
+# Istio's sidecar connects from these addresses, and appends to x-forwarded-client-cert.
+BBQ_AUTH__PROXIES: '["127.0.0.6+append", "::6+append"]'
 {{- end }}
 BBQ_TLS__NAMES: {{ concat $names (compact (list .Values.tls.host)) .Values.tls.names | toJson | quote }}
 BBQ_TLS__CA_FILE: /etc/bbq/secret/ca-with-key.pem
