@@ -14,11 +14,19 @@ use bbq_telemetry::operations::Readiness;
 use bbq_transport::gateway::{self, Gateway, Listener};
 use bbq_transport::tls::ServerIdentity;
 use bbq_transport::{ConnectionSlots, Drain, TransportObserver};
-use bbq_web::{Logins, OriginGuard, Translator, Web};
+use bbq_web::{Logins, OriginGuard, RequestBounds, Translator, Web};
 use tokio::task::JoinSet;
 
 use super::first_start;
 use crate::config::Config;
+use crate::service::RequestLimits;
+
+/// The limits that a JSON request must meet before it is converted.
+pub(super) fn request_bounds(config: &Config) -> RequestBounds {
+    let RequestLimits { request_bytes, batch_items, .. } = config.limits;
+    let retried_items = batch_items.max(RequestLimits::default().batch_items);
+    RequestBounds { bytes: request_bytes, batch_items, retried_items }
+}
 
 /// The state that both listeners share.
 pub(super) struct Gateways<'a> {

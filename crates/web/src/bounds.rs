@@ -1,13 +1,14 @@
 //! Walks a JSON request before it is converted, to bound the memory that the conversion takes.
 //!
-//! An empty object takes 3 bytes as JSON, and over 100 in memory. A field mask becomes a list with an item for each
+//! An object takes a few bytes as JSON, and hundreds in memory. A field mask becomes a list with an item for each
 //! comma. An error about a string quotes it, in up to six times its size. The limit on a request bounds none of them.
 //!
 //! Invariant: only a `bytes` field may be as large as the request. The walk follows the descriptors, so a new field is
 //! covered without a change here. The walk also finds unknown names, because the conversion's error doesn't say which
 //! message lacks the name. Other faults are left to the conversion.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bbq_api::bounds::{STRING_BYTES_MAX, Violation};
@@ -24,12 +25,34 @@ const NOTATION_BYTES_MAX: usize = 4 << 10;
 /// An error quotes at most this much of an unknown name.
 const QUOTED_BYTES_MAX: usize = 64;
 
+/// The server's limits on a request, which apply before the request is converted.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestBounds {
+    /// `limits.request_bytes`.
+    pub bytes: usize,
+    /// `limits.batch_items`.
+    pub batch_items: usize,
+    /// The most items that any call accepts. The retry of a stored batch may have more than `batch_items`.
+    pub retried_items: usize,
+}
+
 /// Fails if a large `json` exceeds a limit, has an unknown name, or is not JSON. A small request is not walked.
-pub(super) fn check(descriptor: &MessageDescriptor, json: &[u8]) -> Result<(), Status> {
+pub(super) fn check(
+    descriptor: &MessageDescriptor,
+    json: &[u8],
+    bounds: RequestBounds,
+) -> Result<(), Status> {
     if json.len() <= NOTATION_BYTES_MAX {
         return Ok(());
     }
-    walk(descriptor, json)
+    let objects = walk(descriptor, json)?;
+    if let Some((field, count)) = objects.into_iter().find(|&(_, count)| count > bounds.retried_items) {
+        let limit = bounds.batch_items;
+        let problem =
+            format!("has {count} items, the limit is {limit} (limits.batch_items); split the request");
+        return Err(InvalidField::over_limit(field, problem).into());
+    }
+    Ok(())
 }
 
 /// The status for `json`, whose conversion has failed with `error`.
@@ -46,16 +69,20 @@ fn invalid_json(descriptor: &MessageDescriptor, error: &serde_json::Error) -> St
     InvalidField::new("request", problem).into()
 }
 
-fn walk(descriptor: &MessageDescriptor, json: &[u8]) -> Result<(), Status> {
+/// Returns [`Walk::objects`].
+fn walk(descriptor: &MessageDescriptor, json: &[u8]) -> Result<BTreeMap<String, usize>, Status> {
     let walk = Walk::default();
     let root = Expected { walk: &walk, name: "request", kind: &Kind::Message(descriptor.clone()) };
     let result = root.deserialize(&mut serde_json::Deserializer::from_slice(json));
-    result.map_err(|error| walk.violation.take().unwrap_or_else(|| invalid_json(descriptor, &error)))
+    result.map_err(|error| walk.violation.take().unwrap_or_else(|| invalid_json(descriptor, &error)))?;
+    Ok(walk.objects.take())
 }
 
 #[derive(Default)]
 struct Walk {
     values: Cell<usize>,
+    /// The number of objects in the lists of each name. The lists of a transaction share one limit.
+    objects: RefCell<BTreeMap<String, usize>>,
     /// Why the walk has failed. serde's errors can carry only text.
     violation: Cell<Option<Status>>,
 }
@@ -128,7 +155,13 @@ impl<'de> Visitor<'de> for Expected<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        while items.next_element_seed(self)?.is_some() {}
+        let mut count = 0;
+        while items.next_element_seed(self)?.is_some() {
+            count += 1;
+        }
+        if matches!(self.kind, Kind::Message(_)) {
+            *self.walk.objects.borrow_mut().entry(self.name.to_owned()).or_default() += count;
+        }
         Ok(())
     }
 
@@ -201,6 +234,10 @@ impl Visitor<'_> for Key<'_> {
 }
 
 #[cfg(test)]
+pub(super) const TEST_BOUNDS: RequestBounds =
+    RequestBounds { bytes: 16 << 20, batch_items: 100, retried_items: 2000 };
+
+#[cfg(test)]
 mod tests {
     use bbq_api::reason::Reason;
     use serde_json::{Value, json};
@@ -210,7 +247,7 @@ mod tests {
 
     fn refusal(method: &str, request: &Value) -> Option<Reason> {
         let method = Schema::new().unwrap().method(&format!("/bbq.v1.{method}")).unwrap();
-        Reason::from_status(&check(&method.input(), request.to_string().as_bytes()).err()?)
+        Reason::from_status(&check(&method.input(), request.to_string().as_bytes(), TEST_BOUNDS).err()?)
     }
 
     #[test]
@@ -228,6 +265,18 @@ mod tests {
         }
         assert_eq!(refusal("QueueService/Ack", &json!({ "results": { "receipt": long } })), None);
         assert_eq!(refusal("QueueService/Ack", &json!({ "results": long })), Some(Reason::InvalidField));
+    }
+
+    #[test]
+    fn a_batch_that_no_call_accepts_is_refused_even_if_it_is_split_into_several_lists() {
+        let batch = |count: usize| json!({ "messages": vec![json!({ "body": "aGk=" }); count] });
+        let over = Some(Reason::LimitExceeded);
+        assert_eq!(refusal("QueueService/Publish", &batch(2000)), None);
+        assert_eq!(refusal("QueueService/Publish", &batch(2001)), over);
+        assert_eq!(refusal("QueueService/Transact", &json!({ "publishes": vec![batch(1000); 2] })), None);
+        assert_eq!(refusal("QueueService/Transact", &json!({ "publishes": vec![batch(1000); 3] })), over);
+        // Strings are cheap to convert, and a heartbeat has its own limit for them.
+        assert_eq!(refusal("QueueService/Heartbeat", &json!({ "acks": vec!["r"; 3000] })), None);
     }
 
     #[test]

@@ -31,6 +31,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::bounds::RequestBounds;
 use super::buffers::CallBuffers;
 use super::escape;
 use super::response::{EnvelopeCache, end_of_stream_envelope, envelope, error_json, error_response};
@@ -54,18 +55,18 @@ pub struct Translator {
     client: LocalClient,
     pub(super) schema: Schema,
     envelopes: EnvelopeCache,
-    request_bytes: usize,
+    bounds: RequestBounds,
 }
 
 impl Translator {
-    /// Makes its calls through `client`. `request_bytes` limits the size of a request before its conversion.
+    /// Makes its calls through `client`.
     ///
     /// # Errors
     /// If the built-in protobuf descriptors cannot be decoded.
     pub fn new(
         client: LocalClient,
         authenticator: Arc<Authenticator>,
-        request_bytes: usize,
+        bounds: RequestBounds,
         pool: Arc<BufferPool>,
     ) -> Result<Self, DescriptorError> {
         Ok(Self {
@@ -74,7 +75,7 @@ impl Translator {
             client,
             schema: Schema::new()?,
             envelopes: EnvelopeCache::default(),
-            request_bytes,
+            bounds,
         })
     }
 
@@ -144,7 +145,11 @@ impl Translator {
                 .headers
                 .get(CONTENT_LENGTH)
                 .and_then(|value| value.to_str().ok()?.parse().ok()),
-            limit: if is_public { PUBLIC_REQUEST_BYTES } else { self.request_bytes },
+            bounds: if is_public {
+                RequestBounds { bytes: PUBLIC_REQUEST_BYTES, ..self.bounds }
+            } else {
+                self.bounds
+            },
         };
         head.headers = grpc_metadata(&head.headers)?;
         if let Some(peer) = head.extensions.get_mut::<PeerInfo>() {

@@ -23,6 +23,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+pub use bounds::RequestBounds;
 use bytes::Bytes;
 pub use call::Translator;
 pub use guard::OriginGuard;

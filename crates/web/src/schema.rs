@@ -112,7 +112,8 @@ mod tests {
         ] {
             let input = schema.method(&format!("/bbq.v1.{method}")).unwrap().input();
             let small = json_to_grpc_message(&input, json.into()).unwrap_err();
-            let large = bounds::check(&input, format!("{json:10000}").as_bytes()).unwrap_err();
+            let large =
+                bounds::check(&input, format!("{json:10000}").as_bytes(), bounds::TEST_BOUNDS).unwrap_err();
             for status in [small, large] {
                 assert_eq!(Reason::from_status(&status), Some(Reason::UnknownField), "{status}");
                 assert!(status.message().starts_with(start), "{status}");

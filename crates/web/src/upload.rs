@@ -3,6 +3,7 @@
 //! Invariants: the body is read lazily, when the service polls the body, so a caller that fails
 //! authentication cannot make the server buffer it.
 
+use std::io;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
@@ -17,11 +18,12 @@ use futures_util::stream::try_unfold;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use prost_reflect::MessageDescriptor;
+use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::bounds;
+use super::bounds::{self, RequestBounds};
 use super::buffers::{CallBuffers, UNRESERVED_BYTES_MAX};
 use super::response::envelope;
 use super::schema::json_to_grpc_message;
@@ -30,7 +32,11 @@ use super::schema::json_to_grpc_message;
 /// larger request there would delay other tasks, including Raft heartbeats.
 const INLINE_CONVERSION_BYTES_MAX: usize = 16 << 10;
 
-/// One large request at a time is converted on the blocking thread pool. The token names take turns.
+/// Converts all large requests on its one blocking thread, so that each reuses the memory of the last. The allocator
+/// keeps freed memory for the thread's arena, so the threads of a pool would each add a conversion's peak.
+static CONVERTER: LazyLock<io::Result<Runtime>> =
+    LazyLock::new(|| Builder::new_current_thread().max_blocking_threads(1).thread_name("bbq-json").build());
+/// One large request at a time is given to [`CONVERTER`]. The token names take turns.
 static CONVERSION_LOCK: LazyLock<FairSemaphore<Owner>> =
     LazyLock::new(|| FairSemaphore::new(FairShare::new(1)));
 /// How long a request waits for its turn. The upload layer would take a much longer wait for a pause of the client.
@@ -63,8 +69,7 @@ pub(super) struct ConnectRequest {
     pub(super) descriptor: MessageDescriptor,
     /// Its `content-length`.
     pub(super) declared_bytes: Option<usize>,
-    /// Its maximum size, in bytes.
-    pub(super) limit: usize,
+    pub(super) bounds: RequestBounds,
     /// Covers the request, and then the converted message.
     pub(super) reservation: Reservation,
 }
@@ -109,8 +114,8 @@ impl BodyReader {
     async fn next_frame(mut self: Box<Self>) -> Result<Option<(Frame<Bytes>, Box<Self>)>, Status> {
         let Some(body) = &mut self.body else { return Ok(None) };
         // Before the first read, which would tell a client with `expect: 100-continue` to send the body.
-        if self.request.declared_bytes > Some(self.request.limit) {
-            return Err(oversize(self.request.limit));
+        if self.request.declared_bytes > Some(self.request.bounds.bytes) {
+            return Err(oversize(self.request.bounds.bytes));
         }
         let Some(frame) = body.frame().await else {
             self.body = None;
@@ -125,7 +130,7 @@ impl BodyReader {
 
     /// Makes sure that the buffer may grow to `length`.
     async fn reserve(&mut self, length: usize) -> Result<(), Status> {
-        let ConnectRequest { declared_bytes, limit, .. } = self.request;
+        let ConnectRequest { declared_bytes, bounds: RequestBounds { bytes: limit, .. }, .. } = self.request;
         if length > limit {
             return Err(oversize(limit));
         }
@@ -156,7 +161,8 @@ impl BodyReader {
                  requests at a time, or use gRPC"
             ))
         })?;
-        let conversion = tokio::task::spawn_blocking(move || {
+        let converter = CONVERTER.as_ref().map_err(|error| Status::internal(error.to_string()))?;
+        let conversion = converter.spawn_blocking(move || {
             let _permit = permit;
             self.convert()
         });
@@ -173,7 +179,7 @@ impl BodyReader {
         let converted = match codec {
             Codec::Proto => envelope(0, &message),
             Codec::Json => {
-                bounds::check(descriptor, &message)?;
+                bounds::check(descriptor, &message, self.request.bounds)?;
                 json_to_grpc_message(descriptor, message)?
             }
         };

@@ -1,13 +1,15 @@
-//! JSON values of the largest size, which would expand in their conversion or in an error.
+//! JSON values and batches of the largest size, which would expand in their conversion or in an error.
 //!
 //! The fields are enumerated from the service descriptors, so new ones are covered automatically.
 
 use bbq_api::proto::DESCRIPTORS;
 use bbq_harness::Server;
+use bbq_harness::memory::peak_mib;
 use bbq_harness::wire_h1::{Http1, json_call};
+use futures_util::future::join_all;
 use prost_reflect::{DescriptorPool, Kind, MessageDescriptor, MethodDescriptor};
 
-use super::{attack, scale};
+use super::{attack, scale, tenant};
 
 /// The size of a value, just below the default limit on a request.
 const VALUE_BYTES: usize = 16_000_000;
@@ -84,8 +86,47 @@ async fn a_long_mask_and_a_string_for_a_list_stay_within_the_memory() {
     .await;
 }
 
+/// Sends a publish of `messages` on each of 16 connections, several times. Each must be refused with `expected`.
+async fn send_batches(server: &Server, messages: &str, expected: &str) {
+    let (_, token) = tenant(server, "batches").await;
+    let body = format!(r#"{{"queue":"batches","messages":[{messages}]}}"#);
+    let send = async || {
+        let mut connection = Http1::connect(server, server.address).await.unwrap();
+        for _ in 0..2 * scale() {
+            let response = connection.send(json_call("QueueService/Publish", &token, &body)).await.unwrap();
+            let text = String::from_utf8_lossy(response.body());
+            // On a busy machine, a request may wait too long for its turn.
+            assert!(text.contains(expected) || text.contains("TOO_MANY_UPLOADS"), "{text:.500}");
+        }
+    };
+    join_all((0..16).map(|_| send())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn oversized_batches_on_many_connections_stay_within_the_memory() {
+    attack("oversized JSON batches", &[], async |server: &Server| {
+        let messages = vec![r#"{"body":"aGk="}"#; 49_000].join(",");
+        send_batches(server, &messages, "has 49000 items, the limit is 10000 (limits.batch_items)").await;
+        // The requests take 12 MiB. Converting them would add about 100 MiB.
+        let peak = peak_mib(server);
+        assert!(peak < 64, "the server's peak is {peak} MiB");
+    })
+    .await;
+}
+
 mod slow {
     use super::*;
+
+    /// Only the service can refuse these, so each is converted.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_batches_that_expand_most_stay_within_the_memory() {
+        attack("JSON batches that expand", &[], async |server: &Server| {
+            let message =
+                r#"{"attributes":{"a":"","b":"","c":"","d":""},"delay":"1s","kind":"a","priority":999}"#;
+            send_batches(server, &vec![message; 10_000].join(","), "messages[0].priority").await;
+        })
+        .await;
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_largest_values_in_every_field_stay_within_the_memory() {
