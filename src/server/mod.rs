@@ -62,6 +62,7 @@ use crate::config::{Config, ConfigSources, PlaintextAddress};
 use crate::middleware::admission;
 use crate::middleware::content_type::ByContentType;
 use crate::middleware::metrics::CallObserver;
+use crate::middleware::proxy::BehindProxies;
 use crate::middleware::upload::{MemoryPressure, UploadLayer};
 use crate::service::tokens::Tokens;
 use crate::service::{self, ClusterServer, Services};
@@ -276,9 +277,10 @@ pub async fn run(
     let translator = Arc::new(Translator::new(
         client.clone(),
         Arc::clone(&authenticator),
-        config.limits.request_bytes,
+        gateways::request_bounds(&config),
         Arc::clone(&buffers),
     )?);
+    let router = BehindProxies::new(router, &config.auth.proxies);
     let service = ByContentType::new(router, Arc::clone(&translator));
     let drain = match config.limits.connection_age_ms {
         0 => Drain::new(),
