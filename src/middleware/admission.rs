@@ -19,6 +19,7 @@ use bbq_auth::identity::{Identity, Permission};
 use bbq_limits::{FairSemaphore, MemoryPressure, Permit, ShareExhausted, Slot, Slots, TableFull};
 use bbq_transport::ConnectionSlot;
 use bbq_transport::body::{Guarded, ResetSignal, guard_until_end};
+use bbq_transport::early_cancels::{CallerCancels, CancelRate};
 use bbq_transport::{PeerInfo, Transport, call_weight};
 use bbq_types::{DEFAULT_QUOTA_KEY, FairShare, Owner, Reloadable, TokenQuotas};
 use futures_util::TryFutureExt as _;
@@ -49,6 +50,14 @@ const CONSUMERS_PER_CONNECTION: u64 = 1000;
 const CONSUMERS_GUARANTEED: u64 = 16;
 /// The number of connections that a caller may have however low memory is.
 const CONNECTIONS_GUARANTEED: u64 = 8;
+
+/// A caller's early cancels of one method.
+const EARLY_CANCELS: SharedLimit = SharedLimit {
+    resource: "calls of this method that were cancelled within a second",
+    setting: "a fixed limit",
+    advice: "retry in a few seconds, use longer deadlines, and set `wait` to end a poll",
+    ..SharedLimit::CALLS
+};
 
 /// An RPC path and its permissions, any one of which suffices. An empty list allows every caller.
 pub type RequiredPermissions = (&'static str, &'static [Permission]);
@@ -96,6 +105,7 @@ pub fn layer(settings: AdmissionSettings) -> AdmissionLayer {
         quota_calls: FairSemaphore::new(FairShare::default()),
         quota_streams: FairSemaphore::new(FairShare::default()),
         quota_settling: FairSemaphore::new(FairShare::default()),
+        cancels: CallerCancels::new(CancelRate::DEFAULT),
         calls: CallPools::new(settings.calls as u64, settings.calls_guaranteed),
         admin_calls: FairSemaphore::new(FairShare::new(settings.admin_calls as u64)),
         consumers: Consumers::new(settings.pressure.clone()),
@@ -170,6 +180,7 @@ struct Admission {
     quota_calls: FairSemaphore<Owner>,
     quota_streams: FairSemaphore<Owner>,
     quota_settling: FairSemaphore<Owner>,
+    cancels: CallerCancels,
     calls: CallPools,
     admin_calls: FairSemaphore<Owner>,
     consumers: Consumers,
@@ -269,6 +280,7 @@ impl Admission {
         identity: Option<&Identity>,
     ) -> Result<Permits, Rejection> {
         let path = request.uri().path();
+        let within_cancel_rate = identity.map_or(Ok(()), |identity| self.charge_cancels(request, identity));
         if let Some(TableFull { owner, usage, .. }) = request.extensions().get()
             && !SETTLING_PATHS.contains(&path)
         {
@@ -279,8 +291,8 @@ impl Admission {
             });
         }
         let weight = call_weight(request.headers());
-        let admitted = self
-            .acquire_call(path, weight, owner, identity)
+        let admitted = within_cancel_rate
+            .and_then(|()| self.acquire_call(path, weight, owner, identity))
             .and_then(|call| Ok((call, self.consumers.admit(request, owner)?)));
         let (call, consumer) = match admitted {
             Ok(permits) => permits,
@@ -296,6 +308,20 @@ impl Admission {
             Err(rejection) => return Err(rejection),
         };
         Ok(Permits { _quota: None, _call: call, _consumer: consumer })
+    }
+
+    /// Makes the caller, and not its connection, pay if it cancels the call at once. Fails if it has done that too
+    /// often with this method, unless the call settles leases.
+    fn charge_cancels(&self, request: &Request<Body>, identity: &Identity) -> Result<(), Rejection> {
+        let path = request.uri().path();
+        let method = self.permissions.get_key_value(path).map_or("", |(method, _)| *method);
+        let charged = self.cancels.charge_to(request.extensions(), &identity.owner, method);
+        if charged.is_ok() || SETTLING_PATHS.contains(&path) {
+            return Ok(());
+        }
+        let limit = CancelRate::DEFAULT.burst.into();
+        let usage = ShareExhausted { held: limit, limit };
+        Err(Rejection::ShareExceeded { limit: EARLY_CANCELS, owner: identity.owner.clone(), usage })
     }
 
     /// Requires the permission on at least one queue, so that other callers cannot make the server buffer a

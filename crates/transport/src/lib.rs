@@ -30,6 +30,7 @@
 //! | [`origin`] | the original caller behind a proxy or another node |
 //! | `slots` | connection limits and eviction |
 //! | `unauthenticated` | limits on connections that have not authenticated |
+//! | [`early_cancels`] | limits on calls that are cancelled as soon as they start |
 //! | [`observer`] | connection and stream counts, for metrics |
 
 mod accept;
@@ -37,7 +38,7 @@ pub mod body;
 pub mod descriptors;
 mod discard;
 pub mod drain;
-mod early_cancels;
+pub mod early_cancels;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 pub mod gateway;

@@ -14,7 +14,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use super::{attack, scale};
+use super::cancel_storm::{RECEIVE, cancel_until_refused};
+use super::{attack, scale, tenant};
 
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub const DATA: u8 = 0;
@@ -108,25 +109,46 @@ async fn write_until_closed(tls: TlsStream<TcpStream>, mut next: impl FnMut() ->
     }
 }
 
+/// Opens and resets 16 calls with the header `block`, from `stream` on.
+fn rapid_resets(block: &[u8], stream: &mut u32) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for _ in 0..16 {
+        bytes.extend(frame(HEADERS, END_HEADERS, *stream, block));
+        bytes.extend(frame(RST_STREAM, 0, *stream, &CANCEL.to_be_bytes()));
+        *stream += 2;
+    }
+    bytes
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rapid_resets_over_http_2_end_the_connection() {
+async fn rapid_resets_with_a_token_over_http_2_are_refused_within_the_memory() {
+    attack("rapid resets with a token, HTTP/2", &[], async |server: &Server| {
+        let (client, secret) = tenant(server, "polls").await;
+        let token = format!("Bearer {secret}");
+        let block = hpack(&[frames::fields(RECEIVE), vec![("authorization", token.as_str())]].concat());
+        let (mut read, mut write) = tokio::io::split(connect(server).await);
+        let mut stream = 1;
+        let storm = cancel_until_refused(&client, async || {
+            for _ in 0..256 * scale() {
+                write.write_all(&rapid_resets(&block, &mut stream)).await.unwrap();
+            }
+            write.flush().await.unwrap();
+        });
+        tokio::select! {
+            () = storm => {}
+            code = goaway(&mut read) => panic!("the connection has ended with {code:?}"),
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rapid_resets_without_a_token_over_http_2_end_the_connection() {
     attack("rapid resets, HTTP/2", &[], async |server: &Server| {
-        let token = format!("Bearer {}", server.profile().token.unwrap());
-        let fields =
-            [frames::fields("/bbq.v1.QueueService/Publish"), vec![("authorization", token.as_str())]]
-                .concat();
-        let block = hpack(&fields);
+        let block = hpack(&frames::fields("/grpc.health.v1.Health/Check"));
         for _ in 0..4 * scale() {
             let mut stream = 1;
-            let storm = || {
-                let mut bytes = Vec::new();
-                for _ in 0..16 {
-                    bytes.extend(frame(HEADERS, END_HEADERS, stream, &block));
-                    bytes.extend(frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
-                    stream += 2;
-                }
-                bytes
-            };
+            let storm = || rapid_resets(&block, &mut stream);
             // The server may close the connection without a GOAWAY that we get to read.
             let code = write_until_closed(connect(server).await, storm).await;
             assert!(code.is_none_or(|code| code == ENHANCE_YOUR_CALM), "{code:?}");

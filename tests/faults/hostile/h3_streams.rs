@@ -50,9 +50,9 @@ async fn reset(recv: &mut quinn::RecvStream) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rapid_resets_over_http_3_end_in_excessive_load() {
+async fn rapid_resets_without_a_token_over_http_3_end_in_excessive_load() {
     attack("rapid resets, HTTP/3", &[], async |server: &Server| {
-        let call = publish(server);
+        let call = frames::call(PUBLISH);
         let mut closed_with_code = 0;
         for _ in 0..4 * scale() {
             let raw = Raw::connect(server).await;

@@ -35,7 +35,7 @@ use tower_service::Service;
 
 use crate::body::{self, FramePoll, ResetSignal};
 use crate::discard::{Allowance, discard};
-use crate::early_cancels::EarlyCancelLimiter;
+use crate::early_cancels::{EarlyCancelLimiter, OpenCall};
 use crate::observer::{OpenStreamGuard, TransportObserver};
 use crate::peer::PeerInfo;
 use crate::slots::ConnectionSlot;
@@ -55,17 +55,21 @@ pub(super) struct CallContext {
     pub(super) alt_svc: Option<HeaderValue>,
     pub(super) observer: Arc<dyn TransportObserver>,
     pub(super) early_cancels: EarlyCancelLimiter,
-    /// Cancelled when the client exceeds its rate of early cancels.
+    /// Cancelled when the connection exceeds its rate of early cancels before it has authenticated.
     pub(super) cancel_rate_exceeded: CancellationToken,
+    /// Cancelled when it does so afterwards. It then takes no further calls.
+    pub(super) retired: CancellationToken,
     /// Whether any response has had [`MayBeBusy`].
     pub(super) may_be_busy: AtomicBool,
 }
 
 impl CallContext {
     /// Records that the client has cancelled a call before its response.
-    fn record_cancel(&self, opened_at: Instant) {
-        if self.early_cancels.record(opened_at, Instant::now()).is_err() {
-            self.cancel_rate_exceeded.cancel();
+    fn record_cancel(&self, call: &OpenCall) {
+        match self.early_cancels.record(call, Instant::now()) {
+            Ok(()) => {}
+            Err(_) if self.slot.is_authenticated() => self.retired.cancel(),
+            Err(_) => self.cancel_rate_exceeded.cancel(),
         }
     }
 }
@@ -79,7 +83,7 @@ pub(super) async fn run<S>(
 ) where
     S: Service<Request<Body>, Response = Response<Body>, Error: Into<BoxError>>,
 {
-    let opened_at = Instant::now();
+    let call = OpenCall::new();
     let _stream_guard = OpenStreamGuard::open(&context.observer, context.peer.transport);
     let (on_unread, unread) = request.headers().contains_key(CONTENT_LENGTH).then(oneshot::channel).unzip();
     let mut request = request.map(|stream| {
@@ -87,6 +91,7 @@ pub(super) async fn run<S>(
     });
     context.peer.insert_into(request.extensions_mut());
     context.slot.insert_into(request.extensions_mut());
+    call.insert_into(request.extensions_mut());
     request.extensions_mut().insert(Arc::clone(&context.window));
     // The refusal of a call beyond a full table must not keep a spare stream.
     let linger_time =
@@ -98,7 +103,13 @@ pub(super) async fn run<S>(
         result = response => {
             result.unwrap_or_else(|_panic| Status::internal("the handler panicked").into_http())
         }
-        _ = poll_fn(|cx| respond.poll_reset(cx)) => return context.record_cancel(opened_at),
+        reset = poll_fn(|cx| respond.poll_reset(cx)) => {
+            // An error is the end of the connection, which is not the doing of each caller on it.
+            if reset.is_ok() {
+                context.record_cancel(&call);
+            }
+            return;
+        }
     };
     let (mut head, body) = response.into_parts();
     if let Some(alt_svc) = &context.alt_svc {
@@ -112,8 +123,9 @@ pub(super) async fn run<S>(
     let is_refusal = is_complete || !head.status.is_success();
     let Ok(stream) = respond.send_response(Response::from_parts(head, ()), is_complete) else {
         // The handler saw the reset first, as an error of the request's body.
-        return context.record_cancel(opened_at);
+        return context.record_cancel(&call);
     };
+    drop(call);
     // Dropping an unfinished stream resets it.
     let write = write_body(stream, body, context.send_buffer_bytes, linger_time);
     if !is_refusal {

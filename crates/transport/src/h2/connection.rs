@@ -164,6 +164,7 @@ where
                 Instant::now(),
             ),
             cancel_rate_exceeded: CancellationToken::new(),
+            retired: CancellationToken::new(),
             may_be_busy: AtomicBool::new(false),
         });
         let calls = TaskTracker::new();
@@ -335,15 +336,18 @@ where
         drained.map_err(|_| Disconnect::Server)
     }
 
-    /// Serves calls until the connection ends. If its stream table is oversized, the client is asked to make further
-    /// calls on a new connection. The open calls may take any time, because ending a stream would cost its leases.
+    /// Serves calls until the connection ends. If it is retired, or its stream table is oversized, the client is asked
+    /// to make further calls on a new connection. The open calls may take any time, because ending a stream would cost
+    /// its leases.
     async fn serve_calls(&mut self) {
         let table = Arc::clone(&self.table);
         let calls = self.calls.clone();
+        let retired = self.context.retired.clone();
         tokio::select! {
             biased;
             () = self.accept_all() => return,
             () = Box::pin(table.until_oversized(|| calls.len())) => {}
+            () = retired.cancelled() => {}
         }
         self.h2.graceful_shutdown();
         self.accept_all().await;

@@ -4,6 +4,7 @@ use bbq_limits::WindowPool;
 use bbq_types::{MemoryBudget, cap};
 use serde::{Deserialize, Serialize};
 
+use crate::early_cancels::CancelRate;
 use crate::{ConnectionSlots, unauthenticated};
 
 /// Limits and timeouts of HTTP/2 connections.
@@ -40,8 +41,8 @@ pub struct H2Settings {
     /// The maximum number of concurrent calls per connection. Each call costs a task and its buffers.
     #[serde(skip)]
     pub streams_max: u32,
-    /// How many calls a client may cancel in a burst, each within a second of its start, before the client is
-    /// disconnected. Raising the limit lets a client waste more of the server's work.
+    /// How many calls without a token a connection may cancel in a burst, each within a second of its start, before
+    /// it takes no further calls. Raising the limit lets a client waste more of the server's work.
     #[serde(skip)]
     pub early_cancels_burst: u32,
     /// The rate at which `early_cancels_burst` refills.
@@ -70,8 +71,8 @@ impl Default for H2Settings {
             stream_window_bytes: 1 << 20,
             connection_window_bytes: 16 << 20,
             streams_max: 1024,
-            early_cancels_burst: 1024,
-            early_cancels_per_second: 256,
+            early_cancels_burst: CancelRate::DEFAULT.burst,
+            early_cancels_per_second: CancelRate::DEFAULT.per_second,
             send_buffer_bytes: 1 << 20,
             drain_ms: 10_000,
             is_shared: false,
@@ -88,8 +89,8 @@ impl H2Settings {
         cap(&mut self.send_buffer_bytes, WindowPool::stream_window(budget));
     }
 
-    /// The settings for connections that carry the calls of many clients. Closing such a connection because of one
-    /// client's cancels or bursts would fail the calls of all others.
+    /// The settings for connections that carry the calls of many clients. One client's cancels or bursts must not
+    /// end such a connection.
     #[must_use]
     pub fn for_shared_connections(self) -> Self {
         Self { early_cancels_burst: u32::MAX, early_cancels_per_second: u32::MAX, is_shared: true, ..self }

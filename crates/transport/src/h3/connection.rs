@@ -115,14 +115,16 @@ where
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    /// Serves calls until the connection ends. If its stream table is oversized, the client is asked to make further
-    /// calls on a new connection. The open calls may take any time, because ending a stream would cost its leases.
+    /// Serves calls until the connection ends. If it is retired, or its stream table is oversized, the client is asked
+    /// to make further calls on a new connection. The open calls may take any time, because ending a stream would cost
+    /// its leases.
     async fn serve_calls(&mut self) {
         let context = Arc::clone(&self.context);
         tokio::select! {
             biased;
             () = self.accept_all() => return,
             () = Box::pin(context.flow_control.table.until_oversized(|| context.calls.len())) => {}
+            () = context.retired.cancelled() => {}
         }
         Box::pin(self.drain(NO_DRAIN_TIMEOUT)).await;
         context.record_end_by_server();

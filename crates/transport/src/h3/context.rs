@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 use super::flow_control::FlowControl;
 use super::liveness::Liveness;
 use super::server::{H3Server, HEADER_BYTES_MAX};
-use crate::early_cancels::EarlyCancelLimiter;
+use crate::early_cancels::{EarlyCancelLimiter, OpenCall};
 use crate::observer::{OpenStreamGuard, TransportObserver};
 use crate::peer::{PeerInfo, Transport};
 use crate::quic::UNAUTHENTICATED_STREAMS;
@@ -40,6 +40,9 @@ pub(super) struct ConnectionContext {
     pub(super) flow_control: FlowControl,
     pub(super) header_timeout: Duration,
     pub(super) early_cancels: EarlyCancelLimiter,
+    /// Cancelled when the connection exceeds its rate of early cancels after it has authenticated. It then takes no
+    /// further calls.
+    pub(super) retired: CancellationToken,
     pub(super) unacknowledged: UnacknowledgedStreams,
     pub(super) observer: Arc<dyn TransportObserver>,
     stream_bytes: FairSemaphore<Owner>,
@@ -68,6 +71,7 @@ impl ConnectionContext {
                 settings.early_cancels_per_second,
                 Instant::now(),
             ),
+            retired: CancellationToken::new(),
             unacknowledged: UnacknowledgedStreams::new(UNACKNOWLEDGED_MAX),
             observer: Arc::clone(&server.env.observer),
             stream_bytes: server.stream_bytes.clone(),
@@ -100,9 +104,16 @@ impl ConnectionContext {
         }
     }
 
-    /// Records an early cancel, and closes the connection if the client has exceeded its rate.
-    pub(super) fn record_cancel(&self, opened_at: Instant) {
-        if self.early_cancels.record(opened_at, Instant::now()).is_err() {
+    /// Records an early cancel, and retires or closes the connection if it has exceeded its rate.
+    pub(super) fn record_cancel(&self, call: &OpenCall) {
+        // The end of the connection is not the doing of each caller on it.
+        if self.connection.close_reason().is_some() || self.early_cancels.record(call, Instant::now()).is_ok()
+        {
+            return;
+        }
+        if self.slot.is_authenticated() {
+            self.retired.cancel();
+        } else {
             self.record_end_by_server();
             close(&self.connection, Code::H3_EXCESSIVE_LOAD, b"calls are cancelled too fast");
         }

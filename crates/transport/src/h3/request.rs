@@ -21,7 +21,7 @@ use futures_util::future::poll_immediate;
 use h3::error::{Code, StreamError};
 use http::{HeaderMap, HeaderName, Request, Response};
 use http_body_util::BodyExt as _;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 use tower_service::Service;
@@ -29,6 +29,7 @@ use tower_service::Service;
 use super::context::ConnectionContext;
 use super::upload::Upload;
 use crate::body::ResetSignal;
+use crate::early_cancels::OpenCall;
 use crate::{BoxError, grpc};
 
 /// About the encoded size of a response's headers and trailers.
@@ -61,7 +62,7 @@ pub(super) async fn run<S>(
     S::Future: Send,
     S::Error: Into<BoxError>,
 {
-    let opened_at = Instant::now();
+    let call = OpenCall::new();
     // The block keeps the request and its stream out of the task's future.
     let (response, mut writer, upload) = {
         let (mut request, stream) = match read_request(resolver, &handle, context.header_timeout).await {
@@ -69,7 +70,7 @@ pub(super) async fn run<S>(
             Err(failure) => {
                 handle.reset(failure.code());
                 if matches!(failure, StreamFailure::Reset(_)) {
-                    context.record_cancel(opened_at);
+                    context.record_cancel(&call);
                 }
                 return;
             }
@@ -78,6 +79,7 @@ pub(super) async fn run<S>(
         let upload = Upload::new(recv, request.headers());
         context.peer.insert_into(request.extensions_mut());
         context.slot.insert_into(request.extensions_mut());
+        call.insert_into(request.extensions_mut());
         request.extensions_mut().insert(Arc::clone(&context.flow_control.receive));
         if let Some(table_full) = table_full {
             request.extensions_mut().insert(*table_full);
@@ -100,7 +102,7 @@ pub(super) async fn run<S>(
         }
         Err(Abort::Cancelled) => {
             if !handle.has_written() {
-                context.record_cancel(opened_at);
+                context.record_cancel(&call);
             }
             handle.reset(Code::H3_REQUEST_CANCELLED);
             upload.close(Code::H3_REQUEST_CANCELLED);

@@ -9,6 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::liveness::Liveness;
 use crate::ListenerEnv;
+use crate::early_cancels::CancelRate;
 use crate::quic::QuicSettings;
 use crate::tls::ServerIdentity;
 use crate::unauthenticated::{self, UnauthenticatedSlots};
@@ -35,8 +36,8 @@ pub struct H3Settings {
     pub handshake_timeout_ms: u64,
     /// How long a request's headers may take to arrive. Raising it lets idle streams stay open longer.
     pub header_timeout_ms: u64,
-    /// How many calls a client may cancel in a burst, each within a second of its start, before the client is
-    /// disconnected. Raising the limit lets a client waste more of the server's work.
+    /// How many calls without a token a connection may cancel in a burst, each within a second of its start, before
+    /// it takes no further calls. Raising the limit lets a client waste more of the server's work.
     pub early_cancels_burst: u32,
     /// The rate at which `early_cancels_burst` refills.
     pub early_cancels_per_second: u32,
@@ -53,8 +54,8 @@ impl Default for H3Settings {
             half_open_max: 64,
             handshake_timeout_ms: 10_000,
             header_timeout_ms: 10_000,
-            early_cancels_burst: 1024,
-            early_cancels_per_second: 256,
+            early_cancels_burst: CancelRate::DEFAULT.burst,
+            early_cancels_per_second: CancelRate::DEFAULT.per_second,
             drain_ms: 10_000,
         }
     }

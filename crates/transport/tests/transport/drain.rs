@@ -20,7 +20,7 @@ fn called(path: &str) -> Event {
 }
 
 /// Returns the ids of the first `count` GOAWAY frames on the server's control stream.
-async fn goaways(connection: &quinn::Connection, count: usize) -> Vec<u64> {
+pub async fn goaways(connection: &quinn::Connection, count: usize) -> Vec<u64> {
     let mut ids = Vec::new();
     loop {
         let mut control = within("a control stream", connection.accept_uni()).await.unwrap();

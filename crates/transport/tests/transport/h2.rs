@@ -23,7 +23,7 @@ use tonic::body::Body;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tower::ServiceExt as _;
 
-use crate::support::probe::{Event, disconnect, next, until};
+use crate::support::probe::{Event, UNAUTHENTICATED, disconnect, next, until};
 use crate::support::{Counts, Probe, Server, Setup, eventually, within};
 
 async fn channel(server: &Server) -> Channel {
@@ -209,12 +209,13 @@ async fn a_batch_of_already_cancelled_calls_does_not_close_the_connection() {
 }
 
 #[tokio::test]
-async fn calls_cancelled_too_fast_end_the_connection() {
+async fn calls_cancelled_too_fast_end_an_unauthenticated_connection() {
     let h2 = H2Settings { early_cancels_burst: 50, early_cancels_per_second: 1, ..H2Settings::default() };
     let (server, mut events) = Server::with(Setup { h2, ..Setup::default() });
     let mut tls = raw(&server).await;
+    let fields = [crate::support::frames::fields("/t/Hang"), vec![(UNAUTHENTICATED, "")]].concat();
     for stream in (1..401).step_by(2) {
-        if tls.write_all(&[opened(stream, "/t/Hang"), cancelled(stream)].concat()).await.is_err() {
+        if tls.write_all(&[frame(1, 5, stream, &hpack(&fields)), cancelled(stream)].concat()).await.is_err() {
             break;
         }
     }
@@ -226,6 +227,21 @@ async fn calls_cancelled_too_fast_end_the_connection() {
         calls += usize::from(event == Event::Called("/t/Hang".to_owned()));
     }
     assert!((51..=200).contains(&calls), "{calls} calls");
+}
+
+#[tokio::test]
+async fn cancels_that_nobody_pays_for_retire_an_authenticated_connection_but_end_no_call() {
+    const GOAWAY: u8 = 7;
+    let h2 = H2Settings { early_cancels_burst: 50, early_cancels_per_second: 0, ..H2Settings::default() };
+    let (server, _events) = Server::with(Setup { h2, ..Setup::default() });
+    let mut tls = raw(&server).await;
+    tls.write_all(&opened(1, "/t/Wait")).await.unwrap();
+    for stream in (3..203).step_by(2) {
+        tls.write_all(&[opened(stream, "/t/Hang"), cancelled(stream)].concat()).await.unwrap();
+    }
+    assert!(wait_for_frame(&mut tls, GOAWAY, 0).await, "the connection ended");
+    server.probe.gate.add_permits(1);
+    assert!(wait_for_frame(&mut tls, 1, 1).await, "the open call ended");
 }
 
 /// Finished long polls and departing consumers are not an attack.

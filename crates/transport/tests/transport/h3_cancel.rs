@@ -8,15 +8,20 @@ use bbq_transport::h3::H3Settings;
 use bbq_transport::quic::QuicSettings;
 use bbq_types::Disconnect;
 
-use crate::support::client::Raw;
+use crate::drain::goaways;
+use crate::support::client::{Raw, response_frames};
 use crate::support::frames;
-use crate::support::probe::{Event, disconnect, next, until};
+use crate::support::probe::{Event, UNAUTHENTICATED, disconnect, next, until};
 use crate::support::{Server, Setup, eventually, within};
 
 const EXCESSIVE_LOAD: u64 = 0x107;
 
 fn called(path: &str) -> Event {
     Event::Called(path.to_owned())
+}
+
+fn unauthenticated(path: &str) -> Vec<u8> {
+    frames::call_with(path, &[(UNAUTHENTICATED, "")])
 }
 
 fn body_dropped(path: &str) -> Event {
@@ -165,13 +170,13 @@ async fn a_silent_client_is_noticed_by_the_idle_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_cancelled_too_fast_end_the_connection() {
+async fn calls_cancelled_too_fast_end_an_unauthenticated_connection() {
     let h3 = H3Settings { early_cancels_burst: 50, early_cancels_per_second: 1, ..H3Settings::default() };
     let (server, mut events) = Server::with(Setup { h3, ..Setup::default() });
     let raw = Raw::connect(&server).await;
     for _ in 0..200 {
         let Ok((mut send, mut recv)) = raw.connection.open_bi().await else { break };
-        if send.write_all(&frames::call("/t/Hang")).await.is_err() {
+        if send.write_all(&unauthenticated("/t/Hang")).await.is_err() {
             break;
         }
         let _ = recv.stop(0_u32.into());
@@ -193,11 +198,11 @@ async fn a_burst_of_cancelled_calls_beside_a_download_gets_a_close() {
     for _ in 0..10 {
         let endpoint = crate::support::client::endpoint_with_window(&server, 64 << 20);
         let raw = Raw::over(endpoint, server.address).await;
-        let mut download = raw.send_all(&frames::call("/t/Flood")).await;
+        let mut download = raw.send_all(&unauthenticated("/t/Flood")).await;
         within("a beginning", download.read_exact(&mut [0; 100_000])).await.unwrap();
         tokio::spawn(async move { while let Ok(Some(_)) = download.read_chunk(usize::MAX, true).await {} });
         while let Ok((mut send, mut recv)) = raw.connection.open_bi().await {
-            if send.write_all(&frames::call("/t/Hang")).await.is_err() {
+            if send.write_all(&unauthenticated("/t/Hang")).await.is_err() {
                 break;
             }
             // Fail only when the connection is closed already.
@@ -212,6 +217,22 @@ async fn a_burst_of_cancelled_calls_beside_a_download_gets_a_close() {
             end => assert_eq!(end, quinn::ConnectionError::Reset),
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cancels_that_nobody_pays_for_retire_an_authenticated_connection_but_end_no_call() {
+    let h3 = H3Settings { early_cancels_burst: 5, early_cancels_per_second: 0, ..H3Settings::default() };
+    let (server, mut events) = Server::with(Setup { h3, ..Setup::default() });
+    let raw = Raw::connect(&server).await;
+    let mut open = raw.send_all(&frames::call("/t/Wait")).await;
+    until(&mut events, &called("/t/Wait")).await;
+    for _ in 0..20 {
+        let (mut send, _recv) = raw.send(&frames::call("/t/Hang")).await;
+        let _ = send.reset(0_u32.into());
+    }
+    goaways(&raw.connection, 2).await;
+    server.probe.gate.add_permits(1);
+    assert!(response_frames(&mut open).await.iter().any(|(_, payload)| payload == b"done"));
 }
 
 /// Finished long polls and departing consumers are not an attack.
