@@ -15,6 +15,8 @@ static_resources:
               typed_config:
                 "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
                 stat_prefix: bbq
+                # At the default of 1,024, a client's subscriptions could leave no stream for its acks.
+                http2_protocol_options: { max_concurrent_streams: 65536 }
                 # A busy worker may not read its stream for as long as its job takes.
                 stream_idle_timeout: 0s
                 http_filters:
@@ -50,8 +52,9 @@ static_resources:
           - lb_endpoints:
               - endpoint: { address: { socket_address: { address: bbq-nodes, port_value: 6789 } } } # YOURS
       circuit_breakers:
-        # All calls to a stopped node are retried together. The default allows three at a time.
-        thresholds: [{ max_retries: 1024 }]
+        # BBQ limits each token's calls, and keeps room for acks. Envoy's default of 1,024 calls in all would let
+        # subscriptions take that room. All calls to a stopped node are retried together.
+        thresholds: [{ max_requests: 1000000, max_pending_requests: 1000000, max_retries: 1000000 }]
       outlier_detection:
         # The default of 10 % never ejects one of three nodes.
         max_ejection_percent: 34

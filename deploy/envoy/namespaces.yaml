@@ -19,7 +19,7 @@ static_resources:
                 # A client has one connection for all clusters. Calls that wait for a hung cluster must not use up its
                 # streams or its flow-control window.
                 http2_protocol_options:
-                  # Three times what the circuit breakers admit for one cluster.
+                  # More than the circuit breakers admit for one cluster.
                   max_concurrent_streams: 16384
                   # The connection's window has room for a full window of each stream.
                   initial_stream_window_size: 131071
@@ -46,9 +46,13 @@ static_resources:
                         - match: { prefix: /, headers: [{ name: bbq-probe, present_match: true }] }
                           direct_response: { status: 204 }
                         # A call is retried only if it never reached BBQ. Otherwise a publish could be stored twice.
-                        - match: { prefix: /, headers: [{ name: bbq-namespace, string_match: { exact: shop } }] } # YOURS
+                        # Consumers have a priority, and thereby circuit breakers, of their own. So they cannot crowd out acks.
+                        - match:
+                            safe_regex: &consumers { regex: '/bbq\.v1\.QueueService/(Subscribe|Receive)' }
+                            headers: &shop [{ name: bbq-namespace, string_match: { exact: shop } }] # YOURS
                           route:
                             cluster: second
+                            priority: HIGH
                             timeout: 0s
                             retry_policy: &retry_unsent
                               retry_on: connect-failure,refused-stream,reset-before-request
@@ -58,7 +62,11 @@ static_resources:
                                 - name: previous_hosts
                                   typed_config: { "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate }
                               host_selection_retry_max_attempts: 3
-                        # Give each further namespace such a route here. The first match wins.
+                        - match: { prefix: /, headers: *shop }
+                          route: { cluster: second, timeout: 0s, retry_policy: *retry_unsent }
+                        # Give each further namespace two such routes here. The first match wins.
+                        - match: { safe_regex: *consumers }
+                          route: { cluster: default, priority: HIGH, timeout: 0s, retry_policy: *retry_unsent }
                         - match: { prefix: / }
                           route: { cluster: default, timeout: 0s, retry_policy: *retry_unsent }
   clusters:
@@ -73,9 +81,8 @@ static_resources:
       # Each cluster counts for itself. Further calls fail at once with UNAVAILABLE, and clients retry them.
       circuit_breakers: &circuit_breakers
         thresholds:
-          - max_requests: 4096 # includes open subscriptions
-            max_pending_requests: 1024
-            max_retries: 256
+          - { priority: DEFAULT, max_requests: 4096, max_pending_requests: 1024, max_retries: 256 }
+          - { priority: HIGH, max_requests: 4096, max_pending_requests: 1024, max_retries: 256 }
       outlier_detection: &outlier_detection
         # The default of 10 % never ejects one of three nodes.
         max_ejection_percent: 34

@@ -35,6 +35,7 @@ def _keep_only_defaults(listener, cluster):
         "virtual_hosts": [{"name": "bbq", "domains": ["*"], "routes": [route]}]
     }
     del listener["tcp_keepalive"], _manager(listener)["stream_idle_timeout"]
+    del _manager(listener)["http2_protocol_options"]
     del cluster["connect_timeout"], cluster["circuit_breakers"], cluster["outlier_detection"]
     (options,) = cluster["typed_extension_protocol_options"].values()
     options["explicit_http_config"] = dict.fromkeys(options["explicit_http_config"], {})
@@ -55,7 +56,7 @@ def _start(config, admin_port, cleanup):
     return process
 
 
-def end_mutual_tls(listener, clusters, authority, identity, forwarding="SANITIZE_SET"):
+def end_mutual_tls(listener, clusters, authority, identity, forwarding="SANITIZE_SET", header_format="JSON"):
     """Applies the settings in docs/operations/mesh.md. Envoy's own certificate is for `identity`."""
     key, certificate = ({"inline_string": pem.decode()} for pem in authority.issue(identity))
     own = {"tls_certificates": [{"certificate_chain": certificate, "private_key": key}]}
@@ -71,7 +72,7 @@ def end_mutual_tls(listener, clusters, authority, identity, forwarding="SANITIZE
     }
     chain["filters"][0]["typed_config"] |= {
         "forward_client_cert_details": forwarding,
-        "set_current_client_cert_details": {"uri": True, "dns": True},
+        "set_current_client_cert_details": {"uri": True, "dns": True, "format": header_format},
     }
     for cluster in clusters:
         upstream = cluster["transport_socket"]["typed_config"]
@@ -123,6 +124,12 @@ class Envoy:
         )
         return call(proto.SubscribeRequest(queue="jobs", **fields).SerializeToString(), **self._options)
 
+    def call(self, method, request, token=None):
+        """Returns the future of one try of a unary call, by default with the admin's token."""
+        call = self._channel.unary_unary(f"/bbq.v1.QueueService/{method}")
+        metadata = [("authorization", f"Bearer {token or self.profile.token}")]
+        return call.future(request.SerializeToString(), TIMEOUT, metadata)
+
     def count(self, name):
         return _count(self._admin, name)
 
@@ -137,12 +144,17 @@ class Envoy:
 class MutualEnvoy(Envoy):
     """Ends mutual TLS, with the settings in docs/operations/mesh.md. Its own certificate is for `identity`."""
 
-    def __init__(self, kind, servers, cleanup, authority, identity, forwarding="SANITIZE_SET"):
+    def __init__(
+        self, kind, servers, cleanup, authority, identity, forwarding="SANITIZE_SET", header_format="JSON"
+    ):
         self._authority, self._identity, self._forwarding = authority, identity, forwarding
+        self._header_format = header_format
         super().__init__(kind, servers, cleanup)
 
     def _adjust(self, listener, cluster):
-        end_mutual_tls(listener, [cluster], self._authority, self._identity, self._forwarding)
+        end_mutual_tls(
+            listener, [cluster], self._authority, self._identity, self._forwarding, self._header_format
+        )
 
     def publish_as(self, name, queue="jobs", forged=None):
         """Publishes with a certificate for `name` and no secret. Returns the name of the status."""

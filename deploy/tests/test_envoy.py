@@ -5,7 +5,7 @@ import signal
 import grpc
 import pytest
 from application import Application
-from bbq_client import Client
+from bbq_client import Client, proto
 from certificates import Authority
 from envoy import Envoy, MutualEnvoy
 from launcher import eventually
@@ -194,3 +194,78 @@ def test_only_a_named_envoy_gives_a_client_the_rights_of_its_certificate(kind, t
     without_header = MutualEnvoy(kind, one, cleanup, authority, proxy, "SANITIZE")
     assert without_header.publish_as(mail) == "UNAUTHENTICATED"
     assert (one.stats().ready, one.stats("other").ready) == (2, 1)
+
+
+@pytest.mark.parametrize("header_format", ["JSON", "TEXT"])
+def test_a_name_with_separators_does_not_get_another_token(header_format, tmp_path, cleanup):
+    proxy, mail, pay = "spiffe://prod/envoy", "spiffe://prod/ns/mail/a", "spiffe://prod/ns/pay/sa/api"
+    authority = Authority(tmp_path)
+    one = Servers(tmp_path, 1, cleanup, f'tls.client_ca = "{authority.file}"\nauth.proxies = ["{proxy}"]')
+    for name in (pay, "pay.example.com"):
+        one.bbq("token", "create", "pay", "--for", name, "--grant", "publish:jobs")
+    envoy = MutualEnvoy("http2", one, cleanup, authority, proxy, header_format=header_format)
+    assert [envoy.publish_as(name) for name in (pay, "pay.example.com")] == ["OK", "OK"]
+    for name in [
+        f"{mail},URI={pay}",
+        f"{mail}!;URI={pay}",
+        f"{mail};DNS=pay.example.com",
+        f'{mail}"],"uri":["{pay}',
+        "pay.example.com;DNS=a.mail.example.com",
+        "pay.example.com;.mail.example.com",
+    ]:
+        assert envoy.publish_as(name) == "UNAUTHENTICATED", name
+
+
+@pytest.mark.parametrize("header_format", ["JSON", "TEXT"])
+def test_only_a_declared_envoy_may_append_to_the_header(header_format, tmp_path, cleanup):
+    declared, other, mail, admin = (
+        f"spiffe://prod/{name}" for name in ["declared", "other", "mail", "admin"]
+    )
+    authority = Authority(tmp_path)
+    proxies = f'auth.proxies = ["{declared}+append", "{other}"]'
+    one = Servers(tmp_path, 1, cleanup, f'tls.client_ca = "{authority.file}"\n{proxies}')
+    one.admin.ensure_queue("other")
+    one.bbq("token", "create", "mail", "--for", mail, "--grant", "publish:jobs")
+    one.bbq("token", "create", "admin", "--for", admin, "--grant", "admin")
+    for proxy, expected in [(declared, "PERMISSION_DENIED"), (other, "UNAUTHENTICATED")]:
+        envoy = MutualEnvoy("http2", one, cleanup, authority, proxy, "APPEND_FORWARD", header_format)
+        assert envoy.publish_as(mail) == "OK"
+        assert envoy.publish_as(mail, "other", forged=admin) == expected
+
+
+@pytest.mark.parametrize("kind", SHIPPED)
+def test_a_token_that_cancels_its_polls_does_not_cost_another_one_its_job(kind, one, cleanup):
+    one.admin.ensure_queue("empty")
+    token = one.bbq("token", "create", "poller", "--grant", "consume:empty").strip()
+    envoy = Envoy(kind, one, cleanup)
+    envoy.publish().result()
+    stream = envoy.subscribe()
+    (job,) = next(answer.deliveries for answer in stream if answer.deliveries)
+    refusals = 0
+    for _ in range(60):
+        poll = proto.ReceiveRequest(queue="empty", wait={"seconds": 20})
+        polls = [envoy.call("Receive", poll, token) for _ in range(200)]
+        # The answer to a later call shows that the earlier ones have reached the server.
+        last = envoy.call("Receive", proto.ReceiveRequest(queue="empty"), token)
+        refusals += last.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        for call in polls:
+            call.cancel()
+    assert envoy.count("cluster.bbq.upstream_cx_destroy") == 0
+    assert refusals > 0
+    ack = envoy.call("Ack", proto.AckRequest(queue="jobs", receipts=[job.receipt]))
+    assert not proto.AckResponse.FromString(ack.result()).failures
+
+
+@pytest.mark.parametrize("kind", SHIPPED)
+def test_an_ack_passes_beside_more_subscriptions_than_envoy_allows_by_default(kind, one, cleanup):
+    envoy = Envoy(kind, one, cleanup)
+    envoy.publish().result()
+    (job,) = one.admin.receive("jobs")
+    streams = [envoy.subscribe() for _ in range(1030)]
+    eventually(
+        "all answers", lambda: one.stats().consumers + sum(it.done() for it in streams) == len(streams)
+    )
+    # Over HTTP/3, Envoy may put them all on one connection, which takes 1,000.
+    assert one.stats().consumers >= {"http2": 1030, "http3": 1000}[kind]
+    ack = envoy.call("Ack", proto.AckRequest(queue="jobs", receipts=[job.receipt]))
+    assert not proto.AckResponse.FromString(ack.result()).failures

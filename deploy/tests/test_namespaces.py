@@ -234,6 +234,24 @@ def test_calls_to_a_frozen_cluster_do_not_fill_the_shared_connection(resource, c
     assert envoy.count("http.bbq.downstream_cx_total") == 1
 
 
+def test_an_ack_passes_when_consumers_have_reached_envoys_limit(clusters, jwt, cleanup):
+    def allow_few_calls(listener, upstreams):
+        for threshold in upstreams[1]["circuit_breakers"]["thresholds"]:
+            threshold["max_requests"] = 4
+
+    envoy = RoutingEnvoy(cleanup, **clusters, adjust=allow_few_calls)
+    plain, admin = PlainClient(envoy, jwt, cleanup), clusters["second"].admin
+    admin.ensure_queue("shop/mails")
+    plain.publish("shop/mails", "shop").result()
+    (job,) = admin.receive("shop/mails")
+    poll = proto.ReceiveRequest(queue="shop/mails", wait={"seconds": 60})
+    polls = [plain.call("QueueService/Receive", poll, "shop") for _ in range(4)]
+    eventually("the polls", lambda: envoy.count("cluster.second.upstream_rq_active") == len(polls))
+    assert plain.call("QueueService/Receive", poll, "shop").code() is grpc.StatusCode.UNAVAILABLE
+    ack = plain.call("QueueService/Ack", proto.AckRequest(queue="shop/mails", receipts=[job.receipt]), "shop")
+    assert not proto.AckResponse.FromString(ack.result()).failures
+
+
 def test_envoy_answers_probes_itself_but_no_health_checks(clusters, cleanup):
     envoy, (node,) = RoutingEnvoy(cleanup, **clusters), clusters["default"].nodes
     check = cleanup.enter_context(grpc.insecure_channel(envoy.address)).unary_unary(
