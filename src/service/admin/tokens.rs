@@ -78,7 +78,7 @@ impl Services {
     }
 
     pub(super) async fn remove_token(&self, caller: &Caller, id: &str) -> Result<(), Status> {
-        if let Some(token) = self.tokens.list().into_iter().find(|token| token.id == id) {
+        if let Some(token) = self.tokens.authenticator().table.get(id) {
             caller.audit.set_request(&[format!("name {}", token.name), describe_for_audit(&token)]);
         }
         Ok(self.tokens.revoke(id).await?)

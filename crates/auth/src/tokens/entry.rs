@@ -27,6 +27,8 @@ const SHORT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const RECENT_USE: Duration = Duration::from_secs(300);
 
 pub(super) type TokensById = BTreeMap<String, Arc<TokenEntry>>;
+/// Tokens by their creation time and ID.
+type NewestFirst = BTreeMap<(Reverse<SystemTime>, String), Arc<TokenEntry>>;
 
 #[derive(Clone, Debug)]
 pub(super) struct TokenEntry {
@@ -42,8 +44,7 @@ pub(super) struct TokenEntry {
 #[derive(Debug, Default)]
 pub(super) struct TokenLookup {
     pub(super) by_id: TokensById,
-    /// The tokens for each pattern, newest first.
-    pub(super) by_certificate: HashMap<CertificatePattern, Vec<Arc<TokenEntry>>>,
+    pub(super) by_certificate: HashMap<CertificatePattern, NewestFirst>,
 }
 
 impl TokenEntry {
@@ -132,17 +133,26 @@ fn new_identity(token: &Token) -> Arc<Identity> {
 }
 
 impl TokenLookup {
-    pub(super) fn new(by_id: TokensById) -> Self {
-        let mut by_certificate: HashMap<_, Vec<_>> = HashMap::new();
-        for entry in by_id.values() {
-            if let Some(pattern) = &entry.token.certificate {
-                by_certificate.entry(pattern.clone()).or_default().push(Arc::clone(entry));
+    /// Adds a token whose `id` is not in the table.
+    pub(super) fn insert(&mut self, id: String, entry: Arc<TokenEntry>) {
+        if let Some(pattern) = &entry.token.certificate {
+            let entries = self.by_certificate.entry(pattern.clone()).or_default();
+            entries.insert((Reverse(entry.token.created_at), id.clone()), Arc::clone(&entry));
+        }
+        self.by_id.insert(id, entry);
+    }
+
+    pub(super) fn remove(&mut self, id: &str) -> Option<Arc<TokenEntry>> {
+        let (id, entry) = self.by_id.remove_entry(id)?;
+        if let Some(pattern) = &entry.token.certificate
+            && let Some(entries) = self.by_certificate.get_mut(pattern)
+        {
+            entries.remove(&(Reverse(entry.token.created_at), id));
+            if entries.is_empty() {
+                self.by_certificate.remove(pattern);
             }
         }
-        for entries in by_certificate.values_mut() {
-            entries.sort_by_key(|entry| Reverse(entry.token.created_at));
-        }
-        Self { by_id, by_certificate }
+        Some(entry)
     }
 }
 

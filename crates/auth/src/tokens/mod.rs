@@ -12,6 +12,7 @@ mod access_key;
 mod entry;
 mod row;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
@@ -23,7 +24,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::identity::{Grant, Identity};
 
-/// The maximum number of tokens. Every change rebuilds the table.
+/// The maximum number of tokens.
 pub const TOKENS_MAX: usize = 10_000;
 /// The maximum length of a token name, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
@@ -61,29 +62,39 @@ impl TokenTable {
         if committed.has_changed().is_err() || rows.is_clone_of(&old_rows) {
             return;
         }
-        let mut old_tokens = self.read().by_id.clone();
-        let mut tokens = TokensById::new();
-        for (id, row) in rows.iter() {
-            let entry = if old_rows.get(id) == Some(row) {
-                old_tokens.remove(id)
-            } else if let Some((token, hash)) = row::decode(id, row) {
-                if old_tokens.get(id).is_some_and(|old| old.hash == hash) {
-                    old_tokens.remove(id).map(|old| old.with_token(token))
-                } else {
-                    Some(Arc::new(TokenEntry::new(token, hash)))
-                }
-            } else {
-                tracing::error!(id, "cannot decode a token, so it is refused; check this node's version");
-                None
-            };
-            tokens.extend(entry.map(|entry| (id.clone(), entry)));
+        let written = rows.iter().filter(|&(id, row)| old_rows.get(id) != Some(row));
+        let deleted = old_rows.iter().filter(|(id, _)| rows.get(id).is_none());
+        // Decode first, because lookups wait for the write lock.
+        let changes: Vec<_> = written
+            .map(|(id, row)| (id, self.entry_for(id, row)))
+            .chain(deleted.map(|(id, _)| (id, None)))
+            .collect();
+        let mut revoked = Vec::new();
+        let mut tokens = self.tokens.write().unwrap_or_else(PoisonError::into_inner);
+        for (id, entry) in changes {
+            let old = tokens.remove(id);
+            revoked.extend(old.filter(|old| entry.as_ref().is_none_or(|entry| entry.hash != old.hash)));
+            if let Some(entry) = entry {
+                tokens.insert(id.clone(), entry);
+            }
         }
-        let tokens = TokenLookup::new(tokens);
-        *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens;
+        drop(tokens);
         *old_rows = rows;
-        for deleted in old_tokens.values() {
-            deleted.identity().revoke();
+        for entry in revoked {
+            entry.identity().revoke();
         }
+    }
+
+    /// The entry for a new or changed row. A token that keeps its secret keeps its identity.
+    fn entry_for(&self, id: &str, row: &[u8]) -> Option<Arc<TokenEntry>> {
+        let Some((token, hash)) = row::decode(id, row) else {
+            tracing::error!(id, "cannot decode a token, so it is refused; check this node's version");
+            return None;
+        };
+        Some(match self.read().by_id.get(id) {
+            Some(old) if old.hash == hash => old.with_token(token),
+            _ => Arc::new(TokenEntry::new(token, hash)),
+        })
     }
 
     /// Keeps the table up to date until the channel closes.
@@ -116,8 +127,10 @@ impl TokenTable {
         now: SystemTime,
     ) -> Option<Arc<Identity>> {
         let tokens = self.read();
-        let mut candidates =
-            names.patterns().filter_map(|pattern| tokens.by_certificate.get(&pattern)).flatten();
+        let mut candidates = names
+            .patterns()
+            .filter_map(|pattern| tokens.by_certificate.get(&pattern))
+            .flat_map(BTreeMap::values);
         candidates.find(|entry| entry.is_valid(now)).map(|entry| entry.record_use(now))
     }
 
@@ -302,6 +315,12 @@ impl TokenTable {
     #[must_use]
     pub fn list(&self) -> Vec<Token> {
         self.read().by_id.values().map(|entry| entry.token_with_last_use()).collect()
+    }
+
+    /// The token `id`, expired or not.
+    #[must_use]
+    pub fn get(&self, id: &str) -> Option<Token> {
+        self.read().by_id.get(id).map(|entry| entry.token_with_last_use())
     }
 
     /// Whether the token `id` exists, expired or not.
