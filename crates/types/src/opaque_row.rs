@@ -6,7 +6,7 @@
 //! To add a kind, append it to [`RowKind`], complete the `match`es in this file, and give it a new version in
 //! [`Command::required_version`](crate::Command::required_version).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -106,33 +106,105 @@ impl RowKey {
     }
 }
 
+/// The most rows in a chunk of a [`RowTable`].
+const CHUNK_ROWS_MAX: usize = 64;
+
 /// The rows of one kind, by name. Copy-on-write: a clone is cheap, and later changes do not affect it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct RowTable(Arc<BTreeMap<String, Bytes>>);
+///
+/// The rows are kept in ordered chunks, none of them empty, so that a change copies only one chunk's rows.
+#[derive(Clone, Debug, Default)]
+pub struct RowTable(Arc<Vec<Arc<BTreeMap<String, Bytes>>>>);
+
+impl PartialEq for RowTable {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for RowTable {}
 
 impl RowTable {
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Bytes> {
-        self.0.get(name)
+        self.0.get(self.chunk_of(name))?.get(name)
     }
 
     /// All rows, in name order.
     pub fn iter(&self) -> impl Iterator<Item = (&String, &Bytes)> {
-        self.0.iter()
+        self.0.iter().flat_map(|chunk| chunk.iter())
+    }
+
+    /// Every row that `other` lacks or has with another value, and some that it has. If one table is a changed clone of
+    /// the other, these are only the neighbours of the changes.
+    pub fn unshared_with(&self, other: &Self) -> impl Iterator<Item = (&String, &Bytes)> {
+        let shared: HashSet<_> = other.0.iter().map(Arc::as_ptr).collect();
+        self.0
+            .iter()
+            .filter(move |chunk| !shared.contains(&Arc::as_ptr(chunk)))
+            .flat_map(|chunk| chunk.iter())
     }
 
     /// Writes or deletes a row, which must be of this table's kind.
     pub fn apply(&mut self, RowChange { key, value }: RowChange) {
-        let rows = Arc::make_mut(&mut self.0);
+        let index = self.chunk_of(&key.name);
+        let chunks = Arc::make_mut(&mut self.0);
+        if chunks.is_empty() {
+            chunks.push(Arc::default());
+        }
+        let rows = Arc::make_mut(&mut chunks[index]);
         match value {
             Some(value) => rows.insert(key.name, value),
             None => rows.remove(&key.name),
         };
+        if rows.is_empty() {
+            chunks.remove(index);
+        } else if rows.len() > CHUNK_ROWS_MAX
+            && let Some(middle) = rows.keys().nth(CHUNK_ROWS_MAX / 2).cloned()
+        {
+            let upper_half = rows.split_off(&middle);
+            chunks.insert(index + 1, Arc::new(upper_half));
+        }
+    }
+
+    /// The index of the last chunk that begins at or before `name`, or else 0.
+    fn chunk_of(&self, name: &str) -> usize {
+        let after =
+            self.0.partition_point(|chunk| chunk.keys().next().is_some_and(|first| first.as_str() <= name));
+        after.saturating_sub(1)
     }
 
     /// Whether one is a clone of the other, and neither has changed since. Takes constant time.
     #[must_use]
     pub fn is_clone_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_is_a_map_whose_changes_copy_only_their_neighbours() {
+        let mut table = RowTable::default();
+        let mut model = BTreeMap::new();
+        // Writes each of 500 names twice and then deletes it, in a scattered order.
+        for step in 0..1500_u32 {
+            let name = (step * 37 % 500).to_string();
+            let value = (step < 1000).then(|| Bytes::from(step.to_string()));
+            let before = table.clone();
+            table.apply(RowChange { key: RowKey::token(&name), value: value.clone() });
+            assert!(before.iter().eq(&model), "the clone has changed");
+            match &value {
+                Some(value) => model.insert(name.clone(), value.clone()),
+                None => model.remove(&name),
+            };
+            assert!(table.iter().eq(&model));
+            assert_eq!(table.get(&name), value.as_ref());
+            let mut unshared = table.unshared_with(&before).chain(before.unshared_with(&table));
+            assert!(unshared.any(|(changed, _)| *changed == name));
+            assert!(unshared.count() <= 2 * CHUNK_ROWS_MAX);
+        }
+        assert_eq!(table, RowTable::default());
     }
 }

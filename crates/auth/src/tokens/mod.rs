@@ -62,8 +62,8 @@ impl TokenTable {
         if committed.has_changed().is_err() || rows.is_clone_of(&old_rows) {
             return;
         }
-        let written = rows.iter().filter(|&(id, row)| old_rows.get(id) != Some(row));
-        let deleted = old_rows.iter().filter(|(id, _)| rows.get(id).is_none());
+        let written = rows.unshared_with(&old_rows).filter(|&(id, row)| old_rows.get(id) != Some(row));
+        let deleted = old_rows.unshared_with(&rows).filter(|(id, _)| rows.get(id).is_none());
         // Decode first, because lookups wait for the write lock.
         let changes: Vec<_> = written
             .map(|(id, row)| (id, self.entry_for(id, row)))
