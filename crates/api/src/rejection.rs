@@ -234,7 +234,8 @@ impl Rejection {
                      `bbq token create NAME --for {name} --grant ...`"
                 ),
                 None => "the client certificate has no SPIFFE ID or DNS name among its subject alternative \
-                         names; use one that does, or send a bearer token"
+                         names; use one that does, or send a bearer token. Behind Envoy, only `format: JSON` \
+                         forwards a DNS name beside a URI"
                     .to_owned(),
             },
             Self::BadJwt(problem) => format!("invalid JWT: {problem}"),

@@ -3,7 +3,6 @@
 //! Invariant: a connection does not outlive its certificate. The connection is shut down gracefully when the
 //! certificate expires, and closed at once when a reload revokes the certificate.
 
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -11,12 +10,12 @@ use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::client_config::{ClientAuth, ClientAuthConfig};
 use super::error::IdentityError;
 use super::trust::{Refusal, TrustFiles, TrustStore};
 use super::x509;
@@ -26,29 +25,6 @@ use crate::peer::PeerInfo;
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest time between two log lines about refused certificates.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Whether clients must present a certificate.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ClientAuth {
-    /// The server does not request a certificate.
-    Off,
-    /// The server requests a certificate. A client that has none needs a token.
-    #[default]
-    Optional,
-    /// The handshake fails if the client has no certificate.
-    Required,
-}
-
-/// The files and the mode for verifying client certificates.
-#[derive(Clone, Debug)]
-pub struct ClientAuthConfig {
-    /// The PEM file with the trusted CA certificates.
-    pub ca: PathBuf,
-    /// The PEM file with the certificate revocation lists (CRLs) of those CAs.
-    pub crl: Option<PathBuf>,
-    pub auth: ClientAuth,
-}
 
 /// A client certificate verifier that can be reloaded.
 #[derive(Debug)]

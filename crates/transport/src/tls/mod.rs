@@ -6,6 +6,7 @@
 //! - Private keys that the server writes have mode 0600.
 
 mod authority;
+mod client_config;
 mod clients;
 mod error;
 mod generate;
@@ -21,8 +22,8 @@ use std::sync::Arc;
 
 pub use authority::Authority;
 use bbq_http3::crypto_provider;
+pub use client_config::{ClientAuth, ClientAuthConfig};
 use clients::ReloadingClientVerifier;
-pub use clients::{ClientAuth, ClientAuthConfig};
 pub use error::{AUTHORITY_ADVICE, IdentityError};
 pub use generate::{GeneratedCertificate, GeneratedFiles, generate_if_absent};
 pub use pem::CertificateFiles;

@@ -107,7 +107,13 @@ fn read_pem_file(path: &Path) -> Result<String, IdentityError> {
 }
 
 fn not_pem(path: &Path, error: &pem::Error) -> IdentityError {
-    IdentityError::NotPem { path: path.to_owned(), reason: error.to_string() }
+    let reason = match error {
+        pem::Error::MissingSectionEnd { .. } => {
+            "a section has no `-----END` line; copy the file again".to_owned()
+        }
+        _ => error.to_string(),
+    };
+    IdentityError::NotPem { path: path.to_owned(), reason }
 }
 
 /// Loads the key at `key_path` and checks that it matches `chain`, which was read from `certificate_path`.

@@ -11,7 +11,8 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::asn1_rs::BitString;
 use x509_parser::num_bigint::BigUint;
 use x509_parser::oid_registry::{
-    OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER, OID_X509_EXT_ISSUER_DISTRIBUTION_POINT,
+    OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER, OID_X509_EXT_DELTA_CRL_INDICATOR,
+    OID_X509_EXT_ISSUER_DISTRIBUTION_POINT,
 };
 use x509_parser::prelude::{
     AlgorithmIdentifier, CertificateRevocationList, DistributionPointName, FromDer as _, GeneralName,
@@ -55,7 +56,8 @@ struct Signed {
 /// A list's issuing distribution point (RFC 5280 §5.2.5).
 #[derive(Debug)]
 struct Scope {
-    uris: Vec<String>,
+    /// `None` if the list is for all distribution points.
+    uris: Option<Vec<String>>,
     has_cas: bool,
     has_clients: bool,
 }
@@ -78,9 +80,11 @@ impl RevocationLists {
         cas: &[X509Certificate<'_>],
     ) -> Result<Self, String> {
         let mut newest = BTreeMap::new();
-        for der in lists {
-            let (_, parsed) = CertificateRevocationList::from_der(der).map_err(|error| error.to_string())?;
-            let list = List::new(der, &parsed)?;
+        for (index, der) in lists.iter().enumerate() {
+            let unusable = |problem: String| format!("list {} of {} {problem}", index + 1, lists.len());
+            let (_, parsed) =
+                CertificateRevocationList::from_der(der).map_err(|error| unusable(malformed(&error)))?;
+            let list = List::new(der, &parsed).map_err(unusable)?;
             let extension = |oid| parsed.tbs_cert_list.find_extension(&oid).map(|it| it.value.to_vec());
             // The key of an intermediate CA is unknown until a client presents it.
             let key = match cas.iter().find(|ca| list.is_from(ca)) {
@@ -145,6 +149,10 @@ impl RevocationLists {
     }
 }
 
+fn malformed(cause: &dyn std::fmt::Display) -> String {
+    format!("is malformed ({cause}); get it from its CA again")
+}
+
 impl List {
     fn new(der: &[u8], parsed: &CertificateRevocationList<'_>) -> Result<Self, String> {
         let signed = yasna::parse_der(der, |reader| {
@@ -159,12 +167,25 @@ impl List {
         let point = parsed.tbs_cert_list.find_extension(&OID_X509_EXT_ISSUER_DISTRIBUTION_POINT);
         let scope = match point.map(X509Extension::parsed_extension) {
             None => None,
-            Some(ParsedExtension::IssuingDistributionPoint(point)) => Some(Scope::new(point)),
-            Some(_) => return Err("a list's issuing distribution point is malformed".to_owned()),
+            Some(ParsedExtension::IssuingDistributionPoint(point)) => Some(Scope::new(point)?),
+            Some(_) => return Err(malformed(&"its issuing distribution point cannot be parsed")),
         };
+        // RFC 5280 §5.2 and §5.3: a list with a critical extension that is not understood must not be used.
+        let of_entries = parsed.iter_revoked_certificates().flat_map(|revoked| revoked.extensions());
+        for extension in parsed.extensions().iter().chain(of_entries) {
+            if extension.oid == OID_X509_EXT_DELTA_CRL_INDICATOR {
+                return Err("is a delta list; replace it with the CA's complete list".to_owned());
+            }
+            if extension.critical && extension.oid != OID_X509_EXT_ISSUER_DISTRIBUTION_POINT {
+                let oid = &extension.oid;
+                return Err(format!(
+                    "has the unsupported critical extension {oid}; issue the list without it"
+                ));
+            }
+        }
         Ok(Self {
             issuer: parsed.issuer().as_raw().to_vec(),
-            signed: signed.map_err(|error| error.to_string())?,
+            signed: signed.map_err(|error| malformed(&error))?,
             scope,
             serials: parsed.iter_revoked_certificates().map(|revoked| revoked.serial().clone()).collect(),
             next_update: parsed.next_update().map(|time| time.timestamp()),
@@ -185,12 +206,20 @@ impl List {
 }
 
 impl Scope {
-    fn new(point: &IssuingDistributionPoint<'_>) -> Self {
-        Self {
-            uris: uris(point.distribution_point.as_ref()).into_iter().map(str::to_owned).collect(),
+    fn new(point: &IssuingDistributionPoint<'_>) -> Result<Self, String> {
+        if point.indirect_crl || point.only_some_reasons.is_some() || point.only_contains_attribute_certs {
+            return Err(
+                "is indirect, or only for some reasons or for attribute certificates; replace it with the \
+                        CA's own list for all reasons"
+                    .to_owned(),
+            );
+        }
+        let owned_uris = |name| uris(Some(name)).into_iter().map(str::to_owned).collect();
+        Ok(Self {
+            uris: point.distribution_point.as_ref().map(owned_uris),
             has_cas: !point.only_contains_user_certs,
             has_clients: !point.only_contains_ca_certs,
-        }
+        })
     }
 
     /// RFC 5280 §6.3.3 (b). As in rustls, a certificate that names no distribution point is in every list's scope.
@@ -201,12 +230,12 @@ impl Scope {
             _ => None,
         });
         has_its_kind
-            && points.is_none_or(|points| {
+            && points.zip(self.uris.as_ref()).is_none_or(|(points, own_uris)| {
                 points
                     .iter()
                     .filter(|point| point.reasons.is_none() && point.crl_issuer.is_none())
                     .flat_map(|point| uris(point.distribution_point.as_ref()))
-                    .any(|uri| self.uris.iter().any(|own| own == uri))
+                    .any(|uri| own_uris.iter().any(|own| own == uri))
             })
     }
 }

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use bbq_http3::crypto_provider;
 use rustls::CertificateError;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
 
-use super::clients::ClientAuthConfig;
+use super::client_config::ClientAuthConfig;
 use super::error::IdentityError;
 use super::revocation::{RevocationLists, Status, parse_all};
 use super::{pem, x509};
@@ -73,16 +73,9 @@ impl TrustFiles {
 impl TrustStore {
     /// `config` has the paths for errors.
     pub(super) fn new(files: TrustFiles, config: &ClientAuthConfig) -> Result<Self, IdentityError> {
-        let builder = |cas: &[CertificateDer<'_>]| -> Result<ClientCertVerifierBuilder, IdentityError> {
-            let roots = pem::build_root_store(&config.ca, cas)?;
-            Ok(WebPkiClientVerifier::builder_with_provider(roots, crypto_provider()))
-        };
         let mut trusted = files.cas.clone();
         let mut lists = None;
         if let Some((path, ders)) = config.crl.as_ref().zip(files.lists.as_ref()) {
-            // This refuses the lists that can't be used on their own, such as delta and indirect lists.
-            let validated = builder(&files.cas)?.with_crls(ders.clone()).build();
-            validated.map_err(|error| IdentityError::unusable(path, &error))?;
             let cas = parse_all(&files.cas);
             let parsed =
                 RevocationLists::parse(ders, &cas).map_err(|error| IdentityError::unusable(path, &error))?;
@@ -98,8 +91,10 @@ impl TrustStore {
             }
             lists = Some(parsed);
         }
-        let chains =
-            builder(&trusted)?.build().map_err(|error| IdentityError::unusable(&config.ca, &error))?;
+        let roots = pem::build_root_store(&config.ca, &trusted)?;
+        let chains = WebPkiClientVerifier::builder_with_provider(roots, crypto_provider())
+            .build()
+            .map_err(|error| IdentityError::unusable(&config.ca, &error))?;
         Ok(Self { files, chains, lists })
     }
 
@@ -340,6 +335,25 @@ mod tests {
         for file in [[list.as_bytes(), &utf_16].concat(), format!("{truncated}{list}").into_bytes()] {
             let error = try_store(&[&ca], file).unwrap_err().to_string();
             assert!(error.contains("crl.pem: not a PEM file"), "{error}");
+        }
+    }
+
+    /// Lists as `openssl ca -gencrl` makes them with these extensions, and without a number.
+    #[test]
+    fn a_list_is_used_if_it_is_complete_and_named_if_not() {
+        for (list, problem) in [
+            (&include_bytes!("lists/unnumbered.crl")[..], None),
+            (include_bytes!("lists/only-users.crl"), None),
+            (include_bytes!("lists/delta.crl"), Some("list 2 of 2 is a delta list")),
+            (include_bytes!("lists/indirect.crl"), Some("list 2 of 2 is indirect")),
+        ] {
+            let ca = Ca::new("ca", 1, None);
+            let outcome = try_store(&[&ca], [ca.list(1, None, &[]).as_bytes(), list].concat());
+            match (outcome, problem) {
+                (Ok(_), None) => {}
+                (Err(error), Some(problem)) => assert!(error.to_string().contains(problem), "{error}"),
+                (outcome, problem) => panic!("{outcome:?} instead of {problem:?}"),
+            }
         }
     }
 
