@@ -117,9 +117,10 @@ impl ProcessGroup {
             _ = timeout(STOP_TIMEOUT, stop.cancelled()).await;
         }
         let is_stopping = stop.is_cancelled();
-        let must_kill = (is_stopping && was_signalled)
-            || ((is_stopping || !status.success())
-                && timeout(CHILDREN_TIMEOUT, emptied(self.id)).await.is_err());
+        let must_kill = is_stopping || !status.success();
+        let is_cut_short = (is_stopping && was_signalled)
+            || (must_kill && timeout(CHILDREN_TIMEOUT, emptied(self.id)).await.is_err());
+        // Even an empty group may have had children that have left it.
         if must_kill {
             self.kill().await;
         } else {
@@ -127,7 +128,7 @@ impl ProcessGroup {
             _ = self.lifeline.write_all(b"\n");
             self.close().await;
         }
-        if must_kill && is_stopping { Ending::Interrupted } else { Ending::Finished }
+        if is_cut_short && is_stopping { Ending::Interrupted } else { Ending::Finished }
     }
 
     /// Kills the witness, and returns whether another signal had ended it.

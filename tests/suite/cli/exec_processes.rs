@@ -41,11 +41,13 @@ async fn all_processes_of_a_command_end_with_its_lease() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_background_processes_of_a_failed_command_are_killed() {
-    let server = server_with(&["a"]).await;
-    let command = "sleep 200 > /dev/null 2>&1 & echo $!; exit 1";
-    let child = server.run(&["subscribe", "q", "--count", "1", "--exec", command]).await.ok();
-    until_exited(Pid::from_raw(child.trim().parse().unwrap()).unwrap()).await;
-    assert_eq!(next_attempt(&server).await, 2);
+    for wrapper in ["", "timeout 200", "setsid"] {
+        let server = server_with(&["a"]).await;
+        let command = format!("{wrapper} sleep 200 > /dev/null 2>&1 & echo $!; exit 1");
+        let child = server.run(&["subscribe", "q", "--count", "1", "--exec", &command]).await.ok();
+        until_exited(Pid::from_raw(child.trim().parse().unwrap()).unwrap()).await;
+        assert_eq!(next_attempt(&server).await, 2);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
