@@ -1,4 +1,4 @@
-//! `bbq salvage`: writes a backup of a stopped server, up to a journal entry that cannot be applied.
+//! `bbq salvage`: writes a backup of a stopped server, up to a journal entry that is lost or cannot be applied.
 
 use std::path::PathBuf;
 
@@ -30,6 +30,8 @@ pub(super) struct Salvage {
 struct Saved {
     last_saved: u64,
     last_in_journal: u64,
+    /// `None` if the journal has no mark.
+    last_durable: Option<u64>,
 }
 
 impl Salvage {
@@ -43,19 +45,26 @@ impl Salvage {
                 _ => Err(error),
             })
         });
-        let Saved { last_saved, last_in_journal } = saved.await.context("the salvage failed")??;
-        let left_out = last_in_journal - last_saved;
+        let Saved { last_saved, last_in_journal, last_durable } =
+            saved.await.context("the salvage failed")??;
+        let left_out = last_in_journal.max(last_durable.unwrap_or(0)) - last_saved;
+        let loss = match last_durable {
+            None => " The journal's mark is missing, so an unknown number of further entries may be lost.",
+            Some(last) if last > last_in_journal => " The journal has lost its end, with any messages in it.",
+            Some(_) => "",
+        };
         let text = format!(
-            "{file} has the state up to entry {last_saved}; later entries left out: {left_out}. `bbq restore` \
+            "{file} has the state up to entry {last_saved}; later entries left out: {left_out}.{loss} `bbq restore` \
              makes a data directory of it"
         );
-        let record = json!({"file": file, "applied_index": last_saved, "entries_left_out": left_out});
+        let record = json!({"file": file, "applied_index": last_saved, "entries_left_out": left_out, "durable_index": last_durable});
         Output::new(global).print_result(text, &record)
     }
 
     /// Blocks.
     fn save(&self, before: u64) -> Result<Saved> {
-        let mut options = StoreOptions { scrub_bytes_per_second: 0, ..StoreOptions::default() };
+        let mut options =
+            StoreOptions { scrub_bytes_per_second: 0, accepts_lost_tail: true, ..StoreOptions::default() };
         options.fit(Memory::Auto.budget(AvailableMemory::detect()));
         let cannot_write = || format!("cannot write {}", self.file.display());
         let mut output = PartialFile::create(&self.file, PRIVATE_MODE).with_context(cannot_write)?;
@@ -70,6 +79,6 @@ impl Salvage {
             "the last checkpoint already covers the entries up to {last_saved}; pass a higher index to --before"
         );
         output.file().sync_all().and_then(|()| output.persist_new()).with_context(cannot_write)?;
-        Ok(Saved { last_saved, last_in_journal })
+        Ok(Saved { last_saved, last_in_journal, last_durable: copy.durable_index()? })
     }
 }

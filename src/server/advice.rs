@@ -48,7 +48,8 @@ impl DirectoryOwner {
         match self {
             Self::Standalone => {
                 "check the disk, and restore a backup into a new directory (`bbq restore`), or a copy of the \
-                 directory from before the damage"
+                 directory from before the damage. If the journal has only lost its last entries, `bbq salvage DIR \
+                 FILE` saves the rest as a backup"
             }
             Self::OnlyMember => {
                 "check the disk, and restore a backup into a new directory (`bbq restore`). If the journal has \

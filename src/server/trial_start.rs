@@ -34,7 +34,12 @@ const COUNTER_64_MAX: u64 = 1 << 62;
 /// If the state breaks an invariant of the engine or the broker. [`bbq_store::restore_with`] makes that an error.
 pub fn trial_start(directory: &Path, config: &Config) -> Result<()> {
     // The copy is thrown away, so it needs no scrub and only the smallest reserve.
-    let options = StoreOptions { scrub_bytes_per_second: 0, reserve_bytes: 1 << 20, ..config.store.clone() };
+    let options = StoreOptions {
+        scrub_bytes_per_second: 0,
+        reserve_bytes: 1 << 20,
+        accepts_lost_tail: true,
+        ..config.store.clone()
+    };
     let copy = ScratchCopy::create(directory, &options)?;
 
     // Opening comes first, because it refuses a state that is too large before loading it.

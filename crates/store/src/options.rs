@@ -63,8 +63,8 @@ pub struct StoreOptions {
     /// The server's memory budget, which [`Self::fit`] sets. Unlimited by default.
     #[serde(skip)]
     pub budget: MemoryBudget,
-    /// Opens a Raft log even if it ends before its durable mark, or has no valid mark. The mark is replaced when
-    /// the cluster configuration is opened; by then the node must have left its cluster. False by default.
+    /// Opens a journal even if it ends before its durable mark, or has no valid mark. A Raft log's mark is replaced
+    /// when the cluster configuration is opened; by then the node must have left its cluster. False by default.
     #[serde(skip)]
     pub accepts_lost_tail: bool,
     /// Keeps all values inline in sled, so that compaction tests can grow its file quickly.

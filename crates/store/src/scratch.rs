@@ -12,10 +12,12 @@ use crate::options::StoreOptions;
 
 /// A standalone store with the checkpoint and the journal of a data directory, inside that directory. Blob files
 /// are never modified, so they are linked and take no space. Dropping it deletes it, and unlocks the original.
+///
+/// It has no durable mark, so open it with [`StoreOptions::accepts_lost_tail`].
 #[derive(Debug)]
 pub struct ScratchCopy {
     path: PathBuf,
-    _original: Arc<Directory>,
+    original: Arc<Directory>,
 }
 
 impl ScratchCopy {
@@ -28,13 +30,13 @@ impl ScratchCopy {
             return Err(OpenError::NotADataDirectory { path: root.to_owned(), problem });
         }
         let original = Directory::open(Arc::new(OsEnv), root, options.sled_segment_bytes)?;
-        let copy = Self { path: root.join("scratch"), _original: original };
+        let copy = Self { path: root.join("scratch"), original };
         if copy.path.exists() {
             fs::remove_dir_all(&copy.path).context("remove", &copy.path)?;
         }
         directory::create(&OsEnv, &copy.path)?;
         let copy_file = |from: &Path, to: &Path| fs::copy(from, to).map(drop);
-        // The journal's other files belong to Raft.
+        // The journal's other files belong to Raft, or describe the original.
         let copy_segment = |from: &Path, to: &Path| match from.extension() {
             Some(extension) if extension == "seg" => copy_file(from, to),
             _ => Ok(()),
@@ -47,6 +49,14 @@ impl ScratchCopy {
                 .context("copy", &root.join(name))?;
         }
         Ok(copy)
+    }
+
+    /// The last entry that was durable in the original, by its mark. `None` if it has no valid mark.
+    ///
+    /// # Errors
+    /// If the mark cannot be read.
+    pub fn durable_index(&self) -> Result<Option<u64>, OpenError> {
+        crate::journal::inspect::marked_index(&self.original.journal())
     }
 
     /// The copy's data directory.

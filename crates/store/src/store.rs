@@ -695,9 +695,9 @@ fn open_state(
     let (sender, events) = unbounded_channel();
     let shared = Arc::new(SharedStateDb::new(Arc::clone(&state)).reporting_to(DamageReporter::new(&sender)));
     let env = (&disk, &shared.threads);
-    let opened = journal::recovery::open(env, &journal, options, snapshot.applied, sender.clone())?;
-    let OpenedJournal { journal: mut journal_handle, replay, bytes } = opened;
-    journal_handle.format = state.directory().map(|directory| directory.format.clone());
+    let format = state.directory().map(|directory| directory.format.clone());
+    let opened = journal::recovery::open(env, (&journal, format), options, snapshot.applied, sender.clone())?;
+    let OpenedJournal { journal: journal_handle, replay, bytes } = opened;
     let progress = journal_handle.progress.clone();
     let path = state.path().to_owned();
     let root = state.directory().map(|directory| directory.root().to_owned());

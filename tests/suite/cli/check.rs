@@ -241,8 +241,12 @@ async fn a_torn_tail_is_reported() {
     let mut server = Server::start_with(&["--set", "store.checkpoint_interval_ms=3600000"]).await;
     let client = server.client().await;
     client.create_queue("q", QueueSettings::default()).await.unwrap();
+    // A power cut leaves a mark that is older than the write that it tears.
+    let mark_path = server.data().join("journal/mark");
+    let mark = std::fs::read(&mark_path).unwrap();
     client.publish("q", Message::new("last words")).await.unwrap();
     server.kill().await;
+    std::fs::write(mark_path, mark).unwrap();
     let journal = only_file(&server.data().join("journal"), ".seg");
     let at = flip(&journal, |bytes| memchr::memmem::find(bytes, b"last words").unwrap());
     let output = check(&server.data()).await;

@@ -25,6 +25,7 @@ mod jwt;
 mod labels;
 mod lease_recovery;
 mod limits;
+mod lost_tail;
 mod monitoring;
 mod namespace_header;
 mod operations;

@@ -11,7 +11,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use bbq_types::LogId;
+use bbq_types::{ClusterVersion, LogId};
 
 use self::report::{ADVICE_AUTOMATIC, ADVICE_BAD_INDEX, CheckProgress, advice_unless_files_are_cut};
 pub use self::report::{Finding, Findings, Report};
@@ -90,6 +90,7 @@ pub fn check_and_replay(
         Err(error) => return report.record_error(error).map(|()| report),
     };
     let journal = directory.journal();
+    let format = directory.format.version;
     let total_bytes =
         directory_size(&directory.state())? + directory_size(&directory.blobs())? + directory_size(&journal)?;
     let mut progress = CheckProgress { read_bytes: 0, total_bytes, callback: &mut progress };
@@ -122,7 +123,7 @@ pub fn check_and_replay(
     }
     let snapshot = state.as_ref().and_then(|state| load_checkpoint(state, &mut report));
     check_journal(
-        &journal,
+        (&journal, format),
         applied,
         snapshot.map(|snapshot| (snapshot, replayer)),
         &mut report,
@@ -196,22 +197,23 @@ const ADVICE_REMOVE: &str = "remove it if you don't need it for diagnosis";
 /// Verifies that the journal's segments are contiguous, that every record decodes, and that it covers the
 /// checkpoint at `applied` (`None` if the state database is unreadable).
 fn check_journal(
-    directory: &Path,
+    (directory, format): (&Path, ClusterVersion),
     applied: Option<LogId>,
     checkpoint: Option<(Snapshot, Replayer)>,
     report: &mut Report,
     progress: &mut CheckProgress<'_>,
 ) -> Result<(), OpenError> {
     check_other_files(directory, report)?;
-    let scan = match journal::inspect::verify(directory, applied) {
+    let scan = match journal::inspect::verify(directory, applied, format) {
         Ok(scan) => scan,
         Err(error) => return report.record_error(error),
     };
-    let JournalScan { last, torn, obsolete, raft_state, replay } = scan;
+    let JournalScan { last, torn, obsolete, mark, raft_state, replay } = scan;
     report.last = last;
     // A broken record below the durable mark is not a torn write, and is reported as damage.
-    let has_lost_tail = raft_state.as_ref().is_some_and(|state| state.lost_tail.is_some());
-    if !has_lost_tail && let Some((file, from, until)) = torn {
+    if mark.lost_tail.is_none()
+        && let Some((file, from, until)) = torn
+    {
         // A crash has interrupted the last write.
         let problem = format!("torn write: {} bytes after the last complete entry", until - from);
         report.add_leftover(&file, format!("byte {from}"), problem, ADVICE_TORN);
@@ -224,9 +226,14 @@ fn check_journal(
             ADVICE_AUTOMATIC,
         );
     }
-    if let Some(state) = raft_state {
-        // Only the journal of a cluster node has Raft state.
-        check_raft_state(state, report)?;
+    // Only the journal of a cluster node has Raft state.
+    let RaftState { bad_copies, config } = raft_state.unwrap_or_default();
+    report.cluster_config = config;
+    for copy in bad_copies.iter().chain(&mark.bad_slot) {
+        report.add_bad_copy(copy);
+    }
+    if let Some(damage) = mark.lost_tail {
+        report.record_error(damage)?;
     }
     let mut unreadable = None;
     let mut entries = replay
@@ -249,15 +256,6 @@ fn check_journal(
     }
     progress.add(crate::check::directory_size(directory)?);
     Ok(())
-}
-
-/// Reports a cluster node's bad copies and its lost tail.
-fn check_raft_state(state: RaftState, report: &mut Report) -> Result<(), OpenError> {
-    report.cluster_config = state.config;
-    for copy in &state.bad_copies {
-        report.add_bad_copy(copy);
-    }
-    state.lost_tail.map_or(Ok(()), |damage| report.record_error(damage))
 }
 
 /// Reports saved torn tails and unknown files in the journal directory.

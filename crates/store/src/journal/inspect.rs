@@ -5,8 +5,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bbq_types::LogId;
+use bbq_types::{ClusterVersion, LogId};
 
+use super::mark::{self, MarkCheck};
 use super::raft_state::{self, RaftState};
 use super::replay::Replay;
 use super::{scan, segment};
@@ -38,6 +39,12 @@ pub(crate) fn summarize(directory: &Path, applied: LogId) -> Result<(JournalSumm
     Ok((summary, Replay::new(Arc::new(OsEnv), scan.segments, applied.index)))
 }
 
+/// The last entry that the journal's mark knows to be durable. `None` without a valid mark.
+pub(crate) fn marked_index(directory: &Path) -> Result<Option<u64>, OpenError> {
+    let slots = mark::Slots::read(&OsEnv, directory).context("read the mark in", directory)?;
+    Ok(slots.mark().map(|mark| mark.durable.index))
+}
+
 /// The result of `verify`.
 pub(crate) struct JournalScan {
     /// The last complete entry, or zero if there is none.
@@ -46,6 +53,7 @@ pub(crate) struct JournalScan {
     pub(crate) torn: Option<(PathBuf, usize, usize)>,
     /// Files that the next startup deletes.
     pub(crate) obsolete: Vec<PathBuf>,
+    pub(crate) mark: MarkCheck,
     /// `None` for a standalone journal.
     pub(crate) raft_state: Option<RaftState>,
     /// All entries of the scanned segments, including those that the checkpoint covers.
@@ -54,7 +62,11 @@ pub(crate) struct JournalScan {
 
 /// Scans the journal, including the segments that a cluster node retains for its peers. If the checkpoint
 /// `applied` is unknown, scans from the first segment.
-pub(crate) fn verify(directory: &Path, applied: Option<LogId>) -> Result<JournalScan, OpenError> {
+pub(crate) fn verify(
+    directory: &Path,
+    applied: Option<LogId>,
+    format: ClusterVersion,
+) -> Result<JournalScan, OpenError> {
     let segments = segment::list(&OsEnv, directory).context("list", directory)?;
     let before_first =
         segments.iter().map(|(name, _)| name.first.saturating_sub(1)).min().unwrap_or_default();
@@ -66,10 +78,12 @@ pub(crate) fn verify(directory: &Path, applied: Option<LogId>) -> Result<Journal
     };
     let scan = scan::scan(&OsEnv, directory, (from, 0))?;
     scan.ensure_reaches(directory, applied.unwrap_or_default())?;
-    let raft_state = raft_state::verify(&OsEnv, directory, &scan, applied)?;
+    let is_replicated = raft_state::has_cluster_config(&OsEnv, directory).context("list", directory)?;
+    let mark = mark::check(&OsEnv, directory, (&scan, applied.unwrap_or_default()), (format, is_replicated))?;
+    let raft_state = raft_state::verify(&OsEnv, directory, (&scan, applied), mark.mark)?;
     let last = scan.last_after(applied.unwrap_or_default());
     let torn = scan.torn.map(|torn| (torn.path, torn.from, torn.until));
     let obsolete = scan.obsolete.into_iter().chain(scan.headerless.map(|(_, path)| path)).collect();
     let replay = Replay::new(Arc::new(OsEnv), scan.segments, 0);
-    Ok(JournalScan { last, torn, obsolete, raft_state, replay })
+    Ok(JournalScan { last, torn, obsolete, mark, raft_state, replay })
 }

@@ -1,4 +1,4 @@
-//! The durable mark: a cluster node's record of how far its other files had come.
+//! The durable mark: a server's record of how far its other files had come.
 //!
 //! A journal that lost its last entries looks like one that never had them, and a file that was replaced by
 //! an older copy still matches its checksum. Comparing them with the mark reveals both.
@@ -12,15 +12,18 @@ use std::io::{self, ErrorKind, Read as _};
 use std::path::Path;
 use std::time::Duration;
 
-use bbq_types::LogId;
+use bbq_types::{ClusterVersion, LogId};
 use tokio::time::Instant;
 
+use super::scan::Scan;
 use crate::encoding::{Input, to_u64};
 use crate::env::disk::{Disk, DiskFile};
-use crate::error::is_media_error;
-use crate::mirrored::remove_if_exists;
+use crate::error::{Context as _, OpenError, is_media_error};
+use crate::mirrored::{BadCopy, remove_if_exists};
 
 pub(super) const MARK_FILE: &str = "mark";
+/// The first format in which a standalone journal must have a mark. A Raft log always must.
+const STANDALONE_MARK_SINCE: ClusterVersion = ClusterVersion(22);
 
 /// Each slot has a block to itself, so that a torn write of one cannot affect the other.
 const SLOT_BYTES: usize = 4096;
@@ -139,9 +142,50 @@ impl Slots {
         self.newest().map(|slot| slot.mark)
     }
 
-    pub(super) fn has_one_bad_slot(&self) -> bool {
-        self.0[0].is_some() != self.0[1].is_some()
+    pub(super) fn bad_slot(&self, directory: &Path) -> Option<BadCopy> {
+        let problem = "one of its two slots is invalid";
+        (self.0[0].is_some() != self.0[1].is_some())
+            .then(|| BadCopy { file: directory.join(MARK_FILE), problem })
     }
+}
+
+/// The result of comparing a journal with its mark.
+#[derive(Debug)]
+pub(crate) struct MarkCheck {
+    /// All zeros if it has no valid slot.
+    pub(super) mark: Mark,
+    /// The damage, if the journal ends before the mark or lacks a valid mark. Unlike other damage, it leaves
+    /// a consistent store, which an operator may choose to keep.
+    pub(crate) lost_tail: Option<OpenError>,
+    pub(crate) bad_slot: Option<BadCopy>,
+}
+
+/// Compares the scanned journal with its mark. `applied` is the checkpoint, and `format` the directory's. A broken
+/// record beyond the mark is a torn write. Changes nothing.
+pub(super) fn check(
+    disk: &dyn Disk,
+    directory: &Path,
+    (scan, applied): (&Scan, LogId),
+    (format, is_replicated): (ClusterVersion, bool),
+) -> Result<MarkCheck, OpenError> {
+    let path = directory.join(MARK_FILE);
+    let slots = Slots::read(disk, directory).context("read", &path)?;
+    let last = scan.last_after(applied);
+    let lost_tail = match slots.mark() {
+        Some(Mark { durable, .. }) if last.index < durable.index || last < durable => {
+            let reason = format!(
+                "the journal has lost its last entries: it ends at entry {last}, but entry {durable} was durable"
+            );
+            Some(OpenError::Corrupt { file: directory.to_owned(), offset: 0, reason })
+        }
+        None if is_replicated || format >= STANDALONE_MARK_SINCE => {
+            let reason = "it is missing or has no valid slot, so the journal may have lost its last entries"
+                .to_owned();
+            Some(OpenError::Corrupt { file: path, offset: 0, reason })
+        }
+        Some(_) | None => None,
+    };
+    Ok(MarkCheck { mark: slots.mark().unwrap_or_default(), lost_tail, bad_slot: slots.bad_slot(directory) })
 }
 
 /// The open file, which is overwritten in place. It must not be used after an error.

@@ -11,7 +11,7 @@ pub(crate) mod free;
 #[cfg(feature = "fuzzing")]
 pub(super) mod fuzzing;
 pub(crate) mod inspect;
-mod mark;
+pub(crate) mod mark;
 pub(crate) mod progress;
 pub(super) mod raft_state;
 pub(crate) mod recovery;

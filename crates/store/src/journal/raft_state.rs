@@ -12,7 +12,7 @@ use bbq_types::LogId;
 use bytes::Bytes;
 use tokio::sync::mpsc::WeakUnboundedSender;
 
-use super::mark::{MARK_FILE, Mark, MarkFile, MarkUpdate, Slots};
+use super::mark::{MARK_FILE, Mark, MarkFile, MarkUpdate};
 use super::scan::Scan;
 use super::segment;
 use super::writer::WriterCommand;
@@ -156,7 +156,6 @@ impl ClusterConfigFile {
     /// An I/O error is fatal: the node must stop.
     pub fn write(&mut self, config: &[u8]) -> io::Result<()> {
         if self.file.write_counter() == 0 {
-            MarkFile::create(&*self.disk, &self.directory, Mark::default())?;
             VoteFile::open(&self.disk, &self.directory, MarkSender::default())?;
         }
         self.file.write(config)?;
@@ -199,13 +198,8 @@ pub(crate) fn init_raft_state(
 }
 
 /// The result of `verify` for the directory of a Raft log.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RaftState {
-    /// All zeros if it has no valid slot.
-    pub(super) mark: Mark,
-    /// The damage, if the journal ends before the mark or there is no valid mark. Unlike other damage, it leaves
-    /// a consistent store, which an operator may choose to keep.
-    pub(crate) lost_tail: Option<OpenError>,
     pub(crate) bad_copies: Vec<BadCopy>,
     /// The encoded cluster configuration.
     pub(crate) config: Option<Bytes>,
@@ -216,26 +210,26 @@ fn damage(directory: &Path, name: &str, reason: String) -> OpenError {
     OpenError::Corrupt { file, offset: 0, reason }
 }
 
-/// Checks that the vote, the configuration, the mark, the scanned journal and the checkpoint at `applied`
+/// Checks that the vote, the configuration, the `claimed` mark, the scanned journal and the checkpoint at `applied`
 /// (`None` if unknown) agree. Returns `None` for a standalone journal. Changes nothing.
 pub(super) fn verify(
     disk: &dyn Disk,
     directory: &Path,
-    scan: &Scan,
-    applied: Option<LogId>,
+    (scan, applied): (&Scan, Option<LogId>),
+    claimed: Mark,
 ) -> Result<Option<RaftState>, OpenError> {
-    if !disk.list(directory).context("list", directory)?.iter().any(|file| is_raft_state_file(file)) {
+    let is_raft_file = |file: &PathBuf| is_copy_of(VOTE_FILE, file) || is_copy_of(CONFIG_FILE, file);
+    if claimed.config_writes == 0
+        && !disk.list(directory).context("list", directory)?.iter().any(is_raft_file)
+    {
         return Ok(None);
     }
     let config = MirroredFile::inspect_on(disk, &directory.join(CONFIG_FILE))?;
     let stored_vote = MirroredFile::inspect_on(disk, &directory.join(VOTE_FILE))?;
     let vote = stored_vote.value.map(|bytes| Vote::decode(&bytes, directory)).transpose()?;
-    let mark_path = directory.join(MARK_FILE);
-    let slots = Slots::read(disk, directory).context("read", &mark_path)?;
-    let claimed = slots.mark().unwrap_or_default();
     let fail = |name, reason: &str| Err(damage(directory, name, reason.to_owned()));
     if config.value.is_none() {
-        // Either a crash interrupted the conversion of a standalone journal, or the files were deleted.
+        // The journal is standalone, unless the files were deleted.
         let had_config = claimed.config_writes > 0 || vote.is_some_and(|vote| vote.term > 0);
         return if had_config { fail(CONFIG_FILE, "both copies are missing") } else { Ok(None) };
     }
@@ -270,25 +264,6 @@ pub(super) fn verify(
         let reason = "the newest segment is missing".to_owned();
         return Err(OpenError::Corrupt { file: directory.to_owned(), offset: 0, reason });
     }
-    let lost_tail = find_lost_tail(directory, slots.mark(), last);
-    let bad_slot = slots
-        .has_one_bad_slot()
-        .then_some(BadCopy { file: mark_path, problem: "one of its two slots is invalid" });
-    let bad_copies = config.bad_copy.into_iter().chain(stored_vote.bad_copy).chain(bad_slot).collect();
-    Ok(Some(RaftState { mark: claimed, lost_tail, bad_copies, config: config.value }))
-}
-
-/// Compares the journal's `last` valid entry with the mark. A broken record beyond the mark is a torn write.
-fn find_lost_tail(directory: &Path, mark: Option<Mark>, last: LogId) -> Option<OpenError> {
-    let Some(Mark { durable, .. }) = mark else {
-        let reason =
-            "it is missing or has no valid slot, so the journal may have lost its last entries".to_owned();
-        return Some(OpenError::Corrupt { file: directory.join(MARK_FILE), offset: 0, reason });
-    };
-    (last.index < durable.index || last < durable).then(|| {
-        let reason = format!(
-            "the journal has lost its last entries: it ends at entry {last}, but entry {durable} was durable"
-        );
-        OpenError::Corrupt { file: directory.to_owned(), offset: 0, reason }
-    })
+    let bad_copies = config.bad_copy.into_iter().chain(stored_vote.bad_copy).collect();
+    Ok(Some(RaftState { bad_copies, config: config.value }))
 }

@@ -7,13 +7,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bbq_types::LogId;
+use bbq_types::{ClusterVersion, LogId};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::free::{FreeSegments, is_free_segment};
-use super::mark::{MARK_FILE, Mark, MarkFile};
+use super::mark::{self, MARK_FILE, Mark, MarkCheck, MarkFile};
 use super::progress::Progress;
-use super::raft_state::{self, RaftState};
+use super::raft_state;
 use super::replay::Replay;
 use super::saved_tails::save_torn_tail;
 use super::segment::{self, SegmentKind, SegmentName};
@@ -22,6 +22,7 @@ use crate::env::Threads;
 use crate::env::disk::Disk;
 use crate::error::{Context, OpenError};
 use crate::event::StoreEvent;
+use crate::format::FormatFile;
 use crate::options::StoreOptions;
 use crate::space::segment_size;
 
@@ -32,10 +33,11 @@ pub(crate) struct OpenedJournal {
     pub(crate) bytes: u64,
 }
 
-/// Opens the journal whose entries up to `applied` are covered by the checkpoint.
+/// Opens the journal whose entries up to `applied` are covered by the checkpoint. A custom environment has no
+/// `format`.
 pub(crate) fn open(
     (disk, threads): (&Arc<dyn Disk>, &Arc<dyn Threads>),
-    directory: &Path,
+    (directory, format): (&Path, Option<FormatFile>),
     options: &StoreOptions,
     applied: LogId,
     events: UnboundedSender<StoreEvent>,
@@ -44,14 +46,24 @@ pub(crate) fn open(
     let is_replicated = raft_state::has_cluster_config(&**disk, directory).context("list", directory)?;
     // A cluster node keeps some segments that the checkpoint covers, for followers that lag.
     let retained = if is_replicated { options.retained_segments(&**disk, directory) } else { 0 };
-    let scan = scan::scan(&**disk, directory, (applied.index, retained))?;
+    let mut scan = scan::scan(&**disk, directory, (applied.index, retained))?;
+    if options.accepts_lost_tail && !is_replicated && scan.last.index < applied.index {
+        // The checkpoint has all that is left of the journal.
+        let segments = segment::list(&**disk, directory).context("list", directory)?;
+        remove_files(&**disk, directory, &segments.iter().map(|(_, path)| path).collect::<Vec<_>>())?;
+        create_after(&**disk, directory, applied, segment_bytes)?;
+        scan = scan::scan(&**disk, directory, (applied.index, retained))?;
+    }
     scan.ensure_reaches(directory, applied)?;
-    let raft_state = raft_state::verify(&**disk, directory, &scan, Some(applied))?;
-    let mark = match raft_state {
-        Some(RaftState { lost_tail: None, mark, .. }) => Some(mark),
-        Some(RaftState { lost_tail: Some(damage), .. }) if !options.accepts_lost_tail => return Err(damage),
-        // The journal is standalone, or is being rescued. It gets a new mark with its cluster configuration.
-        Some(_) | None => None,
+    let version = format.as_ref().map_or(ClusterVersion::BASELINE, |format| format.version);
+    let MarkCheck { mark, lost_tail, .. } =
+        mark::check(&**disk, directory, (&scan, applied), (version, is_replicated))?;
+    raft_state::verify(&**disk, directory, (&scan, Some(applied)), mark)?;
+    let mark = match lost_tail {
+        None => Some(mark),
+        Some(damage) if !options.accepts_lost_tail => return Err(damage),
+        // A node that is being rescued gets a new mark with its cluster configuration.
+        Some(_) => (!is_replicated).then(Mark::default),
     };
     // Delete free segments first, because saving a torn tail may need their disk space.
     let files = disk.list(directory).context("list", directory)?;
@@ -75,7 +87,7 @@ pub(crate) fn open(
         (file.context("create", &name.path(directory))?, header, (segment::HEADER_BYTES, bytes))
     };
     disk.sync_directory(directory).context("fsync directory", directory)?;
-    let recorded_commit = mark.map_or(0, |mark| mark.commit_index);
+    let recorded_commit = if is_replicated { mark.map_or(0, |mark| mark.commit_index) } else { 0 };
     // Only now are the scanned entries known to be durable.
     let mark = mark.map(|mark| Mark { durable: last, generation: header.name.generation, ..mark });
     let mark = mark.map(|mark| MarkFile::open(&**disk, directory, mark));
@@ -117,7 +129,7 @@ pub(crate) fn open(
         first: scan.first,
         progress,
         free,
-        format: None,
+        format,
         last,
         written: last.index,
         durable: last.index,
@@ -142,7 +154,7 @@ fn remove_files(disk: &dyn Disk, directory: &Path, obsolete: &[&PathBuf]) -> Res
     Ok(())
 }
 
-/// Creates an empty journal that continues after the checkpoint at `applied`.
+/// Creates an empty journal with its mark, which continues after the checkpoint at `applied`.
 pub(crate) fn create_after(
     disk: &dyn Disk,
     directory: &Path,
@@ -152,5 +164,7 @@ pub(crate) fn create_after(
     let name = SegmentName { generation: 0, first: applied.index + 1 };
     let header = segment::SegmentHeader::new(name, applied.term, disk.salt());
     segment::create(disk, directory, header, segment_bytes).context("create", &name.path(directory))?;
-    disk.sync_directory(directory).context("fsync directory", directory)
+    // This also makes the segment's name durable.
+    let mark = MarkFile::create(disk, directory, Mark { durable: applied, ..Mark::default() });
+    mark.map(drop).context("write", &directory.join(MARK_FILE))
 }

@@ -66,7 +66,7 @@ pub(super) struct Writer {
     /// The index of the last entry that was fsynced.
     pub(super) durable: u64,
     pub(super) truncations_completed: u64,
-    /// `None` while the journal is standalone.
+    /// `None` while a cluster node is being rescued.
     pub(super) mark: Option<MarkFile>,
     /// The file whose error stops the thread, unless that is the segment.
     pub(super) failed_file: Option<PathBuf>,

@@ -83,6 +83,7 @@ fn run(disk: &FaultyDisk, path: &Path) -> Outcome {
 fn tear(path: &Path) {
     let mut segments: Vec<_> =
         fs::read_dir(path.join("journal")).unwrap().map(|entry| entry.unwrap().path()).collect();
+    segments.retain(|path| path.extension().is_some_and(|it| it == "seg"));
     segments.sort();
     let last = segments.pop().unwrap();
     let bytes = fs::read(&last).unwrap();

@@ -369,14 +369,14 @@ fn commit_index_is_recorded_without_a_further_entry() {
 }
 
 #[test]
-fn standalone_journal_has_no_mark_until_it_gets_a_configuration() {
+fn standalone_journal_keeps_its_mark_when_it_gets_a_configuration() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     Harness::open(path, SEED).step();
     append_garbage(path);
     let mut harness = Harness::open(path, SEED);
     assert!(harness.journal.torn_tail().is_some());
-    assert!(!path.join("journal/mark").exists());
+    assert!(path.join("journal/mark").exists());
     harness.journal.reader().open_cluster_config().unwrap().0.write(b"config").unwrap();
     harness.step();
     let last = harness.last;

@@ -65,7 +65,10 @@ impl Fixture {
         let (sender, events) = unbounded_channel();
         let applied = LogId { term: u64::from(applied > 0), index: applied };
         let env: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(OsEnv), Arc::new(OsEnv));
-        let found = open((&env.0, &env.1), self.path(), &options(), applied, sender)?;
+        // These tests imitate a crash by changing a closed journal, whose mark would prove that no crash has happened.
+        // The suite's `lost_tail.rs` has the journals with a mark.
+        crate::mirrored::remove_if_exists(&OsEnv, &self.path().join(mark::MARK_FILE)).unwrap();
+        let found = open((&env.0, &env.1), (self.path(), None), &options(), applied, sender)?;
         let next = found.journal.last_id().index + 1;
         Ok(Running { found, events, next })
     }
@@ -374,12 +377,14 @@ fn open_deletes_a_segment_only_after_its_successor_is_durable() {
     let start = |fixture: &Fixture, disk: &FaultyDisk| {
         let env: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(disk.clone()), Arc::new(OsEnv));
         let applied = LogId { term: 1, index: 2 };
-        open((&env.0, &env.1), fixture.path(), &options(), applied, unbounded_channel().0).map(drop)
+        open((&env.0, &env.1), (fixture.path(), None), &options(), applied, unbounded_channel().0).map(drop)
     };
     let fixture = begun();
     let faulty = FaultyDisk::default();
     start(&fixture, &faulty).unwrap();
-    let done = faulty.operations();
+    let mut done = faulty.operations();
+    let count = done.len();
+    done.retain(|(_, path)| !path.ends_with(mark::MARK_FILE));
     let positions =
         |operation| done.iter().enumerate().filter(move |(_, one)| one.0 == operation).map(|one| one.0);
     let removed = positions(Operation::Remove);
@@ -388,10 +393,13 @@ fn open_deletes_a_segment_only_after_its_successor_is_durable() {
         (removed.collect::<Vec<_>>(), synced),
         (vec![done.len() - 2], vec![done.len() - 3, done.len() - 1])
     );
-    for good in 0..done.len() {
+    for good in 0..count {
         let fixture = begun();
         let faulty = FaultyDisk::failing_after(good);
-        assert!(start(&fixture, &faulty).is_err(), "{:?}", faulty.failed_operation());
+        let has_failed = start(&fixture, &faulty).is_err();
+        // An unreadable slot of the mark is no reason to fail.
+        let is_in_mark = faulty.failed_operation().is_some_and(|(_, path)| path.ends_with(mark::MARK_FILE));
+        assert!(has_failed || is_in_mark, "{:?}", faulty.failed_operation());
         let running =
             fixture.open(2).unwrap_or_else(|error| panic!("{:?}: {error}", faulty.failed_operation()));
         assert_eq!(running.found.journal.last_id().index, 2);
@@ -435,7 +443,7 @@ fn torn_tail_is_saved_durably_before_it_is_truncated() {
     let faulty = FaultyDisk::default();
     let (sender, _events) = unbounded_channel();
     let env: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(faulty.clone()), Arc::new(OsEnv));
-    drop(open((&env.0, &env.1), fixture.path(), &options(), LogId::default(), sender).unwrap());
+    drop(open((&env.0, &env.1), (fixture.path(), None), &options(), LogId::default(), sender).unwrap());
     let done = faulty.operations();
     let at = |operation, path: &Path| {
         let wanted = (operation, path.to_owned());
@@ -456,7 +464,7 @@ fn purge_keeps_the_predecessor_of_a_segment_whose_name_is_not_durable() {
     let faulty = FaultyDisk::default();
     let (sender, mut events) = unbounded_channel();
     let env: (Arc<dyn Disk>, Arc<dyn Threads>) = (Arc::new(faulty.clone()), Arc::new(OsEnv));
-    let found = open((&env.0, &env.1), fixture.path(), &options(), LogId::default(), sender).unwrap();
+    let found = open((&env.0, &env.1), (fixture.path(), None), &options(), LogId::default(), sender).unwrap();
     let mut running = Running { found, events: unbounded_channel().1, next: 1 };
     append_large(&mut running, 40_000);
     append_large(&mut running, 40_000);

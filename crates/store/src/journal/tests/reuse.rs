@@ -128,6 +128,7 @@ fn each_recycling_step_is_durable_before_the_next() {
 async fn oversized_surplus_and_expired_free_files_are_deleted() {
     let fixture = many_segments();
     let free = FreeSegments::default();
+    fs::remove_file(fixture.path().join(mark::MARK_FILE)).unwrap();
     let files = || fs::read_dir(fixture.path()).unwrap().count();
     free.add(&OsEnv, &fixture.segments(), SEGMENT, 9).unwrap();
     assert_eq!(files(), 3, "the last one is larger");
