@@ -194,7 +194,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The schedule {{ $labels.schedule }} cannot publish to {{ $labels.queue }}."
-          description: "The queue is full or gone. `bbq schedule show {{ $labels.schedule }}` says which."
+          description: "The queue is full or gone, or the clock was set back. `bbq schedule show {{ $labels.schedule }}` says which."
 
       # A run that is slow once makes its schedule skip a time or two, and needs nobody. A run counts as stuck once it
       # has held up three times for half an hour, or one time for six hours.
@@ -326,6 +326,13 @@ groups:
         annotations:
           summary: "The cluster has lost confirmed messages, and {{ $labels.instance }} has kept them."
           description: "They are in a directory `lost-*` in its data directory. docs/operations/cluster.md says how to get them out. Delete that directory afterwards."
+
+      - alert: BbqNodeOldCopy
+        expr: increase(bbq_cluster_old_copies_total[1h]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has seen one node's key at two addresses."
+          description: "A server was started on an old copy of a node's data directory, and was refused. The log names its address. Stop that server, and delete the copy."
 
       - alert: BbqNodeRepaired
         expr: bbq_cluster_repairs_total > 0 unless bbq_cluster_repairs_total == bbq_cluster_repairs_total offset 1h

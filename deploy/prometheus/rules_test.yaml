@@ -52,6 +52,7 @@ tests:
       - { series: bbq_damaged_values, values: '1x120' }
       - { series: bbq_messages_lost_total, values: '0x100 3x20' }
       - { series: bbq_cluster_lost_data_directories, values: '1x120' }
+      - { series: bbq_cluster_old_copies_total, values: '0x100 2x20' }
       - { series: bbq_cluster_repairs_total, values: '0x100 1x20' }
       - { series: bbq_cluster_unreachable_nodes, values: '1x120' }
       - { series: bbq_cluster_entries_behind, values: '0x120' }
@@ -96,6 +97,7 @@ tests:
           - { labels: '{alertname="BbqMessagesUnreadable"}', value: 1 }
           - { labels: '{alertname="BbqMessagesLost"}', value: 1 }
           - { labels: '{alertname="BbqClusterLostData"}', value: 1 }
+          - { labels: '{alertname="BbqNodeOldCopy"}', value: 1 }
           - { labels: '{alertname="BbqNodeRepaired"}', value: 1 }
           - { labels: '{alertname="BbqNodeBehind"}', value: 1 }
 

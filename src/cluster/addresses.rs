@@ -1,7 +1,10 @@
 //! Members whose addresses have changed.
 //!
-//! A member is identified by its key, so it may restart at any address in `cluster.peers`. It tells the others, or
-//! they find it there if they have moved too (see `Members::locate`). Neither needs a leader. The leader then commits the new address.
+//! A member is identified by its key, so it may restart at any address in `cluster.peers`. It tells the others, at
+//! the listed addresses if they have moved too (see `Members::announce`). That needs no leader. The leader then commits
+//! the new address. Each move is counted, so that the others can refuse a copy that stayed behind (see `trust`).
+
+use std::sync::Arc;
 
 use anyhow::bail;
 use bbq_transport::nodes::{Dialer, Resolver};
@@ -16,7 +19,7 @@ use super::open::NodeContext;
 /// If the other members could not find it there, or it is a copy of a node that is running.
 pub(super) async fn adopt_own(
     context: &NodeContext,
-    members: &Members,
+    members: &Arc<Members>,
     own: &NodeIdentity,
 ) -> anyhow::Result<()> {
     let has_peers = own.peers().next().is_some();
@@ -38,6 +41,6 @@ pub(super) async fn adopt_own(
             "node {node} is running at {old}, and this data directory is a copy of its own; use an empty one"
         );
     }
-    members.edit(|own| (own.address, own.listen) = (address, context.listen));
-    Ok(())
+    members.edit(|own| own.move_to(address, context.listen));
+    members.save().await
 }

@@ -201,6 +201,7 @@ impl service::ClusterControl for ClusterAdmin {
                         .as_ref()
                         .is_some_and(|found| found.followers.contains(&node.id)),
                     peers_unset: config.nodes.len() > 1 && self.0.peers.members.has_peers_unset(node.id),
+                    old_copy_address: self.0.peers.members.log.copy_of(node.id).unwrap_or_default(),
                 }
             };
             let nodes = status.config.nodes.iter().map(node).collect();

@@ -47,7 +47,7 @@ pub(super) async fn answer_peer(cluster: Arc<Cluster>, remote: RemoteNode, seale
         match add_peer(&cluster, &remote, request).await {
             Ok(()) => {
                 let ClusterConfig { index, nodes, .. } = cluster.config();
-                reply.members = Some(MemberList { index, nodes });
+                reply.members = Some(MemberList::new(index, nodes));
             }
             Err(error) => reply.problem = error.to_string(),
         }
@@ -101,7 +101,8 @@ async fn add_peer(cluster: &Cluster, remote: &RemoteNode, request: PeerRequest) 
             "removed a member, because an empty node has taken its address"
         );
     }
-    let node = Node { id: cluster.config().next_node_id, address, public_key: remote.public_key.clone() };
+    let node =
+        Node { id: cluster.config().next_node_id, address, public_key: remote.public_key.clone(), moves: 0 };
     cluster.commit_conf_change(&ConfChange::Members(vec![(node.clone(), Some(Role::Learner))])).await?;
     // The node connects as soon as it has the reply.
     cluster.peers.members.set_config(&cluster.config());

@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - A server founds a cluster only after every listed peer has said that it has none, and lists the same peers.
+//!   It has also found itself at its own address, so only one server can be that entry of the list.
 //! - The founder serves no client until most of the listed peers are members. A server joins only one cluster, so
 //!   two clusters of the same peers cannot both serve.
 //! - Nothing is stored before a server has been admitted. After a crash it asks again, with a new key.
@@ -228,13 +229,26 @@ impl Candidate {
         let NodeIdentity { address, key, .. } = &self.identity;
         let dialer = Dialer::new(key.clone(), Resolver::default());
         let others: Vec<_> = self.settings.peers.iter().filter(|&peer| peer != address).cloned().collect();
+        let wrong_address = |problem: &str| {
+            format!(
+                "this server advertises {address}, but {problem}; set `advertise` on each node to that node's own \
+                 entry in cluster.peers"
+            )
+        };
         let mut log_at = Instant::now();
         loop {
             let reason =
                 match decide(address, &self.own, &self.ask_all(&dialer, &others, Purpose::Survey).await) {
-                    Step::Found(offer) => return Ok(Decision::Found(offer)),
+                    Step::Found(offer) => match self.is_at_own_address(&dialer).await {
+                        Ok(true) => return Ok(Decision::Found(offer)),
+                        Ok(false) => wrong_address("another server answers there"),
+                        Err(error) => wrong_address(&format!("cannot reach itself there ({error})")),
+                    },
                     Step::Fail(problem) => bail!(problem),
-                    Step::Wait(reason) => reason,
+                    Step::Wait(reason) => match self.is_at_own_address(&dialer).await {
+                        Ok(false) => wrong_address("another server answers there"),
+                        Ok(true) | Err(_) => reason,
+                    },
                     // Only the leader can admit this server, and any of the members may be the leader.
                     Step::Join(members) => {
                         let replies = self.ask_all(&dialer, &members, Purpose::Join).await;
@@ -252,6 +266,12 @@ impl Candidate {
             }
             sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Whether this server is the one that answers at its `advertise`.
+    async fn is_at_own_address(&self, dialer: &Dialer) -> anyhow::Result<bool> {
+        let NodeIdentity { address, key, .. } = &self.identity;
+        Ok(dialer.open_query(address).await?.public_key == key.public_key())
     }
 
     async fn ask_all(&self, dialer: &Dialer, peers: &[String], purpose: Purpose) -> Vec<Surveyed> {

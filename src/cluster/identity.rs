@@ -33,6 +33,13 @@ pub struct NodeIdentity {
     pub node: u64,
     /// The `host:port` at which the other nodes reach this one.
     pub address: String,
+    /// See [`bbq_raft::Node::moves`].
+    #[serde(default)]
+    pub moves: u64,
+    /// The highest `moves` that the cluster is known to have accepted from this directory. The next move has the
+    /// number after it, so a copy that the cluster refuses gains nothing by starting at further addresses.
+    #[serde(default)]
+    pub(super) accepted_moves: u64,
     /// The address to listen on after a restart, unless another one is configured.
     pub listen: SocketAddr,
     /// The key by which the other nodes authenticate this one. It is never sent to them.
@@ -41,10 +48,16 @@ pub struct NodeIdentity {
     pub members: Vec<bbq_raft::Node>,
     /// The [`ClusterConfig::index`](bbq_raft::ClusterConfig::index) at which `members` was current.
     pub members_index: u64,
+    /// The members that have reported another address, or more moves, than `members` has.
+    #[serde(default)]
+    pub(super) located: Vec<bbq_raft::Node>,
     /// The last known addresses of the members' host names.
     pub resolved: ResolvedNames,
-    /// Whether the node was removed from the cluster. It then never starts again.
+    /// Whether the node was removed from the cluster, or has `moved_to`. It then never starts again.
     pub is_removed: bool,
+    /// Where the node runs now, if this directory is a copy that stayed behind.
+    #[serde(default)]
+    pub(super) moved_to: Option<String>,
     /// Whether `bbq cluster force-new` created this identity.
     pub(super) is_rescued: bool,
 }
@@ -67,12 +80,16 @@ impl NodeIdentity {
             cluster,
             node,
             address,
+            moves: 0,
+            accepted_moves: 0,
             listen,
             key,
             members: Vec::new(),
             members_index: 0,
+            located: Vec::new(),
             resolved: ResolvedNames::new(),
             is_removed: false,
+            moved_to: None,
             is_rescued: false,
         };
         identity.members.push(identity.as_node());
@@ -82,7 +99,17 @@ impl NodeIdentity {
     /// This node as the cluster configuration lists it.
     #[must_use]
     pub fn as_node(&self) -> bbq_raft::Node {
-        bbq_raft::Node { id: self.node, address: self.address.clone(), public_key: self.key.public_key() }
+        bbq_raft::Node {
+            id: self.node,
+            address: self.address.clone(),
+            public_key: self.key.public_key(),
+            moves: self.moves,
+        }
+    }
+
+    pub(super) fn move_to(&mut self, address: String, listen: SocketAddr) {
+        (self.address, self.listen) = (address, listen);
+        self.moves = self.accepted_moves.saturating_add(1);
     }
 
     /// The last known members other than this node.
@@ -121,7 +148,9 @@ impl NodeIdentity {
     /// Also if the node was removed from its cluster.
     pub fn load_to_serve(directory: &Path) -> anyhow::Result<Option<Self>> {
         match Self::load(directory)? {
-            Some(Self { is_removed: true, .. }) => Err(removed_error(directory)),
+            Some(Self { is_removed: true, moved_to, .. }) => {
+                Err(removed_error(directory, moved_to.as_deref()))
+            }
             identity => Ok(identity),
         }
     }
@@ -145,8 +174,15 @@ fn with_advice(error: OpenError) -> anyhow::Error {
     if error.is_damage() { anyhow!("{error}; {IDENTITY_ADVICE}") } else { error.into() }
 }
 
-/// The error with which a removed node exits.
-pub(super) fn removed_error(directory: &Path) -> anyhow::Error {
+/// The error with which a removed node exits, or the old copy of a node that has `moved_to` another address.
+pub(super) fn removed_error(directory: &Path, moved_to: Option<&str>) -> anyhow::Error {
+    if let Some(address) = moved_to {
+        return anyhow!(
+            "this node has moved to {address}, and {} is an old copy of its data directory, which must not run again; \
+             delete that directory. If the node at {address} is lost, replace it with a node that has an empty one",
+            directory.display()
+        );
+    }
     let profile = if directory.join("client.toml").exists() {
         ". First move client.toml and ca.pem out of it, because they hold an admin's access to the cluster"
     } else {

@@ -5,7 +5,7 @@
 //! every few seconds, and whenever a connection suggests that the own list is out of date.
 //!
 //! Invariants:
-//! - A connection ends as soon as its peer is no longer trusted.
+//! - A connection ends as soon as its peer is no longer trusted, or has moved to another address.
 //! - After startup, no member is admitted or dialed until the others have had a moment to report its removal.
 
 use std::collections::HashMap;
@@ -30,7 +30,7 @@ use tonic::body::Body;
 use super::identity::{NodeIdentity, removed_error};
 use super::peer_log::{Attempt, PeerLog};
 use super::query::Query;
-use super::trust::{MemberList, Trust};
+use super::trust::{MemberList, Trust, is_same_node};
 
 /// The longest time between two rounds of asking the members for their lists.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
@@ -99,6 +99,8 @@ impl Members {
         let directory = self.directory.clone();
         spawn_blocking(move || stored.save(&directory)).await??;
         self.resolver.restore(&identity.resolved);
+        // Prometheus sees the first increase of a counter only if it has scraped the zero before it.
+        metrics::counter!("bbq_cluster_old_copies_total").increment(0);
         self.trust.send_replace(Some(Trust::new(identity)));
         tokio::spawn(Arc::clone(self).keep_saving());
         tokio::spawn(Arc::clone(self).keep_asking());
@@ -165,21 +167,25 @@ impl Members {
         Ok(connected.map_err(io::Error::other)??.public_key)
     }
 
-    /// Looks for members at the listed addresses, because they may have moved.
-    async fn locate(&self, own: &NodeIdentity) {
-        let identify = async |address: &String| {
-            if let Ok(public_key) = self.identify(address).await {
-                self.update(|trust| trust.on_located(&public_key, address));
+    /// Tells the members at the listed addresses where this node is, because all may have moved. Each then says where
+    /// it is itself. A key that merely answers at an address may be that of an old copy.
+    async fn announce(&self, own: &NodeIdentity) {
+        let dialer = Dialer::new(own.key.clone(), self.resolver.clone());
+        let tell = async |address: &String| {
+            if let Ok(Ok(connection)) = timeout(ASK_TIMEOUT, dialer.open_query(address)).await
+                && own.peers().any(|peer| peer.public_key == connection.public_key)
+            {
+                _ = connection.ask(self.query_of(own), ASK_TIMEOUT / 4).await;
             }
         };
-        join_all(self.listed.iter().filter(|&address| *address != own.address).map(identify)).await;
+        join_all(self.listed.iter().filter(|&address| *address != own.address).map(tell)).await;
     }
 
     /// Takes the members from this node's committed configuration.
     pub(super) fn set_config(&self, config: &ClusterConfig) {
         self.update(|trust| {
             if trust.identity().cluster == config.cluster_id {
-                trust.on_config(MemberList { index: config.index, nodes: config.nodes.clone() });
+                trust.on_config(MemberList::new(config.index, config.nodes.clone()));
             }
         });
     }
@@ -222,12 +228,14 @@ impl Members {
         if let Err(error) = self.save().await {
             tracing::error!("{error:#}");
         }
-        removed_error(&self.directory)
+        removed_error(&self.directory, self.identity().and_then(|own| own.moved_to).as_deref())
     }
 
-    /// Waits until `node` no longer counts as a member. Cancel safe.
+    /// Waits until `node` no longer counts as a member at its present address. Cancel safe.
     pub(super) async fn until_distrusted(&self, node: &Node) {
-        self.until(|trust| !trust.trusts(node)).await;
+        let address = self.with_current_address(node).address;
+        let is_present = |peer: &Node| is_same_node(peer, node) && peer.address == address;
+        self.until(|trust| !trust.peers().iter().any(is_present)).await;
     }
 
     async fn until(&self, condition: impl Fn(&Trust) -> bool) {
@@ -298,8 +306,9 @@ impl Members {
     pub(super) fn answer(&self, remote: &RemoteNode, index: u64) -> Option<MemberList> {
         let (mut list, is_member) = self.read(|trust| {
             let NodeIdentity { members, members_index, .. } = trust.identity();
-            let is_member = members.iter().any(|member| member.public_key == remote.public_key);
-            (MemberList { index: *members_index, nodes: members.clone() }, is_member)
+            let member = members.iter().find(|member| member.public_key == remote.public_key);
+            let receiver = member.map(|member| trust.with_current_address(member));
+            (MemberList { index: *members_index, nodes: members.clone(), receiver }, member.is_some())
         })?;
         if !is_member {
             list.nodes.clear();
@@ -313,10 +322,20 @@ impl Members {
         Some(list)
     }
 
-    /// Records what `remote` says about itself, if it is a member. This node's settings may not have its address.
+    /// Takes the address at which `remote` says that it runs, after `moves` changes of its address. This node's
+    /// settings may not have that address. Returns false if `remote` is an old copy of a member.
+    pub(super) fn accepts_claim(&self, remote: &RemoteNode, address: &str, moves: Option<u64>) -> bool {
+        let mut verdict = Ok(());
+        if crate::config::is_host_and_port(address) {
+            self.update(|trust| verdict = trust.on_claim(&remote.public_key, address, moves));
+        }
+        verdict.map_err(|member| self.log.refused_copy(remote, &member, address)).is_ok()
+    }
+
+    /// Records what `remote` says about itself, if it is a member.
     pub(super) fn on_query(&self, remote: &RemoteNode, query: &Query) {
-        if crate::config::is_host_and_port(&query.address) {
-            self.update(|trust| trust.on_located(&remote.public_key, &query.address));
+        if !self.accepts_claim(remote, &query.address, query.moves) {
+            return;
         }
         if let Some(member) = self.peers().iter().find(|peer| peer.public_key == remote.public_key) {
             self.peers_unset.send_modify(|unset| _ = unset.insert(member.id, query.peers_unset));
@@ -350,7 +369,7 @@ impl Members {
             let answered = join_all(own.peers().map(|peer| self.ask(&own, peer))).await;
             self.has_asked.cancel();
             if answered.contains(&false) {
-                self.locate(&own).await;
+                self.announce(&own).await;
             }
             self.warn_about_reports();
             sleep(ASK_INTERVAL_MIN).await;
@@ -358,19 +377,23 @@ impl Members {
         }
     }
 
-    /// Returns whether `peer` has answered.
-    async fn ask(&self, own: &NodeIdentity, peer: &Node) -> bool {
-        let peer = &self.with_current_address(peer);
-        let address = own.address.clone();
+    fn query_of(&self, own: &NodeIdentity) -> Bytes {
         let query = Query {
             cluster: own.cluster,
             index: own.members_index,
-            address,
+            address: own.address.clone(),
+            moves: Some(own.moves),
             peers_unset: self.listed.is_empty(),
             peer: None,
         };
+        query.encode_to_vec().into()
+    }
+
+    /// Returns whether `peer` has answered.
+    async fn ask(&self, own: &NodeIdentity, peer: &Node) -> bool {
+        let peer = &self.with_current_address(peer);
         let dialer = Dialer::new(own.key.clone(), self.resolver.clone());
-        let reply = dialer.query(target(peer), Bytes::from(query.encode_to_vec()), ASK_TIMEOUT / 4);
+        let reply = dialer.query(target(peer), self.query_of(own), ASK_TIMEOUT / 4);
         let slow_lookup = |_| Err(io::Error::other("the name look-up has not finished"));
         let reply = timeout(ASK_TIMEOUT, reply).await.unwrap_or_else(slow_lookup);
         let list = reply.and_then(|reply| MemberList::decode(reply).map_err(io::Error::other));

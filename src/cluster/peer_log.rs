@@ -21,6 +21,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const WARNINGS_MAX: usize = 32;
 /// How long connections to a member must have failed before that is a warning. A restart takes less.
 const FAILURE_DURATION_MIN: Duration = Duration::from_secs(4);
+/// How long the cluster's status names an old copy of a member. A copy that runs connects every few seconds.
+const COPY_SHOWN_FOR: Duration = Duration::from_secs(60);
 
 /// The kind of an outbound connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,6 +66,8 @@ struct State {
     warnings: Throttle,
     /// Since when connections to a member have failed, by its id and whether it refuses them.
     failing_since: HashMap<(u64, bool), Instant>,
+    /// The address of the latest old copy of a member, and when it was refused.
+    copies: HashMap<u64, (String, Instant)>,
 }
 
 pub(super) struct PeerLog {
@@ -127,6 +131,25 @@ impl PeerLog {
             let entry = AuditEntry { outcome: "PERMISSION_DENIED", ..entry("RefuseNode", &peer, &detail) };
             audit.write(Class::RefusedNode, entry);
         }
+    }
+
+    /// Records that `remote` was refused, because it runs at `address` on an old copy of the data of `member`.
+    pub(super) fn refused_copy(&self, remote: &RemoteNode, member: &Node, address: &str) {
+        metrics::counter!("bbq_cluster_old_copies_total").increment(1);
+        self.state().copies.insert(member.id, (address.to_owned(), Instant::now()));
+        let reason = format!(
+            "node {} has moved to {}, so the server at {address} runs on an old copy of its data directory; stop \
+             that server, and delete the copy",
+            member.id, member.address
+        );
+        self.refused(remote, &reason);
+    }
+
+    /// The address at which an old copy of the member `node` has recently run.
+    pub(super) fn copy_of(&self, node: u64) -> Option<String> {
+        let state = self.state();
+        let (address, refused_at) = state.copies.get(&node)?;
+        (refused_at.elapsed() < COPY_SHOWN_FOR).then(|| address.clone())
     }
 
     /// Logs `warning` unless it was logged recently.

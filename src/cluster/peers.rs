@@ -5,7 +5,8 @@
 //! when a queue is full or a connection breaks; Raft retransmits them. A connection whose peer is silent is closed, and
 //! the next message dials a new one.
 //!
-//! Invariant: a message reaches Raft only if its sender is the member whose key opened the connection.
+//! Invariant: a message reaches Raft only if its sender is the member whose key opened the connection, and not an
+//! old copy of that member.
 
 use std::collections::HashMap;
 use std::io;
@@ -40,6 +41,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 struct Hello {
     #[prost(enumeration = "Purpose", tag = "1")]
     purpose: i32,
+    /// As in a [`Query`](super::query::Query).
+    #[prost(string, tag = "2")]
+    address: String,
+    #[prost(uint64, optional, tag = "3")]
+    moves: Option<u64>,
 }
 
 /// The kind of frames that a connection carries.
@@ -135,7 +141,11 @@ impl PeerConnections {
         mut link: Link,
     ) -> Option<(Purpose, Link)> {
         let hello = timeout(HANDSHAKE_TIMEOUT, link.reader.receive()).await.ok()?.ok()?;
-        let purpose = Purpose::try_from(Hello::decode(hello).ok()?.purpose).ok()?;
+        let Hello { purpose, address, moves } = Hello::decode(hello).ok()?;
+        let purpose = Purpose::try_from(purpose).ok()?;
+        if !self.members.accepts_claim(remote, &address, moves) {
+            return None;
+        }
         if purpose != Purpose::Raft {
             return Some((purpose, link));
         }
@@ -217,7 +227,9 @@ impl PeerConnections {
     /// Connects to a peer and sends the [`Hello`].
     pub(super) async fn connect(&self, peer: &Node, purpose: Purpose) -> io::Result<Link> {
         let mut link = self.members.connect_link(peer).await?;
-        link.writer.send(Bytes::from(Hello { purpose: purpose.into() }.encode_to_vec())).await?;
+        let own = self.members.identity().map_or_default(|own| own.as_node());
+        let hello = Hello { purpose: purpose.into(), address: own.address, moves: Some(own.moves) };
+        link.writer.send(Bytes::from(hello.encode_to_vec())).await?;
         Ok(link)
     }
 

@@ -23,6 +23,9 @@ pub(super) struct Query {
     /// The `host:port` at which the sender, a member, is running now.
     #[prost(string, tag = "5")]
     pub(super) address: String,
+    /// The sender's [`moves`](bbq_raft::Node::moves). Release 0.1.0 sends none.
+    #[prost(uint64, optional, tag = "6")]
+    pub(super) moves: Option<u64>,
 }
 
 /// Comes from a listed peer that is not a member yet.

@@ -341,8 +341,10 @@ impl Cluster {
     async fn commit_addresses(&self) -> Result<(), ClusterError> {
         let members = &self.peers.members;
         let config = self.config();
+        let listed = |node: &Node| config.nodes.iter().find(|listed| listed.id == node.id);
         let own = members.identity().as_ref().map(NodeIdentity::as_node);
-        let has_moved = |node: &Node| config.address(node.id).is_some_and(|old| old != node.address);
+        let own = own.filter(|own| !listed(own).is_some_and(|listed| listed.supersedes(own)));
+        let has_moved = |node: &Node| listed(node).is_some_and(|listed| listed != node);
         for node in members.located().into_iter().chain(own).filter(has_moved) {
             self.commit_conf_change(&ConfChange::Address(node.clone())).await?;
             tracing::info!(node = node.id, address = node.address, "a member has a new address");

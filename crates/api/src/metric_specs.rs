@@ -124,9 +124,10 @@ sections! {
             "Messages removed without an ack, purge or delete: `expired`, `overflow` (DROP_OLDEST) or \
              `discarded` (`discard_dead_letters`).";
         Counter bbq_topic_dropped_total(topic, reason)
-            "Messages that matched no binding. The reason is `unroutable`.";
+            "Messages that matched no binding of a topic with `discard_unroutable`. The reason is `unroutable`.";
         Gauge bbq_schedule_blocked(schedule, queue)
-            "1 while the schedule cannot publish, because its queue is full or gone. Absent otherwise.";
+            "1 while the schedule cannot publish, because its queue is full or gone, or the clock was set back. Absent \
+             otherwise.";
         Gauge bbq_schedule_overrun_times(schedule, queue)
             "The schedule's times that have come while its last run is unfinished. Absent unless there are such times. \
              Only a schedule whose message has an id knows its last run.";
@@ -261,6 +262,8 @@ sections! {
         Gauge bbq_cluster_memory_low() "1 if the queues' state needs more memory than this member has.";
         Gauge bbq_cluster_disk_too_small() "1 while a copy of the cluster's data does not fit on this member's disk.";
         Counter bbq_cluster_elections_total() "Elections in which this node was a candidate.";
+        Counter bbq_cluster_old_copies_total()
+            "Connections that this node refused, because they had a member's key but not its current address.";
         Counter bbq_cluster_refusals_total() "Connections and joins of other nodes that this node refused.";
         Counter bbq_cluster_repairs_total() "Repairs of this node's data from a snapshot that were started.";
         Gauge bbq_cluster_lost_data_directories()

@@ -287,8 +287,15 @@ fn describe_risks(node: &proto::ClusterNode) -> impl Iterator<Item = String> {
     let peers = node.peers_unset.then(|| {
         "it has no cluster.peers, and could not rejoin after losing its data; restart it with that setting".to_owned()
     });
+    let copy = (!node.old_copy_address.is_empty()).then(|| {
+        format!(
+            "an old copy of its data directory was started at {}, and is refused; stop that server, and delete the copy",
+            node.old_copy_address
+        )
+    });
     clock
         .into_iter()
+        .chain(copy)
         .chain(memory)
         .chain(peers)
         .map(|risk| format!("node {} ({}): {risk}", node.id, node.address))
@@ -374,6 +381,7 @@ fn node_json(node: &proto::ClusterNode, cluster_version: u32) -> serde_json::Map
         ("disk_stalled", node.disk_stalled.into()),
         ("memory_low", node.memory_low.into()),
         ("peers_unset", node.peers_unset.into()),
+        ("old_copy_address", Some(node.old_copy_address.as_str()).filter(|it| !it.is_empty()).into()),
         ("clock_offset", node.clock_offset.map(|offset| offset.to_string()).into()),
     ])
 }

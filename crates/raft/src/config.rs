@@ -63,6 +63,19 @@ pub struct Node {
     /// The Ed25519 public key by which the other nodes authenticate it.
     #[prost(bytes = "vec", tag = "3")]
     pub public_key: Vec<u8>,
+    /// How often its address had changed when it took `address`. A copy of its data directory that stayed behind has a
+    /// lower count. An older release drops the count, and the node then reports it again.
+    #[prost(uint64, tag = "4")]
+    #[serde(default)]
+    pub moves: u64,
+}
+
+impl Node {
+    /// Whether this member has moved on, so that `other`, which has its key, runs on an old copy of its data.
+    #[must_use]
+    pub fn supersedes(&self, other: &Self) -> bool {
+        self.address != other.address && self.moves >= other.moves.max(1)
+    }
 }
 
 /// The member list after a membership change. Travels in the change's `context`.

@@ -243,6 +243,62 @@ async fn one_server_grows_to_three_and_they_all_move() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_copy_that_a_moved_node_leaves_behind_is_refused_and_never_starts_again() {
+    let mut plan = Plan::new();
+    let mut nodes = plan.launch_all();
+    let id =
+        plan.until_formed(3).await.nodes.iter().find(|it| it.address == nodes[2].advertised()).unwrap().id;
+    nodes[2].stop().await;
+    let old = plan.peer(2);
+    bbq_harness::cluster::files::copy(&old.data(), Path::new(&plan.path("node-3")));
+    plan.addresses.push(non_ephemeral_address());
+    let _moved = plan.peer(3).launch();
+    let old_address = plan.addresses.remove(2).to_string();
+    plan.until_formed(3).await;
+    // Whichever of the others is asked, it has restarted since it learned of the move.
+    plan.restart_each(&mut nodes[..2]).await;
+
+    let expected = format!("this node has moved to {}", plan.addresses[2]);
+    for _ in 0..2 {
+        let start = old.clone().run().await;
+        assert!(start.code == Some(1) && start.stderr.contains(&expected), "{}", start.stderr);
+    }
+    for node in &nodes[..2] {
+        assert!(node.metric("bbq_cluster_old_copies_total").await >= Some(1.0));
+    }
+    eventually("node 1 leads", async || plan.client().transfer_leader(1).await.ok()).await;
+    let status = plan.until_formed(3).await;
+    assert_eq!(status.nodes.iter().find(|node| node.id == id).unwrap().old_copy_address, old_address);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_that_share_one_advertised_address_found_no_second_cluster() {
+    let plan = Plan::new();
+    let first = plan.addresses[0].to_string();
+    let others = [1, 2].map(|index| plan.peer(index).advertise(&first).launch());
+    for other in &others {
+        assert_waits(other, &format!("advertises {first}, but cannot reach itself")).await;
+    }
+    let _founder = plan.peer(0).launch();
+    for other in &others {
+        other.process.stderr.contains("another server answers there").await;
+        assert!(!other.data().join("identity-0").exists());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_waits_with_the_address_of_another_names_its_advertise() {
+    let plan = Plan::new();
+    let second = plan.addresses[1].to_string();
+    let servers = [1, 2].map(|index| plan.peer(index).advertise(&second).launch());
+    servers[1]
+        .process
+        .stderr
+        .contains(&format!("advertises {second}, but another server answers there"))
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_running_server_with_the_secret_admits_two_peers_and_none_with_a_wrong_secret() {
     let plan = Plan::new();
     plan.standalone(0).start().await.stop().await;

@@ -53,6 +53,9 @@ pub enum ClusterFault {
     Replaced,
     /// The node is killed, removed and started again. Then a new one replaces it.
     RemovedReturns,
+    /// The node moves to another machine by a copy of its directory. The old machine starts again, if possible in a
+    /// partition in which it would complete a majority. Then a new node replaces both.
+    OldCopyReturns,
     /// The node returns to a leader that joined while it was away.
     UnknownLeader,
     /// The node returns after missing [`CATCH_UP_MEBIBYTES`].
@@ -93,6 +96,7 @@ impl ClusterFault {
             Self::TornWrite,
             Self::UnknownLeader,
             Self::RemovedReturns,
+            Self::OldCopyReturns,
         ];
         if machines.namespaces().is_some() {
             faults.extend([Self::Isolated, Self::InboundDropped, Self::OutboundDropped]);
@@ -132,6 +136,7 @@ impl ClusterFault {
             Self::ClockJumped => "a node's clock jumped, and it became leader",
             Self::DamagedFile => "a node was killed, and one of its files was damaged",
             Self::BadBody => "a body was damaged on the running leader",
+            Self::OldCopyReturns => "a node moved, and its old machine started again",
             Self::UnknownLeader => "a node returned to a leader that had joined meanwhile",
             Self::RemovedReturns | Self::Replaced => "a node was removed, came back, and was replaced",
             Self::Isolated | Self::InboundDropped | Self::OutboundDropped | Self::IsolatedThenKilled => {
@@ -215,6 +220,7 @@ impl Round<'_> {
             ClusterFault::LostTail => self.lose_a_tail().await,
             ClusterFault::TornWrite => self.tear_a_write().await,
             ClusterFault::UnknownLeader => self.return_to_an_unknown_leader().await,
+            ClusterFault::OldCopyReturns => self.start_an_old_copy().await,
             ClusterFault::RemovedReturns => {
                 self.machines.kill(node).await;
                 self.machines.remove(node).await;
@@ -462,6 +468,39 @@ impl Round<'_> {
         self.machines.until_caught_up(self.node).await;
         self.machines.remove_last().await;
         self.machines.remove_last().await;
+    }
+
+    async fn start_an_old_copy(&mut self) {
+        // With a node down, these restarts would cost the quorum.
+        self.machines.prepare_to_grow().await;
+        let all = self.nodes_from(self.node, self.machines.indexes().end);
+        self.machines.stop(self.node).await;
+        let moved = self.machines.move_to_spare(self.node).await;
+        self.machines.until_caught_up(moved).await;
+        // Every node that has the new address in its log knows of the move.
+        for &index in &all[1..] {
+            self.machines.until_caught_up(index).await;
+        }
+        if let Some(namespaces) = self.machines.namespaces() {
+            let (old_side, rest) = all.split_at(all.len() / 2 + 1);
+            for &a in old_side {
+                for b in rest.iter().copied().chain([moved]) {
+                    namespaces.partition(a, b);
+                    namespaces.partition(b, a);
+                }
+            }
+        }
+        self.machines.launch(self.node);
+        self.machines.until_metric(all[1], "bbq_cluster_old_copies_total", |count| count > 0.0).await;
+        self.hold().await;
+        if let Some(namespaces) = self.machines.namespaces() {
+            namespaces.heal();
+        }
+        self.machines.until_exited(self.node).await;
+        let log = self.machines.node(self.node).log();
+        assert!(log.contains("is an old copy of its data directory"), "{log}");
+        self.machines.remove_last().await;
+        self.machines.replace(self.node).await;
     }
 
     async fn break_lookups(&mut self) {

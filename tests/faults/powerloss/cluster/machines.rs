@@ -145,6 +145,14 @@ impl Machines {
         self.join_with(setup).await
     }
 
+    /// Starts a copy of a stopped node's directory on a spare machine, and returns the index of that.
+    pub async fn move_to_spare(&mut self, index: usize) -> usize {
+        let setup = self.site.setup(self.indexes().end);
+        files::remove(&setup.data());
+        files::copy(&self.data(index), &setup.data());
+        self.join_with(setup).await
+    }
+
     pub fn set_clock_offset(&self, index: usize, seconds: i64) {
         write_atomically(&self.site.root(index).with_extension("offset"), &seconds.to_string());
     }

@@ -615,9 +615,12 @@ type ClusterNode struct {
 	// True if the node's state differs from the leader's. `inconsistency` says which side to replace.
 	Inconsistent bool `protobuf:"varint,16,opt,name=inconsistent,proto3" json:"inconsistent,omitempty"`
 	// True if the node can be compared with the leader, and has not been found equal yet.
-	Unverified    bool `protobuf:"varint,17,opt,name=unverified,proto3" json:"unverified,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Unverified bool `protobuf:"varint,17,opt,name=unverified,proto3" json:"unverified,omitempty"`
+	// The address of a server that the leader has refused within the last minute, because the server runs on an old
+	// copy of this node's data directory. Empty if there is none.
+	OldCopyAddress string `protobuf:"bytes,18,opt,name=old_copy_address,json=oldCopyAddress,proto3" json:"old_copy_address,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ClusterNode) Reset() {
@@ -769,6 +772,13 @@ func (x *ClusterNode) GetUnverified() bool {
 	return false
 }
 
+func (x *ClusterNode) GetOldCopyAddress() string {
+	if x != nil {
+		return x.OldCopyAddress
+	}
+	return ""
+}
+
 var File_bbq_v1_cluster_service_proto protoreflect.FileDescriptor
 
 const file_bbq_v1_cluster_service_proto_rawDesc = "" +
@@ -797,7 +807,7 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\x13max_cluster_version\x18\x06 \x01(\rR\x11maxClusterVersion\x12'\n" +
 	"\x0fpending_upgrade\x18\a \x01(\tR\x0ependingUpgrade\x12B\n" +
 	"\x0frollback_window\x18\b \x01(\v2\x19.google.protobuf.DurationR\x0erollbackWindow\x12$\n" +
-	"\rinconsistency\x18\t \x01(\tR\rinconsistency\"\xd6\x04\n" +
+	"\rinconsistency\x18\t \x01(\tR\rinconsistency\"\x80\x05\n" +
 	"\vClusterNode\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12$\n" +
@@ -822,7 +832,8 @@ const file_bbq_v1_cluster_service_proto_rawDesc = "" +
 	"\finconsistent\x18\x10 \x01(\bR\finconsistent\x12\x1e\n" +
 	"\n" +
 	"unverified\x18\x11 \x01(\bR\n" +
-	"unverified*j\n" +
+	"unverified\x12(\n" +
+	"\x10old_copy_address\x18\x12 \x01(\tR\x0eoldCopyAddress*j\n" +
 	"\bNodeRole\x12\x19\n" +
 	"\x15NODE_ROLE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10NODE_ROLE_LEADER\x10\x01\x12\x16\n" +

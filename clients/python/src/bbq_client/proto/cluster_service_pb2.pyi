@@ -90,7 +90,7 @@ class GetClusterResponse(_message.Message):
     def __init__(self, nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., commit_index: _Optional[int] = ..., disk_stalled: _Optional[bool] = ..., ca_rotation_in_progress: _Optional[bool] = ..., cluster_version: _Optional[int] = ..., max_cluster_version: _Optional[int] = ..., pending_upgrade: _Optional[str] = ..., rollback_window: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., inconsistency: _Optional[str] = ...) -> None: ...
 
 class ClusterNode(_message.Message):
-    __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version", "clock_offset", "memory_low", "peers_unset", "max_cluster_version", "verified_index", "inconsistent", "unverified")
+    __slots__ = ("id", "address", "role", "reachable", "match_index", "disk_free_bytes", "disk_low", "disk_stalled", "catching_up", "version", "clock_offset", "memory_low", "peers_unset", "max_cluster_version", "verified_index", "inconsistent", "unverified", "old_copy_address")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
@@ -108,6 +108,7 @@ class ClusterNode(_message.Message):
     VERIFIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     INCONSISTENT_FIELD_NUMBER: _ClassVar[int]
     UNVERIFIED_FIELD_NUMBER: _ClassVar[int]
+    OLD_COPY_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     id: int
     address: str
     role: NodeRole
@@ -125,4 +126,5 @@ class ClusterNode(_message.Message):
     verified_index: int
     inconsistent: bool
     unverified: bool
-    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: _Optional[bool] = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: _Optional[bool] = ..., disk_stalled: _Optional[bool] = ..., catching_up: _Optional[bool] = ..., version: _Optional[str] = ..., clock_offset: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., memory_low: _Optional[bool] = ..., peers_unset: _Optional[bool] = ..., max_cluster_version: _Optional[int] = ..., verified_index: _Optional[int] = ..., inconsistent: _Optional[bool] = ..., unverified: _Optional[bool] = ...) -> None: ...
+    old_copy_address: str
+    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., role: _Optional[_Union[NodeRole, str]] = ..., reachable: _Optional[bool] = ..., match_index: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., disk_low: _Optional[bool] = ..., disk_stalled: _Optional[bool] = ..., catching_up: _Optional[bool] = ..., version: _Optional[str] = ..., clock_offset: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., memory_low: _Optional[bool] = ..., peers_unset: _Optional[bool] = ..., max_cluster_version: _Optional[int] = ..., verified_index: _Optional[int] = ..., inconsistent: _Optional[bool] = ..., unverified: _Optional[bool] = ..., old_copy_address: _Optional[str] = ...) -> None: ...
