@@ -50,6 +50,8 @@ type Delivery struct {
 	hasCredit bool
 	// needsAckFirst is set if the message must go through ackBeforeStart.
 	needsAckFirst bool
+	// takesStart is set if a worker calls start instead, which keeps the queue's order.
+	takesStart bool
 	// runner is nil unless the message belongs to a registered [Kind].
 	runner atomic.Pointer[runner]
 	// overdue is set if the attempt has timed out while its handler runs on. The channel gets the handler's result.
@@ -121,6 +123,7 @@ func (c *Client) delivery(queue string, wire *bbqv1.Delivery, session *session) 
 		client:         c,
 		session:        session,
 		needsAckFirst:  wire.GetAckFirst(),
+		takesStart:     wire.GetStartFirst(),
 
 		publishedDelay:     message.GetDelay().AsDuration(),
 		publishedDeliverAt: fromTimestamp(message.GetDeliverAt()),
@@ -199,8 +202,22 @@ func (d *Delivery) Extend(ctx context.Context, lease time.Duration) error {
 		return nil
 	}
 	_, progress := d.reports()
-	response, err := d.client.Queues.Extend(ctx, &bbqv1.ExtendRequest{Queue: d.Queue,
+	return d.sendExtension(ctx, &bbqv1.ExtendRequest{Queue: d.Queue,
 		Receipts: []string{d.Receipt}, LeaseDuration: duration(lease), Progress: byReceipt(d.Receipt, progress)})
+}
+
+// start asks whether an ordered at-most-once message may start. If not, it gives the message back.
+func (d *Delivery) start(ctx context.Context) bool {
+	err := d.sendExtension(ctx, &bbqv1.ExtendRequest{Queue: d.Queue, Receipts: []string{d.Receipt}, Start: true})
+	if err != nil {
+		log(ctx, slog.LevelWarn, "bbq: an at-most-once message is skipped, because it could not start", d, err)
+		d.settleLater(ctx, disposition{action: bbqv1.NackAction_NACK_ACTION_UNSTARTED})
+	}
+	return err == nil
+}
+
+func (d *Delivery) sendExtension(ctx context.Context, request *bbqv1.ExtendRequest) error {
+	response, err := d.client.Queues.Extend(ctx, request)
 	if len(response.GetCancelled()) > 0 {
 		d.requestCancel()
 	}
@@ -210,9 +227,8 @@ func (d *Delivery) Extend(ctx context.Context, lease time.Duration) error {
 	return err
 }
 
-// CancelRequested reports whether [Client.CancelMessage] was called for this message. Its lease goes on for An ack still makes it succeed, and any nack ends
-// it as cancelled. A delivery from [Client.Receive] learns this from [Delivery.Extend].
-// [Delivery.Extend].
+// CancelRequested reports whether [Client.CancelMessage] was called for this message. An ack still makes it succeed,
+// and any nack ends it as cancelled. A delivery from [Client.Receive] learns this from [Delivery.Extend].
 func (d *Delivery) CancelRequested() bool {
 	d.mutex.Lock()
 	defer d.mutex.Unlock()

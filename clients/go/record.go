@@ -30,7 +30,7 @@ func outcomeAfter(job *Delivery, settled disposition) attemptOutcome {
 		return outcomeSucceeded
 	case job.CancelRequested():
 		return outcomeCancelled
-	case !job.isLeased():
+	case !job.isLeased() || job.takesStart:
 		// An at-most-once message does not come back, even after a snooze.
 		return outcomeDead
 	case settled.action == bbqv1.NackAction_NACK_ACTION_SNOOZE:

@@ -17,6 +17,14 @@ type Topic struct {
 	Name      string
 	Bindings  []Binding
 	CreatedAt time.Time
+	TopicSettings
+}
+
+// TopicSettings are what [Client.UpdateTopic] sets.
+type TopicSettings struct {
+	// DiscardUnroutable confirms and discards a message that matches no binding. By default its publish fails with
+	// UNROUTABLE.
+	DiscardUnroutable bool
 }
 
 // Binding selects the messages of a topic that a queue receives.
@@ -47,6 +55,13 @@ func (c *Client) CreateTopic(ctx context.Context, name string) error {
 	return err
 }
 
+// UpdateTopic replaces the settings of a topic. It fails with TOPIC_NOT_FOUND if there is none.
+func (c *Client) UpdateTopic(ctx context.Context, name string, settings TopicSettings) error {
+	_, err := c.Admin.UpdateTopic(ctx,
+		&bbqv1.UpdateTopicRequest{Name: name, DiscardUnroutable: &settings.DiscardUnroutable})
+	return err
+}
+
 // DeleteTopic deletes a topic and its bindings. It fails with TOPIC_NOT_FOUND if there is none.
 func (c *Client) DeleteTopic(ctx context.Context, name string) error {
 	_, err := c.Admin.DeleteTopic(ctx, &bbqv1.DeleteTopicRequest{Name: name})
@@ -64,6 +79,7 @@ func (c *Client) ListTopics(ctx context.Context) ([]Topic, error) {
 		}
 		for _, wire := range page.GetTopics() {
 			topic := Topic{Name: wire.GetName(), CreatedAt: fromTimestamp(wire.GetCreatedAt())}
+			topic.DiscardUnroutable = wire.GetDiscardUnroutable()
 			for _, b := range wire.GetBindings() {
 				topic.Bindings = append(topic.Bindings,
 					Binding{b.GetQueue(), b.GetPattern(), b.GetAttributes()})
@@ -88,7 +104,8 @@ func (c *Client) DeleteBinding(ctx context.Context, topic string, binding Bindin
 	return err
 }
 
-// PublishToTopic publishes one message and returns the queues that received it: none if no binding matched.
+// PublishToTopic publishes one message and returns the queues that received it. If no binding matches, it fails with
+// UNROUTABLE; see [TopicSettings].
 // Concurrent publishes with the same topic and routing key share calls, as in [Client.Publish].
 func (c *Client) PublishToTopic(
 	ctx context.Context, topic, routingKey string, message Message,

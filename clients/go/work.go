@@ -240,6 +240,10 @@ func (q *workerQueue) busySlots() (busy uint32) {
 func (q *workerQueue) handle(job *Delivery) {
 	if !job.needsAckFirst {
 		process(q.ctx, job, q.handler)
+	} else if job.takesStart {
+		if job.start(q.ctx) {
+			process(q.ctx, job, q.handler)
+		}
 	} else if acked, err := job.ackBeforeStart(q.ctx); acked != nil {
 		process(q.ctx, acked, q.handler)
 		job.overdue.Store(acked.overdue.Load())

@@ -24,7 +24,7 @@ macro_rules! methods {
 }
 
 /// Every RPC, with its required permissions.
-pub(super) const METHODS: [RequiredPermissions; 57] = methods! {
+pub(super) const METHODS: [RequiredPermissions; 58] = methods! {
     "bbq.v1.QueueService":
         PUBLISH { "Publish" }
         CONSUME { "Subscribe" "Receive" "Ack" "Nack" "Extend" "Heartbeat" }
@@ -38,7 +38,7 @@ pub(super) const METHODS: [RequiredPermissions; 57] = methods! {
         MANAGE {
             "CreateQueue" "DeleteQueue" "PurgeQueue" "PeekMessages" "ListLeases"
             "ExplainDelivery" "DeleteMessages" "PromoteMessages" "RedriveMessages"
-            "CreateTopic" "DeleteTopic" "CreateBinding" "DeleteBinding"
+            "CreateTopic" "UpdateTopic" "DeleteTopic" "CreateBinding" "DeleteBinding"
             "ListConsumers" "ListFailures" "ListOutcomes"
             "CreateSchedule" "GetSchedule" "ListSchedules" "UpdateSchedule" "DeleteSchedule" "RunSchedule"
         }
@@ -67,7 +67,7 @@ pub(super) const READS: [&str; 5] = [
 ];
 
 /// The other audited RPCs: administrative changes, and backups.
-pub(super) const CHANGES: [&str; 23] = [
+pub(super) const CHANGES: [&str; 24] = [
     "/bbq.v1.AdminService/CreateQueue",
     "/bbq.v1.AdminService/UpdateQueue",
     "/bbq.v1.AdminService/DeleteQueue",
@@ -76,6 +76,7 @@ pub(super) const CHANGES: [&str; 23] = [
     "/bbq.v1.AdminService/PromoteMessages",
     "/bbq.v1.AdminService/RedriveMessages",
     "/bbq.v1.AdminService/CreateTopic",
+    "/bbq.v1.AdminService/UpdateTopic",
     "/bbq.v1.AdminService/DeleteTopic",
     "/bbq.v1.AdminService/CreateBinding",
     "/bbq.v1.AdminService/DeleteBinding",

@@ -161,6 +161,12 @@ impl Caller {
     /// Returns a replacement message if the error names something that the caller may not see.
     fn redacted_message(&self, error: &BrokerError) -> Option<String> {
         let is_hidden = |queue: &QueueName| !self.can_see(queue);
+        let rejected_option = |field: &str| {
+            format!(
+                "a bound queue that you may not see cannot honour the message's {field}, so the message was not \
+                 published; leave {field} unset, or ask the topic's owner to change the queue or its binding"
+            )
+        };
         Some(match error {
             BrokerError::InUse { queue, by } if is_hidden(by) => format!(
                 "queue {queue} is the dead-letter queue of a queue that you may not see; ask its \
@@ -178,6 +184,24 @@ impl Caller {
             ),
             BrokerError::Full(queue, _) if is_hidden(queue) => {
                 "a bound queue that you may not see is full, so nothing was published; retry later".to_owned()
+            }
+            BrokerError::PriorityNotSupported(queue) if is_hidden(queue) => rejected_option("priority"),
+            BrokerError::OrderingKeyNotSupported(queue) if is_hidden(queue) => {
+                rejected_option("ordering_key")
+            }
+            BrokerError::FairnessKeyNotSupported(queue) if is_hidden(queue) => {
+                rejected_option("fairness_key")
+            }
+            BrokerError::DeduplicationDisabled(queue) if is_hidden(queue) => {
+                rejected_option("deduplication_id")
+            }
+            BrokerError::DelayNotSupported(queue) | BrokerError::DelayTooLong { queue, .. }
+                if is_hidden(queue) =>
+            {
+                rejected_option("delay")
+            }
+            BrokerError::TimeToLiveTooShort { queue, .. } if is_hidden(queue) => {
+                rejected_option("time_to_live")
             }
             _ => return None,
         })

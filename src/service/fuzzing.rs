@@ -29,7 +29,7 @@ use super::tokens::{Tokens, now};
 use super::{Caller, RequestLimits, Services};
 
 /// The fuzzed RPCs. The first byte of an input indexes this list, so appending keeps the corpus valid.
-const CALLS: [&str; 45] = [
+const CALLS: [&str; 46] = [
     "QueueService/Publish",
     "QueueService/Ack",
     "QueueService/Nack",
@@ -75,6 +75,7 @@ const CALLS: [&str; 45] = [
     "QueueService/Heartbeat",
     "QueueService/GetMessage",
     "QueueService/CancelMessage",
+    "AdminService/UpdateTopic",
 ];
 
 /// The prefix of the names on which the restricted caller has no permission.

@@ -196,10 +196,25 @@ class Worker
     job = Job.new(delivery)
     @running << job
     return run_handler(job) unless delivery.ack_first
+    return ask_to_start(job) if delivery.start_first
 
     # An at-most-once message waits in its slot until its ack has succeeded.
     @acks << delivery.receipt
     heartbeat_now
+  end
+
+  # An ordered at-most-once message keeps its lease, which holds back the next one.
+  def ask_to_start(job)
+    request = ExtendRequest.new(queue: @queue, receipts: [job.delivery.receipt], start: true)
+    response = @stub.extend(request, metadata: @metadata, deadline: Time.now + 10)
+    response.failures.empty? ? run_handler(job) : give_back(job)
+  rescue GRPC::BadStatus
+    give_back(job)
+  end
+
+  def give_back(job)
+    @running.delete_if { _1.equal?(job) }
+    nack(job.delivery, action: :NACK_ACTION_UNSTARTED)
   end
 
   def start_acked(acks, failed)
@@ -274,7 +289,7 @@ class Worker
     warn "#{@queue}: #{lost} results did not reach the server; their messages will be delivered again" if lost > 0
   end
 
-  def leased?(job) = !job.cancelled_at && !job.delivery.ack_first
+  def leased?(job) = !job.cancelled_at && (job.delivery.start_first || !job.delivery.ack_first)
 
   def now = Process.clock_gettime(Process::CLOCK_MONOTONIC)
 end

@@ -30,7 +30,7 @@ from bbq_client import (
     proto,
 )
 from bbq_client.testing import EphemeralServer, RecordingDelivery, run_handler
-from harness import TIMEOUT, Harness, expect_equal
+from harness import TIMEOUT, Harness, expect_equal, expect_error
 
 
 def expect_in(label: str, part: str, text: str) -> None:
@@ -278,6 +278,9 @@ async def topics(harness: Harness) -> None:
     )
     expect_equal("the routes of two transactions", list(shared), [[{new: 2, every: 4}], [{every: 5}]])
     await client.delete_binding(topic, every, "#")
+    unroutable = client.publish_to_topic(topic, "x", "e")
+    await expect_error("a publish without a binding", unroutable, "FAILED_PRECONDITION", "UNROUTABLE")
+    await client.update_topic(topic, discard_unroutable=True)
     expect_equal("the routes without a binding", await client.publish_to_topic(topic, "x", "e"), {})
     await client.delete_topic(topic)
     expect_equal("whether it is listed", topic in [each.name for each in await client.list_topics()], False)

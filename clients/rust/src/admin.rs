@@ -339,6 +339,16 @@ impl Client {
         require_field(call!(self.rpc, admin_service, create_topic, request).await?.topic)
     }
 
+    /// Sets whether a topic confirms and discards the messages that match no binding. By default it refuses them.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] if the topic does not exist.
+    pub async fn update_topic(&self, name: &str, discard_unroutable: bool) -> Result<proto::Topic, Error> {
+        let request =
+            proto::UpdateTopicRequest { name: name.to_owned(), discard_unroutable: Some(discard_unroutable) };
+        require_field(call!(self.rpc, admin_service, update_topic, request).await?.topic)
+    }
+
     /// One page of topics with their bindings, sorted by name.
     ///
     /// # Errors

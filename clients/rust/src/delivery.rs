@@ -128,6 +128,12 @@ impl Delivery {
         self.last_attempt
     }
 
+    /// Whether the message is from an at-most-once queue, so that no nack or crash brings it back.
+    #[must_use]
+    pub fn is_at_most_once(&self) -> bool {
+        self.handle.is_at_most_once
+    }
+
     /// A token that is cancelled when work on the message should stop: the server has reported the lease as
     /// lost, the worker's grace period is over, the worker has obeyed a cancel request, the kind's timeout has
     /// passed, or the subscription has ended. It is never cancelled only because the server is out of reach. A
@@ -252,7 +258,7 @@ impl Delivery {
     }
 
     /// Like [`ack_and_publish`](Self::ack_and_publish), but publishes to `topic` with `routing_key`. Returns
-    /// the queues that got the message, which are none if no binding matches.
+    /// the queues that got the message, which are none if the topic discards it.
     ///
     /// # Errors
     /// Those of [`Delivery::ack_and_publish`].
@@ -321,7 +327,27 @@ impl Delivery {
             receipts: vec![self.handle.receipt.clone()],
             lease_duration: Some(proto_duration(lease)),
             progress: by_receipt(&self.handle.receipt, &self.handle.reported().progress),
+            start: false,
         };
+        self.send_extension(request).await
+    }
+
+    /// Asks whether an ordered at-most-once message may start. If not, gives it back.
+    pub(crate) async fn start(&self) -> bool {
+        let request = proto::ExtendRequest {
+            queue: self.queue().to_owned(),
+            receipts: vec![self.handle.receipt.clone()],
+            start: true,
+            ..Default::default()
+        };
+        let Err(error) = self.send_extension(request).await else { return true };
+        self.handle
+            .warn(&format!("the at-most-once message is skipped, because it could not start: {error}"));
+        self.handle.settle_later(Disposition::Nack(Nack::unstarted()));
+        false
+    }
+
+    async fn send_extension(&self, request: proto::ExtendRequest) -> Result<(), Error> {
         let response = self.handle.source.extend(request).await?;
         if !response.cancelled.is_empty() {
             self.cancel_requested().cancel();

@@ -53,6 +53,7 @@ named_by!(queue: GetMessageRequest, CancelMessageRequest, ListOutcomesRequest);
 named_by!(name: CreateScheduleRequest, GetScheduleRequest, UpdateScheduleRequest, DeleteScheduleRequest);
 named_by!(name: CreateQueueRequest, GetQueueRequest, UpdateQueueRequest, DeleteQueueRequest);
 named_by!(name: PurgeQueueRequest, CreateTopicRequest, DeleteTopicRequest, RunScheduleRequest);
+named_by!(name: UpdateTopicRequest);
 named_by!(topic: CreateBindingRequest, DeleteBindingRequest);
 named_by!(prefix: ListQueuesRequest);
 unnamed!(GetServerRequest, ListTopicsRequest, CreateTokenRequest, ListTokensRequest, RotateTokenRequest);

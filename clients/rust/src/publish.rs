@@ -82,7 +82,7 @@ impl Client {
     }
 
     /// Publishes messages with one routing key to a topic, atomically. For each message, returns the queues
-    /// that it was routed to, with its sequence number there. That list is empty if no binding matches.
+    /// that it was routed to, with its sequence number there. That list is empty if the topic discards it.
     ///
     /// Retries and cancellation work as in [`Client::publish`].
     ///

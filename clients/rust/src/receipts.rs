@@ -156,7 +156,7 @@ impl Rpc {
                 queue: queue.to_owned(),
                 receipts: to_owned_strings(receipts),
                 lease_duration: lease.map(proto_duration),
-                progress: HashMap::new(),
+                ..Default::default()
             };
             let response = call!(self, queue_service, extend, request).await?;
             failed.extend(response.failures.into_iter().map(FailedReceipt::from));

@@ -27,7 +27,7 @@ impl Outcome {
             Settled::Acked => Self::Succeeded,
             _ if handle.is_cancel_requested() => Self::Cancelled,
             // An at-most-once message does not come back, even after a snooze.
-            _ if handle.receipt.is_empty() => Self::Dead,
+            _ if handle.is_at_most_once => Self::Dead,
             Settled::Snoozed => Self::Snoozed,
             Settled::Nacked if !handle.last_attempt => Self::Retrying,
             Settled::Nacked | Settled::DeadLettered => Self::Dead,

@@ -125,8 +125,9 @@ pub(crate) type FailurePolicy =
 /// consumed the `Delivery`.
 pub(crate) struct AckHandle {
     pub(crate) source: Arc<dyn Source>,
-    /// Empty in an at-most-once queue.
+    /// Empty for an at-most-once message that has been acked.
     pub(crate) receipt: String,
+    pub(crate) is_at_most_once: bool,
     pub(crate) sequence: u64,
     pub(crate) kind: String,
     pub(crate) attempt: u32,
@@ -156,6 +157,7 @@ impl AckHandle {
         Self {
             source,
             receipt: delivery.receipt.clone(),
+            is_at_most_once: delivery.receipt.is_empty() || delivery.start_first,
             sequence: delivery.sequence,
             kind,
             attempt: delivery.attempt,

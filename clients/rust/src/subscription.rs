@@ -181,7 +181,7 @@ impl Subscription {
     fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
         ready!(self.turn.poll_ready(cx));
         loop {
-            if let Some(mut taken) = self.taken.take().or_else(|| self.session.take()) {
+            if let Some(mut taken) = self.taken.take().or_else(|| self.session.take(false)) {
                 match taken.poll_permission(cx) {
                     Poll::Pending => {
                         self.taken = Some(taken);

@@ -216,7 +216,7 @@ impl Worker {
         if queue.free_slots == 0 {
             return false;
         }
-        let Some(taken) = queue.session.take() else { return false };
+        let Some(taken) = queue.session.take(true) else { return false };
         queue.free_slots -= 1;
         self.starts_left = self.starts_left.map(|left| left.saturating_sub(1));
         if self.starts_left == Some(0) {
@@ -224,17 +224,14 @@ impl Worker {
         }
         let handle = Arc::clone(taken.delivery.handle());
         let handler = &self.queues[queue_index].handler;
-        let task = match taken.ack {
-            None => self.tasks.spawn(keep_subscriber(paced(run_handler(
-                handler,
-                taken.delivery,
-                &self.grace_over,
-            )))),
-            Some(_) => self.tasks.spawn(keep_subscriber(paced(run_after_ack(
+        let task = if taken.ack.is_some() || taken.needs_start {
+            self.tasks.spawn(keep_subscriber(paced(run_once_permitted(
                 handler.clone(),
                 taken,
                 self.grace_over.clone(),
-            )))),
+            ))))
+        } else {
+            self.tasks.spawn(keep_subscriber(paced(run_handler(handler, taken.delivery, &self.grace_over))))
         };
         self.running.insert(task.id(), Job { queue_index, handle, is_reported_busy: false });
         true
@@ -317,17 +314,20 @@ fn run_handler(
     }
 }
 
-/// Runs the handler of an at-most-once message once its ack has succeeded.
-async fn run_after_ack(handler: Next, mut taken: Taken, grace_over: CancellationToken) {
-    let permission = std::future::poll_fn(|cx| taken.poll_permission(cx));
+/// Runs the handler of an at-most-once message once its ack or its start has succeeded.
+async fn run_once_permitted(handler: Next, mut taken: Taken, grace_over: CancellationToken) {
+    let permission = async {
+        if taken.needs_start {
+            taken.delivery.start().await
+        } else {
+            std::future::poll_fn(|cx| taken.poll_permission(cx)).await
+        }
+    };
     match grace_over.run_until_cancelled(permission).await {
         Some(true) => run_handler(&handler, taken.delivery, &grace_over).await,
         Some(false) => {}
         None => {
-            taken
-                .delivery
-                .handle()
-                .warn("the grace period ended during its ack, so it may be lost unstarted");
+            taken.delivery.handle().warn("the grace period ended before it could start, so it may be lost");
         }
     }
 }

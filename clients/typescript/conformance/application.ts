@@ -158,6 +158,9 @@ async function helpers(task: Task): Promise<void> {
   assert.deepEqual(queuesOf([await client.publishToTopic(topic, "eu.new", json(1))]), [[bound]]);
   assert.deepEqual(queuesOf(await client.publishAllToTopic(topic, "eu.new", ["2", "3"])), [[bound], [bound]]);
   await client.deleteBinding(topic, bound, { pattern: "eu.*" });
+  await fails(client.publishToTopic(topic, "eu.new", "4"), "FAILED_PRECONDITION", "UNROUTABLE");
+  await client.updateTopic(topic, { discardUnroutable: true });
+  assert.equal((await listed())?.discardUnroutable, true);
   assert.deepEqual(queuesOf([await client.publishToTopic(topic, "eu.new", "4")]), [[]]);
   const received = await client.receive(bound, { maxMessages: 10 });
   assert.deepEqual(received.map((job) => job.json<number>()).sort(), [1, 2, 3, 7]);

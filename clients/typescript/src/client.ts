@@ -61,8 +61,14 @@ export interface Binding {
   attributes?: Record<string, string>;
 }
 
+/** What `updateTopic` sets. */
+export interface TopicSettings {
+  /** Confirm and discard a message that matches no binding. By default its publish fails with UNROUTABLE. */
+  discardUnroutable: boolean;
+}
+
 /** A topic and its bindings. */
-export interface Topic {
+export interface Topic extends TopicSettings {
   /** The topic's name. */
   name: string;
   /** The queues that get its messages, and which messages each gets. */
@@ -75,6 +81,7 @@ const RECEIVE_OPTIONS: Shape<ReceiveOptions> = {
   leaseDurationMs: "a number",
   consumerName: "a string",
 };
+const TOPIC_SETTINGS: Shape<TopicSettings> = { discardUnroutable: "a boolean" };
 const BINDING: Shape<Binding> = { pattern: "a string", attributes: "an object with string values" };
 
 /** The state that the clients of a connection share, besides that of their stubs. */
@@ -348,6 +355,12 @@ export class Client implements AsyncDisposable {
     await this.admin.createTopic({ name });
   }
 
+  /** Changes the settings of a topic. Throws NOT_FOUND if it does not exist. */
+  async updateTopic(name: string, settings: TopicSettings): Promise<void> {
+    checkShape("the settings", settings, TOPIC_SETTINGS);
+    await this.admin.updateTopic({ name, ...settings });
+  }
+
   /** Deletes a topic and its bindings. Throws NOT_FOUND if it does not exist. */
   async deleteTopic(name: string): Promise<void> {
     await this.admin.deleteTopic({ name });
@@ -358,8 +371,9 @@ export class Client implements AsyncDisposable {
     const pages = await allPages((pageToken) => this.admin.listTopics({ pageToken }));
     return pages
       .flatMap((page) => page.topics)
-      .map(({ name, bindings }) => ({
+      .map(({ name, discardUnroutable, bindings }) => ({
         name,
+        discardUnroutable,
         bindings: bindings.map(({ queue, pattern, attributes }) => ({ queue, pattern, attributes })),
       }));
   }

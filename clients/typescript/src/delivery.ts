@@ -9,7 +9,7 @@ import { describe } from "./failure.js";
 import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
 import { encodeReport, parseJson } from "./json.js";
 import { type Publishable, type Published, type Target, wireMessages } from "./message.js";
-import { checkNack, type Nack, type QueueStub } from "./stub.js";
+import { checkNack, type Extension, type Nack, type QueueStub } from "./stub.js";
 import type { Telemetry } from "./telemetry.js";
 import { durationMs, now, waitUpTo } from "./time.js";
 import type { Span } from "./tracing.js";
@@ -23,7 +23,7 @@ const PROGRESS_BYTES_MAX = 1024;
 /** Where a delivery's settlement goes: into a session's heartbeat, a call of its own, or a test's record. */
 export interface Settler {
   readonly queue: string;
-  readonly stub: Pick<QueueStub, "extendOne" | "transact" | "timeoutMs">;
+  readonly stub: Pick<QueueStub, "extendOne" | "startOne" | "transact" | "timeoutMs">;
   readonly telemetry: Telemetry;
   /** The error that has held up settlements since `time`, unless `settle` rejects with that error itself. */
   errorSince?(time: number): BbqError | undefined;
@@ -258,6 +258,26 @@ export class Delivery {
     return this.#acksFirst !== undefined;
   }
 
+  /** @internal Whether a worker calls `start` instead, which keeps the queue's order. */
+  get takesStart(): boolean {
+    return this.#acksFirst?.startFirst === true;
+  }
+
+  /** @internal Asks whether an ordered at-most-once message may start. If not, gives it back. */
+  async start(): Promise<boolean> {
+    try {
+      this.#takeExtension(await this.settler.stub.startOne(this.queue, this.receipt));
+      return true;
+    } catch (error) {
+      const what = `at-most-once ${this.label}`;
+      this.telemetry.logger.error(
+        `${what} is skipped, because it could not start: ${(error as Error).message}`,
+      );
+      this.settleForWorker({ unstarted: true }).catch(() => {});
+      return false;
+    }
+  }
+
   /** @internal Acks the message. Returns the delivery to process, or undefined if the ack has failed. */
   async ackBeforeStart(): Promise<Delivery | undefined> {
     try {
@@ -321,9 +341,11 @@ export class Delivery {
   /** Extends the lease to `leaseDurationMs` from now: 1 s to 12 h. Throws `ReceiptError` if it is lost. */
   async extend(leaseDurationMs: number): Promise<void> {
     if (this.receipt === "") return;
-    const { failure, isCancelled } = await withCallerStack(
-      this.settler.stub.extendOne(this.queue, this.receipt, leaseDurationMs, this.#progress),
-    );
+    const extension = this.settler.stub.extendOne(this.queue, this.receipt, leaseDurationMs, this.#progress);
+    this.#takeExtension(await withCallerStack(extension));
+  }
+
+  #takeExtension({ failure, isCancelled }: Extension): void {
     if (isCancelled) this.requestCancel();
     if (failure !== undefined) throw new ReceiptError(failure);
   }

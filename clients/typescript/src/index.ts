@@ -3,7 +3,14 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
 export type { QueueSettings } from "./admin.js";
-export { type Binding, Client, DEADLINE_MS, type ReceiveOptions, type Topic } from "./client.js";
+export {
+  type Binding,
+  Client,
+  DEADLINE_MS,
+  type ReceiveOptions,
+  type Topic,
+  type TopicSettings,
+} from "./client.js";
 export type { Delivery } from "./delivery.js";
 export {
   BbqError,

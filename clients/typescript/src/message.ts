@@ -98,7 +98,7 @@ export interface Published {
    * one has the same `id`. `sequence` is then that message's.
    */
   duplicate: boolean;
-  /** For a topic: the queues that got the message, with its sequence there. Empty if no binding matches. */
+  /** For a topic: the queues that got the message, with its sequence there. Empty if it was discarded. */
   routed: { queue: string; sequence: bigint }[];
 }
 

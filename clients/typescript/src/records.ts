@@ -103,8 +103,8 @@ function outcomeOf(job: Delivery, nack: Nack | undefined): AttemptOutcome {
   if (job.isLost) return job.cancelRequested ? "cancelled" : "lost";
   if (nack === undefined) return "succeeded";
   if (job.cancelRequested) return "cancelled";
-  // An at-most-once message has no receipt, and never returns.
-  if (job.receipt === "") return "dead";
+  // An at-most-once message never returns.
+  if (job.receipt === "" || job.takesStart) return "dead";
   if (nack.snooze || nack.unstarted) return "snoozed";
   return nack.deadLetter || job.lastAttempt ? "dead" : "retrying";
 }

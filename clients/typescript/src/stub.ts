@@ -3,6 +3,7 @@
 // Clients, publishers, subscriptions and deliveries all make these calls through a `QueueStub`. It numbers
 // publishes and transactions for deduplication, and counts the running calls for `Client.close`.
 
+import type { MessageInitShape } from "@bufbuild/protobuf";
 import type { Duration } from "@bufbuild/protobuf/wkt";
 import { randomBytes } from "node:crypto";
 
@@ -52,6 +53,12 @@ export interface Nack {
 
 /** The results of messages with an id, by receipt. The server drops one of over 16 KiB. */
 export type Results = Record<string, Uint8Array>;
+
+/** @internal The server's answer to the Extend of one receipt. */
+export interface Extension {
+  failure: ReceiptFailure | undefined;
+  isCancelled: boolean;
+}
 
 /** Acks and publishes that commit atomically. */
 export interface Transaction {
@@ -190,13 +197,21 @@ export class QueueStub {
   }
 
   /** Extends one lease, and reports its `progress` if there is one. */
-  async extendOne(queue: string, receipt: string, leaseDurationMs: number, progress: Uint8Array | undefined) {
+  extendOne(queue: string, receipt: string, leaseDurationMs: number, progress: Uint8Array | undefined) {
     const request = {
       queue,
       receipts: [receipt],
       progress: progress ? { [receipt]: progress } : {},
       ...wireLease(leaseDurationMs),
     };
+    return this.#extension(request);
+  }
+
+  startOne(queue: string, receipt: string): Promise<Extension> {
+    return this.#extension({ queue, receipts: [receipt], start: true });
+  }
+
+  async #extension(request: MessageInitShape<typeof method.extend.input>): Promise<Extension> {
     const response = await this.connection.unary(method.extend, request, this.deadline());
     return { failure: failures(response.failures).at(0), isCancelled: response.cancelled.length > 0 };
   }

@@ -115,6 +115,7 @@ class Recorder implements Settler {
   readonly stub = {
     timeoutMs: Infinity,
     extendOne: async () => ({ failure: undefined, isCancelled: false }),
+    startOne: async () => ({ failure: undefined, isCancelled: false }),
     transact: async ({ acks = [], publishes = [] }: Transaction) => {
       const published = publishes.flatMap(({ to, messages }) =>
         messages.map((message) => ({ to, message: checkMessage(message) })),

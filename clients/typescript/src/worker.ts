@@ -229,20 +229,21 @@ export class Worker implements Unfinished {
     }
   }
 
-  async #handle(queue: Queue, job: Delivery): Promise<void> {
+  async #handle(queue: Queue, job: Delivery, isPermitted = false): Promise<void> {
     const { session, run, running } = queue;
     running.add(job);
     this.#watchSlots();
     try {
-      if (job.needsAckFirst) {
-        const acked = await job.ackBeforeStart();
+      if (job.needsAckFirst && !isPermitted) {
+        const start = async () => ((await job.start()) ? job : undefined);
+        const permitted = await (job.takesStart ? start() : job.ackBeforeStart());
         while (isTurnOver()) await nextTurn();
-        if (acked !== undefined && !this.#isGraceOver) {
+        if (permitted !== undefined && !this.#isGraceOver) {
           running.delete(job);
-          return this.#handle(queue, acked);
+          return this.#handle(queue, permitted, true);
         }
-        if (acked !== undefined) {
-          const attempt = new Attempt(acked, this.#reporting);
+        if (permitted !== undefined) {
+          const attempt = new Attempt(permitted, this.#reporting);
           attempt.fail(new BbqError("CANCELLED", `it is lost unstarted: ${GRACE_OVER}`));
           attempt.end({ unstarted: true });
         }

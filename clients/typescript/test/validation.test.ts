@@ -148,6 +148,7 @@ test("empty bodies, buffers, class instances and values of another realm are pub
 test("every way to publish copies its arguments before it returns", async (context) => {
   const { proxy, client, job } = await withDelivery(context);
   await server.client.createTopic("t");
+  await server.client.updateTopic("t", { discardUnroutable: true });
   const calls: ((to: Target, message: Message) => Promise<unknown>)[] = [
     (to, message) => client.publish(to, message),
     (to, message) => client.publishAll(to, [message]),

@@ -198,6 +198,9 @@ reasons! {
     DeduplicationDisabled = "DEDUPLICATION_DISABLED", FailedPrecondition, No, None, ["queue"],
         "The message has a `deduplication_id`, but the queue has no deduplication window."
         => "Set `deduplication_window`.";
+    Unroutable = "UNROUTABLE", FailedPrecondition, No, None, ["topic"],
+        "No binding of the topic matches the message."
+            => "Correct the routing key, bind a queue, or set the topic's `discard_unroutable`.";
     SequenceTooOld = "SEQUENCE_TOO_OLD", FailedPrecondition, Unknown, None, [],
         "`request_sequence` is below the producer's `first_unconfirmed_sequence`."
             => "Use a new sequence number.";

@@ -52,7 +52,7 @@ pub(super) const RESOLUTION_US: u64 = 100;
 /// clock step.
 const STEP_THRESHOLD_MS: u64 = 60_000;
 /// How long a clock step must last before it is trusted. What a wrong time decides cannot be undone: a
-/// schedule has fired, or a `deliver_at` has become a delay.
+/// schedule has fired, or a message with a `deliver_at` has been delivered.
 pub(super) const STEP_DELAY: Duration = Duration::from_secs(10);
 /// The earliest plausible wall-clock time, 2020-01-01. A wall clock that shows an earlier date is assumed
 /// never to have been set.
@@ -155,7 +155,7 @@ impl Clock {
         let last_us = last.now.0.saturating_mul(1000);
         // If the wall clock was not yet set at the last entry, the difference spans decades. Ignore it.
         let is_new = last.now == Timestamp::default();
-        let knows_downtime = is_new || last.clock_offset.wall(last.now) >= WallTime(EARLIEST_PLAUSIBLE_MS);
+        let knows_downtime = is_new || is_clock_set(&last);
         let now_us = if knows_downtime { view.to_engine_us(wall_us).max(last_us) } else { last_us };
         if let Some(offset) = view.stepped_offset(now_us, wall_us) {
             view.set_offset(offset);
@@ -219,6 +219,11 @@ impl fmt::Debug for SharedClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SharedClock").field("offset_ms", &self.offset_ms).finish_non_exhaustive()
     }
+}
+
+/// Whether the wall clock showed a plausible date at the last entry.
+pub(crate) fn is_clock_set(record: &EngineRecord) -> bool {
+    record.clock_offset.wall(record.now).0 >= EARLIEST_PLAUSIBLE_MS
 }
 
 fn is_step(from: ClockOffset, to: ClockOffset) -> bool {

@@ -28,6 +28,7 @@ use super::jobs::budget::OutcomeBudget;
 use super::jobs::held_acks::HeldAcks;
 use super::jobs::reports;
 use super::maintenance::backup::Backups;
+use super::maintenance::dates::DateSweep;
 use super::maintenance::dead_letters::{DeadLetters, ensure_default};
 use super::maintenance::expiry::Expiry;
 use super::maintenance::purge::Purges;
@@ -56,6 +57,7 @@ pub(crate) struct Coordinator {
     pager: Pager,
     faults: PageFaults,
     expiry: Expiry,
+    dates: DateSweep,
     dead_letters: DeadLetters,
     purges: Purges,
     backups: Backups,
@@ -75,6 +77,7 @@ impl Coordinator {
             pager: Pager::default(),
             faults: PageFaults::default(),
             expiry: Expiry::default(),
+            dates: DateSweep::default(),
             dead_letters: DeadLetters::default(),
             purges: Purges::default(),
             backups: Backups::default(),
@@ -141,7 +144,7 @@ impl Coordinator {
     }
 
     /// Appends a `SetClock` command if the wall clock's offset has changed. After a restart, the broker needs
-    /// that offset to measure the downtime. Schedules rest until `settles_at`.
+    /// that offset to measure the downtime. Schedules and dates rest until `settles_at`.
     pub(crate) fn sync_clock_offset(
         &mut self,
         batch: &mut Batch,
@@ -154,6 +157,7 @@ impl Coordinator {
             let by_ms = offset.0.saturating_sub(logged_offset.0);
             tracing::info!(by_ms, "the wall clock was adjusted; leases and TTLs are not affected");
             self.state.apply(batch, Command::SetClock { offset });
+            self.dates.on_clock_step(settles_at);
         }
     }
 
@@ -168,6 +172,7 @@ impl Coordinator {
             self.pager.next_deadline(state),
             self.held_acks.next_deadline(state),
             state.waits().next_deadline(),
+            self.dates.next_deadline(state),
             cron::next_deadline(&self.cron, state),
         ];
         deadlines.into_iter().chain(lease_deadlines).flatten().min()
@@ -202,6 +207,7 @@ impl Coordinator {
         state.waits_mut().fire_timers(batch.now);
         self.pager.page_in(state, batch, self.dispatcher.body_cache())?;
         self.expiry.run(state, batch)?;
+        self.dates.run(state, batch)?;
         self.outcome_budget.run(state, batch);
         cron::fire_due(&mut self.cron, state, batch);
         for name in self.cron.take_awaiting_lookup() {
@@ -459,6 +465,9 @@ impl Coordinator {
             }
             Request::CreateTopic { topic, reply } => {
                 prepare_response(reply, topics::create(state, batch, topic))
+            }
+            Request::UpdateTopic { topic, settings, reply } => {
+                prepare_response(reply, topics::update(state, batch, &topic, settings))
             }
             Request::DeleteTopic { topic, reply } => {
                 prepare_response(reply, topics::delete(state, batch, &topic))

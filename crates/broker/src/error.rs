@@ -12,7 +12,7 @@ use bbq_raft::replica::RecoveryError;
 use bbq_store::ReadError;
 use bbq_types::{
     Attributes, BINDINGS_BYTES_MAX, ClusterVersion, LimitExceeded, Millis, PageId, QueueId, QueueName,
-    ReceiptFailure, RoutingPattern, Sequence, SettingsError, SettingsField, TopicName,
+    ReceiptFailure, RoutingKey, RoutingPattern, Sequence, SettingsError, SettingsField, TopicName,
 };
 
 use super::accounts::{Exceeded, Limit, format_mebibytes};
@@ -242,6 +242,13 @@ pub enum BrokerError {
          CreateTopic (`bbq topic create {0}`)"
     )]
     NoTopic(TopicName),
+    #[error(
+        "no binding of topic {topic} matches the routing key {key:?} and the message's attributes, so no queue would \
+         store the message; correct the key, bind a queue (`bbq topic bind {topic} QUEUE`), or let the topic discard \
+         such messages (`bbq topic update {topic} --discard-unroutable`)",
+        key = .key.as_str()
+    )]
+    Unroutable { topic: TopicName, key: RoutingKey },
     #[error(
         "topic {topic} has no binding of queue {queue} with exactly the pattern {pattern:?} and {}; \
          ListTopics (`bbq topic list`) shows its bindings",

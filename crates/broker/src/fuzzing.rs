@@ -134,7 +134,9 @@ impl Listener {
         self.request_count += 1;
         match request {
             Request::Conditional(_, request) => self.check_request(*request),
-            Request::CreateTopic { topic, .. } | Request::DeleteTopic { topic, .. } => {
+            Request::CreateTopic { topic, .. }
+            | Request::UpdateTopic { topic, .. }
+            | Request::DeleteTopic { topic, .. } => {
                 self.check_topic(&topic);
             }
             Request::Bind { topic, binding, .. } | Request::Unbind { topic, binding, .. } => {
@@ -307,7 +309,7 @@ fn check_settlement(receipts: &[Result<Receipt, ReceiptFailure>], kind: &Settlem
         assert_eq!(receipt.to_string().parse(), Ok(*receipt));
     }
     match kind {
-        Settlement::Ack | Settlement::AckAnyAttempt => {}
+        Settlement::Ack | Settlement::AckAnyAttempt | Settlement::Start => {}
         Settlement::AckWithResults(results) => {
             assert!(results.iter().all(|(_, result)| result.bytes() <= bbq_types::RESULT_BYTES_MAX));
         }

@@ -223,6 +223,8 @@ requests! {
 
     /// Creates a topic, or returns the existing one. Safe to retry.
     CreateTopic => pub fn create_topic(topic: TopicName) -> TopicView;
+    /// Replaces the settings of a topic.
+    UpdateTopic => pub fn update_topic(topic: TopicName, settings: bbq_types::TopicSettings) -> TopicView;
     /// Deletes a topic and its bindings.
     DeleteTopic => pub fn delete_topic(topic: TopicName) -> ();
     /// Binds a queue to a topic. Safe to retry; fails if the topic has too many bindings.

@@ -9,7 +9,9 @@
 use std::sync::Arc;
 
 use bbq_engine::{Outcome, Queue, SHORT_TEXT_BYTES};
-use bbq_types::{Command, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, Retry, Timestamp};
+use bbq_types::{
+    Command, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, Retry, STARTS_SINCE, Timestamp,
+};
 
 use super::batch::{Batch, CHUNK_MESSAGES};
 use super::error::BrokerError;
@@ -57,6 +59,13 @@ pub(crate) fn settle(
             )
         }
         Settlement::Extend(duration) => ("extend", Command::Extend { queue: id, lease_refs, duration }),
+        Settlement::Start => {
+            let current = state.engine().version();
+            if current < STARTS_SINCE {
+                return Err(BrokerError::VersionTooLow { feature: "start", required: STARTS_SINCE, current });
+            }
+            ("extend", Command::Start { queue: id, lease_refs })
+        }
     };
     let mut failures = Vec::new();
     // No command is logged if none of the receipts is valid for this queue.

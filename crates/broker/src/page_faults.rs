@@ -1,8 +1,8 @@
 //! Page faults: a call waits until the ids that it names have been looked up, and its paged messages paged in.
 //!
 //! So acks, deletions, moves and the like need to know nothing of pages, and publishes nothing of the index on disk.
-//! A *round* serves several waiting calls of one caller. It reads their ids, pins their messages, fetches those, and
-//! then lets the calls run.
+//! A *round* serves several waiting calls of one caller. It reads their ids, pins their messages, fetches those,
+//! expires the ones that are overdue, and then lets the calls run.
 //!
 //! Invariants:
 //! - Callers take turns, and at most [`ROUNDS_MAX`] rounds hold pins.
@@ -21,6 +21,7 @@ use crate::batch::Batch;
 use crate::error::Stopped;
 use crate::handle::Request;
 use crate::limits::{CallerName, Permit};
+use crate::maintenance::expiry::holders::{HolderExpiry, possibly_expired};
 use crate::paging::{Among, Fetch, Fetched, Pins, Selection};
 use crate::reads::Pending;
 use crate::state::State;
@@ -52,6 +53,11 @@ impl Call {
             Self::Publish(call) => queries(publish::id_keys(state, call), IdDetail::Summary),
             Self::Schedule(name) => queries(cron::id_key(state, name), IdDetail::Summary),
         }
+    }
+
+    /// Whether the call stores messages, which the holders of their ids could turn into duplicates.
+    fn is_storing(&self) -> bool {
+        matches!(self, Self::Publish(_) | Self::Schedule(_))
     }
 
     /// The number of messages that a publish has, and otherwise 0.
@@ -234,6 +240,7 @@ struct Round {
     pinned: BTreeMap<QueueId, BTreeSet<(Sequence, Among)>>,
     /// The last one is in progress.
     fetches: Vec<Fetch>,
+    expiry: HolderExpiry,
 }
 
 impl Round {
@@ -248,7 +255,14 @@ impl Round {
             needs.add(state, batch, &lookups, &call);
             calls.push_back(call);
         }
-        let mut round = Self { calls, lookups, id_read: None, pinned: BTreeMap::new(), fetches: Vec::new() };
+        let mut round = Self {
+            calls,
+            lookups,
+            id_read: None,
+            pinned: BTreeMap::new(),
+            fetches: Vec::new(),
+            expiry: HolderExpiry::default(),
+        };
         round.load(state, batch, pins, needs);
         round
     }
@@ -268,9 +282,11 @@ impl Round {
     }
 
     fn is_waiting(&self) -> bool {
-        self.id_read
-            .as_ref()
-            .map_or_else(|| self.fetches.last().is_some_and(Fetch::is_waiting), |read| !read.is_finished())
+        match (&self.id_read, self.fetches.last()) {
+            (Some(read), _) => !read.is_finished(),
+            (None, Some(fetch)) => fetch.is_waiting(),
+            (None, None) => self.expiry.is_waiting(),
+        }
     }
 
     /// Returns the first call, or `None` if a read must finish first.
@@ -304,9 +320,11 @@ impl Round {
             // Since the round began, an id may have passed to another message, or a topic have gained a queue.
             let mut needs = Needs::of(state, batch, &self.lookups, call);
             let found = std::mem::take(&mut needs.found);
+            let is_storing = call.is_storing();
             self.load(state, batch, pins, needs);
             if self.id_read.is_none() && self.fetches.is_empty() {
-                return Ok(self.calls.pop_front().map(|call| (call, found)));
+                let found = if is_storing { self.expiry.step(state, batch, found) } else { Some(found) };
+                return Ok(found.and_then(|found| Some((self.calls.pop_front()?, found))));
             }
         }
     }
@@ -361,7 +379,10 @@ impl PageFaults {
         let published_count = call.published_count();
         if published_count == 0 || index.is_none_or(|index| self.0[index].published_count == 0) {
             let needs = Needs::of(state, batch, &state.store().id_lookups(), &call);
-            if needs.cold_ids.is_empty() && needs.names.fetches(state).next().is_none() {
+            if needs.cold_ids.is_empty()
+                && needs.names.fetches(state).next().is_none()
+                && (!call.is_storing() || possibly_expired(state, batch.now, &needs.found).is_empty())
+            {
                 return Some((call, needs.found));
             }
         }

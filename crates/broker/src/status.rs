@@ -101,6 +101,7 @@ impl From<BrokerError> for ApiError {
             }
             BrokerError::TooManyTokens { .. } => with_reason(Reason::TooManyTokens),
             BrokerError::NoTopic(topic) => with_reason(Reason::TopicNotFound).with("topic", topic),
+            BrokerError::Unroutable { topic, .. } => with_reason(Reason::Unroutable).with("topic", topic),
             BrokerError::NoBinding { topic, queue, .. } => {
                 with_reason(Reason::BindingNotFound).with("topic", topic).with("queue", queue)
             }

@@ -33,6 +33,8 @@ pub enum Settlement {
     /// Like `Ack`, but an unordered queue also accepts the receipt of an earlier attempt, as SQS does. That attempt
     /// must have been made in the same epoch as the latest.
     AckAnyAttempt,
+    /// Processing is about to start. An at-most-once message is never delivered again, but keeps its lease.
+    Start,
     /// Processing failed.
     Nack {
         /// Whether and when to redeliver the messages.
@@ -346,6 +348,7 @@ pub enum RunMode {
 pub struct TopicView {
     pub name: TopicName,
     pub created_at: Timestamp,
+    pub settings: bbq_types::TopicSettings,
     /// Oldest first, each with the origin of its queue.
     pub bindings: Vec<(NamedBinding, QueueOrigin)>,
 }

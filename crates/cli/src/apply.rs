@@ -72,7 +72,8 @@ enum Operation {
     Nothing,
     CreateQueue(proto::QueueSettings),
     UpdateQueue(proto::QueueSettings),
-    CreateTopic,
+    CreateTopic { discard_unroutable: bool },
+    UpdateTopic { discard_unroutable: bool },
     Bind(proto::Binding),
     Unbind(proto::Binding),
     CreateSchedule(proto::ScheduleSpec),
@@ -349,14 +350,34 @@ fn satisfies(current: &Value, desired: &Value) -> bool {
     }
 }
 
+/// The step for the topic itself, whose `discard_unroutable` is `declared` in the file and `current` on the server.
+fn topic_step(
+    name: &str,
+    declared: Option<bool>,
+    current: Option<bool>,
+    undeclared: Undeclared,
+) -> ApplyStep {
+    let (before, discard_unroutable) = (current.unwrap_or(false), declared.unwrap_or(false));
+    let change = ("discard_unroutable".to_owned(), current.into(), discard_unroutable.into());
+    let changes = Vec::from_iter((before != discard_unroutable).then_some(change));
+    let step = |operation| ApplyStep::new("topic", name.to_owned(), operation);
+    if current.is_none() {
+        ApplyStep { changes, ..step(Operation::CreateTopic { discard_unroutable }) }
+    } else if changes.is_empty() || (declared.is_none() && undeclared == Undeclared::List) {
+        ApplyStep { undeclared: changes, ..step(Operation::Nothing) }
+    } else {
+        ApplyStep { changes, ..step(Operation::UpdateTopic { discard_unroutable }) }
+    }
+}
+
 fn topic_steps(
     declared: DeclaredTopic,
     existing: Option<&proto::Topic>,
     undeclared: Undeclared,
 ) -> Vec<ApplyStep> {
-    let DeclaredTopic { name, bindings } = declared;
-    let operation = if existing.is_some() { Operation::Nothing } else { Operation::CreateTopic };
-    let mut steps = vec![ApplyStep::new("topic", name.clone(), operation)];
+    let DeclaredTopic { name, discard_unroutable, bindings } = declared;
+    let current = existing.map(|topic| topic.discard_unroutable);
+    let mut steps = vec![topic_step(&name, discard_unroutable, current, undeclared)];
     let existing = existing.map_or(&[][..], |topic| &topic.bindings);
     let step = |binding: &proto::Binding, operation| {
         ApplyStep::new("binding", format!("{name} to {}", binding.queue), operation)
@@ -414,7 +435,8 @@ impl ApplyStep {
                 client.check_update_schedule(&self.name, spec.clone(), mask.clone()).await.map(drop)
             }
             Operation::Nothing
-            | Operation::CreateTopic
+            | Operation::CreateTopic { .. }
+            | Operation::UpdateTopic { .. }
             | Operation::Bind(_)
             | Operation::Unbind(_)
             | Operation::DeleteSchedule => Ok(()),
@@ -446,7 +468,16 @@ impl ApplyStep {
             Operation::UpdateQueue(settings) => {
                 client.update_queue(&self.name, settings.clone(), self.update_mask()).await.map(drop)
             }
-            Operation::CreateTopic => client.create_topic(&self.name).await.map(drop),
+            &Operation::CreateTopic { discard_unroutable } => {
+                client.create_topic(&self.name).await?;
+                if discard_unroutable {
+                    client.update_topic(&self.name, true).await?;
+                }
+                Ok(())
+            }
+            &Operation::UpdateTopic { discard_unroutable } => {
+                client.update_topic(&self.name, discard_unroutable).await.map(drop)
+            }
             Operation::Bind(binding) => client.create_binding(self.topic(), binding.clone()).await,
             Operation::Unbind(binding) => client.delete_binding(self.topic(), binding.clone()).await,
             Operation::CreateSchedule(spec) => {
@@ -468,10 +499,12 @@ impl ApplyStep {
         match self.operation {
             Operation::Nothing => "none",
             Operation::CreateQueue(_)
-            | Operation::CreateTopic
+            | Operation::CreateTopic { .. }
             | Operation::Bind(_)
             | Operation::CreateSchedule(_) => "create",
-            Operation::UpdateQueue(_) | Operation::UpdateSchedule { .. } => "update",
+            Operation::UpdateQueue(_) | Operation::UpdateTopic { .. } | Operation::UpdateSchedule { .. } => {
+                "update"
+            }
             Operation::Unbind(_) | Operation::DeleteSchedule => "delete",
         }
     }
@@ -648,7 +681,7 @@ mod tests {
             pattern: String::new(),
             attributes: [("kind".to_owned(), "order".to_owned())].into(),
         };
-        let topic = DeclaredTopic { name: "t".into(), bindings: vec![binding] };
+        let topic = DeclaredTopic { name: "t".into(), discard_unroutable: None, bindings: vec![binding] };
         let steps = topic_steps(topic, None, Undeclared::List);
         assert_eq!(steps[1].text(), "+ binding t to q\n    attributes: kind=order");
     }

@@ -50,6 +50,7 @@ pub(super) struct DeclaredQueue {
 #[derive(Debug)]
 pub(super) struct DeclaredTopic {
     pub(super) name: String,
+    pub(super) discard_unroutable: Option<bool>,
     pub(super) bindings: Vec<proto::Binding>,
 }
 
@@ -67,6 +68,7 @@ struct DeclarationFile {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct TopicSection {
+    discard_unroutable: Option<bool>,
     bindings: Vec<DeclaredBinding>,
 }
 
@@ -104,6 +106,7 @@ impl Declaration {
         }
         let topics = topics.into_iter().map(|(name, topic)| DeclaredTopic {
             name,
+            discard_unroutable: topic.discard_unroutable,
             bindings: topic.bindings.into_iter().map(proto::Binding::from).collect(),
         });
         let declaration =

@@ -324,8 +324,7 @@ impl CommandRunner {
 impl ResultRecorder {
     /// Settles a message by its command's exit status, and reports the outcome.
     fn settle(&mut self, delivery: Delivery, exit: Result<Exit>) -> Result<()> {
-        // A message from an at-most-once queue has no receipt and cannot be redelivered.
-        let is_redeliverable = !delivery.receipt().is_empty();
+        let is_redeliverable = !delivery.is_at_most_once();
         let sequence = delivery.sequence();
         let kind = delivery.message().kind.clone();
         let id = delivery.message().id.clone();
@@ -348,7 +347,7 @@ impl ResultRecorder {
         let has_lost_reader = !status.success() && bbq_os::sink::has_lost_reader(io::stdout());
         let (outcome, nack) = match (status.code(), self.snooze) {
             (Some(0), _) if !is_interrupted => ("acked", None),
-            _ if !is_redeliverable => ("lost", None),
+            _ if !is_redeliverable => ("lost", Some(Nack { reason: exit.reason(), ..Nack::new() })),
             _ if delivery.cancel_requested().is_cancelled() => {
                 ("cancelled", Some(Nack { reason: exit.reason(), ..Nack::new() }))
             }

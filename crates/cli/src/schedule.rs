@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use bbq_client::proto::{MissedPolicy, Schedule, ScheduleSpec};
 use bbq_client::{Client, Message, Published};
 use clap::{Args, Subcommand, ValueEnum};
@@ -17,6 +17,7 @@ use crate::argument::{attribute, check_one_value_per_key, duration, integer, to_
 use crate::connection::with_client;
 use crate::field;
 use crate::global_args::GlobalArgs;
+use crate::input::{STANDARD_INPUT, read_standard_input};
 use crate::output::Column::{self, Number, Text};
 use crate::output::{Output, escape, print_stderr};
 use crate::record::{
@@ -128,7 +129,7 @@ pub(super) struct SpecArgs {
     /// The message's kind, such as send-report; '' for none
     #[arg(long)]
     kind: Option<String>,
-    /// The message's body [default: empty]
+    /// The message's body; - for standard input [default: empty]
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     body: Option<String>,
     /// An attribute of the message; may be repeated. An update replaces all attributes
@@ -288,11 +289,17 @@ pub(super) fn changed_fields(current: &ScheduleSpec, desired: &ScheduleSpec) -> 
 }
 
 impl ScheduleCommand {
-    pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
+    pub(super) async fn run(mut self, global: &GlobalArgs) -> Result<()> {
         if let Self::Create(CreateScheduleArgs { spec, .. }) | Self::Update(UpdateScheduleArgs { spec, .. }) =
-            &self
+            &mut self
         {
             check_one_value_per_key("--attr", spec.attributes.as_deref().unwrap_or_default())?;
+            if spec.body.as_deref() == Some(STANDARD_INPUT) {
+                let body = String::from_utf8(read_standard_input().await?.into());
+                spec.body = Some(
+                    body.context("a schedule's body must be UTF-8; encode it, for example with base64")?,
+                );
+            }
         }
         let mut output = Output::new(global);
         with_client(global, async |client| {

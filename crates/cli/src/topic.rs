@@ -1,4 +1,4 @@
-//! `bbq topic create|list|delete|bind|unbind`.
+//! `bbq topic create|update|list|delete|bind|unbind`.
 //!
 //! A topic stores nothing. It copies each published message to the queues whose bindings match.
 
@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::argument::{attribute, check_one_value_per_key};
 use crate::connection::with_client;
+use crate::deletion::{Consent, Intent, deletes};
 use crate::global_args::GlobalArgs;
 use crate::output::{Column, Output};
 use crate::record::{empty_list_hint, format_timestamp, json_object};
@@ -19,6 +20,18 @@ pub enum TopicCommand {
     Create {
         /// The topic's name: 1 to 128 letters, digits, '.', '_' and '-', optionally NAMESPACE/NAME
         name: String,
+        /// Confirm and discard a message that matches no binding [default: refuse its publish]
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        discard_unroutable: Option<bool>,
+    },
+    /// Change the settings of a topic
+    Update {
+        /// The topic
+        name: String,
+        /// Confirm and discard a message that matches no binding; false refuses its publish
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        #[arg(required = true, action = clap::ArgAction::Set)]
+        discard_unroutable: bool,
     },
     /// List topics and their bindings
     List {
@@ -30,6 +43,8 @@ pub enum TopicCommand {
     Delete {
         /// The topic
         name: String,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Bind a queue to a topic
     Bind(BindingArgs),
@@ -56,20 +71,39 @@ impl TopicCommand {
     pub(super) async fn run(self, global: &GlobalArgs) -> Result<()> {
         let mut output = Output::new(global);
         with_client(global, async |client| match self {
-            Self::Create { name } => {
-                let outcome =
-                    if find(&client, &name).await.is_some() { "already exists" } else { "is ready" };
-                let topic = client.create_topic(&name).await?;
+            Self::Create { name, discard_unroutable } => {
+                let outcome = match find(&client, &name).await.map(|topic| topic.discard_unroutable) {
+                    None => "is ready",
+                    Some(current) if discard_unroutable == Some(!current) => {
+                        "already exists, and was updated"
+                    }
+                    Some(_) => "already exists",
+                };
+                let mut topic = client.create_topic(&name).await?;
+                if let Some(discard_unroutable) = discard_unroutable {
+                    topic = client.update_topic(&name, discard_unroutable).await?;
+                }
                 output.print_result(format_args!("topic {name} {outcome}"), &topic_json(&topic))
+            }
+            Self::Update { name, discard_unroutable } => {
+                let topic = client.update_topic(&name, discard_unroutable).await?;
+                let verb = if topic.discard_unroutable { "discards" } else { "refuses" };
+                let text = format_args!("topic {name} {verb} the messages that match no binding");
+                output.print_result(text, &topic_json(&topic))
             }
             Self::List { prefix } => {
                 let mut topics = client.all_topics().await?;
                 topics.retain(|topic| topic.name.starts_with(&prefix));
                 let rows: Vec<_> = topics.iter().flat_map(topic_rows).collect();
-                let columns = ["TOPIC", "QUEUE", "PATTERN", "ATTRIBUTES"].map(Column::Text);
+                let columns = ["TOPIC", "QUEUE", "PATTERN", "ATTRIBUTES", "UNROUTABLE"].map(Column::Text);
                 output.print_table(columns, &rows, &empty_list_hint(&prefix, "topic"))
             }
-            Self::Delete { name } => {
+            Self::Delete { name, consent } => {
+                let effects = async || {
+                    let count = find(&client, &name).await.map_or(0, |topic| topic.bindings.len());
+                    Ok(Vec::from_iter(deletes(count as u64, "binding")))
+                };
+                consent.confirm(Intent::Named, effects).await?;
                 client.delete_topic(&name).await?;
                 output.print_result(format_args!("topic {name} was deleted"), &json!({"deleted": name}))
             }
@@ -136,22 +170,28 @@ fn topic_json(topic: &proto::Topic) -> Value {
     json_object([
         ("name", topic.name.as_str().into()),
         ("created_at", format_timestamp(topic.created_at).into()),
+        ("discard_unroutable", topic.discard_unroutable.into()),
         ("bindings", json!(bindings)),
     ])
     .into()
 }
 
 /// Returns one row per binding, or a single row for a topic without bindings.
-fn topic_rows(topic: &proto::Topic) -> Vec<([String; 4], Value)> {
+fn topic_rows(topic: &proto::Topic) -> Vec<([String; 5], Value)> {
     let name = &topic.name;
+    let with_setting = |[queue, pattern, attributes]: [String; 3], mut json: Value| {
+        json["discard_unroutable"] = topic.discard_unroutable.into();
+        let unroutable = if topic.discard_unroutable { "discarded" } else { "refused" };
+        ([name.clone(), queue, pattern, attributes, unroutable.to_owned()], json)
+    };
     if topic.bindings.is_empty() {
-        return vec![([name.clone(), String::new(), String::new(), String::new()], json!({"topic": name}))];
+        return vec![with_setting(Default::default(), json!({"topic": name}))];
     }
     let row = |binding: &proto::Binding| {
         let proto::Binding { queue, pattern, attributes } = binding;
         let mut pairs: Vec<_> = attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();
         pairs.sort();
-        ([name.clone(), queue.clone(), pattern.clone(), pairs.join(" ")], binding_json(name, binding))
+        with_setting([queue.clone(), pattern.clone(), pairs.join(" ")], binding_json(name, binding))
     };
     topic.bindings.iter().map(row).collect()
 }
@@ -167,14 +207,17 @@ mod tests {
             pattern: "a.#".into(),
             attributes: [("k".to_owned(), "v".to_owned()), ("b".to_owned(), "w".to_owned())].into(),
         };
-        let topic = proto::Topic { name: "t".into(), bindings: vec![binding], created_at: None };
+        let topic = proto::Topic { name: "t".into(), bindings: vec![binding], ..Default::default() };
         let [(cells, json)] = topic_rows(&topic).try_into().unwrap();
-        assert_eq!(cells, ["t", "q", "a.#", "b=w k=v"]);
+        assert_eq!(cells, ["t", "q", "a.#", "b=w k=v", "refused"]);
         assert_eq!(
             json,
-            json!({"topic": "t", "queue": "q", "pattern": "a.#", "attributes": {"k": "v", "b": "w"}})
+            json!({
+                "topic": "t", "queue": "q", "pattern": "a.#", "attributes": {"k": "v", "b": "w"},
+                "discard_unroutable": false,
+            })
         );
         let [(cells, json)] = topic_rows(&proto::Topic { bindings: Vec::new(), ..topic }).try_into().unwrap();
-        assert_eq!((cells[0].as_str(), json), ("t", json!({"topic": "t"})));
+        assert_eq!((cells[0].as_str(), json), ("t", json!({"topic": "t", "discard_unroutable": false})));
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bbq_types::{
     Binding, BindingKey, Change, Fanout, PackedAttributes, QueueId, QueueName, QueueOrigin, QueueRecord,
-    QueueSettings, RoutingKey, RowKey, Timestamp, TopicCommand, TopicName,
+    QueueSettings, RoutingKey, RowKey, Timestamp, TopicCommand, TopicName, TopicRecord,
 };
 
 use crate::engine::Engine;
@@ -280,11 +280,11 @@ impl Engine {
     #[must_use]
     pub fn with_topics(
         mut self,
-        topics: impl IntoIterator<Item = (TopicName, Timestamp)>,
+        topics: impl IntoIterator<Item = (TopicName, TopicRecord)>,
         bindings: impl IntoIterator<Item = (BindingKey, Binding)>,
     ) -> Self {
-        for (name, at) in topics {
-            self.topics.insert_topic(name, at);
+        for (name, record) in topics {
+            self.topics.insert_topic(name, record);
         }
         for (key, binding) in bindings {
             self.topics.insert(key, binding);
@@ -329,6 +329,7 @@ impl Engine {
                 }
             }
             TopicCommand::Unbind(name, binding) => self.topics.unbind(name, &binding),
+            TopicCommand::Update(name, settings) => self.topics.update(name, settings),
         };
         Outcome::Topic(outcome)
     }

@@ -8,7 +8,7 @@
 //! a fixed width and stored encodings, and never `Hash` or a memory estimate. The broker's `stored_journals` test
 //! pins it. To cover more, branch on the cluster version.
 
-use bbq_types::{QueueId, RowKind};
+use bbq_types::{QueueId, RowKind, TopicSettings};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::engine::Engine;
@@ -50,6 +50,10 @@ impl Engine {
         for (name, topic) in self.topics_from("") {
             facts.add_bytes(name.as_str().as_bytes());
             facts.add_number(topic.bindings().len() as u64);
+            if self.version() >= TopicSettings::SINCE {
+                facts
+                    .add_bytes(&postcard::to_vec(&topic.record().settings).expect("settings can be encoded"));
+            }
         }
         for kind in [RowKind::Token, RowKind::Schedule] {
             for (name, value) in self.rows(kind).iter() {

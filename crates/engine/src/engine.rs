@@ -9,8 +9,8 @@ use std::hash::{Hash, Hasher};
 use std::ops::Bound;
 
 use bbq_types::{
-    Change, ClusterVersion, Command, DeliveryState, DeliveryStatus, DirtyRecords, EngineRecord, Epoch,
-    Labels, LeaseOwner, LeaseOwnerId, Millis, OutcomeKind, Producer, ProducerName, QueueId, QueueName,
+    Change, ClusterVersion, Command, DATES_SINCE, DeliveryState, DeliveryStatus, DirtyRecords, EngineRecord,
+    Epoch, Labels, LeaseOwner, LeaseOwnerId, Millis, OutcomeKind, Producer, ProducerName, QueueId, QueueName,
     QueueRecord, RETAINED_BYTES_MAX, RowChange, RowKey, RowKind, RowTable, Sequence, SmallList, Timestamp,
 };
 use bytes::Bytes;
@@ -271,7 +271,13 @@ impl Engine {
             }
             Command::SetClock { offset } => {
                 self.record.clock_offset = offset;
+                self.record.has_stale_dates = self.version() >= DATES_SINCE;
                 Outcome::ClockSet
+            }
+            Command::Reschedule { queue, due_times } => self.reschedule(queue, due_times, effects),
+            Command::ConfirmDates => {
+                self.record.has_stale_dates = false;
+                Outcome::Rescheduled
             }
             Command::RaiseVersion(version) => {
                 self.record.version = Some(self.version().max(version));
@@ -288,6 +294,7 @@ impl Engine {
             Command::Extend { queue, lease_refs, duration } => {
                 self.extend(queue, &lease_refs, duration, effects)
             }
+            Command::Start { queue, lease_refs } => self.start(queue, &lease_refs, effects),
             Command::Release { queue, lease_owner, end, limit } => {
                 self.release(queue, lease_owner, end, limit, effects)
             }

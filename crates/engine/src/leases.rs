@@ -96,13 +96,8 @@ impl Engine {
         let is_start = queue.at_most_once();
         let if_gone = if is_start { Err(ReceiptFailure::Gone) } else { Ok(()) };
         self.for_each_lease(id, lease_refs, 0..lease_refs.len(), if_gone, |engine, sequence| {
-            // The consumer of a final lease has not waited for a permission, and reports finished work.
-            let must_not_start = |state: &DeliveryState| {
-                state.is_cancelled() && !state.lease().is_some_and(|lease| lease.is_final)
-            };
-            if is_start && engine.delivery_state(id, sequence).is_some_and(must_not_start) {
-                engine.settle(id, sequence, OutcomeKind::Cancelled, effects);
-                return Err(ReceiptFailure::Gone);
+            if is_start {
+                engine.check_may_start(id, sequence, effects)?;
             }
             if has_breaker {
                 engine.record_ack(id, sequence, effects);
@@ -110,6 +105,40 @@ impl Engine {
             engine.settle(id, sequence, OutcomeKind::Acked, effects);
             Ok(())
         })
+    }
+
+    pub(super) fn start(&mut self, id: QueueId, lease_refs: &[LeaseRef], effects: &mut Effects) -> Outcome {
+        let now = self.record.now;
+        let is_at_most_once = self.queues.get(&id).is_some_and(Queue::at_most_once);
+        let if_gone = Err(ReceiptFailure::Gone);
+        self.for_each_lease(id, lease_refs, 0..lease_refs.len(), if_gone, |engine, sequence| {
+            if is_at_most_once {
+                engine.check_may_start(id, sequence, effects)?;
+            }
+            engine.renew(id, sequence, effects, |settings, lease| {
+                lease.deadline =
+                    lease.deadline.max(settings.lease_deadline(lease.granted_at, now, lease.duration));
+                lease.is_final |= is_at_most_once;
+            })
+        })
+    }
+
+    /// Removes an at-most-once message that was cancelled before its consumer had the permission to start.
+    fn check_may_start(
+        &mut self,
+        id: QueueId,
+        sequence: Sequence,
+        effects: &mut Effects,
+    ) -> Result<(), ReceiptFailure> {
+        // The consumer of a final lease has that permission already.
+        let must_not_start = |state: &DeliveryState| {
+            state.is_cancelled() && !state.lease().is_some_and(|lease| lease.is_final)
+        };
+        if self.delivery_state(id, sequence).is_some_and(must_not_start) {
+            self.settle(id, sequence, OutcomeKind::Cancelled, effects);
+            return Err(ReceiptFailure::Gone);
+        }
+        Ok(())
     }
 
     /// Tells the queue's circuit breaker, if it has one, that a message is about to be acked.
@@ -156,18 +185,31 @@ impl Engine {
         let indexes = 0..lease_refs.len();
         let if_gone = Err(ReceiptFailure::Gone);
         self.for_each_lease(id, lease_refs, indexes, if_gone, |engine, sequence| {
-            engine.check_processing_time(id, sequence)?;
-            engine.hold_lease(id, sequence, effects)?;
-            engine.update_lease(id, sequence, effects, |settings, lease| {
+            engine.renew(id, sequence, effects, |settings, lease| {
                 let default = if lease.is_of_plain_stream() { lease.duration } else { LEASE_DEFAULT };
                 let duration = duration.or(settings.lease_duration).unwrap_or(default);
                 lease.deadline = settings.lease_deadline(lease.granted_at, now, duration);
-                if matches!(lease.on_expiry, OnExpiry::Stall | OnExpiry::Unstarted) {
-                    lease.on_expiry = OnExpiry::Count;
-                }
-            });
-            Ok(())
+            })
         })
+    }
+
+    /// Changes the current or lapsed lease of a message on behalf of its consumer, who is thus known to be alive.
+    fn renew(
+        &mut self,
+        id: QueueId,
+        sequence: Sequence,
+        effects: &mut Effects,
+        update: impl FnOnce(&QueueSettings, &mut Lease),
+    ) -> Result<(), ReceiptFailure> {
+        self.check_processing_time(id, sequence)?;
+        self.hold_lease(id, sequence, effects)?;
+        self.update_lease(id, sequence, effects, |settings, lease| {
+            update(settings, lease);
+            if matches!(lease.on_expiry, OnExpiry::Stall | OnExpiry::Unstarted) {
+                lease.on_expiry = OnExpiry::Count;
+            }
+        });
+        Ok(())
     }
 
     /// Fails if the message's current or lapsed lease began more than `processing_timeout` ago, or the deadline of

@@ -59,6 +59,7 @@ pub enum Outcome {
         messages: u64,
     },
     ClockSet,
+    Rescheduled,
     VersionRaised,
     Cancelled(Cancelled),
     OutcomesChanged,

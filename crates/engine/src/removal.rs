@@ -105,6 +105,23 @@ impl Engine {
         Outcome::Requeued { messages }
     }
 
+    pub(super) fn reschedule(
+        &mut self,
+        id: QueueId,
+        due_times: Vec<(Sequence, Timestamp)>,
+        effects: &mut Effects,
+    ) -> Outcome {
+        for (sequence, until) in due_times {
+            let state = self.delivery_state(id, sequence).filter(|state| state.is_awaiting_first_attempt());
+            if let Some(state) = state.cloned() {
+                self.remove_from_indexes(id, sequence, &state);
+                let status = DeliveryStatus::Delayed { until };
+                self.set_delivery_state(id, sequence, DeliveryState { status, ..state }, effects);
+            }
+        }
+        Outcome::Rescheduled
+    }
+
     /// Runs `end`, which makes messages ready that the queue's `delay` has held back, and reports that.
     pub(super) fn end_queue_delay(
         &mut self,

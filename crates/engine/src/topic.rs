@@ -12,7 +12,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bbq_types::{
     BINDINGS_MAX, Binding, BindingKey, DirtyRecords, Fanout, PackedAttributes, QueueId, RoutingKey,
-    Timestamp, TopicName,
+    Timestamp, TopicName, TopicRecord, TopicSettings,
 };
 
 use crate::boxed_map::BoxedMap;
@@ -48,7 +48,7 @@ pub struct RouteBudget {
 /// A topic with its bindings.
 #[derive(Debug)]
 pub struct Topic {
-    created_at: Timestamp,
+    record: TopicRecord,
     bindings: BTreeMap<u64, Binding>,
     /// The hash and id of each binding, for finding duplicates.
     hashes: BTreeSet<(u64, u64)>,
@@ -71,11 +71,11 @@ pub(super) struct Topics {
 }
 
 impl Topic {
-    fn new(name: &TopicName, created_at: Timestamp) -> Self {
+    fn new(name: &TopicName, record: TopicRecord) -> Self {
         let bindings = BTreeMap::new();
         let hashes = BTreeSet::new();
         Self {
-            created_at,
+            record,
             bindings,
             hashes,
             bytes: 0,
@@ -91,8 +91,8 @@ impl Topic {
     }
 
     #[must_use]
-    pub fn created_at(&self) -> Timestamp {
-        self.created_at
+    pub fn record(&self) -> TopicRecord {
+        self.record
     }
 
     /// Its bindings, oldest first.
@@ -200,7 +200,7 @@ fn hash_of(binding: &Binding) -> u64 {
 
 impl Hash for Topic {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.created_at.hash(state);
+        self.record.hash(state);
         self.bindings.hash(state);
     }
 }
@@ -245,12 +245,19 @@ impl Topics {
             return TopicOutcome::Unchanged;
         }
         self.dirty_topics.insert(name.clone());
-        self.insert_topic(name, now);
+        self.insert_topic(name, TopicRecord { created_at: now, settings: TopicSettings::default() });
         TopicOutcome::Done
     }
 
-    pub(super) fn insert_topic(&mut self, name: TopicName, created_at: Timestamp) {
-        let topic = Topic::new(&name, created_at);
+    pub(super) fn update(&mut self, name: TopicName, settings: TopicSettings) -> TopicOutcome {
+        let Some(topic) = self.by_name.get_mut(&name) else { return TopicOutcome::NoTopic };
+        topic.record.settings = settings;
+        self.dirty_topics.insert(name);
+        TopicOutcome::Done
+    }
+
+    pub(super) fn insert_topic(&mut self, name: TopicName, record: TopicRecord) {
+        let topic = Topic::new(&name, record);
         self.memory_bytes += topic.memory_bytes();
         self.by_name.insert(name, topic);
     }
@@ -293,8 +300,8 @@ impl Topics {
     /// Moves the topics and bindings that changed since the last call into `records`.
     pub(super) fn take_dirty(&mut self, records: &mut DirtyRecords) {
         for name in std::mem::take(&mut self.dirty_topics) {
-            let created_at = self.by_name.get(&name).map(Topic::created_at);
-            records.topics.insert(name, created_at);
+            let record = self.by_name.get(&name).map(Topic::record);
+            records.topics.insert(name, record);
         }
         for (name, binding_id) in std::mem::take(&mut self.dirty_bindings) {
             let binding = self.by_name.get(&name).and_then(|topic| topic.bindings.get(&binding_id)).cloned();

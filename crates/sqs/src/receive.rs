@@ -319,7 +319,7 @@ impl Call {
         } else {
             self.unary(
                 rpc::EXTEND,
-                proto::ExtendRequest { queue, receipts, lease_duration: time, progress: Default::default() },
+                proto::ExtendRequest { queue, receipts, lease_duration: time, ..Default::default() },
             )
             .await?
             .failures

@@ -21,7 +21,7 @@ use crate::publication::{Producer, ProducerName};
 use crate::queue::QueueRecord;
 use crate::sub_queue::SubQueue;
 use crate::time::{ClockOffset, Timestamp};
-use crate::topic::{Binding, BindingKey, TopicName};
+use crate::topic::{Binding, BindingKey, TopicName, TopicRecord};
 use crate::version::ClusterVersion;
 
 /// A change to the messages of a queue. The store holds it in the memtable until the next checkpoint.
@@ -91,6 +91,8 @@ pub struct EngineRecord {
     pub outcome_bytes_max: Option<u64>,
     /// `None` only in a new installation, until its first leader has logged a version.
     pub version: Option<ClusterVersion>,
+    /// Whether the wall clock has stepped, and messages with a `deliver_at` may still be due by the old offset.
+    pub has_stale_dates: bool,
 }
 
 /// The records that changed since the last checkpoint began. `None` marks a removal.
@@ -98,8 +100,7 @@ pub struct EngineRecord {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DirtyRecords {
     pub queues: BTreeMap<QueueId, QueueRecord>,
-    /// The creation time of each topic.
-    pub topics: BTreeMap<TopicName, Option<Timestamp>>,
+    pub topics: BTreeMap<TopicName, Option<TopicRecord>>,
     pub bindings: BTreeMap<BindingKey, Option<Binding>>,
     pub producers: BTreeMap<ProducerName, Option<Producer>>,
     /// The values of opaque rows.

@@ -28,7 +28,7 @@ use crate::sequence_set::SequenceSet;
 use crate::state_list::StateList;
 use crate::sub_queue::{Priority, SubQueue};
 use crate::time::Timestamp;
-use crate::topic::{Binding, RoutingPattern, TopicName};
+use crate::topic::{Binding, RoutingPattern, TopicName, TopicSettings};
 
 // A released number never changes, and is never reused. `QueueSettings` has the numbers of its table.
 numbered_fields! {
@@ -42,6 +42,7 @@ numbered_fields! {
         7 retained_bytes_max,
         8 outcome_bytes_max,
         9 version,
+        10 has_stale_dates,
     }
 }
 
@@ -111,6 +112,8 @@ numbered_fields! {
         9 dead_letter,
     }
 }
+
+numbered_fields! { TopicSettings { 1 discard_unroutable } }
 
 numbered_fields! { Binding { 1 queue, 2 pattern, 3 attributes } }
 

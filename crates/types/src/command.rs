@@ -23,9 +23,15 @@ use crate::publication::Publication;
 use crate::retry::Retry;
 use crate::settings::QueueSettings;
 use crate::sub_queue::Priority;
-use crate::time::{ClockOffset, Millis};
-use crate::topic::{Binding, TopicName};
+use crate::time::{ClockOffset, Millis, Timestamp};
+use crate::topic::{Binding, TopicName, TopicSettings};
 use crate::version::ClusterVersion;
+
+/// The first version in which a `deliver_at` follows a step of the wall clock.
+pub const DATES_SINCE: ClusterVersion = ClusterVersion(22);
+
+/// The first version with [`Command::Start`].
+pub const STARTS_SINCE: ClusterVersion = ClusterVersion(22);
 
 /// The owner and duration of the leases that a command grants to one consumer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,6 +132,8 @@ pub enum TopicCommand {
     Delete(TopicName),
     Bind(TopicName, Binding),
     Unbind(TopicName, Binding),
+    /// Replaces all settings of the topic.
+    Update(TopicName, TopicSettings),
 }
 
 /// An input of the state machine.
@@ -281,7 +289,7 @@ pub enum Command {
     LimitRetainedResults {
         bytes: u64,
     },
-    /// Records that the wall clock was adjusted.
+    /// Records that the wall clock was adjusted. From [`DATES_SINCE`] on, that makes the dates stale.
     SetClock {
         offset: ClockOffset,
     },
@@ -353,6 +361,19 @@ pub enum Command {
     },
     /// Raises the cluster version, unless it is already as high.
     RaiseVersion(ClusterVersion),
+    /// Gives delayed messages new due times. Skips the messages that have ever been leased.
+    Reschedule {
+        queue: QueueId,
+        due_times: Vec<(Sequence, Timestamp)>,
+    },
+    /// Records that every message with a `deliver_at` is due by the current clock offset.
+    ConfirmDates,
+    /// Renews leases by their original length. In an at-most-once queue it also makes them final, which permits
+    /// their consumer to start.
+    Start {
+        queue: QueueId,
+        lease_refs: Vec<LeaseRef>,
+    },
 }
 
 impl Command {
@@ -364,6 +385,9 @@ impl Command {
             Self::CreateQueue { settings, .. } | Self::UpdateQueue { settings, .. } => {
                 settings.required_version()
             }
+            Self::Topic(TopicCommand::Update(..)) => TopicSettings::SINCE,
+            Self::Reschedule { .. } | Self::ConfirmDates => DATES_SINCE,
+            Self::Start { .. } => STARTS_SINCE,
             Self::StartEpoch { .. }
             | Self::ReleaseOldStreams { .. }
             | Self::Resume { .. }
@@ -385,7 +409,12 @@ impl Command {
             | Self::Extend { .. }
             | Self::Release { .. }
             | Self::Detach { .. }
-            | Self::Topic(_)
+            | Self::Topic(
+                TopicCommand::Create(_)
+                | TopicCommand::Delete(_)
+                | TopicCommand::Bind(..)
+                | TopicCommand::Unbind(..),
+            )
             | Self::ChangeRows(_)
             | Self::LimitRetainedResults { .. }
             | Self::SetClock { .. }

@@ -100,7 +100,7 @@ pub struct Lease {
     /// The key whose `max_in_flight_per_key` the lease counts towards. Only set in an unordered queue.
     pub fairness_key: Option<FairnessKey>,
     /// Whether the message is removed however the lease ends. Set in an at-most-once queue, unless the consumer
-    /// acks each message before it starts. Such a lease only holds the consumer's slot and the ordering group.
+    /// has yet to ask whether it may start. Such a lease only holds the consumer's slot and the ordering group.
     pub is_final: bool,
 }
 
@@ -249,6 +249,12 @@ impl DeliveryState {
     pub fn delay_cause(&self) -> Option<DelayCause> {
         let cause = if self.is_retry() { DelayCause::Retry } else { DelayCause::Scheduled };
         matches!(self.status, DeliveryStatus::Delayed { .. }).then_some(cause)
+    }
+
+    /// Whether the message still waits for the delay that it was published with.
+    #[must_use]
+    pub fn is_awaiting_first_attempt(&self) -> bool {
+        self.attempt == Attempt(0) && matches!(self.status, DeliveryStatus::Delayed { .. })
     }
 
     /// The state of a message that was never leased.

@@ -42,7 +42,8 @@ pub use auth::{
 };
 pub use change::{Change, DirtyRecords, EngineRecord};
 pub use command::{
-    Command, LeaseCandidate, LeaseTerms, MoveEntry, MoveKind, MoveTarget, StreamEnd, TopicCommand,
+    Command, DATES_SINCE, LeaseCandidate, LeaseTerms, MoveEntry, MoveKind, MoveTarget, STARTS_SINCE,
+    StreamEnd, TopicCommand,
 };
 pub use disconnect::{Disconnect, DisconnectCause};
 pub use fair_share::{
@@ -96,6 +97,6 @@ pub use sub_queue::{Priority, SubQueue, SubQueueId, SubQueueRecord, SubQueues};
 pub use time::{ClockOffset, Millis, Timestamp, WallTime};
 pub use topic::{
     Attributes, BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, BindingKey, PackedAttributes, PatternWord,
-    RoutingError, RoutingKey, RoutingPattern, TopicName,
+    RoutingError, RoutingKey, RoutingPattern, TopicName, TopicRecord, TopicSettings,
 };
 pub use version::{ClusterVersion, UnsupportedVersion};

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::Sequence;
 use crate::message_id::{IdClaim, IdHash, IdKind, MessageId, PublisherId};
 use crate::sub_queue::{Priority, SubQueue};
-use crate::time::{Millis, Timestamp};
+use crate::time::{Millis, Timestamp, WallTime};
 
 /// The longest delay of a single message: ten years.
 pub const MESSAGE_DELAY_MAX: Millis = Millis::seconds(3653 * 24 * 60 * 60);
@@ -269,6 +269,29 @@ impl Content {
         }
         let Names { id, kind } = prost::Message::decode(self.message()).unwrap_or_default();
         (id, kind)
+    }
+
+    /// The message's `deliver_at`, rounded up to a millisecond. `None` if it is not set, or before 1970.
+    #[must_use]
+    pub fn deliver_at(&self) -> Option<WallTime> {
+        /// A `google.protobuf.Timestamp`.
+        #[derive(Clone, PartialEq, prost::Message)]
+        struct Date {
+            #[prost(int64, tag = "1")]
+            seconds: i64,
+            #[prost(int32, tag = "2")]
+            nanos: i32,
+        }
+        /// The field of `bbq.v1.Message` that is needed.
+        #[derive(prost::Message)]
+        struct Dated {
+            #[prost(message, optional, tag = "11")]
+            deliver_at: Option<Date>,
+        }
+        let Dated { deliver_at } = prost::Message::decode(self.message()).ok()?;
+        let Date { seconds, nanos } = deliver_at?;
+        let millis = u64::try_from(nanos).ok()?.div_ceil(1_000_000);
+        Some(WallTime(u64::try_from(seconds).ok()?.saturating_mul(1000).saturating_add(millis)))
     }
 
     /// The protobuf bytes without the envelope.

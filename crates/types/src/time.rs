@@ -49,6 +49,12 @@ impl ClockOffset {
     pub fn wall(self, at: Timestamp) -> WallTime {
         WallTime(at.0.saturating_add_signed(self.0))
     }
+
+    /// The inverse of [`Self::wall`].
+    #[must_use]
+    pub fn engine_time(self, at: WallTime) -> Timestamp {
+        Timestamp(at.0.saturating_add_signed(self.0.saturating_neg()))
+    }
 }
 
 impl Millis {

@@ -11,6 +11,8 @@ use std::sync::Arc;
 
 use crate::id::QueueId;
 use crate::name::{NameError, QueueName};
+use crate::time::Timestamp;
+use crate::version::ClusterVersion;
 
 /// The attributes of a message, or those that a binding requires.
 pub type Attributes = BTreeMap<String, String>;
@@ -55,6 +57,25 @@ pub const BINDINGS_BYTES_MAX: usize = 4 << 20;
 /// A topic name. It has the syntax of a [`QueueName`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicName(QueueName);
+
+/// The settings of a topic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct TopicSettings {
+    /// Whether a message that matches no binding is confirmed and discarded. Otherwise its publish is refused.
+    pub discard_unroutable: bool,
+}
+
+impl TopicSettings {
+    /// The first version in which a topic can have other settings than the default.
+    pub const SINCE: ClusterVersion = ClusterVersion(22);
+}
+
+/// The stored state of a topic, without its bindings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct TopicRecord {
+    pub created_at: Timestamp,
+    pub settings: TopicSettings,
+}
 
 /// The key by which a topic routes a published message.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

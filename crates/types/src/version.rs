@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// The first version that later ones stay compatible with. Lower numbers were never released.
+    /// The oldest version that this binary opens.
     pub const BASELINE: Self = Self(18);
     /// The highest version that this binary supports.
-    pub const NEWEST: Self = Self(21);
+    pub const NEWEST: Self = Self(22);
 
     /// Whether this binary can run at the version.
     #[must_use]
@@ -38,7 +38,7 @@ impl fmt::Display for UnsupportedVersion {
         if found < ClusterVersion::BASELINE {
             return write!(
                 f,
-                "no release supports version {found}; use the build of bbq that wrote the data"
+                "this binary cannot open version {found}; use the build of bbq that wrote the data"
             );
         }
         write!(

@@ -76,7 +76,7 @@ impl Services {
         caller.authorize_topic(&[Permission::Manage], &topic)?;
         let key = validate::routing_key("routing_key", routing_key)?;
         let attributes = PackedAttributes::from(&validate::parse_attribute_filter("attributes", attributes)?);
-        let RouteExplanation { queues, queue_count, bindings } =
+        let RouteExplanation { queues, queue_count, bindings, discards_unroutable } =
             self.broker.explain_route(topic.clone(), key, attributes).await?;
         let subject = format!("A message with the routing key {routing_key:?}");
         let name = |(queue, origin, _): &(QueueName, _, _)| {
@@ -101,9 +101,10 @@ impl Services {
                 } else {
                     format!(" Its bindings include {}.", visible.join(", "))
                 };
+                let fate = if discards_unroutable { "dropped" } else { "refused" };
                 (
                     proto::BlockedReason::Unroutable,
-                    format!("{subject} matches no binding of topic {topic}, and is dropped.{listed}"),
+                    format!("{subject} matches no binding of topic {topic}, and is {fate}.{listed}"),
                     "Correct the routing key, or bind a queue: in a pattern, `*` matches one word and `#` any number.".to_owned(),
                 )
             }

@@ -431,6 +431,14 @@ impl AdminService for Services {
         services.large_page(&caller, services.add_topic(&caller, &request.into_inner())).await
     }
 
+    async fn update_topic(
+        &self,
+        request: Request<proto::UpdateTopicRequest>,
+    ) -> Result<Response<proto::UpdateTopicResponse>, Status> {
+        let (services, caller) = self.for_caller(&request)?;
+        services.large_page(&caller, services.change_topic(&caller, &request.into_inner())).await
+    }
+
     async fn list_topics(
         &self,
         request: Request<proto::ListTopicsRequest>,

@@ -4,7 +4,7 @@
 //! that the caller may see.
 
 use bbq_broker::{ClockView, NamedBinding, PageRequest, TopicView};
-use bbq_types::{Attributes, RoutingPattern, TopicName};
+use bbq_types::{Attributes, RoutingPattern, TopicName, TopicSettings};
 use prost::Message as _;
 use tonic::Status;
 
@@ -26,6 +26,23 @@ impl Services {
         caller.authorize_topic(&[Permission::Manage], &name)?;
         let view = self.broker.create_topic(name).await?;
         Ok(proto::CreateTopicResponse { topic: Some(topic_to_proto(caller, view, self.broker.clock())) })
+    }
+
+    pub(super) async fn change_topic(
+        &self,
+        caller: &Caller,
+        request: &proto::UpdateTopicRequest,
+    ) -> Result<proto::UpdateTopicResponse, Status> {
+        let name = validate::topic_name("name", &request.name)?;
+        caller.authorize_topic(&[Permission::Manage], &name)?;
+        let Some(discard_unroutable) = request.discard_unroutable else {
+            return Err(
+                InvalidField::new("discard_unroutable", "is required; set it to true or false").into()
+            );
+        };
+        caller.audit.set_request(&[format!("discard_unroutable {discard_unroutable}")]);
+        let view = self.broker.update_topic(name, TopicSettings { discard_unroutable }).await?;
+        Ok(proto::UpdateTopicResponse { topic: Some(topic_to_proto(caller, view, self.broker.clock())) })
     }
 
     pub(super) async fn remove_topic(
@@ -117,7 +134,7 @@ fn binding_attributes(
 
 /// Converts a topic, omitting bindings to queues that the caller may not see.
 fn topic_to_proto(caller: &Caller, view: TopicView, clock: &ClockView) -> proto::Topic {
-    let TopicView { name, created_at, bindings } = view;
+    let TopicView { name, created_at, settings, bindings } = view;
     let bindings =
         bindings.into_iter().filter(|(binding, origin)| caller.can_see_queue(&binding.queue, *origin));
     let bindings = bindings.map(|(binding, _)| binding);
@@ -130,5 +147,6 @@ fn topic_to_proto(caller: &Caller, view: TopicView, clock: &ClockView) -> proto:
         name: name.to_string(),
         bindings: bindings.map(binding_to_proto).collect(),
         created_at: Some(wire::timestamp(clock.wall(created_at))),
+        discard_unroutable: settings.discard_unroutable,
     }
 }

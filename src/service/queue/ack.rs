@@ -65,8 +65,17 @@ impl Services {
         }
         let duration =
             request.lease_duration.map(|duration| validate::clamped(duration, LEASE_MIN, LEASE_MAX));
+        let settlement = match duration {
+            _ if !request.start => Settlement::Extend(duration),
+            None => Settlement::Start,
+            Some(_) => {
+                let problem =
+                    "cannot be combined with `start`, which keeps the lease's length; leave it unset";
+                return Err(InvalidField::new("lease_duration", problem).into());
+            }
+        };
         let (failed, cancelled) = tokio::try_join!(
-            self.broker.settle(queue.clone(), receipts.clone(), Settlement::Extend(duration)),
+            self.broker.settle(queue.clone(), receipts.clone(), settlement),
             self.broker.report_progress(queue, receipts, jobs::parse_progress(&request.progress)),
         )?;
         Ok(ExtendResponse {

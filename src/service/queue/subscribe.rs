@@ -308,6 +308,7 @@ fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
         is_last_attempt,
         lease_expires_at,
         ack_first,
+        start_first,
         lease_duration,
         message,
         ..
@@ -322,6 +323,7 @@ fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
         lease_remaining: lease_expires_at.map(|at| wire::duration(clock.until(at))),
         last_attempt: is_last_attempt,
         ack_first,
+        start_first,
         lease_duration: lease_expires_at.map(|_| wire::duration(lease_duration)),
     }
 }

@@ -4,6 +4,7 @@
 //! - An id refers to one message, its *owner*: the newest, or the running one if the newest is removed before it.
 //! - An owner is known until its retention ends, and beyond that while its dead letter exists. Only the dead letter
 //!   of an owner is redriven.
+//! - A message that has expired while it waits is the original of no duplicate, whether or not it has been removed.
 //! - Two messages of one id never hold leases at once, which [`Model::deliver`] checks.
 //! - A REPLACE is always stored, and removes only older messages. From then on the `ledger` accounts for it, so it is
 //!   delivered unless it is replaced in turn, cancelled, expired, dropped, deleted or purged.
@@ -104,6 +105,11 @@ impl Model {
         self.owner(id).filter(|sequence| self.entries.get(sequence).is_some_and(is_unfinished))
     }
 
+    /// Whether a publish that names an id of the message expires the message first. The audit then finds that.
+    pub fn is_overdue(&self, sequence: u64, now: u64) -> bool {
+        self.entries.get(&sequence).is_some_and(|it| it.is_waiting() && it.has_expired(now))
+    }
+
     /// Whether a `period` that began at `since` has not ended, under the current settings or any earlier ones.
     fn is_within(&self, period: fn(&QueueSettings) -> Millis, since: u64, now: u64) -> bool {
         now < since + period(&self.settings).0
@@ -113,18 +119,20 @@ impl Model {
     /// The message of which one with `envelope` is a duplicate.
     pub fn original_of(&self, envelope: &Envelope, now: u64) -> Option<u64> {
         let kept = envelope.id.filter(|id| id.claim == IdClaim::Keep).and_then(|id| self.unfinished(id.hash));
-        kept.or_else(|| {
+        kept.filter(|&sequence| !self.is_overdue(sequence, now)).or_else(|| {
             let &(sequence, at) = self.deduplication_ids.get(&envelope.deduplication?)?;
-            let is_taken = self.endings.get(&sequence).is_none_or(Ending::keeps_deduplication_id);
+            let is_taken = self.endings.get(&sequence).is_none_or(Ending::keeps_deduplication_id)
+                && (self.settings.dead_letter_expired || !self.is_overdue(sequence, now));
             (is_taken && self.is_within(|it| it.deduplication_window, at, now)).then_some(sequence)
         })
     }
 
     /// Gives `id` to the message that is appended next, and enters what that does to the older ones.
     pub fn take_id(&mut self, id: IdHash, published_at: u64, log: &mut Log) {
-        let waiting = self.waiting(id).map(|sequence| (sequence, self.entries[&sequence].clone()));
-        self.waited_before.entry(id).or_insert(waiting);
-        if self.remove_if_waiting(id, OutcomeKind::Replaced, log.now) {
+        let waiting = self.waiting(id).filter(|&sequence| !self.is_overdue(sequence, log.now));
+        let replaced = waiting.map(|sequence| (sequence, self.entries[&sequence].clone()));
+        self.waited_before.entry(id).or_insert(replaced);
+        if waiting.is_some() && self.remove_if_waiting(id, OutcomeKind::Replaced, log.now) {
             log.count("replaced while waiting");
         }
         if let Some(running) = self.running(id) {

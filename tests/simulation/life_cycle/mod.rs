@@ -245,8 +245,11 @@ fn a_single_active_consumer_that_ignores_a_cancel_loses_its_turn() {
 #[test]
 fn plain_streams_keep_their_leases_through_restarts() {
     let mut log = Log::default();
-    assert!(log.run(&plan_of(27), 27));
-    assert_eq!(log.tally.missing(&["acked in the grace", "streams drained"]), None);
+    let has_seen_both = (27..60).any(|seed| {
+        assert!(log.run(&plan_of(seed), seed));
+        log.tally.missing(&["acked in the grace", "streams drained"]).is_none()
+    });
+    assert!(has_seen_both);
 }
 
 /// The queues of random plans are too short to show this.

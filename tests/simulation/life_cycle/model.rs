@@ -751,6 +751,7 @@ impl Model {
                 let held = in_time.and_then(|()| self.hold(sequence, answer, log));
                 held.map(|_| self.end(sequence, End::Nack(*retry), log))
             }
+            (Ok(()), Settlement::Start) => unreachable!("the run has no at-most-once worker"),
             (Ok(()), Settlement::Extend(duration)) => {
                 let held = self.check_time(sequence, now).and_then(|()| self.hold(sequence, answer, log));
                 held.map(|lease| {

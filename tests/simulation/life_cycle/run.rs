@@ -909,7 +909,7 @@ impl Run<'_> {
         }
     }
 
-    /// A new job for one queue, with the options that it supports, or for the topic, with any. Without
+    /// A new job for one queue or for the topic, with the options that its queues support. Without
     /// `id`, it may get a random one.
     fn draw_job(&mut self, queue: Option<usize>, id: Option<IdHash>) -> (Job, Content) {
         let job = Job { id: self.new_id(), kind: self.plan.draw_kind(&mut self.rng) };
@@ -950,6 +950,19 @@ impl Run<'_> {
             let claim = pick(rng, &[IdClaim::Keep, IdClaim::Keep, IdClaim::ReplaceOwn, IdClaim::ReplaceAny]);
             MessageId { hash, publisher: PublisherId::default(), claim }
         });
+        if queue.is_none() {
+            for settings in self.ledgers.iter().map(|ledger| &ledger.queue.settings) {
+                if settings.ordering == Ordering::Unordered {
+                    envelope.key = None;
+                } else {
+                    let Envelope { deduplication, time_to_live, key, id, .. } = envelope;
+                    envelope = Envelope { deduplication, time_to_live, key, id, ..Envelope::default() };
+                }
+                if settings.deduplication_window == Millis(0) {
+                    envelope.deduplication = None;
+                }
+            }
+        }
         (job, job.content(&envelope, rng.random_range(0..200)))
     }
 

@@ -180,7 +180,8 @@ impl Schedule {
     fn skip_if_unfinished(&mut self, ledger: &mut Ledger, log: &mut Log) {
         let now = log.now;
         let id = self.plan.envelope.id.filter(|_| self.next.is_some_and(|next| next <= now));
-        let Some(run) = id.and_then(|id| ledger.queue.unfinished(id.hash)) else { return };
+        let run = id.and_then(|id| ledger.queue.unfinished(id.hash));
+        let Some(run) = run.filter(|&run| !ledger.queue.is_overdue(run, now)) else { return };
         self.skip_until(now + 1, log);
         let entry = ledger.queue.entry(run);
         // The job of a schedule never snoozes.

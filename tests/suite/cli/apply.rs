@@ -391,3 +391,20 @@ async fn an_unset_lease_duration_stays_unset_and_can_be_restored() {
         assert_eq!(lease().await, Value::Null, "{unset:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_discards_only_while_its_file_says_so_or_is_silent() {
+    let server = Server::start().await;
+    for (setting, flags, discards) in [
+        ("discard_unroutable = true", &[][..], true),
+        ("", &[], true),
+        ("", &["--prune"], false),
+        ("discard_unroutable = true", &[], true),
+        ("discard_unroutable = false", &[], false),
+    ] {
+        let apply = server.cli(&[&["apply", "-f", "-"], flags].concat());
+        apply.stdin(format!("[topics.t]\n{setting}\n")).run().await.ok();
+        let topics = server.run(&["topic", "list", "--json"]).await.json();
+        assert_eq!(topics[0]["discard_unroutable"], discards, "{setting} {flags:?}");
+    }
+}

@@ -404,7 +404,7 @@ async fn a_long_queue_list_is_paginated() {
 async fn a_deduplication_id_is_rejected_for_several_messages() {
     let server = Server::start().await;
     server.run(&["queue", "create", "q", "--deduplication-window", "1h"]).await.ok();
-    server.run(&["topic", "create", "t"]).await.ok();
+    server.run(&["topic", "create", "t", "--discard-unroutable"]).await.ok();
     for argv in [
         &["publish", "q", "a", "b"][..],
         &["publish", "q", "a", "--count", "2"],

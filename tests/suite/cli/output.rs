@@ -82,7 +82,7 @@ async fn topics_are_listed_by_prefix() {
         server.run(&["topic", "create", name]).await.ok();
     }
     let listed = server.run(&["topic", "list", "team/", "--json"]).await.json();
-    assert_eq!(listed, [json!({"topic": "team/a"})]);
+    assert_eq!(listed, [json!({"topic": "team/a", "discard_unroutable": false})]);
     assert_eq!(server.run(&["topic", "list", "--json"]).await.json().len(), 2);
     let none = server.run(&["topic", "list", "x"]).await;
     assert_eq!(none.stderr, "no topic has a name that begins with x\n");

@@ -67,3 +67,13 @@ async fn an_import_stops_at_the_first_refused_line_and_says_where_to_resume() {
         assert_eq!(take_bodies(&server).await, ["a", "b"]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_takes_its_body_from_standard_input() {
+    let server = Server::start().await;
+    server.run(&["queue", "create", "q"]).await.ok();
+    let create = ["schedule", "create", "s", "--cron", "0 3 1 1 *", "--queue", "q", "--body", "-"];
+    server.cli(&create).stdin("piped").run().await.ok();
+    server.run(&["schedule", "run", "s"]).await.ok();
+    assert_eq!(server.run(&["subscribe", "q", "--count", "1"]).await.ok(), "piped\n");
+}

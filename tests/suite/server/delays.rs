@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bbq_client::proto::{self, publish_request::Target};
 use bbq_harness::raw::{Raw, expect_status};
-use bbq_harness::{Server, eventually, within};
+use bbq_harness::{Server, within};
 use serde_json::Value;
 use tonic::Code;
 
@@ -95,24 +95,22 @@ async fn a_delay_is_rejected_in_an_ordered_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_settings_of_one_bound_queue_do_not_fail_a_delayed_publish_to_a_topic() {
+async fn a_delayed_publish_to_a_topic_is_refused_if_a_bound_queue_cannot_delay_it() {
     let server = Server::start().await;
     server.run(&["topic", "create", "t"]).await.ok();
-    let queues = [
-        &["any"][..],
-        &["line", "--ordering", "fifo"],
-        &["short", "--time-to-live", "10ms"],
-        &["slow", "--ordering", "fifo", "--delay", "5h"],
-    ];
-    for queue in queues {
+    for queue in [&["any"][..], &["line", "--ordering", "fifo"], &["short", "--time-to-live", "10ms"]] {
         server.run(&[&["queue", "create"], queue].concat()).await.ok();
         server.run(&["topic", "bind", "t", queue[0]]).await.ok();
     }
-    server.run(&["publish", "--topic", "t", "--delay", "1h", "--ttl", "2h", "a"]).await.ok();
+    let publish = ["publish", "--topic", "t", "--delay", "1h", "a"];
+    for queue in ["line", "short"] {
+        let error = server.run(&publish).await.error_line();
+        assert!(error.contains(&format!("queue {queue} ")) && error.contains("delay"), "{error}");
+        assert_eq!(counts(&server, "any").await, (0.into(), 0.into()));
+        server.run(&["topic", "unbind", "t", queue]).await.ok();
+    }
+    server.run(&publish).await.ok();
     assert_eq!(counts(&server, "any").await, (0.into(), 1.into()));
-    assert_eq!(counts(&server, "slow").await, (0.into(), 1.into()));
-    assert_eq!(server.run(&["subscribe", "line", "--count", "1"]).await.ok(), "a\n");
-    eventually("the copy expires", async || (counts(&server, "short").await.1 == 0).then_some(())).await;
 }
 
 /// The timer alone must trigger the delivery.

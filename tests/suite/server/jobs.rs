@@ -74,6 +74,7 @@ async fn report(raw: &Raw, receipt: &str, progress: Vec<u8>) -> Result<proto::Ex
         receipts: vec![receipt.to_owned()],
         lease_duration: MINUTE,
         progress: [(receipt.to_owned(), progress.into())].into(),
+        start: false,
     };
     Ok(raw.queues.clone().extend(request).await?.into_inner())
 }

@@ -91,7 +91,7 @@ async fn each_removal_without_an_ack_is_counted_and_logged_once() {
         server.run(&[&["queue", "create", queue], flags].concat()).await.ok();
     }
     let client = server.client().await;
-    client.create_topic("t").await.unwrap();
+    server.run(&["topic", "create", "t", "--discard-unroutable"]).await.ok();
     for queue in ["a", "a", "a", "z", "z", "b"] {
         client.publish(queue, "m").await.unwrap();
     }

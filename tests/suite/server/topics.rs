@@ -74,10 +74,16 @@ async fn a_message_lands_in_every_queue_that_matches_over_both_transports() {
         assert_eq!(destinations(&other), [format!("{all}:4")]);
 
         client.delete_binding(&topic, by_pattern(&all, "#")).await.unwrap();
-        assert!(
-            client.publish_to_topic(&topic, "payments", "e").await.unwrap().is_empty(),
-            "no binding matches"
-        );
+        let refused = client.publish_to_topic(&topic, "payments", "e").await.unwrap_err();
+        assert_eq!(refused.reason(), Some("UNROUTABLE"), "{refused}");
+        assert!(refused.to_string().contains(&format!("bbq topic update {topic} --discard-unroutable")));
+        // Only the second message matches a binding, and the call is atomic.
+        let partly = vec![Message::new("f"), Message::new("g").attribute("color", "red")];
+        client.publish_all_to_topic(&topic, "payments", partly).await.unwrap_err();
+        assert_eq!(bodies(&client, &red).await.len(), 1);
+        assert!(client.update_topic(&topic, true).await.unwrap().discard_unroutable);
+        assert!(client.create_topic(&topic).await.unwrap().discard_unroutable, "a creation changes nothing");
+        assert!(client.publish_to_topic(&topic, "payments", "e").await.unwrap().is_empty());
         let twice = client.delete_binding(&topic, by_pattern(&all, "#")).await.unwrap_err();
         assert_eq!(twice.reason(), Some("BINDING_NOT_FOUND"), "{twice}");
     }
@@ -96,6 +102,7 @@ async fn topics_bindings_and_routed_messages_survive_a_kill() {
     client.delete_binding("t", by_pattern("r", "b")).await.unwrap();
     client.create_binding("gone", by_pattern("q", "")).await.unwrap();
     client.delete_topic("gone").await.unwrap();
+    client.update_topic("t", true).await.unwrap();
     client.publish_to_topic("t", "a.b", Message::new("x").attribute("k", "v")).await.unwrap();
     let before = client.all_topics().await.unwrap();
     server.kill().await;
@@ -235,11 +242,10 @@ async fn a_full_queue_fails_the_publish_unless_it_drops_its_oldest() {
         deduplication_window: Some(prost_types::Duration { seconds: 60, nanos: 0 }),
         ..Default::default()
     };
-    let dropping =
-        QueueSettings { overflow: proto::Overflow::DropOldest.into(), max_messages: 2, ..Default::default() };
-    client.create_queue("full", settings).await.unwrap();
+    let dropping = QueueSettings { overflow: proto::Overflow::DropOldest.into(), ..settings.clone() };
+    client.create_queue("full", settings.clone()).await.unwrap();
     client.create_queue("drops", dropping).await.unwrap();
-    queues(&client, &["q"]).await;
+    client.create_queue("q", QueueSettings { max_messages: 0, ..settings }).await.unwrap();
     client.create_topic("t").await.unwrap();
     for binding in [by_pattern("full", "a"), by_pattern("drops", "#"), by_pattern("q", "#")] {
         client.create_binding("t", binding).await.unwrap();
@@ -247,7 +253,8 @@ async fn a_full_queue_fails_the_publish_unless_it_drops_its_oldest() {
     let send = async |key: &str, body: &'static str| {
         client.publish_to_topic("t", key, Message::new(body).deduplication_id(body)).await
     };
-    assert_eq!(destinations(&send("a", "1").await.unwrap()), ["full:1", "drops:1", "q:1"]);
+    client.publish("full", Message::new("1").deduplication_id("1")).await.unwrap();
+    assert_eq!(destinations(&send("b", "0").await.unwrap()), ["drops:1", "q:1"]);
     assert_eq!(
         destinations(&send("a", "1").await.unwrap()),
         ["full:1", "drops:2", "q:2"],
@@ -259,7 +266,7 @@ async fn a_full_queue_fails_the_publish_unless_it_drops_its_oldest() {
     assert!(error.to_string().contains("queue full"), "{error}");
     let held = |bodies: Vec<(u64, String)>| bodies.into_iter().map(|(_, body)| body).collect::<String>();
     assert_eq!(held(bodies(&client, "drops").await), "12", "a rejected publish drops nothing");
-    assert_eq!(held(bodies(&client, "q").await), "112");
+    assert_eq!(held(bodies(&client, "q").await), "012");
     assert_eq!(destinations(&send("b", "4").await.unwrap()), ["drops:4", "q:4"]);
     assert_eq!(held(bodies(&client, "drops").await), "24");
     // After the restart, the messages to drop are only on disk.
@@ -405,7 +412,10 @@ async fn the_cli_creates_binds_lists_and_publishes() {
         server.run(args).await.ok();
     }
     let list = server.run(&["topic", "list", "--json"]).await.json();
-    assert_eq!(list, [json!({"topic": "t", "queue": "q", "pattern": "orders.*", "attributes": {"k": "v"}})]);
+    let binding = json!({
+        "topic": "t", "discard_unroutable": false, "queue": "q", "pattern": "orders.*", "attributes": {"k": "v"}
+    });
+    assert_eq!(list, [binding]);
     let table = server.run(&["topic", "list"]).await.ok();
     assert!(table.contains("PATTERN") && table.contains("k=v"), "{table}");
     let publish = ["publish", "--topic", "t", "--routing-key", "orders.eu", "--attr", "k=v", "--json"];
@@ -417,8 +427,11 @@ async fn the_cli_creates_binds_lists_and_publishes() {
     assert_eq!(done, [routed(1), routed(2)]);
     let lines = server.cli(&[&publish[..], &["--lines", "-"]].concat()).stdin("a\nb\nc\n").run().await.json();
     assert_eq!((&lines[0]["published"], &lines[0]["stored"]), (&json!(3), &json!(3)));
-    let none = server.run(&["publish", "--topic", "t", "--routing-key", "orders.eu", "x"]).await.ok();
-    assert_eq!(none, "no binding matched\n");
+    let unroutable = ["publish", "--topic", "t", "--routing-key", "orders.eu", "x"];
+    let error = server.run(&unroutable).await.error_line();
+    assert!(error.contains(r#"no binding of topic t matches the routing key "orders.eu""#), "{error}");
+    server.run(&["topic", "update", "t", "--discard-unroutable"]).await.ok();
+    assert_eq!(server.run(&unroutable).await.ok(), "no binding matched\n");
     let repeated = server.run(&["publish", "--topic", "t", "x", "--count", "3", "--json"]).await.json();
     assert_eq!((&repeated[0]["published"], &repeated[0]["unroutable"]), (&json!(3), &json!(3)));
     let error = server.run(&["queue", "delete", "q"]).await.error_line();
@@ -429,21 +442,45 @@ async fn the_cli_creates_binds_lists_and_publishes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_ordered_queue_ignores_the_fairness_key_of_a_routed_message() {
+async fn an_option_that_a_bound_queue_cannot_honour_is_refused_without_naming_a_hidden_queue() {
     let server = Server::start().await;
-    let client = server.client().await;
-    client.create_topic("t").await.unwrap();
-    // Each queue is named after its ordering. In the unordered one, the keys take turns.
-    let cases = [("fifo", "a1\na2\nb1\n"), ("by-key", "a1\na2\nb1\n"), ("unordered", "a1\nb1\na2\n")];
-    for (queue, _) in cases {
-        server.run(&["queue", "create", queue, "--ordering", queue]).await.ok();
-        client.create_binding("t", by_pattern(queue, "#")).await.unwrap();
+    let admin = server.client().await;
+    admin.create_topic("t").await.unwrap();
+    let queues = [
+        &["secret-any"][..],
+        &["secret-fifo", "--ordering", "fifo"],
+        &["secret-short", "--time-to-live", "1m"],
+        &["secret-slow", "--delay", "1h"],
+    ];
+    for queue in queues {
+        server.run(&[&["queue", "create"], queue].concat()).await.ok();
+        admin.create_binding("t", by_pattern(queue[0], &queue[0]["secret-".len()..])).await.unwrap();
     }
-    for (body, tenant) in [("a1", "a"), ("a2", "a"), ("b1", "b")] {
-        let message = Message::new(body).ordering_key("k").fairness_key(tenant);
-        assert_eq!(client.publish_to_topic("t", "", message).await.unwrap().len(), 3);
+    let grants = vec![Grant { permission: Permission::Publish.into(), queue_pattern: "t".to_owned() }];
+    let (_, secret) = admin.create_token("t", grants, None).await.unwrap();
+    let profile = server.profile_of(Some(&secret), Transport::Http2);
+    let publisher = within("connecting", Client::connect(profile)).await.unwrap();
+    let minutes = |count: u64| std::time::Duration::from_secs(60 * count);
+    for (key, field, message) in [
+        ("any", "ordering_key", Message::new("x").ordering_key("k")),
+        ("any", "deduplication_id", Message::new("x").deduplication_id("d")),
+        ("fifo", "fairness_key", Message::new("x").fairness_key("k")),
+        ("fifo", "priority", Message::new("x").priority(1)),
+        ("fifo", "delay", Message::new("x").delay(minutes(1))),
+        ("short", "delay", Message::new("x").delay(minutes(2))),
+        ("slow", "time_to_live", Message::new("x").time_to_live(minutes(1))),
+    ] {
+        let queue = format!("secret-{key}");
+        let error = admin.publish_to_topic("t", key, message.clone()).await.unwrap_err();
+        assert!(error.to_string().contains(&queue), "{error}");
+        let error = publisher.publish_to_topic("t", key, message).await.unwrap_err();
+        let all = format!("{error:?} {error}");
+        assert!(all.contains(field) && !all.contains("secret"), "{all}");
+        assert!(bodies(&admin, &queue).await.is_empty(), "{queue}");
     }
-    for (queue, expected) in cases {
-        assert_eq!(server.run(&["subscribe", queue, "--count", "3"]).await.ok(), expected, "{queue}");
-    }
+    // One order of all messages keeps the order of each key.
+    assert_eq!(
+        admin.publish_to_topic("t", "fifo", Message::new("x").ordering_key("k")).await.unwrap().len(),
+        1
+    );
 }

@@ -217,9 +217,13 @@ async fn a_settlement_is_rejected_only_if_it_is_ambiguous_or_has_the_wrong_numbe
         queue: queue(),
         receipts: receipts(),
         lease_duration: year,
-        progress: Default::default(),
+        ..Default::default()
     };
-    raw.queues.extend(request).await.unwrap();
+    raw.queues.extend(request.clone()).await.unwrap();
+    assert_invalid_field(
+        raw.queues.extend(proto::ExtendRequest { start: true, ..request }).await,
+        "lease_duration",
+    );
     let request = proto::NackRequest { delay: year, action: dead_letter, ..nack() };
     assert_eq!(expect_status(raw.queues.nack(request).await).0, Code::InvalidArgument);
     let request = proto::AckRequest { queue: queue(), receipts: Vec::new(), ..Default::default() };
@@ -334,6 +338,8 @@ async fn every_call_rejects_an_invalid_name() {
         assert_invalid_field(admin.list_leases(leases).await, "queue");
         assert_invalid_field(admin.create_topic(proto::CreateTopicRequest { name: name() }).await, "name");
         assert_invalid_field(admin.delete_topic(proto::DeleteTopicRequest { name: name() }).await, "name");
+        let update = proto::UpdateTopicRequest { name: name(), discard_unroutable: Some(true) };
+        assert_invalid_field(admin.update_topic(update).await, "name");
         let bind = proto::CreateBindingRequest { topic: name(), binding: None };
         assert_invalid_field(admin.create_binding(bind).await, "topic");
         let unbind = proto::DeleteBindingRequest { topic: name(), binding: None };

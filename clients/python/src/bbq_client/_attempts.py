@@ -67,7 +67,7 @@ def _outcome(delivery: AsyncDelivery, nack: Nack | None) -> str:
         return "succeeded"
     if delivery.is_cancelled:
         return "cancelled"
-    if not delivery.receipt:
+    if not delivery.receipt or delivery._wire.start_first:
         # An at-most-once message is never delivered again.
         return "dead"
     if nack.snooze:

@@ -151,9 +151,9 @@ class Slots:
         return delivery
 
     async def _ack_before_start(self, delivery: AsyncDelivery) -> AsyncDelivery | None:
-        """Acks an at-most-once message, and returns the delivery that takes over its slot, if any."""
+        """Acks or starts an at-most-once message, and returns the delivery that takes over its slot, if any."""
         try:
-            acked = await delivery._ack_before_start()
+            acked = await (delivery._start() if delivery._wire.start_first else delivery._ack_before_start())
         finally:
             self._running.discard(delivery)
         if acked is None:

@@ -329,6 +329,13 @@ class Client:
         """Creates a topic, unless it exists."""
         self._run(self._client.create_topic(name))
 
+    def update_topic(self, name: str, *, discard_unroutable: bool) -> None:
+        """Sets whether the topic confirms and discards a message that matches no binding.
+
+        By default such a publish raises FailedPrecondition (UNROUTABLE).
+        """
+        self._run(self._client.update_topic(name, discard_unroutable=discard_unroutable))
+
     def delete_topic(self, name: str) -> None:
         """Deletes a topic and its bindings. Raises NotFound if it does not exist."""
         self._run(self._client.delete_topic(name))

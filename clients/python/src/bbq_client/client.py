@@ -448,6 +448,13 @@ class AsyncClient:
         """Creates a topic, unless it exists."""
         await self.call(proto.CreateTopicRequest(name=name))
 
+    async def update_topic(self, name: str, *, discard_unroutable: bool) -> None:
+        """Sets whether the topic confirms and discards a message that matches no binding.
+
+        By default such a publish raises FailedPrecondition (UNROUTABLE).
+        """
+        await self.call(proto.UpdateTopicRequest(name=name, discard_unroutable=discard_unroutable))
+
     async def delete_topic(self, name: str) -> None:
         """Deletes a topic and its bindings. Raises NotFound if it does not exist."""
         await self.call(proto.DeleteTopicRequest(name=name))

@@ -241,10 +241,24 @@ class AsyncDelivery(Received):
         return self._progress
 
     async def _extend(self, progress: dict[str, bytes]) -> None:
-        stub = self._settler.stub
-        request = proto.ExtendRequest(
-            queue=self.queue, receipts=[self.receipt], lease_duration=duration(self._lease), progress=progress
+        await self._send_extension(
+            proto.ExtendRequest(lease_duration=duration(self._lease), progress=progress)
         )
+
+    async def _start(self) -> AsyncDelivery | None:
+        """Asks whether an ordered at-most-once message may start. If not, gives it back and returns None."""
+        try:
+            await self._send_extension(proto.ExtendRequest(start=True))
+        except BbqError as error:
+            line = "%s: at-most-once %s is skipped, because it could not start: %s"
+            self._telemetry.log.warning(line, self.queue, self._label, error)
+            self._settle_later(Nack(unstarted=True))
+            return None
+        return self
+
+    async def _send_extension(self, request: proto.ExtendRequest) -> None:
+        stub, request.queue = self._settler.stub, self.queue
+        request.receipts.append(self.receipt)
         response: proto.ExtendResponse = await stub.call(request, stub.timeout)
         if response.cancelled:
             self._request_cancel()

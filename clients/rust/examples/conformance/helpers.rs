@@ -86,6 +86,13 @@ async fn topics(context: &Context) -> Outcome {
     context.counts(3, 0).await?;
 
     client.delete_binding(topic, binding).await?;
+    let refused = client.publish_to_topic(topic, "eu.de", "c").await.err();
+    expect_eq(
+        "the refusal without a binding",
+        refused.as_ref().and_then(|e| e.reason()),
+        Some("UNROUTABLE"),
+    )?;
+    client.update_topic(topic, true).await?;
     expect_eq("the queues without a binding", client.publish_to_topic(topic, "eu.de", "c").await?, vec![])?;
     client.delete_topic(topic).await?;
     expect_eq("whether it is listed", client.all_topics().await?.iter().any(|one| one.name == *topic), false)

@@ -61,6 +61,8 @@ pub(crate) struct Taken {
     pub(crate) delivery: Delivery,
     /// The ack of an at-most-once message, which must succeed before the message starts.
     pub(crate) ack: Option<Settlement>,
+    /// Whether the message needs [`Delivery::start`] instead.
+    pub(crate) needs_start: bool,
 }
 
 impl Taken {
@@ -132,12 +134,14 @@ impl Session {
         result
     }
 
-    /// Takes the oldest waiting message, if it may start. For an at-most-once message, that sends its ack.
-    pub(crate) fn take(self: &Arc<Self>) -> Option<Taken> {
+    /// Takes the oldest waiting message, if it may start. For an at-most-once message, that sends its ack, unless the
+    /// queue is ordered and the caller `settles_each` message when its work ends.
+    pub(crate) fn take(self: &Arc<Self>, settles_each: bool) -> Option<Taken> {
         let (mut delivery, mut signals) = self.state().take(Instant::now())?;
         let source = Arc::clone(self) as Arc<dyn Source>;
         let mut ack = None;
-        if delivery.ack_first {
+        let needs_start = delivery.start_first && settles_each;
+        if delivery.ack_first && !needs_start {
             let lease = proto::Delivery {
                 receipt: std::mem::take(&mut delivery.receipt),
                 sequence: delivery.sequence,
@@ -148,7 +152,7 @@ impl Session {
             let lease = Delivery::new(Arc::clone(&source), lease, std::mem::take(&mut signals));
             ack = Some(lease.ack().without_deadline());
         }
-        Some(Taken { delivery: Delivery::new(source, delivery, signals), ack })
+        Some(Taken { delivery: Delivery::new(source, delivery, signals), ack, needs_start })
     }
 
     pub(crate) fn has_ended(&self) -> bool {

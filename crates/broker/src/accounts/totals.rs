@@ -38,7 +38,8 @@ impl Item {
                 TopicCommand::Create(topic)
                 | TopicCommand::Delete(topic)
                 | TopicCommand::Bind(topic, _)
-                | TopicCommand::Unbind(topic, _),
+                | TopicCommand::Unbind(topic, _)
+                | TopicCommand::Update(topic, _),
             ) => vec![Self::Topic(topic.clone())],
             Command::ChangeRows(changes) => {
                 let keys = changes.iter().map(|it| &it.key).filter(|key| key.kind == RowKind::Schedule);

@@ -845,6 +845,8 @@ pub struct RouteExplanation {
     pub queue_count: usize,
     /// The topic's first bindings.
     pub bindings: Vec<NamedBinding>,
+    /// See [`TopicSettings::discard_unroutable`](bbq_types::TopicSettings::discard_unroutable).
+    pub discards_unroutable: bool,
 }
 
 pub(crate) fn explain_route(
@@ -873,7 +875,13 @@ pub(crate) fn explain_route(
                 Some(NamedBinding { queue, pattern: it.pattern.clone(), attributes: it.attributes.clone() })
             },
         );
-    Ok(RouteExplanation { queues, queue_count: fanouts.len(), bindings: bindings.collect() })
+    let discards_unroutable = engine.topic(topic).is_some_and(|it| it.record().settings.discard_unroutable);
+    Ok(RouteExplanation {
+        queues,
+        queue_count: fanouts.len(),
+        bindings: bindings.collect(),
+        discards_unroutable,
+    })
 }
 
 /// The message that shows what a queue is waiting for: a dead one or, if none is ready, the oldest retry.

@@ -4,7 +4,10 @@
 //! bindings count towards the account of its namespace.
 
 use bbq_engine::{Outcome, Topic, TopicOutcome, binding_bytes_max, topic_bytes};
-use bbq_types::{BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, Command, QueueOrigin, TopicCommand, TopicName};
+use bbq_types::{
+    BINDINGS_BYTES_MAX, BINDINGS_MAX, Binding, Command, QueueOrigin, TopicCommand, TopicName, TopicRecord,
+    TopicSettings,
+};
 
 use crate::accounts::Pool;
 use crate::batch::Batch;
@@ -28,6 +31,26 @@ pub(crate) fn create(
     state.apply(batch, Command::Topic(TopicCommand::Create(topic.clone())));
     let view = state.engine().topic(&topic).map(|existing| topic_view(state, &topic, existing));
     view.ok_or(BrokerError::NoTopic(topic))
+}
+
+/// Replaces the settings of a topic.
+pub(crate) fn update(
+    state: &mut State,
+    batch: &mut Batch,
+    topic: &TopicName,
+    settings: TopicSettings,
+) -> Result<TopicView, BrokerError> {
+    let existing = state.engine().topic(topic).ok_or_else(|| BrokerError::NoTopic(topic.clone()))?;
+    let view = topic_view(state, topic, existing);
+    if view.settings != settings {
+        let current = state.engine().version();
+        let required = TopicSettings::SINCE;
+        if current < required {
+            return Err(BrokerError::VersionTooLow { feature: "discard_unroutable", required, current });
+        }
+        state.apply(batch, Command::Topic(TopicCommand::Update(topic.clone(), settings)));
+    }
+    Ok(TopicView { settings, ..view })
 }
 
 pub(crate) fn delete(state: &mut State, batch: &mut Batch, topic: &TopicName) -> Result<(), BrokerError> {
@@ -122,7 +145,8 @@ pub(crate) fn list(state: &State, page_request: &PageRequest<String>) -> Page<To
 
 fn topic_view(state: &State, name: &TopicName, topic: &Topic) -> TopicView {
     let bindings = topic.bindings().filter_map(|binding| named_binding(state, binding)).collect();
-    TopicView { name: name.clone(), created_at: topic.created_at(), bindings }
+    let TopicRecord { created_at, settings } = topic.record();
+    TopicView { name: name.clone(), created_at, settings, bindings }
 }
 
 fn named_binding(state: &State, binding: &Binding) -> Option<(NamedBinding, QueueOrigin)> {

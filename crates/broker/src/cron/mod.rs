@@ -9,6 +9,7 @@
 //! - A change of the message reaches the unfinished run with its id, but never repeats a run that succeeds.
 //! - A clock that was wrong and is corrected makes no time fire that was not due by the right clock.
 
+mod clock_steps;
 mod overrun;
 pub(super) mod row;
 pub(super) mod status;
@@ -24,6 +25,7 @@ use bbq_types::{
 use bytes::Bytes;
 use prost::Message as _;
 
+use self::clock_steps::Course;
 use self::overrun::Overruns;
 pub use self::row::{CronSchedule, MissedPolicy, NamedSchedule, ScheduleSpec};
 use self::status::ScheduleMetrics;
@@ -36,7 +38,7 @@ use super::state::State;
 use super::stats::removals::WarningLimiter;
 use super::types::{Page, PageRequest, RunMode};
 use crate::accounts::Pool;
-use crate::clock::EARLIEST_PLAUSIBLE_MS;
+use crate::clock::{EARLIEST_PLAUSIBLE_MS, is_clock_set};
 
 /// The most times that one step handles, whether they fire or are counted as missed.
 const STEP_TIMES_MAX: u64 = 256;
@@ -49,10 +51,6 @@ const OUTDATED_RUN_POLL: u64 = 250;
 const OUTDATED_RUNS_SINCE: ClusterVersion = ClusterVersion(19);
 /// The first version in which every node can parse an interval.
 const INTERVALS_SINCE: ClusterVersion = ClusterVersion(21);
-/// After the wall clock steps back by up to this many milliseconds, schedules wait for it, so that no time
-/// fires twice. A larger step corrects a wrong clock, and they go on from the new time. Vixie cron has the same
-/// limit.
-const CLOCK_STEP_BACK_MAX: u64 = 3 * 60 * 60 * 1000;
 
 /// The leader's index of the schedules.
 #[derive(Debug, Default)]
@@ -61,11 +59,11 @@ pub(crate) struct CronIndex {
     due: BTreeSet<(WallTime, ScheduleName)>,
     /// The schedules that are due, and whose id is yet to be looked up.
     awaiting_lookup: Vec<ScheduleName>,
-    /// The schedules whose latest time could not publish.
+    /// The schedules whose latest time could not publish, or that wait for the clock.
     blocked: BTreeSet<ScheduleName>,
     overruns: Overruns,
     warnings: WarningLimiter,
-    /// The latest wall time that the schedules have seen since they were last checked against the clock.
+    /// The wall time at which the schedules were last checked against the clock.
     latest: WallTime,
     /// Until this time the wall clock is unsettled, so no schedule fires or changes.
     rests_until: Timestamp,
@@ -100,16 +98,13 @@ impl CronIndex {
         self.entries.insert(name.clone(), IndexEntry { queue: schedule.spec.queue.clone(), visit_at });
     }
 
-    /// After a correction of the clock, and at the start, has those schedules visited that may be far ahead.
+    /// After a correction of the clock, and at the start, has the schedules visited that may be ahead of it.
     fn follow_clock(&mut self, now: WallTime) {
-        let horizon = WallTime(now.0.saturating_add(CLOCK_STEP_BACK_MAX));
-        if self.latest <= horizon {
-            self.latest = self.latest.max(now);
+        if std::mem::replace(&mut self.latest, now) <= now {
             return;
         }
-        self.latest = now;
         for (name, entry) in &mut self.entries {
-            if let Some(at) = entry.visit_at.filter(|&at| at > horizon) {
+            if let Some(at) = entry.visit_at.filter(|&at| at > now) {
                 self.due.remove(&(at, name.clone()));
                 self.due.insert((now, name.clone()));
                 entry.visit_at = Some(now);
@@ -126,9 +121,14 @@ impl CronIndex {
         let limit = state.settings().queues_in_metrics;
         let EngineRecord { now, clock_offset, .. } = state.engine().record();
         let with_queue = |name: &ScheduleName| Some((name.clone(), self.entries.get(name)?.queue.clone()));
+        let blocked = if is_clock_set(&state.engine().record()) {
+            self.blocked.iter().filter_map(with_queue).take(limit).collect()
+        } else {
+            self.due.iter().filter_map(|(_, name)| with_queue(name)).take(limit).collect()
+        };
         ScheduleMetrics {
             count: self.entries.len() as u64,
-            blocked: self.blocked.iter().filter_map(with_queue).take(limit).collect(),
+            blocked,
             overruns: self.overruns.rows(state, clock_offset.wall(now)).take(limit).collect(),
         }
     }
@@ -198,10 +198,10 @@ fn save(
 /// When [`fire_due`] next has work. `None` while the store accepts no publishes, or the clock is not set.
 pub(crate) fn next_deadline(index: &CronIndex, state: &State) -> Option<Timestamp> {
     let (at, _) = index.due.first()?;
-    let EngineRecord { now, clock_offset, .. } = state.engine().record();
-    let at = Timestamp(at.0.saturating_add_signed(clock_offset.0.saturating_neg()));
-    let is_clock_set = clock_offset.wall(now).0 >= EARLIEST_PLAUSIBLE_MS;
-    (is_clock_set && matches!(state.store().pressure(), Pressure::None)).then_some(at.max(index.rests_until))
+    let record = state.engine().record();
+    let at = record.clock_offset.engine_time(*at);
+    (is_clock_set(&record) && matches!(state.store().pressure(), Pressure::None))
+        .then_some(at.max(index.rests_until))
 }
 
 /// Handles some of the schedules that are due, earliest first.
@@ -336,22 +336,33 @@ fn visit(
     };
     if due > now {
         // Nothing is due yet, perhaps because the clock was set back.
-        if is_too_far_ahead(&timetable, due, now) {
-            if index.warnings.allows(batch.now, "clock", name.as_str()) {
-                let was = timetable.format_local(due);
-                tracing::warn!(schedule = %name, was, "the clock was set back, so a schedule goes on from the new time");
+        let course = clock_steps::follow_step_back(&mut schedule, &timetable, due, now);
+        let was_waiting = !std::mem::take(&mut schedule.problem).is_empty();
+        let mut visit_at = schedule.next_run;
+        match course {
+            Course::Usual => {}
+            Course::Wait(passed_over) => {
+                schedule.problem = format!(
+                    "the clock was set back, so the schedule waits until {}, and no time fires twice; to repeat the \
+                     earlier times instead, pause and resume the schedule",
+                    timetable.format_local(due)
+                );
+                if !was_waiting && index.warnings.allows(batch.now, "clock", name.as_str()) {
+                    tracing::warn!(schedule = %name, "{}", schedule.problem);
+                }
+                visit_at = Some(passed_over);
             }
-            schedule.next_run = timetable.next_after(now);
-            schedule.replaced_run.get_or_insert(due);
+            Course::Continue => {
+                if index.warnings.allows(batch.now, "clock", name.as_str()) {
+                    let was = timetable.format_local(due);
+                    tracing::warn!(schedule = %name, was, "the clock was set back, so a schedule goes on from the new time");
+                }
+            }
         }
-        save(index, state, batch, name, &schedule, schedule.next_run);
+        save(index, state, batch, name, &schedule, visit_at);
         return 0;
     }
-    // The clock was behind when `due` was chosen, and has been corrected. If the replaced time is still far
-    // ahead, it came from a wrong clock itself, and this is an ordinary outage.
-    let has_jumped = now.0 - due.0 > CLOCK_STEP_BACK_MAX;
-    let replaced_run =
-        schedule.replaced_run.take().filter(|&run| has_jumped && !is_too_far_ahead(&timetable, run, now));
+    let replaced_run = clock_steps::follow_step_forward(&mut schedule, &timetable, due, now);
     if replaced_run.is_some() || due.0 < EARLIEST_PLAUSIBLE_MS {
         schedule.next_run = replaced_run.or_else(|| timetable.next_after(now));
         save(index, state, batch, name, &schedule, Some(now));
@@ -396,8 +407,8 @@ fn visit(
     let (next_run, passed) = timetable.advance(due, cutoff);
     let skipped = passed - u64::from(fires);
     record_skipped(index, state, batch, (name, &mut schedule), &timetable, skipped, why_skipped);
-    schedule.next_run = next_run;
-    save(index, state, batch, name, &schedule, next_run);
+    schedule.next_run = next_run.map(|next| clock_steps::keep_shift(&mut schedule, due, next));
+    save(index, state, batch, name, &schedule, schedule.next_run);
     skipped
 }
 
@@ -412,12 +423,6 @@ fn has_default_id(name: &ScheduleName, spec: &ScheduleSpec) -> bool {
     let id = bbq_api::proto::Message::decode(spec.message.message()).unwrap_or_default().id;
     let Some(named) = id.strip_prefix("schedule:") else { return false };
     named == name.as_str() || name.as_str().split_once('/').is_some_and(|(_, short)| named == short)
-}
-
-/// Whether `run` was chosen by a clock that was more than [`CLOCK_STEP_BACK_MAX`] ahead of `now`.
-fn is_too_far_ahead(timetable: &Timetable, run: WallTime, now: WallTime) -> bool {
-    let horizon = WallTime(now.0.saturating_add(CLOCK_STEP_BACK_MAX));
-    timetable.next_after(horizon).is_some_and(|latest| run > latest)
 }
 
 /// Makes the unfinished run ready if it waits for a retry. A backoff can grow far beyond the schedule's period.
@@ -489,13 +494,16 @@ fn message_for(name: &ScheduleName, template: &Content, due: WallTime) -> Conten
     Content([&template.0[..], &AttributesOnly { attributes }.encode_to_vec()].concat().into())
 }
 
-/// Returns a schedule. Its `problem` also says if its next time will find no queue.
+/// Returns a schedule. Its `problem` also says if its next time will find no queue, or the clock is not set.
 pub(crate) fn show(state: &State, name: &ScheduleName) -> Result<CronSchedule, BrokerError> {
     let mut schedule = find(state, name).ok_or_else(|| BrokerError::NoSchedule(name.clone()))?;
     let queue = &schedule.spec.queue;
     if state.engine().queue_by_name(queue).is_none() {
         schedule.problem =
             format!("queue {queue} does not exist; create it, or update or delete the schedule");
+    } else if schedule.next_run.is_some() && !is_clock_set(&state.engine().record()) {
+        "the server's clock shows a year before 2020, so no time fires; set the clock"
+            .clone_into(&mut schedule.problem);
     }
     Ok(schedule)
 }
@@ -601,7 +609,10 @@ pub(crate) fn put(
         skip_overdue(index, state, batch, &name, old);
         (schedule.skipped, schedule.last_skipped_at) = (old.skipped, old.last_skipped_at);
     }
-    save(index, state, batch, &name, &schedule, next_run);
+    // The visit finds out whether the problem remains.
+    let had_problem = old.is_some_and(|old| !old.problem.is_empty());
+    let visit_at = next_run.map(|at| if had_problem { at.min(now) } else { at });
+    save(index, state, batch, &name, &schedule, visit_at);
     show(state, &name)
 }
 

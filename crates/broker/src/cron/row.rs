@@ -42,7 +42,7 @@ pub struct CronSchedule {
     pub created_at: WallTime,
     /// The first time that has neither fired nor been skipped. `None` while the schedule is paused.
     pub next_run: Option<WallTime>,
-    /// The value of `next_run` before the clock was set back. It applies again if the clock jumps forward.
+    /// The value of `next_run` before the clock was set back. See [`clock_steps`](super::clock_steps).
     pub replaced_run: Option<WallTime>,
     pub last_fired_at: Option<WallTime>,
     /// The time that it last fired for, if its message has an id. Since cluster version 19.

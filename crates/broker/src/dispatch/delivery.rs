@@ -32,6 +32,7 @@ const RESPONSE_MESSAGES_MAX: usize = 2048;
 
 /// One delivery of a message to a consumer.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they mirror the fields of the protocol's delivery")]
 pub struct Delivery {
     /// Identifies this attempt. Unused if the message has no lease.
     pub receipt: Receipt,
@@ -44,6 +45,8 @@ pub struct Delivery {
     pub lease_expires_at: Option<Timestamp>,
     /// Whether the consumer may start the message only once it has acked it.
     pub ack_first: bool,
+    /// Whether a [`Settlement::Start`](crate::Settlement::Start) in the place of that ack keeps the queue's order.
+    pub start_first: bool,
     /// Whether the message is removed however its lease ends.
     pub is_final: bool,
     /// The length of the lease, before `processing_timeout` is applied.

@@ -32,7 +32,7 @@ use bbq_raft::replica::Replica;
 use bbq_store::Pressure;
 use bbq_types::{
     Attempt, Command, LeaseOwner, LeaseTerms, MessageRef, Millis, QueueId, REASON_DISK_DAMAGE, Receipt,
-    Timestamp,
+    STARTS_SINCE, Timestamp,
 };
 
 use self::blocked::Blocked;
@@ -279,12 +279,14 @@ impl Dispatcher {
 
 /// Applies a plan as one `Command::Lease`, and sends each consumer the leases that the engine granted.
 ///
-/// In an at-most-once queue, a worker acks a message when it has a slot for it, and can give it back until then. Any
-/// other stream gets a final lease. A Receive call needs no flow control, so its messages are acked at once.
+/// In an at-most-once queue, a worker acks a message when it has a slot for it, and can give it back until then. If
+/// the queue is ordered, it makes the lease final instead, which holds back the next message. Any other stream gets
+/// a final lease. A Receive call needs no flow control, so its messages are acked at once.
 fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
     let Plan { owners, candidates, messages, .. } = plan;
     let Some(queue) = state.engine().queue(id) else { return };
     let at_most_once = queue.at_most_once();
+    let takes_starts = at_most_once && queue.is_ordered() && state.engine().version() >= STARTS_SINCE;
     let attempts_max = queue.settings().max_attempts;
     let terms: Vec<LeaseTerms> =
         owners.iter().filter_map(|&owner| state.consumers().lease_terms(owner, queue)).collect();
@@ -338,6 +340,7 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
             is_last_attempt: attempts_max > 0 && counted_attempts >= attempts_max,
             lease_expires_at,
             ack_first: at_most_once && !is_final,
+            start_first: takes_starts && !is_final,
             is_final,
             lease_duration,
             message,

@@ -3,6 +3,7 @@
 
 pub(super) mod attributes;
 pub(super) mod backup;
+pub(super) mod dates;
 pub(super) mod dead_letters;
 pub(super) mod expiry;
 pub(super) mod purge;

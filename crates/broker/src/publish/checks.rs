@@ -9,8 +9,9 @@ use bbq_engine::{
     RouteError, StaleAck,
 };
 use bbq_types::{
-    Content, Excess, Fanout, FoundIds, IdKind, LeaseRef, Millis, PAGE_ENTRIES_MAX, PackedAttributes,
-    Priority, Publication, QueueId, QueueName, Receipt, ReceiptFailure, RoutingKey, SmallList, TopicName,
+    Content, Envelope, Excess, Fanout, FoundIds, IdKind, LeaseRef, Millis, PAGE_ENTRIES_MAX,
+    PackedAttributes, Priority, Publication, QueueId, QueueName, Receipt, ReceiptFailure, RoutingKey,
+    SmallList, TopicName,
 };
 
 use crate::accounts::{Account, Demand, Pool};
@@ -81,7 +82,8 @@ pub(super) fn uses_key_lanes(state: &State, messages: &[Content], fanouts: &[Fan
             .all(|fanout| state.accounts().remaining(fanout.queue, Pool::Pages) >= PAGE_RECORD_BYTES)
 }
 
-/// Resolves the call's targets to queues. Fails if routing exceeds the budget of one call.
+/// Resolves the call's targets to queues. Fails if routing exceeds the budget of one call, or if a message would not
+/// be stored as it asks.
 pub(super) fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanout>, BrokerError> {
     let mut all_fanouts = SmallList::new();
     let mut budget = route_budget(state);
@@ -95,9 +97,18 @@ pub(super) fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanou
                 all_fanouts.push(fanout);
             }
             Target::Topic(topic, key) => {
-                let fanouts = route_topic(state, topic, key, attributes, &mut budget)?;
-                all_fanouts
-                    .extend(fanouts.into_iter().map(|fanout| Fanout { from: from + fanout.from, ..fanout }));
+                let mut is_routed = vec![false; *count as usize];
+                for fanout in route_topic(state, topic, key, attributes, &mut budget)? {
+                    is_routed[fanout.from as usize..][..fanout.count as usize].fill(true);
+                    let fanout = Fanout { from: from + fanout.from, ..fanout };
+                    if let Some(queue) = state.engine().queue(fanout.queue) {
+                        check_copies(queue, fanout.slice(&call.messages).unwrap_or_default())?;
+                    }
+                    all_fanouts.push(fanout);
+                }
+                if is_routed.contains(&false) {
+                    check_may_discard(state, topic, key)?;
+                }
             }
         }
     }
@@ -141,14 +152,35 @@ fn resolve_acks(state: &State, call: &PublishCall) -> Result<Vec<(QueueId, Vec<L
     call.acks.iter().enumerate().map(resolve_queue).collect()
 }
 
+/// Rejects a message that matches no binding, unless `topic` is set to discard it.
+pub(super) fn check_may_discard(
+    state: &State,
+    topic: &TopicName,
+    key: &RoutingKey,
+) -> Result<(), BrokerError> {
+    if state.engine().topic(topic).is_some_and(|topic| topic.record().settings.discard_unroutable) {
+        return Ok(());
+    }
+    Err(BrokerError::Unroutable { topic: topic.clone(), key: key.clone() })
+}
+
 /// Rejects a field that would have no effect in this queue, and a message that would expire before it is
 /// ready.
-///
-/// A publish to a topic is not checked, because the publisher does not know the bound queues, and the
-/// settings of one must not keep a message from the others.
 pub(crate) fn check_envelopes(queue: &Queue, messages: &[Content]) -> Result<(), BrokerError> {
+    check_options(queue, messages.iter().filter_map(Content::envelope))
+}
+
+/// Like [`check_envelopes`], for the copies that a topic routes to `queue`. Their ordering key may be meant for
+/// another bound queue, and a FIFO queue keeps the order of every key anyway.
+pub(super) fn check_copies(queue: &Queue, messages: &[Content]) -> Result<(), BrokerError> {
+    let without_key =
+        |envelope| if queue.is_ordered() { Envelope { key: None, ..envelope } } else { envelope };
+    check_options(queue, messages.iter().filter_map(Content::envelope).map(without_key))
+}
+
+fn check_options(queue: &Queue, envelopes: impl Iterator<Item = Envelope>) -> Result<(), BrokerError> {
     let name = || queue.record().name.clone();
-    for envelope in messages.iter().filter_map(Content::envelope) {
+    for envelope in envelopes {
         if queue.is_ordered() && envelope.priority != Priority::default() {
             return Err(BrokerError::PriorityNotSupported(name()));
         }

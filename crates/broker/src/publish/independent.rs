@@ -18,7 +18,8 @@ use bbq_types::{
 };
 
 use super::checks::{
-    self, Load, check_call_size, check_demand, check_envelopes, demand_of, route_budget, route_topic,
+    self, Load, check_call_size, check_copies, check_demand, check_envelopes, check_may_discard, demand_of,
+    route_budget, route_topic,
 };
 use crate::accounts::Demand;
 use crate::error::BrokerError;
@@ -114,11 +115,19 @@ fn route_each<'a>(
     };
     let (fanouts, excess) = longest_prefix(valid.len(), route_prefix);
     for Fanout { queue, from, count } in fanouts {
-        let queue = state.engine().queue(queue);
+        let Some(queue) = state.engine().queue(queue) else { continue };
         for &index in &valid[from as usize..][..count as usize] {
             if let Ok(queues) = &mut routes[index] {
-                queues.extend(queue);
+                match check_copies(queue, &call.messages[index..=index]) {
+                    Ok(()) => queues.push(queue),
+                    Err(error) => routes[index] = Err(error),
+                }
             }
+        }
+    }
+    if let Err(error) = check_may_discard(state, topic, key) {
+        for route in routes.iter_mut().filter(|route| route.as_ref().is_ok_and(SmallList::is_empty)) {
+            *route = Err(error.clone());
         }
     }
     if let Some((first, error)) = excess {

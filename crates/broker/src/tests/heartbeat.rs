@@ -186,6 +186,40 @@ async fn an_at_most_once_worker_removes_only_the_messages_that_it_acks() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_started_at_most_once_message_holds_back_the_next_and_never_returns() {
+    let settings = QueueSettings::defaults_for(bbq_types::Ordering::Fifo, DeliveryMode::AtMostOnce);
+    let test = Test::new(settings, 3).await;
+    let mut worker = test.worker(1, 4, busy(0)).await;
+    let first = worker.stream.next().await.unwrap().unwrap();
+    assert!(matches!(&first[..], [only] if only.ack_first && only.start_first));
+    for _repeat in 0..2 {
+        assert_eq!(test.rig.settle(&test.queue, first[0].receipt, Settlement::Start).await, None);
+    }
+    assert_eq!(test.depth().await.ready, 2);
+
+    let nack = Settlement::Nack { retry: bbq_types::Retry::Backoff, reason: "failed".into() };
+    assert_eq!(test.rig.settle(&test.queue, first[0].receipt, nack).await, None);
+    let second = worker.take(1).await[0];
+    assert_eq!(second.sequence.0, 2);
+    assert_eq!(test.rig.settle(&test.queue, second, Settlement::Start).await, None);
+    let mut other = test.worker(2, 4, busy(0)).await;
+    test.advance(LEASE_MS + 1).await;
+    assert_eq!(other.take(1).await[0].sequence.0, 3);
+    assert_eq!(test.rig.settle(&test.queue, second, Settlement::Start).await, Some(ReceiptFailure::Gone));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_start_gives_up_no_retry_of_an_at_least_once_message() {
+    let test = Test::new(QueueSettings { retry_backoff: None, ..QueueSettings::default() }, 1).await;
+    let mut worker = test.worker(1, 1, busy(0)).await;
+    let held = worker.take(1).await[0];
+    assert_eq!(test.rig.settle(&test.queue, held, Settlement::Start).await, None);
+    let mut other = test.worker(2, 1, busy(0)).await;
+    test.advance(LEASE_MS + 1).await;
+    assert_eq!(other.take(1).await[0].sequence, held.sequence);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_one_worker_can_ack_an_at_most_once_message() {
     let test = Test::new(at_most_once(), 1).await;
     let mut frozen = test.worker(1, 1, busy(0)).await;

@@ -67,7 +67,7 @@ impl Plan {
             queues: queues.values().map(queue_row).collect(),
             topics: topics
                 .iter()
-                .map(|(name, created_at)| (topic::topic_key(name), created_at.map(topic::encode_topic)))
+                .map(|(name, record)| (topic::topic_key(name), record.map(topic::encode_topic)))
                 .collect(),
             bindings: bindings
                 .iter()

@@ -243,6 +243,7 @@ mod tests {
             outcome_bytes_max: Some(10),
             version: Some(bbq_types::ClusterVersion(18)),
             next_page: PageId(9),
+            has_stale_dates: false,
         };
         let bytes = encode_state(applied, engine);
         let golden: &[&[u8]] = &[

@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! tree       key                            value, in its derived encoding
-//! topics     | name |                       Timestamp: when the topic was created
+//! topics     | name |                       Timestamp of its creation, then TopicSettings unless they are the default
 //! bindings   | topic name | 0 | id u64 |    Binding
 //! ```
 //!
 //! Names contain no zero byte, so a topic's bindings are adjacent and ordered by id.
 
-use bbq_types::{Binding, BindingKey, Timestamp, TopicName};
+use bbq_types::{Binding, BindingKey, TopicName, TopicRecord, TopicSettings};
 
 use super::{Input, Malformed, derived};
 
@@ -16,12 +16,18 @@ pub(crate) fn topic_key(name: &TopicName) -> Vec<u8> {
     name.as_str().as_bytes().to_vec()
 }
 
-pub(crate) fn encode_topic(created_at: Timestamp) -> Vec<u8> {
-    derived::encode(&created_at)
+pub(crate) fn encode_topic(record: TopicRecord) -> Vec<u8> {
+    let mut value = derived::encode(&record.created_at);
+    if record.settings != TopicSettings::default() {
+        derived::append(&mut value, &record.settings);
+    }
+    value
 }
 
-pub(crate) fn decode_topic(key: &[u8], value: &[u8]) -> Result<(TopicName, Timestamp), Malformed> {
-    Ok((parse_topic_name(key)?, derived::decode(value)?))
+pub(crate) fn decode_topic(key: &[u8], value: &[u8]) -> Result<(TopicName, TopicRecord), Malformed> {
+    let (created_at, trailer) = derived::decode_prefix(value)?;
+    let settings = if trailer.is_empty() { TopicSettings::default() } else { derived::decode(trailer)? };
+    Ok((parse_topic_name(key)?, TopicRecord { created_at, settings }))
 }
 
 pub(crate) fn binding_key((topic, id): &BindingKey) -> Vec<u8> {
@@ -50,7 +56,7 @@ fn parse_topic_name(key: &[u8]) -> Result<TopicName, Malformed> {
 
 #[cfg(test)]
 mod tests {
-    use bbq_types::QueueId;
+    use bbq_types::{QueueId, Timestamp};
 
     use super::*;
 
@@ -58,10 +64,16 @@ mod tests {
     fn topic_row_matches_golden_bytes_and_round_trips() {
         let name: TopicName = "a/t".parse().unwrap();
         let key = topic_key(&name);
-        let value = encode_topic(Timestamp(0x0102));
+        let record = TopicRecord { created_at: Timestamp(0x0102), settings: TopicSettings::default() };
+        let value = encode_topic(record);
         assert_eq!((key.as_slice(), value.as_slice()), (&b"a/t"[..], &[0x82, 2][..]));
-        assert_eq!(decode_topic(&key, &value), Ok((name, Timestamp(0x0102))));
+        assert_eq!(decode_topic(&key, &value), Ok((name.clone(), record)));
         (0..value.len()).for_each(|cut| assert!(decode_topic(&key, &value[..cut]).is_err()));
+
+        let record = TopicRecord { settings: TopicSettings { discard_unroutable: true }, ..record };
+        let value = encode_topic(record);
+        assert_eq!(value, [0x82, 2, 3, 10, 1, 1]);
+        assert_eq!(decode_topic(&key, &value), Ok((name, record)));
     }
 
     #[test]

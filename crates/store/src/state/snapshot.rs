@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bbq_types::{
     Binding, BindingKey, DeliveryState, EngineRecord, LogId, PageRecord, Producer, ProducerName, QueueId,
-    QueueRecord, RowKey, Sequence, SubQueueId, Timestamp, TopicName,
+    QueueRecord, RowKey, Sequence, SubQueueId, TopicName, TopicRecord,
 };
 use bytes::Bytes;
 
@@ -28,8 +28,8 @@ pub struct Snapshot {
     pub tracked: Vec<(QueueId, Sequence, DeliveryState)>,
     /// The records of all pages, by queue and id.
     pub pages: Vec<(QueueId, PageRecord)>,
-    /// All topics, by name, with the time when each was created.
-    pub topics: Vec<(TopicName, Timestamp)>,
+    /// All topics, by name.
+    pub topics: Vec<(TopicName, TopicRecord)>,
     pub bindings: Vec<(BindingKey, Binding)>,
     /// The producers whose request results are retained for retries.
     pub producers: Vec<(ProducerName, Producer)>,

@@ -121,6 +121,9 @@ impl Model {
             Command::PageOut { queue, sequences } => return self.page_out(*queue, sequences),
             Command::PageIn(command) => return self.page_in(command),
             Command::Extend { .. }
+            | Command::Start { .. }
+            | Command::Reschedule { .. }
+            | Command::ConfirmDates
             | Command::Release { .. }
             | Command::Detach { .. }
             | Command::CreateDeadLetterQueue { .. }

@@ -117,6 +117,7 @@ static SCENARIOS: &[Scenario] = &[
     scenario!("shutdown-grace", handlers::a_job_that_outlasts_the_grace_is_handed_back),
     scenario!("stubborn-one", slots::a_cancelled_handler_keeps_its_slot, needs: &[Need::Handlers]),
     scenario!("at-most-once", slots::an_at_most_once_worker_takes_only_what_it_starts),
+    scenario!("at-most-once-order", slots::an_ordered_at_most_once_job_waits_for_the_one_before_it),
     scenario!("recall", slots::prefetched_jobs_go_to_an_idle_consumer, needs: &[Need::Library]),
     scenario!("queues-slots", slots::each_queue_fills_its_own_slots_and_no_more, needs: &[Need::Library]),
     scenario!("queues-crash", slots::a_crash_with_a_job_of_each_queue_blames_neither,

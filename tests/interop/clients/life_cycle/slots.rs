@@ -81,6 +81,19 @@ pub async fn an_at_most_once_worker_takes_only_what_it_starts(run: &mut Run) {
     assert_eq!(run.jobs.stats().await.unwrap().ready, left, "jobs were deleted and never started");
 }
 
+pub async fn an_ordered_at_most_once_job_waits_for_the_one_before_it(run: &mut Run) {
+    run.create(&["--delivery", "at-most-once", "--ordering", "fifo"]).await;
+    run.jobs.publish(4).await;
+    let mut worker = run.worker(4);
+    for (sequence, instruction) in [(1, "ok"), (2, "fail no"), (3, "permanent")] {
+        worker.starts(sequence, 1).await;
+        assert_eq!(run.jobs.stats().await.unwrap().ready, 4 - sequence, "a later job has left the queue");
+        worker.tell(sequence, instruction).await;
+    }
+    worker.starts(4, 1).await;
+    run.conclude(&mut worker).await;
+}
+
 /// Quick jobs earn the worker a prefetch, and then its jobs turn slow. On a slow machine it earns less, which
 /// makes the test weaker.
 pub async fn prefetched_jobs_go_to_an_idle_consumer(run: &mut Run) {

@@ -2300,9 +2300,12 @@ type Topic struct {
 	// The topic's bindings.
 	Bindings []*Binding `protobuf:"bytes,2,rep,name=bindings,proto3" json:"bindings,omitempty"`
 	// When the topic was created.
-	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	// If true, a message that matches no binding is confirmed and discarded. By default its publish fails with
+	// UNROUTABLE.
+	DiscardUnroutable bool `protobuf:"varint,4,opt,name=discard_unroutable,json=discardUnroutable,proto3" json:"discard_unroutable,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Topic) Reset() {
@@ -2354,6 +2357,13 @@ func (x *Topic) GetCreatedAt() *timestamppb.Timestamp {
 		return x.CreatedAt
 	}
 	return nil
+}
+
+func (x *Topic) GetDiscardUnroutable() bool {
+	if x != nil {
+		return x.DiscardUnroutable
+	}
+	return false
 }
 
 // Selects the messages of a topic that one queue receives.
@@ -2511,6 +2521,105 @@ func (x *CreateTopicResponse) GetTopic() *Topic {
 	return nil
 }
 
+type UpdateTopicRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The topic name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The new value of `Topic.discard_unroutable`. Required.
+	DiscardUnroutable *bool `protobuf:"varint,2,opt,name=discard_unroutable,json=discardUnroutable,proto3,oneof" json:"discard_unroutable,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *UpdateTopicRequest) Reset() {
+	*x = UpdateTopicRequest{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateTopicRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateTopicRequest) ProtoMessage() {}
+
+func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateTopicRequest.ProtoReflect.Descriptor instead.
+func (*UpdateTopicRequest) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *UpdateTopicRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *UpdateTopicRequest) GetDiscardUnroutable() bool {
+	if x != nil && x.DiscardUnroutable != nil {
+		return *x.DiscardUnroutable
+	}
+	return false
+}
+
+type UpdateTopicResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The topic after the change.
+	Topic         *Topic `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateTopicResponse) Reset() {
+	*x = UpdateTopicResponse{}
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateTopicResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateTopicResponse) ProtoMessage() {}
+
+func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateTopicResponse.ProtoReflect.Descriptor instead.
+func (*UpdateTopicResponse) Descriptor() ([]byte, []int) {
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *UpdateTopicResponse) GetTopic() *Topic {
+	if x != nil {
+		return x.Topic
+	}
+	return nil
+}
+
 type ListTopicsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The maximum number of results: at most 1,000. 0 means 100.
@@ -2523,7 +2632,7 @@ type ListTopicsRequest struct {
 
 func (x *ListTopicsRequest) Reset() {
 	*x = ListTopicsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2535,7 +2644,7 @@ func (x *ListTopicsRequest) String() string {
 func (*ListTopicsRequest) ProtoMessage() {}
 
 func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[32]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2548,7 +2657,7 @@ func (x *ListTopicsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{32}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListTopicsRequest) GetPageSize() uint32 {
@@ -2577,7 +2686,7 @@ type ListTopicsResponse struct {
 
 func (x *ListTopicsResponse) Reset() {
 	*x = ListTopicsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2589,7 +2698,7 @@ func (x *ListTopicsResponse) String() string {
 func (*ListTopicsResponse) ProtoMessage() {}
 
 func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[33]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2602,7 +2711,7 @@ func (x *ListTopicsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{33}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListTopicsResponse) GetTopics() []*Topic {
@@ -2629,7 +2738,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2641,7 +2750,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[34]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2654,7 +2763,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{34}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -2672,7 +2781,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2684,7 +2793,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[35]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2697,7 +2806,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{35}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
 }
 
 type CreateBindingRequest struct {
@@ -2712,7 +2821,7 @@ type CreateBindingRequest struct {
 
 func (x *CreateBindingRequest) Reset() {
 	*x = CreateBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2724,7 +2833,7 @@ func (x *CreateBindingRequest) String() string {
 func (*CreateBindingRequest) ProtoMessage() {}
 
 func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[36]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2737,7 +2846,7 @@ func (x *CreateBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingRequest.ProtoReflect.Descriptor instead.
 func (*CreateBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{36}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *CreateBindingRequest) GetTopic() string {
@@ -2762,7 +2871,7 @@ type CreateBindingResponse struct {
 
 func (x *CreateBindingResponse) Reset() {
 	*x = CreateBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2774,7 +2883,7 @@ func (x *CreateBindingResponse) String() string {
 func (*CreateBindingResponse) ProtoMessage() {}
 
 func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[37]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2787,7 +2896,7 @@ func (x *CreateBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateBindingResponse.ProtoReflect.Descriptor instead.
 func (*CreateBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{37}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
 }
 
 type DeleteBindingRequest struct {
@@ -2802,7 +2911,7 @@ type DeleteBindingRequest struct {
 
 func (x *DeleteBindingRequest) Reset() {
 	*x = DeleteBindingRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2814,7 +2923,7 @@ func (x *DeleteBindingRequest) String() string {
 func (*DeleteBindingRequest) ProtoMessage() {}
 
 func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[38]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2827,7 +2936,7 @@ func (x *DeleteBindingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingRequest.ProtoReflect.Descriptor instead.
 func (*DeleteBindingRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{38}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DeleteBindingRequest) GetTopic() string {
@@ -2852,7 +2961,7 @@ type DeleteBindingResponse struct {
 
 func (x *DeleteBindingResponse) Reset() {
 	*x = DeleteBindingResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2864,7 +2973,7 @@ func (x *DeleteBindingResponse) String() string {
 func (*DeleteBindingResponse) ProtoMessage() {}
 
 func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[39]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2877,7 +2986,7 @@ func (x *DeleteBindingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteBindingResponse.ProtoReflect.Descriptor instead.
 func (*DeleteBindingResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{39}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
 }
 
 // The configuration of a schedule.
@@ -2913,7 +3022,7 @@ type ScheduleSpec struct {
 
 func (x *ScheduleSpec) Reset() {
 	*x = ScheduleSpec{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2925,7 +3034,7 @@ func (x *ScheduleSpec) String() string {
 func (*ScheduleSpec) ProtoMessage() {}
 
 func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[40]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2938,7 +3047,7 @@ func (x *ScheduleSpec) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleSpec.ProtoReflect.Descriptor instead.
 func (*ScheduleSpec) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{40}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ScheduleSpec) GetCron() string {
@@ -3022,7 +3131,7 @@ type Schedule struct {
 
 func (x *Schedule) Reset() {
 	*x = Schedule{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3034,7 +3143,7 @@ func (x *Schedule) String() string {
 func (*Schedule) ProtoMessage() {}
 
 func (x *Schedule) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[41]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3047,7 +3156,7 @@ func (x *Schedule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Schedule.ProtoReflect.Descriptor instead.
 func (*Schedule) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{41}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Schedule) GetName() string {
@@ -3134,7 +3243,7 @@ type CreateScheduleRequest struct {
 
 func (x *CreateScheduleRequest) Reset() {
 	*x = CreateScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3146,7 +3255,7 @@ func (x *CreateScheduleRequest) String() string {
 func (*CreateScheduleRequest) ProtoMessage() {}
 
 func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[42]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3159,7 +3268,7 @@ func (x *CreateScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateScheduleRequest.ProtoReflect.Descriptor instead.
 func (*CreateScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{42}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *CreateScheduleRequest) GetName() string {
@@ -3193,7 +3302,7 @@ type CreateScheduleResponse struct {
 
 func (x *CreateScheduleResponse) Reset() {
 	*x = CreateScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3205,7 +3314,7 @@ func (x *CreateScheduleResponse) String() string {
 func (*CreateScheduleResponse) ProtoMessage() {}
 
 func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[43]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3218,7 +3327,7 @@ func (x *CreateScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateScheduleResponse.ProtoReflect.Descriptor instead.
 func (*CreateScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{43}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *CreateScheduleResponse) GetSchedule() *Schedule {
@@ -3238,7 +3347,7 @@ type GetScheduleRequest struct {
 
 func (x *GetScheduleRequest) Reset() {
 	*x = GetScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3250,7 +3359,7 @@ func (x *GetScheduleRequest) String() string {
 func (*GetScheduleRequest) ProtoMessage() {}
 
 func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[44]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3263,7 +3372,7 @@ func (x *GetScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetScheduleRequest.ProtoReflect.Descriptor instead.
 func (*GetScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{44}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GetScheduleRequest) GetName() string {
@@ -3283,7 +3392,7 @@ type GetScheduleResponse struct {
 
 func (x *GetScheduleResponse) Reset() {
 	*x = GetScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3295,7 +3404,7 @@ func (x *GetScheduleResponse) String() string {
 func (*GetScheduleResponse) ProtoMessage() {}
 
 func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[45]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3308,7 +3417,7 @@ func (x *GetScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetScheduleResponse.ProtoReflect.Descriptor instead.
 func (*GetScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{45}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GetScheduleResponse) GetSchedule() *Schedule {
@@ -3332,7 +3441,7 @@ type ListSchedulesRequest struct {
 
 func (x *ListSchedulesRequest) Reset() {
 	*x = ListSchedulesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3344,7 +3453,7 @@ func (x *ListSchedulesRequest) String() string {
 func (*ListSchedulesRequest) ProtoMessage() {}
 
 func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[46]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3357,7 +3466,7 @@ func (x *ListSchedulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSchedulesRequest.ProtoReflect.Descriptor instead.
 func (*ListSchedulesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{46}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ListSchedulesRequest) GetPageSize() uint32 {
@@ -3393,7 +3502,7 @@ type ListSchedulesResponse struct {
 
 func (x *ListSchedulesResponse) Reset() {
 	*x = ListSchedulesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3405,7 +3514,7 @@ func (x *ListSchedulesResponse) String() string {
 func (*ListSchedulesResponse) ProtoMessage() {}
 
 func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[47]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3418,7 +3527,7 @@ func (x *ListSchedulesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSchedulesResponse.ProtoReflect.Descriptor instead.
 func (*ListSchedulesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{47}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ListSchedulesResponse) GetSchedules() []*Schedule {
@@ -3454,7 +3563,7 @@ type UpdateScheduleRequest struct {
 
 func (x *UpdateScheduleRequest) Reset() {
 	*x = UpdateScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3466,7 +3575,7 @@ func (x *UpdateScheduleRequest) String() string {
 func (*UpdateScheduleRequest) ProtoMessage() {}
 
 func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[48]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3479,7 +3588,7 @@ func (x *UpdateScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateScheduleRequest.ProtoReflect.Descriptor instead.
 func (*UpdateScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{48}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *UpdateScheduleRequest) GetName() string {
@@ -3527,7 +3636,7 @@ type UpdateScheduleResponse struct {
 
 func (x *UpdateScheduleResponse) Reset() {
 	*x = UpdateScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3539,7 +3648,7 @@ func (x *UpdateScheduleResponse) String() string {
 func (*UpdateScheduleResponse) ProtoMessage() {}
 
 func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[49]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3552,7 +3661,7 @@ func (x *UpdateScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateScheduleResponse.ProtoReflect.Descriptor instead.
 func (*UpdateScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{49}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *UpdateScheduleResponse) GetSchedule() *Schedule {
@@ -3572,7 +3681,7 @@ type DeleteScheduleRequest struct {
 
 func (x *DeleteScheduleRequest) Reset() {
 	*x = DeleteScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3584,7 +3693,7 @@ func (x *DeleteScheduleRequest) String() string {
 func (*DeleteScheduleRequest) ProtoMessage() {}
 
 func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[50]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3597,7 +3706,7 @@ func (x *DeleteScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteScheduleRequest.ProtoReflect.Descriptor instead.
 func (*DeleteScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{50}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *DeleteScheduleRequest) GetName() string {
@@ -3615,7 +3724,7 @@ type DeleteScheduleResponse struct {
 
 func (x *DeleteScheduleResponse) Reset() {
 	*x = DeleteScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3627,7 +3736,7 @@ func (x *DeleteScheduleResponse) String() string {
 func (*DeleteScheduleResponse) ProtoMessage() {}
 
 func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[51]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3640,7 +3749,7 @@ func (x *DeleteScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteScheduleResponse.ProtoReflect.Descriptor instead.
 func (*DeleteScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{51}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
 }
 
 type RunScheduleRequest struct {
@@ -3653,7 +3762,7 @@ type RunScheduleRequest struct {
 
 func (x *RunScheduleRequest) Reset() {
 	*x = RunScheduleRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3665,7 +3774,7 @@ func (x *RunScheduleRequest) String() string {
 func (*RunScheduleRequest) ProtoMessage() {}
 
 func (x *RunScheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[52]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3678,7 +3787,7 @@ func (x *RunScheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunScheduleRequest.ProtoReflect.Descriptor instead.
 func (*RunScheduleRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{52}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RunScheduleRequest) GetName() string {
@@ -3701,7 +3810,7 @@ type RunScheduleResponse struct {
 
 func (x *RunScheduleResponse) Reset() {
 	*x = RunScheduleResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3713,7 +3822,7 @@ func (x *RunScheduleResponse) String() string {
 func (*RunScheduleResponse) ProtoMessage() {}
 
 func (x *RunScheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[53]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3726,7 +3835,7 @@ func (x *RunScheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunScheduleResponse.ProtoReflect.Descriptor instead.
 func (*RunScheduleResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{53}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RunScheduleResponse) GetSequence() uint64 {
@@ -3756,7 +3865,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3768,7 +3877,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[54]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3781,7 +3890,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{54}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Grant) GetPermission() Permission {
@@ -3824,7 +3933,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3836,7 +3945,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[55]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3849,7 +3958,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{55}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Token) GetId() string {
@@ -3920,7 +4029,7 @@ type SqsAccess struct {
 
 func (x *SqsAccess) Reset() {
 	*x = SqsAccess{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3932,7 +4041,7 @@ func (x *SqsAccess) String() string {
 func (*SqsAccess) ProtoMessage() {}
 
 func (x *SqsAccess) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[56]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3945,7 +4054,7 @@ func (x *SqsAccess) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqsAccess.ProtoReflect.Descriptor instead.
 func (*SqsAccess) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{56}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SqsAccess) GetNamespace() string {
@@ -3976,7 +4085,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3988,7 +4097,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[57]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4001,7 +4110,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{57}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *CreateTokenRequest) GetName() string {
@@ -4054,7 +4163,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4066,7 +4175,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[58]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4079,7 +4188,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{58}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *CreateTokenResponse) GetToken() *Token {
@@ -4115,7 +4224,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4127,7 +4236,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[59]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4140,7 +4249,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{59}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ListTokensRequest) GetPageSize() uint32 {
@@ -4169,7 +4278,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4181,7 +4290,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[60]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4194,7 +4303,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{60}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ListTokensResponse) GetTokens() []*Token {
@@ -4223,7 +4332,7 @@ type RotateTokenRequest struct {
 
 func (x *RotateTokenRequest) Reset() {
 	*x = RotateTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4235,7 +4344,7 @@ func (x *RotateTokenRequest) String() string {
 func (*RotateTokenRequest) ProtoMessage() {}
 
 func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[61]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4248,7 +4357,7 @@ func (x *RotateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenRequest.ProtoReflect.Descriptor instead.
 func (*RotateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{61}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RotateTokenRequest) GetId() string {
@@ -4279,7 +4388,7 @@ type RotateTokenResponse struct {
 
 func (x *RotateTokenResponse) Reset() {
 	*x = RotateTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4291,7 +4400,7 @@ func (x *RotateTokenResponse) String() string {
 func (*RotateTokenResponse) ProtoMessage() {}
 
 func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[62]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4304,7 +4413,7 @@ func (x *RotateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateTokenResponse.ProtoReflect.Descriptor instead.
 func (*RotateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{62}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *RotateTokenResponse) GetToken() *Token {
@@ -4338,7 +4447,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4350,7 +4459,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[63]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4363,7 +4472,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{63}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -4383,7 +4492,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4395,7 +4504,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[64]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4408,7 +4517,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{64}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *RevokeTokenResponse) GetSchedules() []string {
@@ -4426,7 +4535,7 @@ type BackupRequest struct {
 
 func (x *BackupRequest) Reset() {
 	*x = BackupRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4438,7 +4547,7 @@ func (x *BackupRequest) String() string {
 func (*BackupRequest) ProtoMessage() {}
 
 func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[65]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4451,7 +4560,7 @@ func (x *BackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
 func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{65}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
 }
 
 type BackupResponse struct {
@@ -4466,7 +4575,7 @@ type BackupResponse struct {
 
 func (x *BackupResponse) Reset() {
 	*x = BackupResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4478,7 +4587,7 @@ func (x *BackupResponse) String() string {
 func (*BackupResponse) ProtoMessage() {}
 
 func (x *BackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[66]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4491,7 +4600,7 @@ func (x *BackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupResponse.ProtoReflect.Descriptor instead.
 func (*BackupResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{66}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *BackupResponse) GetData() []byte {
@@ -4523,7 +4632,7 @@ type ListLeasesRequest struct {
 
 func (x *ListLeasesRequest) Reset() {
 	*x = ListLeasesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4535,7 +4644,7 @@ func (x *ListLeasesRequest) String() string {
 func (*ListLeasesRequest) ProtoMessage() {}
 
 func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[67]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4548,7 +4657,7 @@ func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ListLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{67}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ListLeasesRequest) GetQueue() string {
@@ -4585,7 +4694,7 @@ type ListLeasesResponse struct {
 
 func (x *ListLeasesResponse) Reset() {
 	*x = ListLeasesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4597,7 +4706,7 @@ func (x *ListLeasesResponse) String() string {
 func (*ListLeasesResponse) ProtoMessage() {}
 
 func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[68]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4610,7 +4719,7 @@ func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ListLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{68}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ListLeasesResponse) GetLeases() []*Lease {
@@ -4659,7 +4768,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4671,7 +4780,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[69]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4684,7 +4793,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{69}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *Lease) GetSequence() uint64 {
@@ -4772,7 +4881,7 @@ type ListOutcomesRequest struct {
 
 func (x *ListOutcomesRequest) Reset() {
 	*x = ListOutcomesRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4784,7 +4893,7 @@ func (x *ListOutcomesRequest) String() string {
 func (*ListOutcomesRequest) ProtoMessage() {}
 
 func (x *ListOutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[70]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4797,7 +4906,7 @@ func (x *ListOutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOutcomesRequest.ProtoReflect.Descriptor instead.
 func (*ListOutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{70}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ListOutcomesRequest) GetQueue() string {
@@ -4835,7 +4944,7 @@ type ListOutcomesResponse struct {
 
 func (x *ListOutcomesResponse) Reset() {
 	*x = ListOutcomesResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4847,7 +4956,7 @@ func (x *ListOutcomesResponse) String() string {
 func (*ListOutcomesResponse) ProtoMessage() {}
 
 func (x *ListOutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[71]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4860,7 +4969,7 @@ func (x *ListOutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOutcomesResponse.ProtoReflect.Descriptor instead.
 func (*ListOutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{71}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ListOutcomesResponse) GetOutcomes() []*MessageStatus {
@@ -4892,7 +5001,7 @@ type ListConsumersRequest struct {
 
 func (x *ListConsumersRequest) Reset() {
 	*x = ListConsumersRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4904,7 +5013,7 @@ func (x *ListConsumersRequest) String() string {
 func (*ListConsumersRequest) ProtoMessage() {}
 
 func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[72]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4917,7 +5026,7 @@ func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumersRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{72}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ListConsumersRequest) GetQueue() string {
@@ -4954,7 +5063,7 @@ type ListConsumersResponse struct {
 
 func (x *ListConsumersResponse) Reset() {
 	*x = ListConsumersResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4966,7 +5075,7 @@ func (x *ListConsumersResponse) String() string {
 func (*ListConsumersResponse) ProtoMessage() {}
 
 func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[73]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4979,7 +5088,7 @@ func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumersResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{73}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *ListConsumersResponse) GetConsumers() []*Consumer {
@@ -5030,7 +5139,7 @@ type Consumer struct {
 
 func (x *Consumer) Reset() {
 	*x = Consumer{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5042,7 +5151,7 @@ func (x *Consumer) String() string {
 func (*Consumer) ProtoMessage() {}
 
 func (x *Consumer) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[74]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5055,7 +5164,7 @@ func (x *Consumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
 func (*Consumer) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{74}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *Consumer) GetQueue() string {
@@ -5150,7 +5259,7 @@ type ListFailuresRequest struct {
 
 func (x *ListFailuresRequest) Reset() {
 	*x = ListFailuresRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5162,7 +5271,7 @@ func (x *ListFailuresRequest) String() string {
 func (*ListFailuresRequest) ProtoMessage() {}
 
 func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[75]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5175,7 +5284,7 @@ func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresRequest.ProtoReflect.Descriptor instead.
 func (*ListFailuresRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{75}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ListFailuresRequest) GetQueue() string {
@@ -5216,7 +5325,7 @@ type ListFailuresResponse struct {
 
 func (x *ListFailuresResponse) Reset() {
 	*x = ListFailuresResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5228,7 +5337,7 @@ func (x *ListFailuresResponse) String() string {
 func (*ListFailuresResponse) ProtoMessage() {}
 
 func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[76]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5241,7 +5350,7 @@ func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
 func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{76}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *ListFailuresResponse) GetGroups() []*FailureGroup {
@@ -5286,7 +5395,7 @@ type FailureGroup struct {
 
 func (x *FailureGroup) Reset() {
 	*x = FailureGroup{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5298,7 +5407,7 @@ func (x *FailureGroup) String() string {
 func (*FailureGroup) ProtoMessage() {}
 
 func (x *FailureGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[77]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5311,7 +5420,7 @@ func (x *FailureGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureGroup.ProtoReflect.Descriptor instead.
 func (*FailureGroup) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{77}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *FailureGroup) GetId() string {
@@ -5378,7 +5487,7 @@ type FailedMessage struct {
 
 func (x *FailedMessage) Reset() {
 	*x = FailedMessage{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5390,7 +5499,7 @@ func (x *FailedMessage) String() string {
 func (*FailedMessage) ProtoMessage() {}
 
 func (x *FailedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[78]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5403,7 +5512,7 @@ func (x *FailedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailedMessage.ProtoReflect.Descriptor instead.
 func (*FailedMessage) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{78}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *FailedMessage) GetQueue() string {
@@ -5491,7 +5600,7 @@ type ExplainDeliveryRequest struct {
 
 func (x *ExplainDeliveryRequest) Reset() {
 	*x = ExplainDeliveryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5503,7 +5612,7 @@ func (x *ExplainDeliveryRequest) String() string {
 func (*ExplainDeliveryRequest) ProtoMessage() {}
 
 func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[79]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5516,7 +5625,7 @@ func (x *ExplainDeliveryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryRequest.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{79}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *ExplainDeliveryRequest) GetTarget() isExplainDeliveryRequest_Target {
@@ -5599,7 +5708,7 @@ type ExplainDeliveryResponse struct {
 
 func (x *ExplainDeliveryResponse) Reset() {
 	*x = ExplainDeliveryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5611,7 +5720,7 @@ func (x *ExplainDeliveryResponse) String() string {
 func (*ExplainDeliveryResponse) ProtoMessage() {}
 
 func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[80]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5624,7 +5733,7 @@ func (x *ExplainDeliveryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainDeliveryResponse.ProtoReflect.Descriptor instead.
 func (*ExplainDeliveryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{80}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *ExplainDeliveryResponse) GetBlockedReason() BlockedReason {
@@ -5659,7 +5768,7 @@ type GetStatsHistoryRequest struct {
 
 func (x *GetStatsHistoryRequest) Reset() {
 	*x = GetStatsHistoryRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5671,7 +5780,7 @@ func (x *GetStatsHistoryRequest) String() string {
 func (*GetStatsHistoryRequest) ProtoMessage() {}
 
 func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[81]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5684,7 +5793,7 @@ func (x *GetStatsHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatsHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetStatsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{81}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *GetStatsHistoryRequest) GetQueue() string {
@@ -5710,7 +5819,7 @@ type GetStatsHistoryResponse struct {
 
 func (x *GetStatsHistoryResponse) Reset() {
 	*x = GetStatsHistoryResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5722,7 +5831,7 @@ func (x *GetStatsHistoryResponse) String() string {
 func (*GetStatsHistoryResponse) ProtoMessage() {}
 
 func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[82]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5735,7 +5844,7 @@ func (x *GetStatsHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatsHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetStatsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{82}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *GetStatsHistoryResponse) GetIntervals() []*StatsInterval {
@@ -5780,7 +5889,7 @@ type StatsInterval struct {
 
 func (x *StatsInterval) Reset() {
 	*x = StatsInterval{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5792,7 +5901,7 @@ func (x *StatsInterval) String() string {
 func (*StatsInterval) ProtoMessage() {}
 
 func (x *StatsInterval) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[83]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5805,7 +5914,7 @@ func (x *StatsInterval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsInterval.ProtoReflect.Descriptor instead.
 func (*StatsInterval) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{83}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *StatsInterval) GetStartedAt() *timestamppb.Timestamp {
@@ -5858,7 +5967,7 @@ type WatchStatsRequest struct {
 
 func (x *WatchStatsRequest) Reset() {
 	*x = WatchStatsRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5870,7 +5979,7 @@ func (x *WatchStatsRequest) String() string {
 func (*WatchStatsRequest) ProtoMessage() {}
 
 func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[84]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5883,7 +5992,7 @@ func (x *WatchStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsRequest.ProtoReflect.Descriptor instead.
 func (*WatchStatsRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{84}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *WatchStatsRequest) GetQueue() string {
@@ -5922,7 +6031,7 @@ type WatchStatsResponse struct {
 
 func (x *WatchStatsResponse) Reset() {
 	*x = WatchStatsResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5934,7 +6043,7 @@ func (x *WatchStatsResponse) String() string {
 func (*WatchStatsResponse) ProtoMessage() {}
 
 func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[85]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5947,7 +6056,7 @@ func (x *WatchStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchStatsResponse.ProtoReflect.Descriptor instead.
 func (*WatchStatsResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{85}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *WatchStatsResponse) GetSampledAt() *timestamppb.Timestamp {
@@ -5995,7 +6104,7 @@ type QueueReport struct {
 
 func (x *QueueReport) Reset() {
 	*x = QueueReport{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6007,7 +6116,7 @@ func (x *QueueReport) String() string {
 func (*QueueReport) ProtoMessage() {}
 
 func (x *QueueReport) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[86]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6020,7 +6129,7 @@ func (x *QueueReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueReport.ProtoReflect.Descriptor instead.
 func (*QueueReport) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{86}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *QueueReport) GetQueue() string {
@@ -6074,7 +6183,7 @@ type CreateWebLoginRequest struct {
 
 func (x *CreateWebLoginRequest) Reset() {
 	*x = CreateWebLoginRequest{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6086,7 +6195,7 @@ func (x *CreateWebLoginRequest) String() string {
 func (*CreateWebLoginRequest) ProtoMessage() {}
 
 func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[87]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6099,7 +6208,7 @@ func (x *CreateWebLoginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateWebLoginRequest.ProtoReflect.Descriptor instead.
 func (*CreateWebLoginRequest) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{87}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{89}
 }
 
 // Unstable: may change in a minor release before 1.0.
@@ -6122,7 +6231,7 @@ type CreateWebLoginResponse struct {
 
 func (x *CreateWebLoginResponse) Reset() {
 	*x = CreateWebLoginResponse{}
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6134,7 +6243,7 @@ func (x *CreateWebLoginResponse) String() string {
 func (*CreateWebLoginResponse) ProtoMessage() {}
 
 func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_bbq_v1_admin_service_proto_msgTypes[88]
+	mi := &file_bbq_v1_admin_service_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6147,7 +6256,7 @@ func (x *CreateWebLoginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateWebLoginResponse.ProtoReflect.Descriptor instead.
 func (*CreateWebLoginResponse) Descriptor() ([]byte, []int) {
-	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{88}
+	return file_bbq_v1_admin_service_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *CreateWebLoginResponse) GetUrl() string {
@@ -6325,12 +6434,13 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x06advice\x18\a \x01(\tR\x06advice\"S\n" +
 	"\x0fSkippedMessages\x12*\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x12.bbq.v1.SkipReasonR\x06reason\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\x04R\x05count\"\x83\x01\n" +
+	"\x05count\x18\x02 \x01(\x04R\x05count\"\xb2\x01\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
 	"\bbindings\x18\x02 \x03(\v2\x0f.bbq.v1.BindingR\bbindings\x129\n" +
 	"\n" +
-	"created_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\"\xb9\x01\n" +
+	"created_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x12-\n" +
+	"\x12discard_unroutable\x18\x04 \x01(\bR\x11discardUnroutable\"\xb9\x01\n" +
 	"\aBinding\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x18\n" +
 	"\apattern\x18\x02 \x01(\tR\apattern\x12?\n" +
@@ -6343,6 +6453,12 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\":\n" +
 	"\x13CreateTopicResponse\x12#\n" +
+	"\x05topic\x18\x01 \x01(\v2\r.bbq.v1.TopicR\x05topic\"s\n" +
+	"\x12UpdateTopicRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x122\n" +
+	"\x12discard_unroutable\x18\x02 \x01(\bH\x00R\x11discardUnroutable\x88\x01\x01B\x15\n" +
+	"\x13_discard_unroutable\":\n" +
+	"\x13UpdateTopicResponse\x12#\n" +
 	"\x05topic\x18\x01 \x01(\v2\r.bbq.v1.TopicR\x05topic\"O\n" +
 	"\x11ListTopicsRequest\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
@@ -6661,7 +6777,7 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x1fBLOCKED_REASON_WORKER_THROTTLED\x10\x16\x12\x1b\n" +
 	"\x17BLOCKED_REASON_CRASHING\x10\x17\x12\x1a\n" +
 	"\x16BLOCKED_REASON_DROPPED\x10\x18\x12(\n" +
-	"$BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT\x10\x192\xab\x15\n" +
+	"$BLOCKED_REASON_QUEUE_IN_FLIGHT_LIMIT\x10\x192\xf8\x15\n" +
 	"\fAdminService\x12E\n" +
 	"\tGetServer\x12\x18.bbq.v1.GetServerRequest\x1a\x19.bbq.v1.GetServerResponse\"\x03\x90\x02\x01\x12K\n" +
 	"\vCreateQueue\x12\x1a.bbq.v1.CreateQueueRequest\x1a\x1b.bbq.v1.CreateQueueResponse\"\x03\x90\x02\x02\x12B\n" +
@@ -6676,7 +6792,8 @@ const file_bbq_v1_admin_service_proto_rawDesc = "" +
 	"\x0eDeleteMessages\x12\x1d.bbq.v1.DeleteMessagesRequest\x1a\x1e.bbq.v1.DeleteMessagesResponse\x12R\n" +
 	"\x0fPromoteMessages\x12\x1e.bbq.v1.PromoteMessagesRequest\x1a\x1f.bbq.v1.PromoteMessagesResponse\x12R\n" +
 	"\x0fRedriveMessages\x12\x1e.bbq.v1.RedriveMessagesRequest\x1a\x1f.bbq.v1.RedriveMessagesResponse\x12K\n" +
-	"\vCreateTopic\x12\x1a.bbq.v1.CreateTopicRequest\x1a\x1b.bbq.v1.CreateTopicResponse\"\x03\x90\x02\x02\x12H\n" +
+	"\vCreateTopic\x12\x1a.bbq.v1.CreateTopicRequest\x1a\x1b.bbq.v1.CreateTopicResponse\"\x03\x90\x02\x02\x12K\n" +
+	"\vUpdateTopic\x12\x1a.bbq.v1.UpdateTopicRequest\x1a\x1b.bbq.v1.UpdateTopicResponse\"\x03\x90\x02\x02\x12H\n" +
 	"\n" +
 	"ListTopics\x12\x19.bbq.v1.ListTopicsRequest\x1a\x1a.bbq.v1.ListTopicsResponse\"\x03\x90\x02\x01\x12F\n" +
 	"\vDeleteTopic\x12\x1a.bbq.v1.DeleteTopicRequest\x1a\x1b.bbq.v1.DeleteTopicResponse\x12Q\n" +
@@ -6719,7 +6836,7 @@ func file_bbq_v1_admin_service_proto_rawDescGZIP() []byte {
 }
 
 var file_bbq_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 95)
+var file_bbq_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 97)
 var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(MessageState)(0),               // 0: bbq.v1.MessageState
 	(SkipReason)(0),                 // 1: bbq.v1.SkipReason
@@ -6758,102 +6875,104 @@ var file_bbq_v1_admin_service_proto_goTypes = []any{
 	(*Binding)(nil),                 // 34: bbq.v1.Binding
 	(*CreateTopicRequest)(nil),      // 35: bbq.v1.CreateTopicRequest
 	(*CreateTopicResponse)(nil),     // 36: bbq.v1.CreateTopicResponse
-	(*ListTopicsRequest)(nil),       // 37: bbq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),      // 38: bbq.v1.ListTopicsResponse
-	(*DeleteTopicRequest)(nil),      // 39: bbq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),     // 40: bbq.v1.DeleteTopicResponse
-	(*CreateBindingRequest)(nil),    // 41: bbq.v1.CreateBindingRequest
-	(*CreateBindingResponse)(nil),   // 42: bbq.v1.CreateBindingResponse
-	(*DeleteBindingRequest)(nil),    // 43: bbq.v1.DeleteBindingRequest
-	(*DeleteBindingResponse)(nil),   // 44: bbq.v1.DeleteBindingResponse
-	(*ScheduleSpec)(nil),            // 45: bbq.v1.ScheduleSpec
-	(*Schedule)(nil),                // 46: bbq.v1.Schedule
-	(*CreateScheduleRequest)(nil),   // 47: bbq.v1.CreateScheduleRequest
-	(*CreateScheduleResponse)(nil),  // 48: bbq.v1.CreateScheduleResponse
-	(*GetScheduleRequest)(nil),      // 49: bbq.v1.GetScheduleRequest
-	(*GetScheduleResponse)(nil),     // 50: bbq.v1.GetScheduleResponse
-	(*ListSchedulesRequest)(nil),    // 51: bbq.v1.ListSchedulesRequest
-	(*ListSchedulesResponse)(nil),   // 52: bbq.v1.ListSchedulesResponse
-	(*UpdateScheduleRequest)(nil),   // 53: bbq.v1.UpdateScheduleRequest
-	(*UpdateScheduleResponse)(nil),  // 54: bbq.v1.UpdateScheduleResponse
-	(*DeleteScheduleRequest)(nil),   // 55: bbq.v1.DeleteScheduleRequest
-	(*DeleteScheduleResponse)(nil),  // 56: bbq.v1.DeleteScheduleResponse
-	(*RunScheduleRequest)(nil),      // 57: bbq.v1.RunScheduleRequest
-	(*RunScheduleResponse)(nil),     // 58: bbq.v1.RunScheduleResponse
-	(*Grant)(nil),                   // 59: bbq.v1.Grant
-	(*Token)(nil),                   // 60: bbq.v1.Token
-	(*SqsAccess)(nil),               // 61: bbq.v1.SqsAccess
-	(*CreateTokenRequest)(nil),      // 62: bbq.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 63: bbq.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 64: bbq.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 65: bbq.v1.ListTokensResponse
-	(*RotateTokenRequest)(nil),      // 66: bbq.v1.RotateTokenRequest
-	(*RotateTokenResponse)(nil),     // 67: bbq.v1.RotateTokenResponse
-	(*RevokeTokenRequest)(nil),      // 68: bbq.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 69: bbq.v1.RevokeTokenResponse
-	(*BackupRequest)(nil),           // 70: bbq.v1.BackupRequest
-	(*BackupResponse)(nil),          // 71: bbq.v1.BackupResponse
-	(*ListLeasesRequest)(nil),       // 72: bbq.v1.ListLeasesRequest
-	(*ListLeasesResponse)(nil),      // 73: bbq.v1.ListLeasesResponse
-	(*Lease)(nil),                   // 74: bbq.v1.Lease
-	(*ListOutcomesRequest)(nil),     // 75: bbq.v1.ListOutcomesRequest
-	(*ListOutcomesResponse)(nil),    // 76: bbq.v1.ListOutcomesResponse
-	(*ListConsumersRequest)(nil),    // 77: bbq.v1.ListConsumersRequest
-	(*ListConsumersResponse)(nil),   // 78: bbq.v1.ListConsumersResponse
-	(*Consumer)(nil),                // 79: bbq.v1.Consumer
-	(*ListFailuresRequest)(nil),     // 80: bbq.v1.ListFailuresRequest
-	(*ListFailuresResponse)(nil),    // 81: bbq.v1.ListFailuresResponse
-	(*FailureGroup)(nil),            // 82: bbq.v1.FailureGroup
-	(*FailedMessage)(nil),           // 83: bbq.v1.FailedMessage
-	(*ExplainDeliveryRequest)(nil),  // 84: bbq.v1.ExplainDeliveryRequest
-	(*ExplainDeliveryResponse)(nil), // 85: bbq.v1.ExplainDeliveryResponse
-	(*GetStatsHistoryRequest)(nil),  // 86: bbq.v1.GetStatsHistoryRequest
-	(*GetStatsHistoryResponse)(nil), // 87: bbq.v1.GetStatsHistoryResponse
-	(*StatsInterval)(nil),           // 88: bbq.v1.StatsInterval
-	(*WatchStatsRequest)(nil),       // 89: bbq.v1.WatchStatsRequest
-	(*WatchStatsResponse)(nil),      // 90: bbq.v1.WatchStatsResponse
-	(*QueueReport)(nil),             // 91: bbq.v1.QueueReport
-	(*CreateWebLoginRequest)(nil),   // 92: bbq.v1.CreateWebLoginRequest
-	(*CreateWebLoginResponse)(nil),  // 93: bbq.v1.CreateWebLoginResponse
-	nil,                             // 94: bbq.v1.CreateQueueRequest.LabelsEntry
-	nil,                             // 95: bbq.v1.UpdateQueueRequest.LabelsEntry
-	nil,                             // 96: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
-	nil,                             // 97: bbq.v1.MessageSelector.AttributesEntry
-	nil,                             // 98: bbq.v1.Binding.AttributesEntry
-	nil,                             // 99: bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	(*QueueSettings)(nil),           // 100: bbq.v1.QueueSettings
-	(*Queue)(nil),                   // 101: bbq.v1.Queue
-	(*fieldmaskpb.FieldMask)(nil),   // 102: google.protobuf.FieldMask
-	(*timestamppb.Timestamp)(nil),   // 103: google.protobuf.Timestamp
-	(*Message)(nil),                 // 104: bbq.v1.Message
-	(*durationpb.Duration)(nil),     // 105: google.protobuf.Duration
-	(*MessageStatus)(nil),           // 106: bbq.v1.MessageStatus
-	(*QueueStats)(nil),              // 107: bbq.v1.QueueStats
+	(*UpdateTopicRequest)(nil),      // 37: bbq.v1.UpdateTopicRequest
+	(*UpdateTopicResponse)(nil),     // 38: bbq.v1.UpdateTopicResponse
+	(*ListTopicsRequest)(nil),       // 39: bbq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),      // 40: bbq.v1.ListTopicsResponse
+	(*DeleteTopicRequest)(nil),      // 41: bbq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),     // 42: bbq.v1.DeleteTopicResponse
+	(*CreateBindingRequest)(nil),    // 43: bbq.v1.CreateBindingRequest
+	(*CreateBindingResponse)(nil),   // 44: bbq.v1.CreateBindingResponse
+	(*DeleteBindingRequest)(nil),    // 45: bbq.v1.DeleteBindingRequest
+	(*DeleteBindingResponse)(nil),   // 46: bbq.v1.DeleteBindingResponse
+	(*ScheduleSpec)(nil),            // 47: bbq.v1.ScheduleSpec
+	(*Schedule)(nil),                // 48: bbq.v1.Schedule
+	(*CreateScheduleRequest)(nil),   // 49: bbq.v1.CreateScheduleRequest
+	(*CreateScheduleResponse)(nil),  // 50: bbq.v1.CreateScheduleResponse
+	(*GetScheduleRequest)(nil),      // 51: bbq.v1.GetScheduleRequest
+	(*GetScheduleResponse)(nil),     // 52: bbq.v1.GetScheduleResponse
+	(*ListSchedulesRequest)(nil),    // 53: bbq.v1.ListSchedulesRequest
+	(*ListSchedulesResponse)(nil),   // 54: bbq.v1.ListSchedulesResponse
+	(*UpdateScheduleRequest)(nil),   // 55: bbq.v1.UpdateScheduleRequest
+	(*UpdateScheduleResponse)(nil),  // 56: bbq.v1.UpdateScheduleResponse
+	(*DeleteScheduleRequest)(nil),   // 57: bbq.v1.DeleteScheduleRequest
+	(*DeleteScheduleResponse)(nil),  // 58: bbq.v1.DeleteScheduleResponse
+	(*RunScheduleRequest)(nil),      // 59: bbq.v1.RunScheduleRequest
+	(*RunScheduleResponse)(nil),     // 60: bbq.v1.RunScheduleResponse
+	(*Grant)(nil),                   // 61: bbq.v1.Grant
+	(*Token)(nil),                   // 62: bbq.v1.Token
+	(*SqsAccess)(nil),               // 63: bbq.v1.SqsAccess
+	(*CreateTokenRequest)(nil),      // 64: bbq.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 65: bbq.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 66: bbq.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 67: bbq.v1.ListTokensResponse
+	(*RotateTokenRequest)(nil),      // 68: bbq.v1.RotateTokenRequest
+	(*RotateTokenResponse)(nil),     // 69: bbq.v1.RotateTokenResponse
+	(*RevokeTokenRequest)(nil),      // 70: bbq.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 71: bbq.v1.RevokeTokenResponse
+	(*BackupRequest)(nil),           // 72: bbq.v1.BackupRequest
+	(*BackupResponse)(nil),          // 73: bbq.v1.BackupResponse
+	(*ListLeasesRequest)(nil),       // 74: bbq.v1.ListLeasesRequest
+	(*ListLeasesResponse)(nil),      // 75: bbq.v1.ListLeasesResponse
+	(*Lease)(nil),                   // 76: bbq.v1.Lease
+	(*ListOutcomesRequest)(nil),     // 77: bbq.v1.ListOutcomesRequest
+	(*ListOutcomesResponse)(nil),    // 78: bbq.v1.ListOutcomesResponse
+	(*ListConsumersRequest)(nil),    // 79: bbq.v1.ListConsumersRequest
+	(*ListConsumersResponse)(nil),   // 80: bbq.v1.ListConsumersResponse
+	(*Consumer)(nil),                // 81: bbq.v1.Consumer
+	(*ListFailuresRequest)(nil),     // 82: bbq.v1.ListFailuresRequest
+	(*ListFailuresResponse)(nil),    // 83: bbq.v1.ListFailuresResponse
+	(*FailureGroup)(nil),            // 84: bbq.v1.FailureGroup
+	(*FailedMessage)(nil),           // 85: bbq.v1.FailedMessage
+	(*ExplainDeliveryRequest)(nil),  // 86: bbq.v1.ExplainDeliveryRequest
+	(*ExplainDeliveryResponse)(nil), // 87: bbq.v1.ExplainDeliveryResponse
+	(*GetStatsHistoryRequest)(nil),  // 88: bbq.v1.GetStatsHistoryRequest
+	(*GetStatsHistoryResponse)(nil), // 89: bbq.v1.GetStatsHistoryResponse
+	(*StatsInterval)(nil),           // 90: bbq.v1.StatsInterval
+	(*WatchStatsRequest)(nil),       // 91: bbq.v1.WatchStatsRequest
+	(*WatchStatsResponse)(nil),      // 92: bbq.v1.WatchStatsResponse
+	(*QueueReport)(nil),             // 93: bbq.v1.QueueReport
+	(*CreateWebLoginRequest)(nil),   // 94: bbq.v1.CreateWebLoginRequest
+	(*CreateWebLoginResponse)(nil),  // 95: bbq.v1.CreateWebLoginResponse
+	nil,                             // 96: bbq.v1.CreateQueueRequest.LabelsEntry
+	nil,                             // 97: bbq.v1.UpdateQueueRequest.LabelsEntry
+	nil,                             // 98: bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	nil,                             // 99: bbq.v1.MessageSelector.AttributesEntry
+	nil,                             // 100: bbq.v1.Binding.AttributesEntry
+	nil,                             // 101: bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	(*QueueSettings)(nil),           // 102: bbq.v1.QueueSettings
+	(*Queue)(nil),                   // 103: bbq.v1.Queue
+	(*fieldmaskpb.FieldMask)(nil),   // 104: google.protobuf.FieldMask
+	(*timestamppb.Timestamp)(nil),   // 105: google.protobuf.Timestamp
+	(*Message)(nil),                 // 106: bbq.v1.Message
+	(*durationpb.Duration)(nil),     // 107: google.protobuf.Duration
+	(*MessageStatus)(nil),           // 108: bbq.v1.MessageStatus
+	(*QueueStats)(nil),              // 109: bbq.v1.QueueStats
 }
 var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	7,   // 0: bbq.v1.GetServerResponse.limits:type_name -> bbq.v1.ServerLimits
-	59,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
-	100, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	94,  // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
-	101, // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
-	101, // 5: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
-	101, // 6: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
-	100, // 7: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
-	102, // 8: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
-	95,  // 9: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
-	96,  // 10: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
-	101, // 11: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
+	61,  // 1: bbq.v1.GetServerResponse.grants:type_name -> bbq.v1.Grant
+	102, // 2: bbq.v1.CreateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	96,  // 3: bbq.v1.CreateQueueRequest.labels:type_name -> bbq.v1.CreateQueueRequest.LabelsEntry
+	103, // 4: bbq.v1.CreateQueueResponse.queue:type_name -> bbq.v1.Queue
+	103, // 5: bbq.v1.GetQueueResponse.queue:type_name -> bbq.v1.Queue
+	103, // 6: bbq.v1.ListQueuesResponse.queues:type_name -> bbq.v1.Queue
+	102, // 7: bbq.v1.UpdateQueueRequest.settings:type_name -> bbq.v1.QueueSettings
+	104, // 8: bbq.v1.UpdateQueueRequest.update_mask:type_name -> google.protobuf.FieldMask
+	97,  // 9: bbq.v1.UpdateQueueRequest.labels:type_name -> bbq.v1.UpdateQueueRequest.LabelsEntry
+	98,  // 10: bbq.v1.UpdateQueueRequest.expected_labels:type_name -> bbq.v1.UpdateQueueRequest.ExpectedLabelsEntry
+	103, // 11: bbq.v1.UpdateQueueResponse.queue:type_name -> bbq.v1.Queue
 	0,   // 12: bbq.v1.MessageSelector.state:type_name -> bbq.v1.MessageState
-	97,  // 13: bbq.v1.MessageSelector.attributes:type_name -> bbq.v1.MessageSelector.AttributesEntry
+	99,  // 13: bbq.v1.MessageSelector.attributes:type_name -> bbq.v1.MessageSelector.AttributesEntry
 	20,  // 14: bbq.v1.PeekMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
 	23,  // 15: bbq.v1.PeekMessagesResponse.messages:type_name -> bbq.v1.PeekedMessage
 	0,   // 16: bbq.v1.PeekedMessage.state:type_name -> bbq.v1.MessageState
-	103, // 17: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
-	104, // 18: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
+	105, // 17: bbq.v1.PeekedMessage.published_at:type_name -> google.protobuf.Timestamp
+	106, // 18: bbq.v1.PeekedMessage.message:type_name -> bbq.v1.Message
 	25,  // 19: bbq.v1.PeekedMessage.last_failure:type_name -> bbq.v1.Failure
 	24,  // 20: bbq.v1.PeekedMessage.dead_letter:type_name -> bbq.v1.DeadLetter
-	103, // 21: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
-	103, // 22: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
+	105, // 21: bbq.v1.PeekedMessage.ready_at:type_name -> google.protobuf.Timestamp
+	105, // 22: bbq.v1.Failure.failed_at:type_name -> google.protobuf.Timestamp
 	20,  // 23: bbq.v1.DeleteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
 	20,  // 24: bbq.v1.PromoteMessagesRequest.selector:type_name -> bbq.v1.MessageSelector
 	32,  // 25: bbq.v1.PromoteMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
@@ -6861,135 +6980,138 @@ var file_bbq_v1_admin_service_proto_depIdxs = []int32{
 	32,  // 27: bbq.v1.RedriveMessagesResponse.skipped:type_name -> bbq.v1.SkippedMessages
 	1,   // 28: bbq.v1.SkippedMessages.reason:type_name -> bbq.v1.SkipReason
 	34,  // 29: bbq.v1.Topic.bindings:type_name -> bbq.v1.Binding
-	103, // 30: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
-	98,  // 31: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
+	105, // 30: bbq.v1.Topic.created_at:type_name -> google.protobuf.Timestamp
+	100, // 31: bbq.v1.Binding.attributes:type_name -> bbq.v1.Binding.AttributesEntry
 	33,  // 32: bbq.v1.CreateTopicResponse.topic:type_name -> bbq.v1.Topic
-	33,  // 33: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
-	34,  // 34: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
-	34,  // 35: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
-	104, // 36: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
-	2,   // 37: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
-	105, // 38: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
-	45,  // 39: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
-	103, // 40: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
-	103, // 41: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
-	103, // 42: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
-	103, // 43: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
-	45,  // 44: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	46,  // 45: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	46,  // 46: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	46,  // 47: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
-	45,  // 48: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
-	102, // 49: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
-	46,  // 50: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
-	3,   // 51: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
-	59,  // 52: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
-	103, // 53: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
-	103, // 54: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
-	103, // 55: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
-	61,  // 56: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
-	59,  // 57: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
-	105, // 58: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
-	61,  // 59: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
-	60,  // 60: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
-	60,  // 61: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
-	105, // 62: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
-	60,  // 63: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
-	74,  // 64: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
-	103, // 65: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
-	103, // 66: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
-	106, // 67: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
-	79,  // 68: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
-	103, // 69: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
-	20,  // 70: bbq.v1.ListFailuresRequest.selector:type_name -> bbq.v1.MessageSelector
-	82,  // 71: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
-	83,  // 72: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
-	25,  // 73: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
-	103, // 74: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
-	99,  // 75: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
-	4,   // 76: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
-	88,  // 77: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
-	105, // 78: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
-	103, // 79: bbq.v1.StatsInterval.started_at:type_name -> google.protobuf.Timestamp
-	105, // 80: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
-	103, // 81: bbq.v1.WatchStatsResponse.sampled_at:type_name -> google.protobuf.Timestamp
-	91,  // 82: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
-	107, // 83: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
-	5,   // 84: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
-	8,   // 85: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
-	10,  // 86: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
-	12,  // 87: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
-	14,  // 88: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
-	16,  // 89: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
-	18,  // 90: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
-	21,  // 91: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
-	26,  // 92: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
-	28,  // 93: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
-	30,  // 94: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
-	35,  // 95: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
-	37,  // 96: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
-	39,  // 97: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
-	41,  // 98: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
-	43,  // 99: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
-	47,  // 100: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
-	49,  // 101: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
-	51,  // 102: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
-	53,  // 103: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
-	55,  // 104: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
-	57,  // 105: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
-	62,  // 106: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
-	64,  // 107: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
-	66,  // 108: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
-	68,  // 109: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
-	70,  // 110: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
-	72,  // 111: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
-	75,  // 112: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
-	77,  // 113: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
-	80,  // 114: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
-	84,  // 115: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
-	86,  // 116: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
-	89,  // 117: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
-	92,  // 118: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
-	6,   // 119: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
-	9,   // 120: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
-	11,  // 121: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
-	13,  // 122: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
-	15,  // 123: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
-	17,  // 124: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
-	19,  // 125: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
-	22,  // 126: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
-	27,  // 127: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
-	29,  // 128: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
-	31,  // 129: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
-	36,  // 130: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
-	38,  // 131: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
-	40,  // 132: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
-	42,  // 133: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
-	44,  // 134: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
-	48,  // 135: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
-	50,  // 136: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
-	52,  // 137: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
-	54,  // 138: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
-	56,  // 139: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
-	58,  // 140: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
-	63,  // 141: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
-	65,  // 142: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
-	67,  // 143: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
-	69,  // 144: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
-	71,  // 145: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
-	73,  // 146: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
-	76,  // 147: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
-	78,  // 148: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
-	81,  // 149: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
-	85,  // 150: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
-	87,  // 151: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
-	90,  // 152: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
-	93,  // 153: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
-	119, // [119:154] is the sub-list for method output_type
-	84,  // [84:119] is the sub-list for method input_type
-	84,  // [84:84] is the sub-list for extension type_name
-	84,  // [84:84] is the sub-list for extension extendee
-	0,   // [0:84] is the sub-list for field type_name
+	33,  // 33: bbq.v1.UpdateTopicResponse.topic:type_name -> bbq.v1.Topic
+	33,  // 34: bbq.v1.ListTopicsResponse.topics:type_name -> bbq.v1.Topic
+	34,  // 35: bbq.v1.CreateBindingRequest.binding:type_name -> bbq.v1.Binding
+	34,  // 36: bbq.v1.DeleteBindingRequest.binding:type_name -> bbq.v1.Binding
+	106, // 37: bbq.v1.ScheduleSpec.message:type_name -> bbq.v1.Message
+	2,   // 38: bbq.v1.ScheduleSpec.missed:type_name -> bbq.v1.MissedPolicy
+	107, // 39: bbq.v1.ScheduleSpec.missed_after:type_name -> google.protobuf.Duration
+	47,  // 40: bbq.v1.Schedule.spec:type_name -> bbq.v1.ScheduleSpec
+	105, // 41: bbq.v1.Schedule.created_at:type_name -> google.protobuf.Timestamp
+	105, // 42: bbq.v1.Schedule.next_runs:type_name -> google.protobuf.Timestamp
+	105, // 43: bbq.v1.Schedule.last_fired_at:type_name -> google.protobuf.Timestamp
+	105, // 44: bbq.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
+	47,  // 45: bbq.v1.CreateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	48,  // 46: bbq.v1.CreateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	48,  // 47: bbq.v1.GetScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	48,  // 48: bbq.v1.ListSchedulesResponse.schedules:type_name -> bbq.v1.Schedule
+	47,  // 49: bbq.v1.UpdateScheduleRequest.spec:type_name -> bbq.v1.ScheduleSpec
+	104, // 50: bbq.v1.UpdateScheduleRequest.update_mask:type_name -> google.protobuf.FieldMask
+	48,  // 51: bbq.v1.UpdateScheduleResponse.schedule:type_name -> bbq.v1.Schedule
+	3,   // 52: bbq.v1.Grant.permission:type_name -> bbq.v1.Permission
+	61,  // 53: bbq.v1.Token.grants:type_name -> bbq.v1.Grant
+	105, // 54: bbq.v1.Token.created_at:type_name -> google.protobuf.Timestamp
+	105, // 55: bbq.v1.Token.expires_at:type_name -> google.protobuf.Timestamp
+	105, // 56: bbq.v1.Token.last_used_at:type_name -> google.protobuf.Timestamp
+	63,  // 57: bbq.v1.Token.sqs:type_name -> bbq.v1.SqsAccess
+	61,  // 58: bbq.v1.CreateTokenRequest.grants:type_name -> bbq.v1.Grant
+	107, // 59: bbq.v1.CreateTokenRequest.time_to_live:type_name -> google.protobuf.Duration
+	63,  // 60: bbq.v1.CreateTokenRequest.sqs:type_name -> bbq.v1.SqsAccess
+	62,  // 61: bbq.v1.CreateTokenResponse.token:type_name -> bbq.v1.Token
+	62,  // 62: bbq.v1.ListTokensResponse.tokens:type_name -> bbq.v1.Token
+	107, // 63: bbq.v1.RotateTokenRequest.overlap:type_name -> google.protobuf.Duration
+	62,  // 64: bbq.v1.RotateTokenResponse.token:type_name -> bbq.v1.Token
+	76,  // 65: bbq.v1.ListLeasesResponse.leases:type_name -> bbq.v1.Lease
+	105, // 66: bbq.v1.Lease.leased_at:type_name -> google.protobuf.Timestamp
+	105, // 67: bbq.v1.Lease.expires_at:type_name -> google.protobuf.Timestamp
+	108, // 68: bbq.v1.ListOutcomesResponse.outcomes:type_name -> bbq.v1.MessageStatus
+	81,  // 69: bbq.v1.ListConsumersResponse.consumers:type_name -> bbq.v1.Consumer
+	105, // 70: bbq.v1.Consumer.connected_at:type_name -> google.protobuf.Timestamp
+	20,  // 71: bbq.v1.ListFailuresRequest.selector:type_name -> bbq.v1.MessageSelector
+	84,  // 72: bbq.v1.ListFailuresResponse.groups:type_name -> bbq.v1.FailureGroup
+	85,  // 73: bbq.v1.FailureGroup.examples:type_name -> bbq.v1.FailedMessage
+	25,  // 74: bbq.v1.FailedMessage.failure:type_name -> bbq.v1.Failure
+	105, // 75: bbq.v1.FailedMessage.retry_at:type_name -> google.protobuf.Timestamp
+	101, // 76: bbq.v1.ExplainDeliveryRequest.attributes:type_name -> bbq.v1.ExplainDeliveryRequest.AttributesEntry
+	4,   // 77: bbq.v1.ExplainDeliveryResponse.blocked_reason:type_name -> bbq.v1.BlockedReason
+	90,  // 78: bbq.v1.GetStatsHistoryResponse.intervals:type_name -> bbq.v1.StatsInterval
+	107, // 79: bbq.v1.GetStatsHistoryResponse.interval:type_name -> google.protobuf.Duration
+	105, // 80: bbq.v1.StatsInterval.started_at:type_name -> google.protobuf.Timestamp
+	107, // 81: bbq.v1.WatchStatsRequest.interval:type_name -> google.protobuf.Duration
+	105, // 82: bbq.v1.WatchStatsResponse.sampled_at:type_name -> google.protobuf.Timestamp
+	93,  // 83: bbq.v1.WatchStatsResponse.queues:type_name -> bbq.v1.QueueReport
+	109, // 84: bbq.v1.QueueReport.stats:type_name -> bbq.v1.QueueStats
+	5,   // 85: bbq.v1.AdminService.GetServer:input_type -> bbq.v1.GetServerRequest
+	8,   // 86: bbq.v1.AdminService.CreateQueue:input_type -> bbq.v1.CreateQueueRequest
+	10,  // 87: bbq.v1.AdminService.GetQueue:input_type -> bbq.v1.GetQueueRequest
+	12,  // 88: bbq.v1.AdminService.ListQueues:input_type -> bbq.v1.ListQueuesRequest
+	14,  // 89: bbq.v1.AdminService.UpdateQueue:input_type -> bbq.v1.UpdateQueueRequest
+	16,  // 90: bbq.v1.AdminService.DeleteQueue:input_type -> bbq.v1.DeleteQueueRequest
+	18,  // 91: bbq.v1.AdminService.PurgeQueue:input_type -> bbq.v1.PurgeQueueRequest
+	21,  // 92: bbq.v1.AdminService.PeekMessages:input_type -> bbq.v1.PeekMessagesRequest
+	26,  // 93: bbq.v1.AdminService.DeleteMessages:input_type -> bbq.v1.DeleteMessagesRequest
+	28,  // 94: bbq.v1.AdminService.PromoteMessages:input_type -> bbq.v1.PromoteMessagesRequest
+	30,  // 95: bbq.v1.AdminService.RedriveMessages:input_type -> bbq.v1.RedriveMessagesRequest
+	35,  // 96: bbq.v1.AdminService.CreateTopic:input_type -> bbq.v1.CreateTopicRequest
+	37,  // 97: bbq.v1.AdminService.UpdateTopic:input_type -> bbq.v1.UpdateTopicRequest
+	39,  // 98: bbq.v1.AdminService.ListTopics:input_type -> bbq.v1.ListTopicsRequest
+	41,  // 99: bbq.v1.AdminService.DeleteTopic:input_type -> bbq.v1.DeleteTopicRequest
+	43,  // 100: bbq.v1.AdminService.CreateBinding:input_type -> bbq.v1.CreateBindingRequest
+	45,  // 101: bbq.v1.AdminService.DeleteBinding:input_type -> bbq.v1.DeleteBindingRequest
+	49,  // 102: bbq.v1.AdminService.CreateSchedule:input_type -> bbq.v1.CreateScheduleRequest
+	51,  // 103: bbq.v1.AdminService.GetSchedule:input_type -> bbq.v1.GetScheduleRequest
+	53,  // 104: bbq.v1.AdminService.ListSchedules:input_type -> bbq.v1.ListSchedulesRequest
+	55,  // 105: bbq.v1.AdminService.UpdateSchedule:input_type -> bbq.v1.UpdateScheduleRequest
+	57,  // 106: bbq.v1.AdminService.DeleteSchedule:input_type -> bbq.v1.DeleteScheduleRequest
+	59,  // 107: bbq.v1.AdminService.RunSchedule:input_type -> bbq.v1.RunScheduleRequest
+	64,  // 108: bbq.v1.AdminService.CreateToken:input_type -> bbq.v1.CreateTokenRequest
+	66,  // 109: bbq.v1.AdminService.ListTokens:input_type -> bbq.v1.ListTokensRequest
+	68,  // 110: bbq.v1.AdminService.RotateToken:input_type -> bbq.v1.RotateTokenRequest
+	70,  // 111: bbq.v1.AdminService.RevokeToken:input_type -> bbq.v1.RevokeTokenRequest
+	72,  // 112: bbq.v1.AdminService.Backup:input_type -> bbq.v1.BackupRequest
+	74,  // 113: bbq.v1.AdminService.ListLeases:input_type -> bbq.v1.ListLeasesRequest
+	77,  // 114: bbq.v1.AdminService.ListOutcomes:input_type -> bbq.v1.ListOutcomesRequest
+	79,  // 115: bbq.v1.AdminService.ListConsumers:input_type -> bbq.v1.ListConsumersRequest
+	82,  // 116: bbq.v1.AdminService.ListFailures:input_type -> bbq.v1.ListFailuresRequest
+	86,  // 117: bbq.v1.AdminService.ExplainDelivery:input_type -> bbq.v1.ExplainDeliveryRequest
+	88,  // 118: bbq.v1.AdminService.GetStatsHistory:input_type -> bbq.v1.GetStatsHistoryRequest
+	91,  // 119: bbq.v1.AdminService.WatchStats:input_type -> bbq.v1.WatchStatsRequest
+	94,  // 120: bbq.v1.AdminService.CreateWebLogin:input_type -> bbq.v1.CreateWebLoginRequest
+	6,   // 121: bbq.v1.AdminService.GetServer:output_type -> bbq.v1.GetServerResponse
+	9,   // 122: bbq.v1.AdminService.CreateQueue:output_type -> bbq.v1.CreateQueueResponse
+	11,  // 123: bbq.v1.AdminService.GetQueue:output_type -> bbq.v1.GetQueueResponse
+	13,  // 124: bbq.v1.AdminService.ListQueues:output_type -> bbq.v1.ListQueuesResponse
+	15,  // 125: bbq.v1.AdminService.UpdateQueue:output_type -> bbq.v1.UpdateQueueResponse
+	17,  // 126: bbq.v1.AdminService.DeleteQueue:output_type -> bbq.v1.DeleteQueueResponse
+	19,  // 127: bbq.v1.AdminService.PurgeQueue:output_type -> bbq.v1.PurgeQueueResponse
+	22,  // 128: bbq.v1.AdminService.PeekMessages:output_type -> bbq.v1.PeekMessagesResponse
+	27,  // 129: bbq.v1.AdminService.DeleteMessages:output_type -> bbq.v1.DeleteMessagesResponse
+	29,  // 130: bbq.v1.AdminService.PromoteMessages:output_type -> bbq.v1.PromoteMessagesResponse
+	31,  // 131: bbq.v1.AdminService.RedriveMessages:output_type -> bbq.v1.RedriveMessagesResponse
+	36,  // 132: bbq.v1.AdminService.CreateTopic:output_type -> bbq.v1.CreateTopicResponse
+	38,  // 133: bbq.v1.AdminService.UpdateTopic:output_type -> bbq.v1.UpdateTopicResponse
+	40,  // 134: bbq.v1.AdminService.ListTopics:output_type -> bbq.v1.ListTopicsResponse
+	42,  // 135: bbq.v1.AdminService.DeleteTopic:output_type -> bbq.v1.DeleteTopicResponse
+	44,  // 136: bbq.v1.AdminService.CreateBinding:output_type -> bbq.v1.CreateBindingResponse
+	46,  // 137: bbq.v1.AdminService.DeleteBinding:output_type -> bbq.v1.DeleteBindingResponse
+	50,  // 138: bbq.v1.AdminService.CreateSchedule:output_type -> bbq.v1.CreateScheduleResponse
+	52,  // 139: bbq.v1.AdminService.GetSchedule:output_type -> bbq.v1.GetScheduleResponse
+	54,  // 140: bbq.v1.AdminService.ListSchedules:output_type -> bbq.v1.ListSchedulesResponse
+	56,  // 141: bbq.v1.AdminService.UpdateSchedule:output_type -> bbq.v1.UpdateScheduleResponse
+	58,  // 142: bbq.v1.AdminService.DeleteSchedule:output_type -> bbq.v1.DeleteScheduleResponse
+	60,  // 143: bbq.v1.AdminService.RunSchedule:output_type -> bbq.v1.RunScheduleResponse
+	65,  // 144: bbq.v1.AdminService.CreateToken:output_type -> bbq.v1.CreateTokenResponse
+	67,  // 145: bbq.v1.AdminService.ListTokens:output_type -> bbq.v1.ListTokensResponse
+	69,  // 146: bbq.v1.AdminService.RotateToken:output_type -> bbq.v1.RotateTokenResponse
+	71,  // 147: bbq.v1.AdminService.RevokeToken:output_type -> bbq.v1.RevokeTokenResponse
+	73,  // 148: bbq.v1.AdminService.Backup:output_type -> bbq.v1.BackupResponse
+	75,  // 149: bbq.v1.AdminService.ListLeases:output_type -> bbq.v1.ListLeasesResponse
+	78,  // 150: bbq.v1.AdminService.ListOutcomes:output_type -> bbq.v1.ListOutcomesResponse
+	80,  // 151: bbq.v1.AdminService.ListConsumers:output_type -> bbq.v1.ListConsumersResponse
+	83,  // 152: bbq.v1.AdminService.ListFailures:output_type -> bbq.v1.ListFailuresResponse
+	87,  // 153: bbq.v1.AdminService.ExplainDelivery:output_type -> bbq.v1.ExplainDeliveryResponse
+	89,  // 154: bbq.v1.AdminService.GetStatsHistory:output_type -> bbq.v1.GetStatsHistoryResponse
+	92,  // 155: bbq.v1.AdminService.WatchStats:output_type -> bbq.v1.WatchStatsResponse
+	95,  // 156: bbq.v1.AdminService.CreateWebLogin:output_type -> bbq.v1.CreateWebLoginResponse
+	121, // [121:157] is the sub-list for method output_type
+	85,  // [85:121] is the sub-list for method input_type
+	85,  // [85:85] is the sub-list for extension type_name
+	85,  // [85:85] is the sub-list for extension extendee
+	0,   // [0:85] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_admin_service_proto_init() }
@@ -6999,7 +7121,8 @@ func file_bbq_v1_admin_service_proto_init() {
 	}
 	file_bbq_v1_message_proto_init()
 	file_bbq_v1_queue_proto_init()
-	file_bbq_v1_admin_service_proto_msgTypes[79].OneofWrappers = []any{
+	file_bbq_v1_admin_service_proto_msgTypes[32].OneofWrappers = []any{}
+	file_bbq_v1_admin_service_proto_msgTypes[81].OneofWrappers = []any{
 		(*ExplainDeliveryRequest_Queue)(nil),
 		(*ExplainDeliveryRequest_Topic)(nil),
 	}
@@ -7009,7 +7132,7 @@ func file_bbq_v1_admin_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_admin_service_proto_rawDesc), len(file_bbq_v1_admin_service_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   95,
+			NumMessages:   97,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -307,14 +307,14 @@ type Message struct {
 	// to the messages of schedules, so a received message can be published again.
 	Attributes map[string]string `protobuf:"bytes,2,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// In a BY_KEY queue, messages with the same key are delivered in publish order. At most 256 bytes. Other
-	// queues reject a key with ORDERING_KEY_NOT_SUPPORTED.
+	// queues reject a key with ORDERING_KEY_NOT_SUPPORTED, except that a FIFO queue accepts a key through a topic.
 	OrderingKey string `protobuf:"bytes,3,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
 	// 0 (the default) to 9. Higher priorities are delivered first. FIFO and BY_KEY queues reject a priority
 	// above 0 with PRIORITY_NOT_SUPPORTED.
 	Priority uint32 `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`
 	// The time before the message becomes ready: at most 10 years, and less than the time to live. Unset, zero or
 	// negative means no delay. If the queue has a `delay` too, the longer delay applies. FIFO and BY_KEY queues reject
-	// a delay with DELAY_NOT_SUPPORTED, and ignore the field if the message comes through a topic.
+	// a delay with DELAY_NOT_SUPPORTED.
 	Delay *durationpb.Duration `protobuf:"bytes,5,opt,name=delay,proto3" json:"delay,omitempty"`
 	// The time from the publish until the message expires. Must be positive, and can only shorten the queue's
 	// `time_to_live`. Unset means the queue's setting.
@@ -326,7 +326,7 @@ type Message struct {
 	// In an UNORDERED queue, a key with many waiting messages does not delay keys with few messages. Among the keys
 	// with few messages, delivery may follow the publish order. Typically a tenant or customer ID; see also
 	// `QueueSettings.max_in_flight_per_key`. At most 256 bytes. FIFO and BY_KEY queues reject a key with
-	// FAIRNESS_KEY_NOT_SUPPORTED, and ignore the field if the message comes through a topic.
+	// FAIRNESS_KEY_NOT_SUPPORTED.
 	FairnessKey string `protobuf:"bytes,8,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
 	// Names the message within its queue, for GetMessage and CancelMessage: at most 256 bytes. Optional. The message
 	// keeps the ID through retries, dead-lettering and redrive. Two messages with the same ID are never leased at the
@@ -336,7 +336,8 @@ type Message struct {
 	// The action to take if an unfinished message of the queue has the same `id`. Requires `id`. Default: KEEP.
 	IfExists IfExists `protobuf:"varint,10,opt,name=if_exists,json=ifExists,proto3,enum=bbq.v1.IfExists" json:"if_exists,omitempty"`
 	// When the message becomes ready, on the server's clock: at most 10 years ahead. A time in the past means no delay.
-	// Cannot be combined with `delay`, and otherwise follows the rules of `delay`.
+	// Unlike a `delay`, the date follows a correction of that clock. Cannot be combined with `delay`, and otherwise
+	// follows the rules of `delay`.
 	DeliverAt *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=deliver_at,json=deliverAt,proto3" json:"deliver_at,omitempty"`
 	// The type of the job, such as `send_invoice`, for a queue that carries several types. At most 128 bytes, without
 	// control characters. Optional. The kind has no effect on delivery, and is shown in lists, failures, leases and
@@ -669,7 +670,10 @@ type Delivery struct {
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,9,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	// Set in an AT_MOST_ONCE queue, on a stream that was opened with `status`. Ack the message just before processing,
 	// and process the message only if the ack succeeds. Until the ack, the message is leased and can be given back.
-	AckFirst      bool `protobuf:"varint,10,opt,name=ack_first,json=ackFirst,proto3" json:"ack_first,omitempty"`
+	AckFirst bool `protobuf:"varint,10,opt,name=ack_first,json=ackFirst,proto3" json:"ack_first,omitempty"`
+	// Set with `ack_first` in a FIFO or BY_KEY queue. The ack lets the next message of the key start. To hold that
+	// message back until this one is processed, call Extend with `start` instead, and ack or nack afterwards.
+	StartFirst    bool `protobuf:"varint,11,opt,name=start_first,json=startFirst,proto3" json:"start_first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -770,6 +774,13 @@ func (x *Delivery) GetLeaseDuration() *durationpb.Duration {
 func (x *Delivery) GetAckFirst() bool {
 	if x != nil {
 		return x.AckFirst
+	}
+	return false
+}
+
+func (x *Delivery) GetStartFirst() bool {
+	if x != nil {
+		return x.StartFirst
 	}
 	return false
 }
@@ -876,7 +887,7 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\vdrop_reason\x18\x0e \x01(\x0e2\x12.bbq.v1.DropReasonR\n" +
 	"dropReason\x12\x18\n" +
 	"\aversion\x18\x0f \x01(\x06R\aversion\x12\x12\n" +
-	"\x04kind\x18\x10 \x01(\tR\x04kind\"\xd0\x03\n" +
+	"\x04kind\x18\x10 \x01(\tR\x04kind\"\xf1\x03\n" +
 	"\bDelivery\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x18\n" +
@@ -888,7 +899,9 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\flast_attempt\x18\b \x01(\bR\vlastAttempt\x12@\n" +
 	"\x0elease_duration\x18\t \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12\x1b\n" +
 	"\tack_first\x18\n" +
-	" \x01(\bR\backFirst\"`\n" +
+	" \x01(\bR\backFirst\x12\x1f\n" +
+	"\vstart_first\x18\v \x01(\bR\n" +
+	"startFirst\"`\n" +
 	"\x0eReceiptFailure\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x124\n" +
 	"\x06reason\x18\x02 \x01(\x0e2\x1c.bbq.v1.ReceiptFailureReasonR\x06reason*P\n" +

@@ -355,7 +355,8 @@ type PublishRequest_Queue struct {
 
 type PublishRequest_Topic struct {
 	// The topic name. Each bound queue receives a copy of the messages that match its binding. One request
-	// may create at most 20,000 copies (`broker.routed_messages`).
+	// may create at most 20,000 copies (`broker.routed_messages`). A message is refused if it matches no binding
+	// (UNROUTABLE; see `Topic.discard_unroutable`), or has an option that one of its queues rejects.
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3,oneof"`
 }
 
@@ -416,7 +417,7 @@ type PublishResult struct {
 	// True if the message was not stored, because its `deduplication_id` was already known, or an unfinished message
 	// with the same `id` was kept. `sequence` is then the original message's sequence number.
 	Duplicate bool `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
-	// For a publish to a topic, the queues that received the message. Empty if no binding matched.
+	// For a publish to a topic, the queues that received the message. Empty if the topic has discarded the message.
 	Routed []*RoutedMessage `protobuf:"bytes,3,rep,name=routed,proto3" json:"routed,omitempty"`
 	// Set if the message of an `independent` publish was not stored. The other fields are then unset.
 	Error         *PublishError `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
@@ -1568,7 +1569,11 @@ type ExtendRequest struct {
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,3,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
 	// By receipt, the progress for GetMessage: at most 1 KiB each. Only the latest progress is kept, in memory. The
 	// progress of a message without an `id` is ignored.
-	Progress      map[string][]byte `protobuf:"bytes,4,rep,name=progress,proto3" json:"progress,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Progress map[string][]byte `protobuf:"bytes,4,rep,name=progress,proto3" json:"progress,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Asks for the permission to process deliveries that have `start_first`. If a receipt does not fail, its message is
+	// never delivered again, and stays leased until it is settled. Renews each lease by its original length, so
+	// `lease_duration` must be unset. Safe to repeat. Needs cluster version 22.
+	Start         bool `protobuf:"varint,5,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1629,6 +1634,13 @@ func (x *ExtendRequest) GetProgress() map[string][]byte {
 		return x.Progress
 	}
 	return nil
+}
+
+func (x *ExtendRequest) GetStart() bool {
+	if x != nil {
+		return x.Start
+	}
+	return false
 }
 
 type ExtendResponse struct {
@@ -2207,12 +2219,13 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05leave\x18\x06 \x01(\bR\x05leave\"B\n" +
 	"\fNackResponse\x122\n" +
-	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\x81\x02\n" +
+	"\bfailures\x18\x01 \x03(\v2\x16.bbq.v1.ReceiptFailureR\bfailures\"\x97\x02\n" +
 	"\rExtendRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1a\n" +
 	"\breceipts\x18\x02 \x03(\tR\breceipts\x12@\n" +
 	"\x0elease_duration\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12?\n" +
-	"\bprogress\x18\x04 \x03(\v2#.bbq.v1.ExtendRequest.ProgressEntryR\bprogress\x1a;\n" +
+	"\bprogress\x18\x04 \x03(\v2#.bbq.v1.ExtendRequest.ProgressEntryR\bprogress\x12\x14\n" +
+	"\x05start\x18\x05 \x01(\bR\x05start\x1a;\n" +
 	"\rProgressEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"b\n" +

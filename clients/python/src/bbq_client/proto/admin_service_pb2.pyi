@@ -452,14 +452,16 @@ class SkippedMessages(_message.Message):
     def __init__(self, reason: _Optional[_Union[SkipReason, str]] = ..., count: _Optional[int] = ...) -> None: ...
 
 class Topic(_message.Message):
-    __slots__ = ("name", "bindings", "created_at")
+    __slots__ = ("name", "bindings", "created_at", "discard_unroutable")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BINDINGS_FIELD_NUMBER: _ClassVar[int]
     CREATED_AT_FIELD_NUMBER: _ClassVar[int]
+    DISCARD_UNROUTABLE_FIELD_NUMBER: _ClassVar[int]
     name: str
     bindings: _containers.RepeatedCompositeFieldContainer[Binding]
     created_at: _timestamp_pb2.Timestamp
-    def __init__(self, name: _Optional[str] = ..., bindings: _Optional[_Iterable[_Union[Binding, _Mapping]]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    discard_unroutable: bool
+    def __init__(self, name: _Optional[str] = ..., bindings: _Optional[_Iterable[_Union[Binding, _Mapping]]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., discard_unroutable: _Optional[bool] = ...) -> None: ...
 
 class Binding(_message.Message):
     __slots__ = ("queue", "pattern", "attributes")
@@ -485,6 +487,20 @@ class CreateTopicRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ...) -> None: ...
 
 class CreateTopicResponse(_message.Message):
+    __slots__ = ("topic",)
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    topic: Topic
+    def __init__(self, topic: _Optional[_Union[Topic, _Mapping]] = ...) -> None: ...
+
+class UpdateTopicRequest(_message.Message):
+    __slots__ = ("name", "discard_unroutable")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    DISCARD_UNROUTABLE_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    discard_unroutable: bool
+    def __init__(self, name: _Optional[str] = ..., discard_unroutable: _Optional[bool] = ...) -> None: ...
+
+class UpdateTopicResponse(_message.Message):
     __slots__ = ("topic",)
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     topic: Topic

@@ -287,7 +287,7 @@ class NackResponse(_message.Message):
     def __init__(self, failures: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ...) -> None: ...
 
 class ExtendRequest(_message.Message):
-    __slots__ = ("queue", "receipts", "lease_duration", "progress")
+    __slots__ = ("queue", "receipts", "lease_duration", "progress", "start")
     class ProgressEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -299,11 +299,13 @@ class ExtendRequest(_message.Message):
     RECEIPTS_FIELD_NUMBER: _ClassVar[int]
     LEASE_DURATION_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
     queue: str
     receipts: _containers.RepeatedScalarFieldContainer[str]
     lease_duration: _duration_pb2.Duration
     progress: _containers.ScalarMap[str, bytes]
-    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., progress: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
+    start: bool
+    def __init__(self, queue: _Optional[str] = ..., receipts: _Optional[_Iterable[str]] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., progress: _Optional[_Mapping[str, bytes]] = ..., start: _Optional[bool] = ...) -> None: ...
 
 class ExtendResponse(_message.Message):
     __slots__ = ("failures", "cancelled")

@@ -8,6 +8,7 @@
 //! - A leased message does not expire until its lease has ended.
 //! - At most one read is in flight.
 
+pub(crate) mod holders;
 mod sweep;
 mod window;
 
@@ -15,11 +16,11 @@ use std::collections::{BTreeSet, HashMap};
 
 use bbq_engine::{Outcome, Queue};
 use bbq_store::Pressure;
-use bbq_types::{Command, MessageRef, MoveKind, QueueId, Sequence, StoredMessage, Timestamp};
+use bbq_types::{Command, IdHolder, MessageRef, MoveKind, QueueId, Sequence, StoredMessage, Timestamp};
 
 use self::sweep::ExpirySweep;
-pub(crate) use self::window::is_expired;
-use self::window::{Findings, RETRY_AFTER, Window};
+use self::window::{Findings, RETRY_AFTER};
+pub(crate) use self::window::{Window, is_expired};
 use super::dead_letters::move_expired;
 use super::stalled::StallReason;
 use crate::batch::Batch;
@@ -221,6 +222,31 @@ pub(crate) fn expire(state: &mut State, batch: &mut Batch, queue: QueueId, candi
         && let Outcome::Expired { messages } = state.apply(batch, Command::Expire { queue, candidates })
     {
         count_expired(state, batch.now, queue, messages);
+    }
+}
+
+/// Removes or dead-letters expired messages of a queue ahead of the sweep, wherever they stand. Some may stay, if
+/// there is no room for their tombstones or their dead letters.
+pub(crate) fn expire_now(
+    state: &mut State,
+    batch: &mut Batch,
+    id: QueueId,
+    messages: &[(IdHolder, StoredMessage)],
+) {
+    let Some(queue) = state.engine().queue(id) else { return };
+    let tombstones_max = usize::try_from(state.accounts().tombstone_capacity(queue)).unwrap_or(usize::MAX);
+    let mut tracked = Vec::new();
+    let mut untracked = Vec::new();
+    for &(holder, ref message) in messages {
+        if !queue.is_untracked(holder.sub_queue, holder.sequence) {
+            tracked.push(holder.into());
+        } else if untracked.len() < tombstones_max {
+            untracked.push((holder.into(), message));
+        }
+    }
+    expire(state, batch, id, tracked);
+    if !untracked.is_empty() {
+        expire_behind(state, batch, id, &untracked);
     }
 }
 

@@ -29,7 +29,7 @@ const TOMBSTONES_PER_TRACKED: u64 = 8;
 
 /// The messages of a queue in a range of sequences.
 #[derive(Clone, Debug)]
-pub(super) struct Window {
+pub(crate) struct Window {
     queue: QueueId,
     range: Range<Sequence>,
     /// In sequence order once the window is complete. Those from disk may have left the queue.
@@ -101,7 +101,7 @@ pub(super) fn should_pass_live_messages(queue: &Queue) -> bool {
 
 impl Window {
     /// Plans a window at the start of `range`.
-    pub(super) fn plan(store: &Store, queue: &Queue, range: Range<Sequence>, bytes_max: usize) -> Self {
+    pub(crate) fn plan(store: &Store, queue: &Queue, range: Range<Sequence>, bytes_max: usize) -> Self {
         let first = queue.first_message_from(range.start).map_or(range.end, |first| first.min(range.end));
         let end = range.end.min(first.plus(WINDOW_SEQUENCES));
         let mut window = Self {
@@ -188,6 +188,16 @@ impl Window {
         self.queue
     }
 
+    /// Where the next window starts.
+    pub(crate) fn end(&self) -> Sequence {
+        self.range.end
+    }
+
+    /// The messages in sequence order. Some may have left the queue.
+    pub(crate) fn messages(&self) -> impl Iterator<Item = &StoredMessage> {
+        self.messages.iter().map(|(_, message)| message)
+    }
+
     pub(super) fn message_count(&self) -> usize {
         self.messages.len()
     }
@@ -197,7 +207,7 @@ impl Window {
     }
 
     /// Adds what is only on disk. If that is too large, the window ends earlier. Blocks.
-    pub(super) fn read(mut self, reader: &Reader) -> Result<Self, ReadError> {
+    pub(crate) fn read(mut self, reader: &Reader) -> Result<Self, ReadError> {
         let queue = self.queue;
         let is_empty_on_disk = |sub_queue, from, until| {
             reader
@@ -321,7 +331,7 @@ impl Window {
 }
 
 /// When a message's TTL ends. `None` if it has none.
-fn expires_at(queue: &Queue, message: &StoredMessage) -> Option<Timestamp> {
+pub(super) fn expires_at(queue: &Queue, message: &StoredMessage) -> Option<Timestamp> {
     let may_have_ttl = message.sequence < queue.record().message_ttl_end;
     let own_ttl = may_have_ttl.then(|| message.content.envelope()?.time_to_live).flatten();
     queue.settings().expires_at(message.published_at, own_ttl)

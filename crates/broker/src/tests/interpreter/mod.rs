@@ -9,10 +9,11 @@
 //! update q SETTINGS                    change some settings                      not-empty, cycle
 //! purge q, delete q                                                              3 gone, in-use
 //! topic t, drop t                      create or delete a topic                  no-topic
+//! topic t discard|refuse               and set what an unroutable message gets
 //! bind t q a.* [+k=v], unbind ...      `-` is the empty pattern                  no-queue, no-binding
 //!
 //! publish q MESSAGES                   see `syntax::parse_message`               full, c=b (a duplicate)
-//! send t a.b [+k=v] MESSAGES           publish to a topic                        a.q b.q, none
+//! send t a.b [+k=v] MESSAGES           publish to a topic                        a.q b.q, unroutable
 //! each publish|send ...                an independent publish                    a.q b:QUEUE_FULL
 //! prefix publish|send ...              the same, and it stops at a refusal
 //! transact ack a#1 publish q c ...     a transaction                             c.q, stale a#1 gone
@@ -45,7 +46,13 @@
 //! promote q a b                        end their delays                          1 promoted
 //! redrive d [a' b']                    move dead letters back to their source    a'' b'', none
 //!
+//! schedule s q EXPRESSION              create a schedule
+//! problem s                            whether it waits for the clock            waiting, none
+//! times q                              `bbq-scheduled-at` of its messages, from  20s 40s
+//!                                      the start of the script
+//!
 //! advance 30s                          let time pass, in one jump
+//! clock +3600s, clock -100s            step the wall clock
 //! restart [after 10s] [SETTINGS]       kill the broker and start it again; see   1 released
 //!                                      `syntax::apply_broker_settings`
 //!
@@ -68,11 +75,12 @@ mod env;
 mod jobs;
 mod names;
 mod publish;
+mod schedules;
 mod script;
 mod server;
 mod syntax;
 
-use bbq_types::{Millis, Retry};
+use bbq_types::{Millis, Retry, TopicSettings};
 
 use self::admin::{binding, gone};
 use self::publish::producer_request;
@@ -149,6 +157,11 @@ async fn run_line(script: &mut Script, words: &[&str]) -> Outcome {
         ["purge", queue] => handle.purge(queue.parse().unwrap()).await.map(gone),
         ["delete", queue] => handle.delete(queue.parse().unwrap()).await.map(gone),
         ["topic", topic] => handle.create_topic(topic.parse().unwrap()).await.map(|_| Reply::ok()),
+        ["topic", topic, fate @ ("discard" | "refuse")] => {
+            handle.create_topic(topic.parse().unwrap()).await?;
+            let settings = TopicSettings { discard_unroutable: *fate == "discard" };
+            handle.update_topic(topic.parse().unwrap(), settings).await.map(|_| Reply::ok())
+        }
         ["drop", topic] => handle.delete_topic(topic.parse().unwrap()).await.map(|()| Reply::ok()),
         ["bind", topic, queue, pattern, pairs @ ..] => {
             handle.bind(topic.parse().unwrap(), binding(queue, pattern, pairs)).await.map(|()| Reply::ok())
@@ -213,6 +226,11 @@ async fn run_line(script: &mut Script, words: &[&str]) -> Outcome {
         ["promote", queue, labels @ ..] => script.promote(queue, labels).await,
         ["redrive", queue, labels @ ..] => script.redrive(queue, labels).await,
 
+        ["schedule", name, queue, expression @ ..] => script.schedule(name, queue, expression).await,
+        ["problem", name] => script.problem(name).await,
+        ["times", queue] => script.times(queue).await,
+
+        ["clock", step] => script.step_clock(step).await,
         ["advance", duration] => {
             tokio::time::advance(parse_duration(duration).into()).await;
             Ok(Reply::ok())

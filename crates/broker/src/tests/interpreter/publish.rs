@@ -1,7 +1,7 @@
 //! The lines that publish: to a queue, to a topic, and in a transaction.
 
 use bbq_api::reason::ApiError;
-use bbq_types::{PackedAttributes, ProducerName, ProducerRequest, QueueName, Sequence};
+use bbq_types::{PackedAttributes, ProducerName, ProducerRequest, QueueName, Sequence, WallTime};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::names::Place;
@@ -31,7 +31,7 @@ impl Attempt {
 }
 
 /// Parses `publish q MESSAGES` or `send t KEY [+k=v] MESSAGES`, and returns the labels too.
-fn parse_part(words: &[&str]) -> (Part, Vec<String>) {
+fn parse_part(words: &[&str], now: WallTime) -> (Part, Vec<String>) {
     let (target, rest) = match words {
         ["publish", queue, rest @ ..] => (Target::Queue(queue.parse().unwrap()), rest),
         ["send", topic, key, rest @ ..] => {
@@ -40,7 +40,7 @@ fn parse_part(words: &[&str]) -> (Part, Vec<String>) {
         _ => panic!("not a publish: {words:?}"),
     };
     let (pairs, rest) = rest.split_at(rest.iter().take_while(|word| word.starts_with('+')).count());
-    let parsed = rest.iter().map(|word| parse_message(word));
+    let parsed = rest.iter().map(|word| parse_message(word, now));
     let (labels, messages) = parsed.map(|NewMessage { label, content }| (label, content)).unzip();
     let attributes = vec![PackedAttributes::from(&attributes(pairs)); rest.len()];
     (Part { target, messages, attributes }, labels)
@@ -112,7 +112,7 @@ impl Script {
         after_refusal: AfterRefusal,
     ) -> Outcome {
         let attempt = self.attempt(id.as_ref()).await?;
-        let (part, mut labels) = parse_part(words);
+        let (part, mut labels) = parse_part(words, self.server.wall_time());
         let target = part.target.clone();
         let (result, refused) =
             self.handle().publish_independently(id, part, Vec::new(), after_refusal).await?;
@@ -173,7 +173,7 @@ impl Script {
                 submission.acks.push(self.receipts(words));
                 receipts.push(words);
             } else {
-                let (part, labels) = parse_part(words);
+                let (part, labels) = parse_part(words, self.server.wall_time());
                 parts.push((part.target.clone(), labels));
                 submission.parts.push(part);
             }

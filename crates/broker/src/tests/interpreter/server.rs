@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use bbq_store::StoreOptions;
-use bbq_types::Millis;
+use bbq_types::{Millis, WallTime};
 use tempfile::NamedTempFile;
 use tokio::time::Instant;
 
@@ -16,7 +17,7 @@ use super::syntax::apply_broker_settings;
 use crate::{BrokerSettings, Handle, start_with_clock};
 
 /// The wall clock at the start of a script, in microseconds since the Unix epoch.
-const START_US: u64 = 1_780_000_000_000_000;
+pub const START_US: u64 = 1_780_000_000_000_000;
 
 /// Where a broker keeps its messages. That changes no result, except for the exact order of deliveries.
 #[derive(Clone, Copy, Debug)]
@@ -38,16 +39,30 @@ struct Host {
     disk: Arc<MemoryDisk>,
     options: StoreOptions,
     settings: BrokerSettings,
-    started: Instant,
+    clock: WallClock,
     state_hashes: NamedTempFile,
+}
+
+#[derive(Clone)]
+struct WallClock {
+    started: Instant,
+    /// The sum of all steps.
+    stepped_us: Arc<AtomicI64>,
+}
+
+impl WallClock {
+    fn now_us(&self) -> u64 {
+        let unstepped = START_US + u64::try_from(self.started.elapsed().as_micros()).unwrap();
+        unstepped.strict_add_signed(self.stepped_us.load(Ordering::Relaxed))
+    }
 }
 
 impl Host {
     fn start(&self) -> (Handle, Arc<Tasks>) {
         let tasks = Arc::default();
         let opened = bbq_store::open_with_env(&env(&self.disk, &tasks), &self.options).unwrap();
-        let started = self.started;
-        let wall = move || START_US + u64::try_from(started.elapsed().as_micros()).unwrap();
+        let clock = self.clock.clone();
+        let wall = move || clock.now_us();
         let state_hashes = Some(self.state_hashes.path().to_owned());
         let settings = BrokerSettings { state_hashes, ..self.settings.clone() };
         let (handle, broker) = start_with_clock(Box::new(wall), opened, settings).unwrap();
@@ -75,7 +90,8 @@ impl Server {
             apply_broker_settings(&mut settings, &["resident:0", "page:2"]);
         }
         let state_hashes = NamedTempFile::new().unwrap();
-        let host = Host { disk: Arc::default(), options, settings, started: Instant::now(), state_hashes };
+        let clock = WallClock { started: Instant::now(), stepped_us: Arc::default() };
+        let host = Host { disk: Arc::default(), options, settings, clock, state_hashes };
         let (handle, tasks) = host.start();
         Self { handle, tasks, host }
     }
@@ -87,6 +103,14 @@ impl Server {
         apply_broker_settings(&mut self.host.settings, settings);
         (self.handle, self.tasks) = self.host.start();
         self.host.check_replay();
+    }
+
+    pub fn wall_time(&self) -> WallTime {
+        WallTime(self.host.clock.now_us() / 1000)
+    }
+
+    pub fn step_clock(&self, by_ms: i64) {
+        self.host.clock.stepped_us.fetch_add(by_ms * 1000, Ordering::Relaxed);
     }
 
     /// Lets the broker do everything that it can do at this time.

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use bbq_engine::TRACKED_BYTES;
 use bbq_types::{
     Attributes, Content, DeliveryMode, Durability, Envelope, IdClaim, MessageId, Millis, Ordering, Overflow,
-    Priority, PublisherId, QueueSettings, ReceiptFailure, RetryBackoff,
+    Priority, PublisherId, QueueSettings, ReceiptFailure, RetryBackoff, WallTime,
 };
 use prost::Message as _;
 use xxhash_rust::xxh3::xxh3_128;
@@ -49,6 +49,7 @@ pub fn error_name(error: &BrokerError) -> String {
     let name = match error {
         BrokerError::NoQueue(_) => "no-queue",
         BrokerError::NoTopic(_) => "no-topic",
+        BrokerError::Unroutable { .. } => "unroutable",
         BrokerError::NoMessageWithId { .. } => "unknown",
         BrokerError::NoBinding { .. } => "no-binding",
         BrokerError::SettingsConflict(..) => "conflict",
@@ -56,7 +57,12 @@ pub fn error_name(error: &BrokerError) -> String {
         BrokerError::Cycle(_) => "cycle",
         BrokerError::InUse { .. } => "in-use",
         BrokerError::Full(..) => "full",
-        BrokerError::DeduplicationDisabled(_) | BrokerError::DelayNotSupported(_) => "unsupported",
+        BrokerError::DeduplicationDisabled(_)
+        | BrokerError::DelayNotSupported(_)
+        | BrokerError::PriorityNotSupported(_)
+        | BrokerError::OrderingKeyNotSupported(_)
+        | BrokerError::FairnessKeyNotSupported(_) => "unsupported",
+        BrokerError::DelayTooLong { .. } | BrokerError::TimeToLiveTooShort { .. } => "would-expire",
         BrokerError::SequenceReused(_) => "reused",
         BrokerError::SequenceTooOld(_) => "too-old",
         BrokerError::QueueBound { topic, .. } => return format!("bound to {topic}"),
@@ -93,9 +99,9 @@ pub struct NewMessage {
 }
 
 /// Parses `label[:size][!priority][@ordering key][&fairness key][~delay][^ttl][=deduplication id][*id]`.
-/// `**id` replaces the message with that id.
+/// `**id` replaces the message with that id. `~~delay` is the `deliver_at` that lies this long after `now`.
 /// The size is the stored one, in bytes. It can be from 3 to 129 more than that of the envelope.
-pub fn parse_message(word: &str) -> NewMessage {
+pub fn parse_message(word: &str, now: WallTime) -> NewMessage {
     let mut label = word;
     let mut take = |mark: char| {
         let (rest, value) = label.split_once(mark)?;
@@ -106,15 +112,19 @@ pub fn parse_message(word: &str) -> NewMessage {
     // The fields are taken from the end of the word, so their order matters.
     let id =
         take('*').map(|id| id.strip_prefix('*').map_or((id, IdClaim::Keep), |id| (id, IdClaim::ReplaceOwn)));
+    let deduplication = take('=').map(|id| hash(id).into());
+    let time_to_live = take('^').map(parse_duration);
+    let delay = take('~');
+    let date = delay.and_then(|delay| delay.strip_prefix('~')).map(|delay| now.0 + parse_duration(delay).0);
     let envelope = Envelope {
         id: id.map(|(id, claim)| MessageId {
             hash: hash(id).into(),
             publisher: PublisherId::default(),
             claim,
         }),
-        deduplication: take('=').map(|id| hash(id).into()),
-        time_to_live: take('^').map(parse_duration),
-        delay: take('~').map_or_default(parse_duration),
+        deduplication,
+        time_to_live,
+        delay: delay.map_or_default(|delay| parse_duration(delay.trim_start_matches('~'))),
         fairness_key: take('&').map(|key| hash(key).into()),
         key: take('@').map(|key| hash(key).into()),
         priority: Priority::new(take('!').map_or(0, number)).expect("a priority from 0 to 9"),
@@ -123,18 +133,21 @@ pub fn parse_message(word: &str) -> NewMessage {
     // The body's tag and length take a byte each.
     let overhead = Content::new(&envelope, &[]).size() + 2;
     let length = take(':').map_or(1, |size| number(size) - overhead);
-    let message = Body { body: vec![b'.'; length as usize], id: id.map_or_default(|(id, _)| id.to_owned()) }
-        .encode_to_vec();
+    let deliver_at = date.map(|date| (std::time::UNIX_EPOCH + std::time::Duration::from_millis(date)).into());
+    let id = id.map_or_default(|(id, _)| id.to_owned());
+    let message = Body { body: vec![b'.'; length as usize], id, deliver_at }.encode_to_vec();
     NewMessage { label: label.to_owned(), content: Content::new(&envelope, &message) }
 }
 
-/// A `bbq.v1.Message` with only its body and id.
+/// A `bbq.v1.Message` with only its body, id and date.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Body {
     #[prost(bytes = "vec", tag = "1")]
     body: Vec<u8>,
     #[prost(string, tag = "9")]
     id: String,
+    #[prost(message, optional, tag = "11")]
+    deliver_at: Option<prost_types::Timestamp>,
 }
 
 /// Parses `+key=value` words.

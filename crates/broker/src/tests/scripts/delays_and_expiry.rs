@@ -188,16 +188,16 @@ fn delays_apply_to_topic_publishes_and_transactions() {
     );
 }
 
-/// A delay would hold up later messages. The broker rejects it, unless it comes through a topic.
+/// A delay would hold up later messages. The broker rejects it, also if it comes through a topic.
 #[test]
-fn an_ordered_queue_ignores_delays() {
+fn an_ordered_queue_rejects_delays() {
     check(
         "queue q fifo
          topic t
          bind t q -
          publish q a~5s b -> unsupported
-         send t k a~5s b  -> a.q b.q
-         lease q 2        -> a.q#1 b.q#1",
+         send t k a~5s b  -> unsupported
+         lease q 2        -> none",
     );
 }
 

@@ -62,3 +62,46 @@ fn pruning_a_forgotten_id_keeps_its_successor_in_force() {
          publish q c=1 -> c=b",
     );
 }
+
+/// The sweep pauses for 20 ms after it has removed `first`, and so has not seen the others expire.
+#[test]
+fn an_expired_message_gives_up_its_ids_before_the_sweep_finds_it() {
+    check(
+        "queue q dedup:600s
+         publish q live*w first^1s a^1010ms*x b^1010ms=1 c&k^1010ms*y d~5ms^1010ms*z
+         advance 1s
+         advance 10ms
+         publish q e*x f=1 g*y h*z i*w -> i=live
+         ready q                       -> live e f g h
+         job q x                       -> e ready
+         restart                       -> 0 released
+         publish q j*x k=1             -> j=e k=f",
+    );
+}
+
+#[test]
+fn a_message_that_a_publish_finds_expired_still_becomes_a_dead_letter() {
+    check(
+        "queue d
+         queue q dedup:600s dead:d dead-expired ttl:1s
+         publish q first
+         advance 10ms
+         publish q a*x b=1
+         advance 990ms
+         advance 10ms
+         publish q c*x e=1 -> e=b
+         ready q           -> c
+         depth d           -> 3 ready 0 leased",
+    );
+}
+
+#[test]
+fn a_message_that_expires_while_it_runs_keeps_its_id() {
+    check(
+        "queue q
+         publish q a^1s*x
+         lease q       -> a#1
+         advance 2s
+         publish q b*x -> b=a",
+    );
+}

@@ -98,7 +98,7 @@ fn a_retry_gets_the_same_refusals_although_there_is_room_by_then() {
 fn a_late_copy_of_a_request_that_stored_nothing_stores_nothing() {
     check(
         "queue q max:1
-         topic t
+         topic t discard
          publish q a
          request p 1 1 each publish q b -> b:QUEUE_FULL
          request p 2 1 each send t k c  -> none

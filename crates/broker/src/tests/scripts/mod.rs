@@ -3,6 +3,7 @@
 //! [`crate::tests::interpreter`] defines the script language.
 
 mod admin;
+mod clock_steps;
 mod crashes;
 mod deadlines;
 mod delays_and_expiry;

@@ -91,15 +91,15 @@ fn a_duplicate_is_accepted_by_a_full_queue() {
 }
 
 #[test]
-fn a_queue_without_a_window_does_not_deduplicate() {
+fn a_queue_without_a_window_rejects_deduplication_ids() {
     check(
         "queue q
          publish q a=x    -> unsupported
          topic t
          bind t q -
-         send t k a=x b=x -> a.q b.q
+         send t k a=x b=x -> unsupported
          drop t
-         delete q         -> 2 gone
+         delete q         -> 0 gone
          queue q dedup:10s
          publish q c=x
          delete q         -> 1 gone

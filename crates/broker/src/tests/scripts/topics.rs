@@ -19,7 +19,7 @@ fn deleting_a_topic_deletes_its_bindings() {
          unbind t q a -> no-topic
          drop t       -> no-topic
          topic t
-         send t a y   -> none
+         send t a y   -> unroutable
          delete q     -> 1 gone",
     );
 }
@@ -56,7 +56,7 @@ fn a_queue_that_is_bound_twice_gets_a_message_once() {
          unbind t q a.*
          unbind t q *.b
          send t a.b +k=v y -> y.q
-         send t a.b z      -> none
+         send t a.b z      -> unroutable
          ready q           -> x.q y.q",
     );
 }
@@ -68,9 +68,9 @@ fn pattern_and_attributes_must_both_match() {
          topic t
          bind t q a.# +color=red +size=large
          send t a.b +color=red +size=large +n=1 x -> x.q
-         send t a.b +color=red y                  -> none
-         send t a.b +color=red +size=small y      -> none
-         send t b +color=red +size=large y        -> none
+         send t a.b +color=red y                  -> unroutable
+         send t a.b +color=red +size=small y      -> unroutable
+         send t b +color=red +size=large y        -> unroutable
          unbind t q a.# +color=red                -> no-binding
          unbind t q a.# +size=large +color=red
          unbind t q a.# +size=large +color=red    -> no-binding",
@@ -119,7 +119,7 @@ fn topics_and_bindings_survive_a_restart() {
          bind t r c
          unbind t q a
          restart               -> 0 released
-         send t a x            -> none
+         send t a x            -> unroutable
          send t b +k=v y z:100 -> y.r z.r
          bind t r c
          bind t q a
@@ -137,7 +137,7 @@ fn a_recreated_queue_has_no_bindings() {
          unbind t q a
          delete q   -> 0 gone
          queue q
-         send t a x -> none",
+         send t a x -> unroutable",
     );
 }
 
@@ -164,17 +164,64 @@ fn one_full_queue_rejects_the_whole_topic_publish() {
 fn each_queue_deduplicates_independently() {
     check(
         "queue q dedup:10s max:2
-         queue r
+         queue r dedup:1s
          topic t
          bind t q #
          bind t r # +k=v
          send t a x=1          -> x.q
-         send t a +k=v y=1 z=1 -> y.q=x.q z.q=x.q y.r z.r
+         send t a +k=v y=1 z=1 -> y.q=x.q z.q=x.q y.r z.r=y.r
          send t a +k=v v=2     -> v.q v.r
          send t a w=2          -> w.q=v.q
          send t a u=3          -> full
          restart               -> 0 released
          send t a s=1          -> s.q=x.q
          depth q               -> 2 ready 0 leased",
+    );
+}
+
+#[test]
+fn a_message_that_matches_no_binding_is_refused_unless_the_topic_discards_it() {
+    check(
+        "queue q
+         topic t
+         bind t q a
+         send t b x                      -> unroutable
+         each send t b x y               -> x:UNROUTABLE y:UNROUTABLE
+         transact send t a x send t b y  -> unroutable
+         depth q                         -> 0 ready 0 leased
+         topic t discard
+         restart                         -> 0 released
+         send t b x                      -> none
+         each send t b x y               -> none
+         transact send t a x send t b y  -> x.q
+         topic t refuse
+         send t b x                      -> unroutable
+         topic t discard
+         drop t
+         topic t
+         send t b x                      -> unroutable",
+    );
+}
+
+#[test]
+fn an_option_is_honoured_by_every_queue_that_gets_a_copy_or_the_message_is_refused() {
+    check(
+        "queue plain ttl:60s
+         queue fifo fifo
+         queue keyed by-key dedup:10s
+         topic t
+         bind t plain plain.#
+         bind t fifo #.fifo
+         bind t keyed #.keyed.#
+         send t plain.fifo a~10s         -> unsupported
+         send t plain.fifo a!1           -> unsupported
+         send t plain.fifo a&k           -> unsupported
+         send t plain.keyed a=1          -> unsupported
+         send t plain.keyed a@k          -> unsupported
+         send t plain a~60s              -> would-expire
+         depth plain                     -> 0 ready 0 leased
+         send t plain a!1&k~10s          -> a.plain
+         send t keyed.fifo b@k           -> b.fifo b.keyed
+         each send t plain.fifo c d~1s e -> c.plain e.plain c.fifo e.fifo d:DELAY_NOT_SUPPORTED",
     );
 }

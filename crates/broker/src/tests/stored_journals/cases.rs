@@ -5,9 +5,9 @@
 use std::iter::repeat_n;
 
 use bbq_types::{
-    ClockOffset, ClusterVersion, Command, Content, DeadLetterLog, Envelope, Labels, MessageRef, Millis,
-    MoveEntry, MoveKind, MoveTarget, Ordering, PRODUCER_RETENTION, ProducerId, ProducerName, ProducerRequest,
-    Publication, QueueId, QueueSettings, Refusals, Retry, RowChange, RowKey, Sequence,
+    ClockOffset, ClusterVersion, Command, Content, DeadLetterLog, DeliveryMode, Envelope, Labels, MessageRef,
+    Millis, MoveEntry, MoveKind, MoveTarget, Ordering, PRODUCER_RETENTION, ProducerId, ProducerName,
+    ProducerRequest, Publication, QueueId, QueueSettings, Refusals, Retry, RowChange, RowKey, Sequence,
 };
 use bytes::Bytes;
 
@@ -25,6 +25,7 @@ pub(super) fn all() -> Vec<History> {
         scattered_dead_letters(),
     ];
     histories.extend(removals());
+    histories.extend([DeliveryMode::AtMostOnce, DeliveryMode::AtLeastOnce].map(starts));
     let kinds = [ConsumerKind::Receive, ConsumerKind::PlainStream, ConsumerKind::Session(1)];
     for ordering in [Ordering::Fifo, Ordering::ByKey] {
         for first in kinds {
@@ -143,6 +144,20 @@ fn late_extensions(ordering: Ordering, first: ConsumerKind, second: ConsumerKind
         }
     }
     builder.finish(&format!("late extensions by {first:?} and {second:?} in a {ordering:?} queue"))
+}
+
+/// A worker starts one message twice and one after its lease has lapsed. Both leases then expire.
+fn starts(delivery: DeliveryMode) -> History {
+    let mut builder = Builder::new(QueueSettings::defaults_for(Ordering::ByKey, delivery));
+    builder.publish([7_u128, 8].map(|key| Envelope { key: Some(key.into()), ..Envelope::default() }));
+    builder.lease(ConsumerKind::Session(1), [1, 2]);
+    for sequence in [1, 2] {
+        let lease_refs = builder.lease_refs([sequence; 2]);
+        builder.log(Command::Start { queue: QUEUE, lease_refs });
+        builder.advance(LEASE);
+        builder.log(Command::FireTimers { limit: 8 });
+    }
+    builder.finish(&format!("starts in a {delivery:?} queue"))
 }
 
 fn producer_request(producer: u64, request_sequence: u64) -> Command {

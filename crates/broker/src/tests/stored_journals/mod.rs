@@ -4,7 +4,7 @@
 //! after it. The file is a list of [`History`] in postcard, compressed as one LZ4 block with its size in front.
 //! `make journal` records the file of the newest version.
 //!
-//! Invariant: the file of a released version never changes, and neither does what `replay` feeds to its checksums.
+//! Invariant: a committed file never changes, and neither does what `replay` feeds to its checksums.
 
 mod builder;
 mod cases;
@@ -25,7 +25,7 @@ use self::replay::{Replay, decode};
 
 const REMEDY: &str = "Within a cluster version, a logged command must keep its encoding and its meaning, bugs \
     included, and a stored record its bytes. Let `apply` branch on a new cluster version for the new behaviour; see \
-    CONTRIBUTING.md. Never record the journal of a released version again.";
+    CONTRIBUTING.md. Never record a committed journal again.";
 const FAILURES_SHOWN_MAX: usize = 5;
 
 /// The log of one installation, from its first entry.
@@ -147,6 +147,7 @@ fn the_checksums_of_the_consistency_check_never_change() {
         (19, 0x70a0_ae8f_ea93_dcaa),
         (20, 0x02f8_5274_ba5d_42f5),
         (21, 0x6c8a_66c9_1385_7019),
+        (22, 0xdb4f_f662_dd2a_67da),
     ];
     let sum_of = |version| {
         let mut sum = 0_u64;

@@ -61,8 +61,7 @@ pub(super) fn write_journal_if_recording() {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     let mut file = File::create_new(&path).unwrap_or_else(|error| {
         panic!(
-            "cannot create {}: {error}. Delete an existing journal only if its version was never released; \
-             otherwise add a cluster version",
+            "cannot create {}: {error}. A committed journal is frozen; add a cluster version",
             path.display()
         )
     });

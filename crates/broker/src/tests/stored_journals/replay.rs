@@ -97,8 +97,11 @@ impl Replay {
         for (id, record) in queues {
             self.add_record(&("queue", id), Some(record));
         }
-        for (name, created_at) in topics {
-            self.add_record(&("topic", name), created_at);
+        for (name, record) in topics {
+            self.add_record(&("topic", &name), record.map(|it| it.created_at));
+            let settings =
+                record.map(|it| it.settings).filter(|it| *it != bbq_types::TopicSettings::default());
+            self.add_record(&("topic settings", name), settings);
         }
         for (key, binding) in bindings {
             self.add_record(&("binding", key), binding);

@@ -223,6 +223,7 @@ fn lease_commands() -> Vec<Golden> {
             Command::Extend { queue, lease_refs: lease_refs(), duration: Some(Millis(5)) },
             vec![19, 7, 1, 8, 2, 3, 1, 5],
         ),
+        (Command::Start { queue, lease_refs: lease_refs() }, vec![41, 7, 1, 8, 2, 3]),
         (Command::Release { queue, lease_owner, end: StreamEnd::Server, limit: 4 }, vec![20, 7, 6, 1, 4]),
         (Command::Release { queue, lease_owner, end: StreamEnd::CrashAlone, limit: 4 }, vec![20, 7, 6, 2, 4]),
         (
@@ -310,6 +311,18 @@ fn other_commands() -> Vec<Golden> {
         (Command::LimitRetainedResults { bytes: 300 }, vec![24, 0xac, 2]),
         (Command::SetClock { offset: ClockOffset(-2) }, vec![25, 3]),
         (Command::RaiseVersion(bbq_types::ClusterVersion(18)), vec![38, 18]),
+        (
+            Command::Topic(TopicCommand::Update(
+                topic(),
+                bbq_types::TopicSettings { discard_unroutable: true },
+            )),
+            vec![22, 4, 1, b't', 3, 10, 1, 1],
+        ),
+        (
+            Command::Reschedule { queue: QUEUE, due_times: vec![(Sequence(8), Timestamp(9))] },
+            vec![39, 7, 1, 8, 9],
+        ),
+        (Command::ConfirmDates, vec![40]),
         (Command::FireTimers { limit: 100 }, vec![26, 100]),
     ]
 }
@@ -349,8 +362,9 @@ fn commands_match_golden_bytes_and_round_trip() {
 fn every_variant_of_command_has_golden_bytes() {
     let tags = golden_tags();
     for tag in 0..0x80 {
-        // Only a variant that exists goes on to look for its fields.
-        let exists = derived::decode::<Command>(&[tag]) == Err(Malformed("unexpected end of data"));
+        // Only a variant that exists is complete, or goes on to look for its fields.
+        let exists =
+            matches!(derived::decode::<Command>(&[tag]), Ok(_) | Err(Malformed("unexpected end of data")));
         assert_eq!(tags.contains(&tag), exists, "variant {tag}");
     }
 }

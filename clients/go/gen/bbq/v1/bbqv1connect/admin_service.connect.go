@@ -51,6 +51,8 @@ const (
 	AdminServiceRedriveMessagesProcedure = "/bbq.v1.AdminService/RedriveMessages"
 	// AdminServiceCreateTopicProcedure is the procedure name of the AdminService's CreateTopic RPC.
 	AdminServiceCreateTopicProcedure = "/bbq.v1.AdminService/CreateTopic"
+	// AdminServiceUpdateTopicProcedure is the procedure name of the AdminService's UpdateTopic RPC.
+	AdminServiceUpdateTopicProcedure = "/bbq.v1.AdminService/UpdateTopic"
 	// AdminServiceListTopicsProcedure is the procedure name of the AdminService's ListTopics RPC.
 	AdminServiceListTopicsProcedure = "/bbq.v1.AdminService/ListTopics"
 	// AdminServiceDeleteTopicProcedure is the procedure name of the AdminService's DeleteTopic RPC.
@@ -194,6 +196,14 @@ var (
 			StreamType:       connect.StreamTypeUnary,
 			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("CreateTopic"),
 			Procedure:        AdminServiceCreateTopicProcedure,
+			IdempotencyLevel: connect.IdempotencyIdempotent,
+		}
+	})
+	adminServiceUpdateTopicSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_bbq_v1_admin_service_proto.Services().ByName("AdminService").Methods().ByName("UpdateTopic"),
+			Procedure:        AdminServiceUpdateTopicProcedure,
 			IdempotencyLevel: connect.IdempotencyIdempotent,
 		}
 	})
@@ -412,6 +422,8 @@ type AdminServiceClient interface {
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error)
 	// Creates a topic. Succeeds if the topic already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
+	// Changes the settings of a topic. Needs cluster version 22.
+	UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error)
 	// Lists topics with their bindings, ordered by name.
 	ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error)
 	// Deletes a topic and its bindings.
@@ -569,6 +581,8 @@ type AdminServiceHandler interface {
 	RedriveMessages(context.Context, *v1.RedriveMessagesRequest) (*v1.RedriveMessagesResponse, error)
 	// Creates a topic. Succeeds if the topic already exists.
 	CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error)
+	// Changes the settings of a topic. Needs cluster version 22.
+	UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error)
 	// Lists topics with their bindings, ordered by name.
 	ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error)
 	// Deletes a topic and its bindings.
@@ -660,6 +674,7 @@ func RegisterAdminServiceHandler(server *connect.Server, svc AdminServiceHandler
 		connect.Method{Spec: adminServicePromoteMessagesSpec(), Handler: adapter.promoteMessages},
 		connect.Method{Spec: adminServiceRedriveMessagesSpec(), Handler: adapter.redriveMessages},
 		connect.Method{Spec: adminServiceCreateTopicSpec(), Handler: adapter.createTopic},
+		connect.Method{Spec: adminServiceUpdateTopicSpec(), Handler: adapter.updateTopic},
 		connect.Method{Spec: adminServiceListTopicsSpec(), Handler: adapter.listTopics},
 		connect.Method{Spec: adminServiceDeleteTopicSpec(), Handler: adapter.deleteTopic},
 		connect.Method{Spec: adminServiceCreateBindingSpec(), Handler: adapter.createBinding},
@@ -765,6 +780,10 @@ func (UnimplementedAdminServiceHandler) RedriveMessages(context.Context, *v1.Red
 
 func (UnimplementedAdminServiceHandler) CreateTopic(context.Context, *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.CreateTopic is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "bbq.v1.AdminService.UpdateTopic is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error) {
@@ -954,6 +973,14 @@ func (c *adminServiceClient) RedriveMessages(ctx context.Context, req *v1.Redriv
 func (c *adminServiceClient) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (*v1.CreateTopicResponse, error) {
 	var res v1.CreateTopicResponse
 	if err := c.client.CallUnary(ctx, adminServiceCreateTopicSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error) {
+	var res v1.UpdateTopicResponse
+	if err := c.client.CallUnary(ctx, adminServiceUpdateTopicSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -1283,6 +1310,18 @@ func (h adminServiceHandler) createTopic(ctx context.Context, _ connect.Spec, st
 		return err
 	}
 	res, err := h.svc.CreateTopic(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) updateTopic(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.UpdateTopicRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.UpdateTopic(ctx, &req)
 	if err != nil {
 		return err
 	}

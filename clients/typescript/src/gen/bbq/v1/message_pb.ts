@@ -12,7 +12,7 @@ import type { Message as Message$1 } from "@bufbuild/protobuf";
  * Describes the file bbq/v1/message.proto.
  */
 export const file_bbq_v1_message: GenFile = /*@__PURE__*/
-  fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIqEDCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkSFAoMZmFpcm5lc3Nfa2V5GAggASgJEgoKAmlkGAkgASgJEiMKCWlmX2V4aXN0cxgKIAEoDjIQLmJicS52MS5JZkV4aXN0cxIuCgpkZWxpdmVyX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIMCgRraW5kGAwgASgJGjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBItEDCg1NZXNzYWdlU3RhdHVzEgoKAmlkGAEgASgJEh8KBXN0YXRlGAIgASgOMhAuYmJxLnYxLkpvYlN0YXRlEhAKCHNlcXVlbmNlGAMgASgEEjAKDHB1Ymxpc2hlZF9hdBgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLAoIcmVhZHlfYXQYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi4KCnN0YXJ0ZWRfYXQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi8KC2ZpbmlzaGVkX2F0GAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIQCghhdHRlbXB0cxgIIAEoDRISCgpsYXN0X2Vycm9yGAkgASgJEhAKCHByb2dyZXNzGAogASgMEg4KBnJlc3VsdBgLIAEoDBIWCg5yZXN1bHRfZHJvcHBlZBgMIAEoCBIYChBjYW5jZWxfcmVxdWVzdGVkGA0gASgIEicKC2Ryb3BfcmVhc29uGA4gASgOMhIuYmJxLnYxLkRyb3BSZWFzb24SDwoHdmVyc2lvbhgPIAEoBhIMCgRraW5kGBAgASgJItgCCghEZWxpdmVyeRIPCgdyZWNlaXB0GAEgASgJEhAKCHNlcXVlbmNlGAIgASgEEg8KB2F0dGVtcHQYAyABKA0SMAoMcHVibGlzaGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBI0ChBsZWFzZV9leHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIgCgdtZXNzYWdlGAYgASgLMg8uYmJxLnYxLk1lc3NhZ2USMgoPbGVhc2VfcmVtYWluaW5nGAcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDGxhc3RfYXR0ZW1wdBgIIAEoCBIxCg5sZWFzZV9kdXJhdGlvbhgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIRCglhY2tfZmlyc3QYCiABKAgiTwoOUmVjZWlwdEZhaWx1cmUSDwoHcmVjZWlwdBgBIAEoCRIsCgZyZWFzb24YAiABKA4yHC5iYnEudjEuUmVjZWlwdEZhaWx1cmVSZWFzb24qUAoISWZFeGlzdHMSGQoVSUZfRVhJU1RTX1VOU1BFQ0lGSUVEEAASEgoOSUZfRVhJU1RTX0tFRVAQARIVChFJRl9FWElTVFNfUkVQTEFDRRACKo4CCghKb2JTdGF0ZRIZChVKT0JfU1RBVEVfVU5TUEVDSUZJRUQQABIXChNKT0JfU1RBVEVfU0NIRURVTEVEEAESEwoPSk9CX1NUQVRFX1JFQURZEAISFQoRSk9CX1NUQVRFX1JVTk5JTkcQAxIWChJKT0JfU1RBVEVfUkVUUllJTkcQBBIXChNKT0JfU1RBVEVfU1VDQ0VFREVEEAUSEgoOSk9CX1NUQVRFX0RFQUQQBhIXChNKT0JfU1RBVEVfQ0FOQ0VMTEVEEAcSFQoRSk9CX1NUQVRFX0VYUElSRUQQCBIVChFKT0JfU1RBVEVfRFJPUFBFRBAJEhYKEkpPQl9TVEFURV9SRVBMQUNFRBAKKosBCgpEcm9wUmVhc29uEhsKF0RST1BfUkVBU09OX1VOU1BFQ0lGSUVEEAASFgoSRFJPUF9SRUFTT05fUFVSR0VEEAESFwoTRFJPUF9SRUFTT05fREVMRVRFRBACEhUKEURST1BfUkVBU09OX01PVkVEEAMSGAoURFJPUF9SRUFTT05fT1ZFUkZMT1cQBCqeAgoUUmVjZWlwdEZhaWx1cmVSZWFzb24SJgoiUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9VTlNQRUNJRklFRBAAEiUKIVJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fU1VQRVJTRURFRBABEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fRVhQSVJFRBACEh8KG1JFQ0VJUFRfRkFJTFVSRV9SRUFTT05fR09ORRADEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fSU5WQUxJRBAEEigKJFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fREVBRF9MRVRURVJFRBAFEiQKIFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fVElNRURfT1VUEAZCYAoGYmJxLnYxQgxNZXNzYWdlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxogIDQkJRqgIGQmJxLlYxygIGQmJxXFYx6gIHQmJxOjpWMWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChRiYnEvdjEvbWVzc2FnZS5wcm90bxIGYmJxLnYxIqEDCgdNZXNzYWdlEgwKBGJvZHkYASABKAwSMwoKYXR0cmlidXRlcxgCIAMoCzIfLmJicS52MS5NZXNzYWdlLkF0dHJpYnV0ZXNFbnRyeRIUCgxvcmRlcmluZ19rZXkYAyABKAkSEAoIcHJpb3JpdHkYBCABKA0SKAoFZGVsYXkYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLwoMdGltZV90b19saXZlGAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhgKEGRlZHVwbGljYXRpb25faWQYByABKAkSFAoMZmFpcm5lc3Nfa2V5GAggASgJEgoKAmlkGAkgASgJEiMKCWlmX2V4aXN0cxgKIAEoDjIQLmJicS52MS5JZkV4aXN0cxIuCgpkZWxpdmVyX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIMCgRraW5kGAwgASgJGjEKD0F0dHJpYnV0ZXNFbnRyeRILCgNrZXkYASABKAkSDQoFdmFsdWUYAiABKAk6AjgBItEDCg1NZXNzYWdlU3RhdHVzEgoKAmlkGAEgASgJEh8KBXN0YXRlGAIgASgOMhAuYmJxLnYxLkpvYlN0YXRlEhAKCHNlcXVlbmNlGAMgASgEEjAKDHB1Ymxpc2hlZF9hdBgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLAoIcmVhZHlfYXQYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi4KCnN0YXJ0ZWRfYXQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi8KC2ZpbmlzaGVkX2F0GAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIQCghhdHRlbXB0cxgIIAEoDRISCgpsYXN0X2Vycm9yGAkgASgJEhAKCHByb2dyZXNzGAogASgMEg4KBnJlc3VsdBgLIAEoDBIWCg5yZXN1bHRfZHJvcHBlZBgMIAEoCBIYChBjYW5jZWxfcmVxdWVzdGVkGA0gASgIEicKC2Ryb3BfcmVhc29uGA4gASgOMhIuYmJxLnYxLkRyb3BSZWFzb24SDwoHdmVyc2lvbhgPIAEoBhIMCgRraW5kGBAgASgJIu0CCghEZWxpdmVyeRIPCgdyZWNlaXB0GAEgASgJEhAKCHNlcXVlbmNlGAIgASgEEg8KB2F0dGVtcHQYAyABKA0SMAoMcHVibGlzaGVkX2F0GAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBI0ChBsZWFzZV9leHBpcmVzX2F0GAUgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIgCgdtZXNzYWdlGAYgASgLMg8uYmJxLnYxLk1lc3NhZ2USMgoPbGVhc2VfcmVtYWluaW5nGAcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDGxhc3RfYXR0ZW1wdBgIIAEoCBIxCg5sZWFzZV9kdXJhdGlvbhgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIRCglhY2tfZmlyc3QYCiABKAgSEwoLc3RhcnRfZmlyc3QYCyABKAgiTwoOUmVjZWlwdEZhaWx1cmUSDwoHcmVjZWlwdBgBIAEoCRIsCgZyZWFzb24YAiABKA4yHC5iYnEudjEuUmVjZWlwdEZhaWx1cmVSZWFzb24qUAoISWZFeGlzdHMSGQoVSUZfRVhJU1RTX1VOU1BFQ0lGSUVEEAASEgoOSUZfRVhJU1RTX0tFRVAQARIVChFJRl9FWElTVFNfUkVQTEFDRRACKo4CCghKb2JTdGF0ZRIZChVKT0JfU1RBVEVfVU5TUEVDSUZJRUQQABIXChNKT0JfU1RBVEVfU0NIRURVTEVEEAESEwoPSk9CX1NUQVRFX1JFQURZEAISFQoRSk9CX1NUQVRFX1JVTk5JTkcQAxIWChJKT0JfU1RBVEVfUkVUUllJTkcQBBIXChNKT0JfU1RBVEVfU1VDQ0VFREVEEAUSEgoOSk9CX1NUQVRFX0RFQUQQBhIXChNKT0JfU1RBVEVfQ0FOQ0VMTEVEEAcSFQoRSk9CX1NUQVRFX0VYUElSRUQQCBIVChFKT0JfU1RBVEVfRFJPUFBFRBAJEhYKEkpPQl9TVEFURV9SRVBMQUNFRBAKKosBCgpEcm9wUmVhc29uEhsKF0RST1BfUkVBU09OX1VOU1BFQ0lGSUVEEAASFgoSRFJPUF9SRUFTT05fUFVSR0VEEAESFwoTRFJPUF9SRUFTT05fREVMRVRFRBACEhUKEURST1BfUkVBU09OX01PVkVEEAMSGAoURFJPUF9SRUFTT05fT1ZFUkZMT1cQBCqeAgoUUmVjZWlwdEZhaWx1cmVSZWFzb24SJgoiUkVDRUlQVF9GQUlMVVJFX1JFQVNPTl9VTlNQRUNJRklFRBAAEiUKIVJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fU1VQRVJTRURFRBABEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fRVhQSVJFRBACEh8KG1JFQ0VJUFRfRkFJTFVSRV9SRUFTT05fR09ORRADEiIKHlJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fSU5WQUxJRBAEEigKJFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fREVBRF9MRVRURVJFRBAFEiQKIFJFQ0VJUFRfRkFJTFVSRV9SRUFTT05fVElNRURfT1VUEAZCYAoGYmJxLnYxQgxNZXNzYWdlUHJvdG9QAVokYmJxLmludGVybmFsL2NsaWVudC9nZW4vYmJxL3YxO2JicXYxogIDQkJRqgIGQmJxLlYxygIGQmJxXFYx6gIHQmJxOjpWMWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * A message, as published by a producer and received by a consumer.
@@ -39,7 +39,7 @@ export type Message = Message$1<"bbq.v1.Message"> & {
 
   /**
    * In a BY_KEY queue, messages with the same key are delivered in publish order. At most 256 bytes. Other
-   * queues reject a key with ORDERING_KEY_NOT_SUPPORTED.
+   * queues reject a key with ORDERING_KEY_NOT_SUPPORTED, except that a FIFO queue accepts a key through a topic.
    *
    * @generated from field: string ordering_key = 3;
    */
@@ -56,7 +56,7 @@ export type Message = Message$1<"bbq.v1.Message"> & {
   /**
    * The time before the message becomes ready: at most 10 years, and less than the time to live. Unset, zero or
    * negative means no delay. If the queue has a `delay` too, the longer delay applies. FIFO and BY_KEY queues reject
-   * a delay with DELAY_NOT_SUPPORTED, and ignore the field if the message comes through a topic.
+   * a delay with DELAY_NOT_SUPPORTED.
    *
    * @generated from field: google.protobuf.Duration delay = 5;
    */
@@ -83,7 +83,7 @@ export type Message = Message$1<"bbq.v1.Message"> & {
    * In an UNORDERED queue, a key with many waiting messages does not delay keys with few messages. Among the keys
    * with few messages, delivery may follow the publish order. Typically a tenant or customer ID; see also
    * `QueueSettings.max_in_flight_per_key`. At most 256 bytes. FIFO and BY_KEY queues reject a key with
-   * FAIRNESS_KEY_NOT_SUPPORTED, and ignore the field if the message comes through a topic.
+   * FAIRNESS_KEY_NOT_SUPPORTED.
    *
    * @generated from field: string fairness_key = 8;
    */
@@ -108,7 +108,8 @@ export type Message = Message$1<"bbq.v1.Message"> & {
 
   /**
    * When the message becomes ready, on the server's clock: at most 10 years ahead. A time in the past means no delay.
-   * Cannot be combined with `delay`, and otherwise follows the rules of `delay`.
+   * Unlike a `delay`, the date follows a correction of that clock. Cannot be combined with `delay`, and otherwise
+   * follows the rules of `delay`.
    *
    * @generated from field: google.protobuf.Timestamp deliver_at = 11;
    */
@@ -338,6 +339,14 @@ export type Delivery = Message$1<"bbq.v1.Delivery"> & {
    * @generated from field: bool ack_first = 10;
    */
   ackFirst: boolean;
+
+  /**
+   * Set with `ack_first` in a FIFO or BY_KEY queue. The ack lets the next message of the key start. To hold that
+   * message back until this one is processed, call Extend with `start` instead, and ack or nack afterwards.
+   *
+   * @generated from field: bool start_first = 11;
+   */
+  startFirst: boolean;
 };
 
 /**

@@ -44,7 +44,7 @@ record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Na
       return Outcome.SUCCEEDED;
     } else if (delivery.isCancelledByCaller()) {
       return Outcome.CANCELLED;
-    } else if (delivery.receipt().isEmpty()) {
+    } else if (delivery.receipt().isEmpty() || delivery.takesStart()) {
       // An at-most-once message does not come back, even after a snooze.
       return Outcome.DEAD;
     } else if (effective.snooze() || effective.unstarted()) {

@@ -29,6 +29,7 @@ import bbq.v1.Topic;
 import bbq.v1.TransactRequest;
 import bbq.v1.UpdateQueueRequest;
 import bbq.v1.UpdateScheduleRequest;
+import bbq.v1.UpdateTopicRequest;
 import com.google.protobuf.FieldMask;
 import io.grpc.Deadline;
 import io.grpc.StatusRuntimeException;
@@ -176,6 +177,21 @@ public final class Client implements AutoCloseable {
   public void createTopic(String name) {
     CreateTopicRequest request = CreateTopicRequest.newBuilder().setName(name).build();
     admin(calls -> calls.createTopic(request));
+  }
+
+  /**
+   * Changes the settings of a topic.
+   *
+   * @param discardUnroutable whether to confirm and discard a message that matches no binding; by
+   *     default its publish fails with UNROUTABLE
+   */
+  public void updateTopic(String name, boolean discardUnroutable) {
+    UpdateTopicRequest request =
+        UpdateTopicRequest.newBuilder()
+            .setName(name)
+            .setDiscardUnroutable(discardUnroutable)
+            .build();
+    admin(calls -> calls.updateTopic(request));
   }
 
   /** Deletes a topic and its bindings. The queues keep their messages. */

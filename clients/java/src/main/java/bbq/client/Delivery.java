@@ -332,7 +332,11 @@ public final class Delivery {
     if (lease != null) {
       request.setLeaseDuration(Times.wire(lease));
     }
-    ExtendResponse response = origin.extend(request.build());
+    sendExtension(request.build());
+  }
+
+  private void sendExtension(ExtendRequest request) {
+    ExtendResponse response = origin.extend(request);
     if (response.getFailuresCount() > 0) {
       throw new ReceiptException(response.getFailures(0));
     }
@@ -494,6 +498,29 @@ public final class Delivery {
    */
   boolean needsAckFirst() {
     return wire.getAckFirst();
+  }
+
+  /** Whether a worker calls {@link #start} instead, which keeps the queue's order. */
+  boolean takesStart() {
+    return wire.getStartFirst();
+  }
+
+  /** Asks whether an ordered at-most-once message may start. If not, gives it back. */
+  boolean start() {
+    try {
+      sendExtension(
+          ExtendRequest.newBuilder()
+              .setQueue(queue())
+              .addReceipts(receipt())
+              .setStart(true)
+              .build());
+      return true;
+    } catch (BbqException error) {
+      Endings.log(
+          this, "is skipped, because it is at most once and could not start: " + error, null);
+      settle(Session.UNSTARTED);
+      return false;
+    }
   }
 
   /** Acks the message. The result is the delivery to process, or empty if the ack has failed. */

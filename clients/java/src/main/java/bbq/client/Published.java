@@ -11,8 +11,8 @@ import java.util.Map;
  * @param sequence the message's sequence number in its queue; 0 if it was published to a topic
  * @param duplicate whether nothing was stored, because the deduplication id was already known or an
  *     unfinished message has the same id; {@code sequence} is then the earlier message's
- * @param routed for a topic, the sequence number in each receiving queue; empty if no binding
- *     matched
+ * @param routed for a topic, the sequence number in each receiving queue; empty if the topic has
+ *     discarded the message
  */
 public record Published(long sequence, boolean duplicate, Map<String, Long> routed) {
   static Published of(PublishResult wire) {

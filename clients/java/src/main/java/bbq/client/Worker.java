@@ -373,9 +373,12 @@ final class Worker {
       this.delivery = delivery;
     }
 
-    /** Acks an at-most-once message, and returns whether it may start. */
-    private boolean ackBeforeStart() {
-      Optional<Delivery> acked = delivery.ackBeforeStart().join();
+    /** Acks or starts an at-most-once message, and returns whether its handler may run. */
+    private boolean askToStart() {
+      Optional<Delivery> acked =
+          delivery.takesStart()
+              ? Optional.of(delivery).filter(Delivery::start)
+              : delivery.ackBeforeStart().join();
       synchronized (lock) {
         delivery = acked.orElse(delivery);
         if (acked.isEmpty() || !isGraceOver) {
@@ -392,7 +395,7 @@ final class Worker {
         delivery.settle(Session.UNSTARTED);
         return;
       }
-      if (delivery.needsAckFirst() && !ackBeforeStart()) {
+      if (delivery.needsAckFirst() && !askToStart()) {
         return;
       }
       Tracing.Span span = tracing.process(delivery);

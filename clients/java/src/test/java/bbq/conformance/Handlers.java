@@ -1,5 +1,6 @@
 package bbq.conformance;
 
+import static bbq.conformance.Check.fails;
 import static bbq.conformance.Check.holds;
 import static bbq.conformance.Check.same;
 import static bbq.conformance.Check.until;
@@ -255,6 +256,9 @@ record Handlers(Client client, String queue) {
         "who got it");
     untilCounts(client, queue, 3, 0);
     client.deleteBinding(topic, queue, "eu.*");
+    fails(
+        "FAILED_PRECONDITION", "UNROUTABLE", () -> client.publishToTopic(topic, "eu.new", message));
+    client.updateTopic(topic, true);
     same(
         Map.of(),
         client.publishToTopic(topic, "eu.new", message).routed(),
