@@ -192,7 +192,7 @@ func helpers(w *fixture) {
 
 	must(w.client.DeleteBinding(w.ctx, topic, bindings[0]))
 	same("the binding that is left", w.bindings(topic), bindings[1:])
-	_, err := w.client.PublishToTopic(w.ctx, topic, "in.eu", bbq.Message{})
+	_, err = w.client.PublishToTopic(w.ctx, topic, "in.eu", bbq.Message{})
 	refused("a publish that matches no binding", err, connect.CodeFailedPrecondition, "UNROUTABLE")
 	must(w.client.UpdateTopic(w.ctx, topic, bbq.TopicSettings{DiscardUnroutable: true}))
 	same("how many got it", len(get(w.client.PublishToTopic(w.ctx, topic, "in.eu", bbq.Message{}))), 0)

@@ -178,7 +178,7 @@ mod tests {
         let mut extensions = Extensions::new();
         call.insert_into(&mut extensions);
         let admitted = callers.charge_to(&extensions, &Owner::Token(name.into()), method);
-        assert_eq!(EarlyCancelLimiter::new(0, 0, Instant::now()).record(&call, Instant::now()), Ok(()));
+        EarlyCancelLimiter::new(0, 0, Instant::now()).record(&call, Instant::now()).unwrap();
         admitted
     }
 
