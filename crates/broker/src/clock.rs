@@ -151,7 +151,8 @@ impl Clock {
     #[must_use]
     pub fn starting_after(last: EngineRecord, wall: WallClock) -> Self {
         let wall_us = wall();
-        let view = ClockView::new(last.clock_offset, wall);
+        let offset = if has_caught_up(&last, wall_us) { ClockOffset::default() } else { last.clock_offset };
+        let view = ClockView::new(offset, wall);
         let last_us = last.now.0.saturating_mul(1000);
         // If the wall clock was not yet set at the last entry, the difference spans decades. Ignore it.
         let is_new = last.now == Timestamp::default();
@@ -226,6 +227,16 @@ pub(crate) fn is_clock_set(record: &EngineRecord) -> bool {
     record.clock_offset.wall(record.now).0 >= EARLIEST_PLAUSIBLE_MS
 }
 
+/// Whether a wall clock that had been set back at the last entry is nearer to the engine's time than to its own old
+/// reading. That is taken for a correction: counting the gap as downtime would expire messages, while missing real
+/// downtime only postpones deadlines, by at most the size of the step back.
+fn has_caught_up(last: &EngineRecord, wall_us: u64) -> bool {
+    let set_back = last.clock_offset.wall(last.now).0;
+    last.clock_offset.0 < 0
+        && is_step(ClockOffset::default(), last.clock_offset)
+        && wall_us / 1000 > set_back.midpoint(last.now.0)
+}
+
 fn is_step(from: ClockOffset, to: ClockOffset) -> bool {
     from.0.abs_diff(to.0) > STEP_THRESHOLD_MS
 }
@@ -298,6 +309,14 @@ mod tests {
         assert_eq!(start(TODAY_MS + YEAR_MS, 0, TODAY_MS), (0, TODAY_MS));
         assert_eq!(start(TODAY_MS, 0, 5), (0, 5));
         assert_eq!(start(5000, 0, TODAY_MS), (0, TODAY_MS));
+    }
+
+    #[test]
+    fn the_correction_of_a_clock_that_was_behind_is_not_downtime() {
+        let behind = -YEAR_MS.cast_signed();
+        assert_eq!(start(TODAY_MS, behind, TODAY_MS + 5), (5, TODAY_MS + 5));
+        let earlier = TODAY_MS - 7_200_000;
+        assert_eq!(start(TODAY_MS, behind, earlier), (0, earlier), "the clock had been set back before");
     }
 
     #[tokio::test(start_paused = true)]

@@ -102,6 +102,27 @@ async fn messages_survive_the_clock_being_set_while_the_server_is_down() {
 }
 
 #[tokio::test]
+async fn messages_survive_a_start_with_a_clock_that_is_behind() {
+    let dir = DataDirectory::new();
+    let clock = TestClock::to(TODAY_MS);
+    let rig = clock.start(dir.path());
+    let queue = rig.create_for_an_hour().await;
+    rig.publish(&queue, &["a"]).await;
+    rig.stop().await;
+    for now_ms in [TODAY_MS - 2000 * HOUR_MS, TODAY_MS] {
+        clock.set(now_ms).await;
+        let rig = clock.start(dir.path());
+        assert_eq!(rig.first(&queue, now_ms).await.as_deref(), Some("a"));
+        rig.stop().await;
+    }
+
+    clock.set(TODAY_MS + 2 * HOUR_MS).await;
+    let rig = clock.start(dir.path());
+    assert_eq!(rig.first(&queue, TODAY_MS).await, None, "real downtime still counts");
+    rig.stop().await;
+}
+
+#[tokio::test]
 async fn data_written_with_a_far_future_clock_reports_correct_times_and_still_expires() {
     let dir = DataDirectory::new();
     let clock = TestClock::to(TODAY_MS + 100_000 * HOUR_MS);
