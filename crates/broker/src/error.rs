@@ -243,12 +243,18 @@ pub enum BrokerError {
     )]
     NoTopic(TopicName),
     #[error(
-        "no binding of topic {topic} matches the routing key {key:?} and the message's attributes, so no queue would \
-         store the message; correct the key, bind a queue (`bbq topic bind {topic} QUEUE`), or let the topic discard \
+        "no binding of topic {topic} matches the routing key {key:?} and the attributes of {message}, so no queue \
+         would store it; correct the key, bind a queue (`bbq topic bind {topic} QUEUE`), or let the topic discard \
          such messages (`bbq topic update {topic} --discard-unroutable`)",
-        key = .key.as_str()
+        key = .key.as_str(),
+        message = .index.map_or_else(|| "the message".to_owned(), |index| format!("messages[{index}]"))
     )]
-    Unroutable { topic: TopicName, key: RoutingKey },
+    Unroutable {
+        topic: TopicName,
+        key: RoutingKey,
+        /// The message's position, if the error stands for several messages.
+        index: Option<usize>,
+    },
     #[error(
         "topic {topic} has no binding of queue {queue} with exactly the pattern {pattern:?} and {}; \
          ListTopics (`bbq topic list`) shows its bindings",

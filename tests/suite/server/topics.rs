@@ -77,9 +77,10 @@ async fn a_message_lands_in_every_queue_that_matches_over_both_transports() {
         let refused = client.publish_to_topic(&topic, "payments", "e").await.unwrap_err();
         assert_eq!(refused.reason(), Some("UNROUTABLE"), "{refused}");
         assert!(refused.to_string().contains(&format!("bbq topic update {topic} --discard-unroutable")));
-        // Only the second message matches a binding, and the call is atomic.
-        let partly = vec![Message::new("f"), Message::new("g").attribute("color", "red")];
-        client.publish_all_to_topic(&topic, "payments", partly).await.unwrap_err();
+        // Only the first message matches a binding, and the call is atomic.
+        let partly = vec![Message::new("f").attribute("color", "red"), Message::new("g")];
+        let refused = client.publish_all_to_topic(&topic, "payments", partly).await.unwrap_err();
+        assert!(refused.to_string().contains("the attributes of messages[1]"), "{refused}");
         assert_eq!(bodies(&client, &red).await.len(), 1);
         assert!(client.update_topic(&topic, true).await.unwrap().discard_unroutable);
         assert!(client.create_topic(&topic).await.unwrap().discard_unroutable, "a creation changes nothing");

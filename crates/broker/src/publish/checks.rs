@@ -97,17 +97,19 @@ pub(super) fn route(state: &State, call: &PublishCall) -> Result<SmallList<Fanou
                 all_fanouts.push(fanout);
             }
             Target::Topic(topic, key) => {
-                let mut is_routed = vec![false; *count as usize];
-                for fanout in route_topic(state, topic, key, attributes, &mut budget)? {
-                    is_routed[fanout.from as usize..][..fanout.count as usize].fill(true);
+                let fanouts = route_topic(state, topic, key, attributes, &mut budget)?;
+                for &fanout in &fanouts {
                     let fanout = Fanout { from: from + fanout.from, ..fanout };
                     if let Some(queue) = state.engine().queue(fanout.queue) {
                         check_copies(queue, fanout.slice(&call.messages).unwrap_or_default())?;
                     }
                     all_fanouts.push(fanout);
                 }
-                if is_routed.contains(&false) {
-                    check_may_discard(state, topic, key)?;
+                if !discards_unroutable(state, topic)
+                    && let Some(index) = first_unrouted(&fanouts, *count)
+                {
+                    let index = (*count > 1).then_some(index);
+                    return Err(BrokerError::Unroutable { topic: topic.clone(), key: key.clone(), index });
                 }
             }
         }
@@ -152,16 +154,17 @@ fn resolve_acks(state: &State, call: &PublishCall) -> Result<Vec<(QueueId, Vec<L
     call.acks.iter().enumerate().map(resolve_queue).collect()
 }
 
-/// Rejects a message that matches no binding, unless `topic` is set to discard it.
-pub(super) fn check_may_discard(
-    state: &State,
-    topic: &TopicName,
-    key: &RoutingKey,
-) -> Result<(), BrokerError> {
-    if state.engine().topic(topic).is_some_and(|topic| topic.record().settings.discard_unroutable) {
-        return Ok(());
+pub(super) fn discards_unroutable(state: &State, topic: &TopicName) -> bool {
+    state.engine().topic(topic).is_some_and(|topic| topic.record().settings.discard_unroutable)
+}
+
+/// The first of `count` messages that no fanout covers.
+fn first_unrouted(fanouts: &[Fanout], count: u32) -> Option<usize> {
+    let mut is_routed = vec![false; count as usize];
+    for fanout in fanouts {
+        is_routed[fanout.from as usize..][..fanout.count as usize].fill(true);
     }
-    Err(BrokerError::Unroutable { topic: topic.clone(), key: key.clone() })
+    is_routed.iter().position(|is_routed| !is_routed)
 }
 
 /// Rejects a field that would have no effect in this queue, and a message that would expire before it is

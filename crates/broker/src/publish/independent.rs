@@ -18,7 +18,7 @@ use bbq_types::{
 };
 
 use super::checks::{
-    self, Load, check_call_size, check_copies, check_demand, check_envelopes, check_may_discard, demand_of,
+    self, Load, check_call_size, check_copies, check_demand, check_envelopes, demand_of, discards_unroutable,
     route_budget, route_topic,
 };
 use crate::accounts::Demand;
@@ -125,9 +125,9 @@ fn route_each<'a>(
             }
         }
     }
-    if let Err(error) = check_may_discard(state, topic, key) {
+    if !discards_unroutable(state, topic) {
         for route in routes.iter_mut().filter(|route| route.as_ref().is_ok_and(SmallList::is_empty)) {
-            *route = Err(error.clone());
+            *route = Err(BrokerError::Unroutable { topic: topic.clone(), key: key.clone(), index: None });
         }
     }
     if let Some((first, error)) = excess {
