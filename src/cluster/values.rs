@@ -135,7 +135,7 @@ fn report(request: &ValueRequest, Replaced { lost }: Replaced, source: &str) {
             queue,
             count = lost.len(),
             "damaged results or error texts cannot be repaired, and no intact copy exists. Their jobs keep their \
-             outcomes, with result_dropped. Check the disk; the damaged bytes are kept in bodies/*.damaged"
+             outcomes, with result_dropped. Check the disk; damaged bytes that could be read are in bodies/*.damaged"
         );
         return;
     }
@@ -146,7 +146,7 @@ fn report(request: &ValueRequest, Replaced { lost }: Replaced, source: &str) {
         first = first.0,
         last = last.0,
         "damaged messages cannot be repaired, and no intact copy exists. When their turn comes, they become \
-         dead letters without a body. Check the disk; the damaged bytes are kept in bodies/*.damaged"
+         dead letters without a body. Check the disk; damaged bytes that could be read are in bodies/*.damaged"
     );
 }
 

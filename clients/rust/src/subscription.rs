@@ -125,6 +125,7 @@ impl SubscribeBuilder {
             failed: leave.clone(),
             leave: leave.clone(),
             settlement_deadline: Some(client.rpc.deadline),
+            settles_each: false,
         };
         let (session, task) = Session::spawn(&client, options, owner);
         let next_change = ReusableBoxFuture::new(notified(Arc::clone(&changed)));
@@ -181,7 +182,7 @@ impl Subscription {
     fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
         ready!(self.turn.poll_ready(cx));
         loop {
-            if let Some(mut taken) = self.taken.take().or_else(|| self.session.take(false)) {
+            if let Some(mut taken) = self.taken.take().or_else(|| self.session.take()) {
                 match taken.poll_permission(cx) {
                     Poll::Pending => {
                         self.taken = Some(taken);

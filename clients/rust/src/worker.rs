@@ -112,6 +112,7 @@ impl Worker {
                 failed: stop.clone(),
                 leave: leave.clone(),
                 settlement_deadline: None,
+                settles_each: true,
             };
             let (session, task) = Session::spawn(client, options, owner);
             Queue { session, task, handler, free_slots, stuck_since: None, stuck: None }
@@ -216,7 +217,7 @@ impl Worker {
         if queue.free_slots == 0 {
             return false;
         }
-        let Some(taken) = queue.session.take(true) else { return false };
+        let Some(taken) = queue.session.take() else { return false };
         queue.free_slots -= 1;
         self.starts_left = self.starts_left.map(|left| left.saturating_sub(1));
         if self.starts_left == Some(0) {

@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 const HEADER: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 
-/// What a proxy does with the header that its client has sent.
+/// How a proxy treats the header that its client has sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forwarding {
     /// The proxy overwrites it, as with Envoy's `SANITIZE_SET`.

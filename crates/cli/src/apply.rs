@@ -357,9 +357,11 @@ fn topic_step(
     current: Option<bool>,
     undeclared: Undeclared,
 ) -> ApplyStep {
-    let (before, discard_unroutable) = (current.unwrap_or(false), declared.unwrap_or(false));
-    let change = ("discard_unroutable".to_owned(), current.into(), discard_unroutable.into());
-    let changes = Vec::from_iter((before != discard_unroutable).then_some(change));
+    let discard_unroutable = declared.unwrap_or(false);
+    let mut changes = Vec::new();
+    if current.unwrap_or(false) != discard_unroutable {
+        changes.push(("discard_unroutable".to_owned(), current.into(), discard_unroutable.into()));
+    }
     let step = |operation| ApplyStep::new("topic", name.to_owned(), operation);
     if current.is_none() {
         ApplyStep { changes, ..step(Operation::CreateTopic { discard_unroutable }) }

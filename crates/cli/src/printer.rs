@@ -56,7 +56,7 @@ impl Drop for Restore {
     }
 }
 
-/// What is left when a [`Printer`] has finished.
+/// The unfinished work of a [`Printer`] that has ended.
 pub(super) struct Leftover {
     /// The leased messages that have not arrived. The caller returns them to the queue.
     pub(super) unprinted: Vec<Delivery>,

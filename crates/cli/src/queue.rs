@@ -271,7 +271,7 @@ async fn confirm_deletion(
     consent.confirm(Intent::Named, effects).await
 }
 
-/// What an update would delete. Fails if the update deletes and is invalid, so that nobody confirms it in vain.
+/// The deletions that an update would cause. Fails if the update deletes and is invalid, so that nobody confirms it in vain.
 async fn update_effects(
     client: &Client,
     name: &str,

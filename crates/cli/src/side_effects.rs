@@ -12,8 +12,8 @@ use crate::deletion::{count_items, deletes_scanned, message_count};
 use crate::record::count_with_noun;
 use crate::settings::with_defaults;
 
-/// Whatever expires within this time counts as deleted by the change. That covers the time to answer the question,
-/// and a difference between our clock and the server's.
+/// A message that expires within this time counts as deleted by the change. That covers the time to answer the
+/// question, and a difference between our clock and the server's.
 const HORIZON: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -57,7 +57,7 @@ fn pipe() -> (File, OwnedFd) {
     (OwnedFd::from(reader).into(), writer.into())
 }
 
-/// What Node.js and ksh use in place of a pipe.
+/// A socket pair, which Node.js and ksh use in place of a pipe.
 fn socket() -> (File, OwnedFd) {
     let (reader, writer) = UnixStream::pair().unwrap();
     (OwnedFd::from(reader).into(), writer.into())

@@ -54,6 +54,8 @@ pub(crate) struct Owner {
     pub(crate) leave: CancellationToken,
     /// See [`Source::settlement_deadline`].
     pub(crate) settlement_deadline: Option<Duration>,
+    /// Whether the owner settles each message when its work ends.
+    pub(crate) settles_each: bool,
 }
 
 /// A message that has left the session's waiting list.
@@ -135,12 +137,12 @@ impl Session {
     }
 
     /// Takes the oldest waiting message, if it may start. For an at-most-once message, that sends its ack, unless the
-    /// queue is ordered and the caller `settles_each` message when its work ends.
-    pub(crate) fn take(self: &Arc<Self>, settles_each: bool) -> Option<Taken> {
+    /// queue is ordered and [`Owner::settles_each`] is set.
+    pub(crate) fn take(self: &Arc<Self>) -> Option<Taken> {
         let (mut delivery, mut signals) = self.state().take(Instant::now())?;
         let source = Arc::clone(self) as Arc<dyn Source>;
         let mut ack = None;
-        let needs_start = delivery.start_first && settles_each;
+        let needs_start = delivery.start_first && self.owner.settles_each;
         if delivery.ack_first && !needs_start {
             let lease = proto::Delivery {
                 receipt: std::mem::take(&mut delivery.receipt),

@@ -216,6 +216,7 @@ async fn a_start_gives_up_no_retry_of_an_at_least_once_message() {
     assert_eq!(test.rig.settle(&test.queue, held, Settlement::Start).await, None);
     let mut other = test.worker(2, 1, busy(0)).await;
     test.advance(LEASE_MS + 1).await;
+    assert_eq!(test.depth().await.messages(), 1);
     assert_eq!(other.take(1).await[0].sequence, held.sequence);
 }
 

@@ -20,7 +20,7 @@ use x509_parser::prelude::{
 };
 use x509_parser::verify::verify_signature;
 
-/// What the lists say about a certificate, from best to worst.
+/// A certificate's status in the lists, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Status {
     Good,
