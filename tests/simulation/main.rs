@@ -3,10 +3,11 @@
 //!
 //! The tests are in `seeds.rs`. They run four simulations: a whole broker (`world`), journal truncation,
 //! replica truncation, and a Raft cluster. `life_cycle` is a fifth, with its own tests. `syncs` counts the
-//! fsyncs that a call waits for, and `elections` times a change of the leader on slow disks.
+//! fsyncs that a call waits for, `acks` those that acks share, and `elections` times a change of the leader on slow disks.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod acks;
 mod clients;
 mod clocks;
 mod disk;

@@ -20,7 +20,7 @@ use super::disk::{BODIES, Image, JOURNAL, SimDisk};
 
 /// A disk, and the store's threads, which stand still while the disk has an unfinished fsync of a segment.
 #[derive(Clone, Debug)]
-struct SlowDisk {
+pub(crate) struct SlowDisk {
     disk: SimDisk,
     gate: Arc<Mutex<Gate>>,
 }
@@ -33,11 +33,15 @@ struct Gate {
 }
 
 impl SlowDisk {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { disk: SimDisk::new(1, Image::default(), None), gate: Arc::default() }
     }
 
-    fn open(&self) -> Opened {
+    pub(crate) fn syncs(&self) -> u64 {
+        self.disk.segment_syncs()
+    }
+
+    pub(crate) fn open(&self) -> Opened {
         let env = Env {
             disk: Arc::new(self.disk.clone()),
             journal: JOURNAL.into(),

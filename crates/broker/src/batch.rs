@@ -60,6 +60,8 @@ pub(crate) struct Batch {
     work_max: usize,
     /// The number of responses that are listings.
     listings: usize,
+    /// The number of responses that were added with [`Self::send_unhurried`].
+    unhurried: usize,
     parts: BatchParts,
 }
 
@@ -87,7 +89,15 @@ impl Batch {
             reads: Vec::new(),
             reservations: Vec::new(),
         };
-        Self { now, work: 0, chunked_work: 0, work_max: Stage::Timers as usize, listings: 0, parts }
+        Self {
+            now,
+            work: 0,
+            chunked_work: 0,
+            work_max: Stage::Timers as usize,
+            listings: 0,
+            unhurried: 0,
+            parts,
+        }
     }
 
     /// Changes the time of a batch that [has no commands](Self::is_empty).
@@ -99,6 +109,17 @@ impl Batch {
     /// Sends `outgoing` once the entry is committed.
     pub(crate) fn send_after_commit(&mut self, outgoing: Outgoing) {
         self.parts.after_commit.push(outgoing);
+    }
+
+    /// Like [`Self::send_after_commit`], for a response that holds up no work.
+    pub(crate) fn send_unhurried(&mut self, outgoing: Outgoing) {
+        self.unhurried += 1;
+        self.send_after_commit(outgoing);
+    }
+
+    /// Whether the batch has responses, and none of them holds up any work.
+    pub(crate) fn is_unhurried(&self) -> bool {
+        self.unhurried > 0 && self.unhurried == self.parts.after_commit.len() + self.parts.after_write.len()
     }
 
     /// Sends `outgoing` once the entry is written, without waiting for the fsync. A cluster still waits for

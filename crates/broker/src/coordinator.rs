@@ -330,7 +330,13 @@ impl Coordinator {
                 return state.wake_queue_of(lease_owner);
             }
             Request::Settle { queue, receipts, settlement, reply } => {
-                prepare_response(reply, leases::settle(state, batch, &queue, &receipts, settlement))
+                let is_ack = settlement.is_ack();
+                let response =
+                    prepare_response(reply, leases::settle(state, batch, &queue, &receipts, settlement));
+                if is_ack && leases::is_consumer_idle(state, &queue, None) {
+                    return batch.send_unhurried(response);
+                }
+                response
             }
             Request::Leave { queue, receipts, reply } => {
                 prepare_response(reply, streams::leave(state, batch, &queue, &receipts))
@@ -344,7 +350,11 @@ impl Coordinator {
                 prepare_response(reply, Ok(()))
             }
             Request::Heartbeat { queue, heartbeat: beat, reply } => {
-                prepare_response(reply, heartbeat::apply(state, batch, &queue, &beat))
+                let response = prepare_response(reply, heartbeat::apply(state, batch, &queue, &beat));
+                if beat.only_acks() && leases::is_consumer_idle(state, &queue, Some(beat.session)) {
+                    return batch.send_unhurried(response);
+                }
+                response
             }
             Request::Progress { queue, receipts, progress, reply } => {
                 let cancelled = state.queue_id(&queue).map(|id| {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bbq_engine::{Outcome, Queue, SHORT_TEXT_BYTES};
 use bbq_types::{
-    Command, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, Retry, STARTS_SINCE, Timestamp,
+    Command, LeaseRef, QueueId, QueueName, Receipt, ReceiptFailure, Retry, STARTS_SINCE, SessionId, Timestamp,
 };
 
 use super::batch::{Batch, CHUNK_MESSAGES};
@@ -34,8 +34,7 @@ pub(crate) fn settle(
     let id = queue.record().id;
     let mut parsed = ParsedReceipts::new(id, receipts);
     let lease_refs = std::mem::take(&mut parsed.lease_refs);
-    let is_ack =
-        matches!(settlement, Settlement::Ack | Settlement::AckWithResults(_) | Settlement::AckAnyAttempt);
+    let is_ack = settlement.is_ack();
     let mut pending_results = None;
     let requested = lease_refs.len();
     let (label, command) = match settlement {
@@ -83,6 +82,20 @@ pub(crate) fn settle(
         results.apply(state, batch);
     }
     Ok(parsed.into_failures(failures))
+}
+
+/// Whether a consumer that has just acked has no message to go on with, so that a late response delays no work. A
+/// consumer without a `session` could hold any of the queue's leases.
+pub(crate) fn is_consumer_idle(state: &State, name: &QueueName, session: Option<SessionId>) -> bool {
+    let Ok(queue) = state.queue_by_name(name) else { return false };
+    let id = queue.record().id;
+    let depth = queue.depth();
+    let has_leases = match session.and_then(|session| state.consumers().stream_of_session(id, session)) {
+        Some(stream) => state.engine().stream_leases(id, stream).next().is_some(),
+        None => depth.leased > 0,
+    };
+    // In an at-most-once queue, an ack is the permission to start.
+    depth.ready == 0 && !has_leases && !queue.at_most_once()
 }
 
 /// The attempt that has superseded `earlier`, if an ack of `earlier` may stand for it.

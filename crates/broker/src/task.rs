@@ -418,6 +418,7 @@ impl Broker {
             "the accounts do not add up to the engine's totals"
         );
         let has_entry = !batch.is_empty();
+        let is_unhurried = batch.is_unhurried();
         let memory_bytes = batch.memory_bytes();
         let BatchParts { entry, mut after_commit, mut after_write, reads, reservations } = batch.into_parts();
         for read in reads {
@@ -428,8 +429,14 @@ impl Broker {
             after_commit.append(&mut after_write);
         }
         if has_entry {
-            // Only the confirms of BUFFERED queues are sent before the fsync.
-            let notify_on = if after_write.is_empty() { NotifyOn::Durable } else { NotifyOn::Written };
+            let notify_on = if !after_write.is_empty() {
+                // Only the confirms of BUFFERED queues are sent before the fsync.
+                NotifyOn::Written
+            } else if is_unhurried {
+                NotifyOn::Unhurried
+            } else {
+                NotifyOn::Durable
+            };
             let replica = self.coordinator.replica_mut();
             let next_id = self.driver.next_log_id(replica);
             let id = next_id
@@ -437,6 +444,9 @@ impl Broker {
             #[cfg(test)]
             note_entry(id, entry.payload());
             self.driver.append(replica, id, entry, notify_on)?;
+        } else if !is_unhurried && (!after_commit.is_empty() || !after_write.is_empty()) {
+            // These responses wait for the earlier entries.
+            self.coordinator.replica_mut().journal.hurry();
         }
         // A response that comes with no new entry may be stale if this node has been deposed, so confirm
         // leadership with ReadIndex. A new entry needs no such check, because a deposed leader cannot commit

@@ -46,6 +46,12 @@ pub enum Settlement {
     Extend(Option<Millis>),
 }
 
+impl Settlement {
+    pub(crate) fn is_ack(&self) -> bool {
+        matches!(self, Self::Ack | Self::AckWithResults(_) | Self::AckAnyAttempt)
+    }
+}
+
 /// The results of acks, each with the receipt of its ack.
 pub type Results = Vec<(Receipt, AckResult)>;
 

@@ -22,6 +22,9 @@ pub enum NotifyOn {
     Written,
     /// Send only `StoreEvent::Durable`.
     Durable,
+    /// Like `Durable`, but the entry first waits for another entry, whose fsync it can share. See
+    /// [`StoreOptions::unhurried_wait_ms`](crate::StoreOptions::unhurried_wait_ms).
+    Unhurried,
 }
 
 /// An event from a background thread. The owner passes each to `Journal::handle` and `Store::handle`.

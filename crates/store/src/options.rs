@@ -67,6 +67,10 @@ pub struct StoreOptions {
     /// when the cluster configuration is opened; by then the node must have left its cluster. False by default.
     #[serde(skip)]
     pub accepts_lost_tail: bool,
+    /// How long entries with [`NotifyOn::Unhurried`](crate::NotifyOn::Unhurried) wait for an entry whose fsync they
+    /// can share. Tokio's timer adds up to 1 ms. 0 syncs them at once; default 2 ms.
+    #[serde(skip)]
+    pub unhurried_wait_ms: u64,
     /// Keeps all values inline in sled, so that compaction tests can grow its file quickly.
     #[cfg(test)]
     #[serde(skip)]
@@ -91,6 +95,7 @@ impl Default for StoreOptions {
             scrub_bytes_per_second: 8 << 20,
             budget: MemoryBudget::new(u64::MAX),
             accepts_lost_tail: false,
+            unhurried_wait_ms: 2,
             #[cfg(test)]
             disable_blob_files: false,
         }

@@ -126,6 +126,11 @@ pub struct Plan {
     pub replace_gap: Option<u64>,
 }
 
+/// The model's calls take no time, so no ack may wait for another call's fsync.
+fn store_options() -> StoreOptions {
+    StoreOptions { segment_bytes: 64 << 10, unhurried_wait_ms: 0, ..StoreOptions::default() }
+}
+
 impl Plan {
     pub fn draw(rng: &mut SmallRng) -> Self {
         let queues: Vec<_> = ["jobs", "more"].map(|queue| draw_queue(rng, queue)).into();
@@ -153,9 +158,8 @@ impl Plan {
                 ..BrokerSettings::default()
             },
             store: StoreOptions {
-                segment_bytes: 64 << 10,
                 checkpoint_interval_ms: pick(rng, &[1000, CHECKPOINT_INTERVAL_MAX_MS]),
-                ..StoreOptions::default()
+                ..store_options()
             },
             flood: None,
             storm: 40_000,
@@ -240,7 +244,7 @@ impl Plan {
             schedules: Vec::new(),
             sink: None,
             broker: BrokerSettings::default(),
-            store: StoreOptions { segment_bytes: 64 << 10, ..StoreOptions::default() },
+            store: store_options(),
             flood: None,
             storm,
             publish_gap: 400,

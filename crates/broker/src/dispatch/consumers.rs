@@ -226,7 +226,7 @@ impl Consumers {
     }
 
     /// The connected stream of a session, if any.
-    pub(super) fn stream_of_session(&self, queue: QueueId, session: SessionId) -> Option<LeaseOwnerId> {
+    pub(crate) fn stream_of_session(&self, queue: QueueId, session: SessionId) -> Option<LeaseOwnerId> {
         self.sessions.get(&session)?.streams.get(&queue).copied()
     }
 

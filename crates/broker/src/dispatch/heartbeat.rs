@@ -41,6 +41,16 @@ pub struct Heartbeat {
     pub progress: Vec<(Receipt, Bytes)>,
 }
 
+impl Heartbeat {
+    /// Whether the heartbeat acks messages, and its worker neither asks for anything else nor is leaving.
+    pub(crate) fn only_acks(&self) -> bool {
+        let mut settlements = self.settlements.iter().filter(|(_, receipts)| !receipts.is_empty()).peekable();
+        self.status.state != WorkerState::Leaving
+            && settlements.peek().is_some()
+            && settlements.all(|(settlement, _)| settlement.is_ack())
+    }
+}
+
 /// The answer to a [`Heartbeat`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeartbeatResult {

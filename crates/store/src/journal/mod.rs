@@ -67,6 +67,8 @@ pub struct Journal {
     committed: Option<u64>,
     /// The number of pending truncations. While nonzero, progress events refer to removed entries.
     pending_truncations: u32,
+    /// Whether the last entry may still wait for another; see [`Journal::hurry`].
+    is_last_unhurried: bool,
     torn: Option<TornTail>,
     /// Whether the directory had a cluster configuration when it was opened.
     was_replicated: bool,
@@ -143,9 +145,17 @@ impl Journal {
     pub fn append_payload(&mut self, id: LogId, payload: Bytes, notify_on: NotifyOn) -> u64 {
         assert!(id.index == self.last.index + 1 && id.term >= self.last.term, "{id} after {}", self.last);
         self.last = id;
+        self.is_last_unhurried = notify_on == NotifyOn::Unhurried;
         let bytes = to_u64(segment::RECORD_HEADER_BYTES + payload.len());
         self.send_command(WriterCommand::Append(writer::Append { id, payload, notify_on }));
         bytes
+    }
+
+    /// Ends the wait of the entries that were appended with [`NotifyOn::Unhurried`].
+    pub fn hurry(&mut self) {
+        if std::mem::take(&mut self.is_last_unhurried) && self.durable < self.last.index {
+            self.send_command(WriterCommand::Hurry);
+        }
     }
 
     /// Has the directory's format raised to at least `version`, durably, before any later entry is written. If

@@ -6,6 +6,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bbq_types::{ClusterVersion, LogId};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -103,6 +104,7 @@ pub(crate) fn open(
         threads: Arc::clone(threads),
         directory: directory.to_owned(),
         segment_bytes,
+        patience: writer::Patience::new(Duration::from_millis(options.unhurried_wait_ms)),
         free: free.clone(),
         file,
         header,
@@ -135,6 +137,7 @@ pub(crate) fn open(
         durable: last.index,
         committed: None,
         pending_truncations: 0,
+        is_last_unhurried: false,
         torn,
         was_replicated: is_replicated,
         recorded_commit,

@@ -1,6 +1,7 @@
 //! The journal thread: writes and fsyncs entries, and publishes its `Progress`.
 //!
-//! Group commit needs no timer: the entries that arrive during one fdatasync form the next batch.
+//! The entries that arrive during one fdatasync form the next batch. Only a batch that nobody is in a hurry for waits
+//! for further entries; see [`NotifyOn::Unhurried`].
 //!
 //! Invariant: the first error stops the thread. A failed fsync may have discarded dirty pages, so a retry
 //! could succeed without the data being on disk.
@@ -8,6 +9,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bbq_types::{ClusterVersion, LogId};
 use bytes::Bytes;
@@ -34,6 +36,8 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 
 pub(super) enum WriterCommand {
     Append(Append),
+    /// Ends the wait of unhurried entries.
+    Hurry,
     /// Remove all entries after this one.
     Truncate(LogId),
     Mark(MarkUpdate),
@@ -46,12 +50,44 @@ pub(super) struct Append {
     pub(super) notify_on: NotifyOn,
 }
 
+/// Decides whether a batch of unhurried entries waits for company. A lone caller that awaits each response never gets
+/// any, so each wait in vain doubles the number of batches that skip the wait, up to 255.
+pub(super) struct Patience {
+    wait: Duration,
+    /// The number of batches that the latest wait has made skip theirs.
+    skips: u8,
+    skips_left: u8,
+}
+
+impl Patience {
+    pub(super) fn new(wait: Duration) -> Self {
+        Self { wait, skips: 0, skips_left: 0 }
+    }
+
+    /// How long the next such batch waits, if at all.
+    fn next_wait(&mut self) -> Option<Duration> {
+        let is_skipped = self.skips_left > 0 || self.wait.is_zero();
+        self.skips_left = self.skips_left.saturating_sub(1);
+        (!is_skipped).then_some(self.wait)
+    }
+
+    fn on_company(&mut self) {
+        (self.skips, self.skips_left) = (0, 0);
+    }
+
+    fn on_wait_in_vain(&mut self) {
+        self.skips = self.skips.saturating_mul(2).saturating_add(1);
+        self.skips_left = self.skips;
+    }
+}
+
 /// The state of the journal thread, including the segment file that it appends to.
 pub(super) struct Writer {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) threads: Arc<dyn Threads>,
     pub(super) directory: PathBuf,
     pub(super) segment_bytes: u64,
+    pub(super) patience: Patience,
     pub(super) free: FreeSegments,
     pub(super) file: Box<dyn DiskFile>,
     pub(super) header: SegmentHeader,
@@ -94,6 +130,7 @@ impl Writer {
         } {
             match command {
                 WriterCommand::Append(first) => next = self.write_batch(first, commands).await?,
+                WriterCommand::Hurry => {}
                 WriterCommand::Truncate(last) => self.truncate(last).await?,
                 WriterCommand::Mark(update) => self.update_mark(update)?,
                 WriterCommand::RaiseFormat(format, version) => {
@@ -170,6 +207,7 @@ impl Writer {
         first: Append,
         commands: &mut UnboundedReceiver<WriterCommand>,
     ) -> io::Result<Option<WriterCommand>> {
+        let mut company = self.wait_for_company(&first, commands).await;
         let started = Instant::now();
         let mut bytes = 0;
         let mut notify_on = NotifyOn::Durable;
@@ -185,9 +223,13 @@ impl Writer {
                 }
                 // The mark may lag. If its updates ended the batch, the appends behind them would miss this fsync.
                 Some(WriterCommand::Mark(update)) if self.mark.is_some() => mark_updates.push(update),
+                Some(WriterCommand::Hurry) => {}
                 Some(_) | None => break,
             }
-            next = if bytes < BATCH_BYTES_MAX { commands.try_recv().ok() } else { None };
+            next = company.take();
+            if next.is_none() && bytes < BATCH_BYTES_MAX {
+                next = commands.try_recv().ok();
+            }
         }
         self.flush()?;
         if notify_on == NotifyOn::Written {
@@ -202,6 +244,23 @@ impl Writer {
             self.update_mark(update)?;
         }
         Ok(next)
+    }
+
+    /// If `first` is unhurried, waits briefly for the next command, and returns that.
+    async fn wait_for_company(
+        &mut self,
+        first: &Append,
+        commands: &mut UnboundedReceiver<WriterCommand>,
+    ) -> Option<WriterCommand> {
+        if first.notify_on != NotifyOn::Unhurried {
+            return None;
+        }
+        let company = tokio::time::timeout(self.patience.next_wait()?, commands.recv()).await.ok().flatten();
+        match company {
+            Some(_) => self.patience.on_company(),
+            None => self.patience.on_wait_in_vain(),
+        }
+        company
     }
 
     fn flush(&mut self) -> io::Result<()> {

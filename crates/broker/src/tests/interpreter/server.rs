@@ -82,7 +82,9 @@ impl Host {
 impl Server {
     /// Starts on an empty disk. Unless a script says otherwise, the broker does not wait for sessions.
     pub fn start(storage: Storage) -> Self {
-        let mut options = StoreOptions { segment_bytes: 64 << 10, ..StoreOptions::default() };
+        // A line of a script takes no time.
+        let mut options =
+            StoreOptions { segment_bytes: 64 << 10, unhurried_wait_ms: 0, ..StoreOptions::default() };
         let mut settings = BrokerSettings::default();
         apply_broker_settings(&mut settings, &["reconnect:0s", "grace:0s"]);
         if let Storage::Disk = storage {

@@ -547,6 +547,7 @@ fn a_failed_write_is_final() {
     let (events, mut reported) = unbounded_channel();
     let progress = Progress::starting_at(0, named(1));
     let writer = writer::Writer {
+        patience: writer::Patience::new(std::time::Duration::ZERO),
         disk: Arc::new(OsEnv),
         threads: Arc::new(OsEnv),
         directory: directory.path().to_owned(),
