@@ -52,6 +52,7 @@ struct CubicUntilClosed {
 impl Controller for CubicUntilClosed {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.cubic.on_sent(now, bytes, last_packet_number);
+        crate::burst::fit_to_window(self.cubic.window());
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {

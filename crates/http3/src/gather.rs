@@ -1,4 +1,4 @@
-//! Lets calls that are ready at the same time share a packet, on HTTP/3 and HTTP/2.
+//! Lets calls that are ready at the same time share a packet, on HTTP/2. With QUIC, the yields cost more than they save.
 //!
 //! tokio runs a woken task right after the task that woke it (its LIFO slot). A connection's task would
 //! therefore send each small response in a packet of its own, even when other tasks are about to write more.

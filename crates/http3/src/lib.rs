@@ -9,6 +9,7 @@
 //! cleanly, which the peer would take for success.
 
 mod black_hole;
+mod burst;
 mod close;
 pub mod codec;
 mod connection;

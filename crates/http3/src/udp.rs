@@ -16,13 +16,12 @@ use quinn::{AsyncTimer, TokioRuntime, UdpPoller};
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, MtuDiscoveryConfig, Runtime, ServerConfig};
 use socket2::SockRef;
 
+use crate::burst::{Outlet, SEND_BYTES_MAX, in_bursts};
+
 /// The packet size that every path must carry (RFC 9000 §14), and that quinn falls back to.
 pub(crate) const PACKET_BYTES_MIN: u16 = 1_200;
 /// The largest QUIC packet: the UDP payload of a 9,000-byte jumbo frame over IPv6.
 const PACKET_BYTES_MAX: u16 = 8_952;
-/// The maximum number of bytes in one `sendmsg`. The kernel rejects a larger write, and quinn ignores that
-/// error.
-const SEND_BYTES_MAX: usize = 65_507;
 /// The number of packets that each of quinn's 32 receive buffers is sized for. The default of 64 would waste
 /// memory with jumbo packets, because the kernel coalesces at most 64 KiB per read (GRO).
 const RECEIVE_SEGMENTS_MAX: usize = 8;
@@ -59,16 +58,17 @@ pub fn endpoint_on(
     server: Option<ServerConfig>,
 ) -> io::Result<Endpoint> {
     config.max_udp_payload_size(PACKET_BYTES_MAX).map_err(io::Error::other)?;
-    Endpoint::new_with_abstract_socket(config, server, Arc::new(Socket(socket)), Arc::new(GatheringRuntime))
+    let socket = Socket { outlet: Outlet::new(Arc::clone(&socket)), inner: socket };
+    Endpoint::new_with_abstract_socket(config, server, Arc::new(socket), Arc::new(BurstRuntime))
 }
 
-/// quinn's tokio runtime, with every driver task wrapped in [`gather_writes`](crate::gather::gather_writes).
+/// quinn's tokio runtime, with every driver task wrapped in [`in_bursts`].
 #[derive(Debug)]
-struct GatheringRuntime;
+struct BurstRuntime;
 
-impl Runtime for GatheringRuntime {
+impl Runtime for BurstRuntime {
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        tokio::spawn(crate::gather::gather_writes(task));
+        tokio::spawn(in_bursts(task));
     }
 
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
@@ -86,7 +86,10 @@ impl Runtime for GatheringRuntime {
 
 /// quinn's socket, limited to `SEND_BYTES_MAX` and `RECEIVE_SEGMENTS_MAX`.
 #[derive(Debug)]
-struct Socket(Arc<dyn AsyncUdpSocket>);
+struct Socket {
+    inner: Arc<dyn AsyncUdpSocket>,
+    outlet: Arc<Outlet>,
+}
 
 impl AsyncUdpSocket for Socket {
     /// Sends `transmit` in chunks of at most `SEND_BYTES_MAX`. If the socket would block after the first
@@ -95,28 +98,31 @@ impl AsyncUdpSocket for Socket {
     /// A small last packet is sent by itself. Kernels and routers drop a batch as a whole if its packets
     /// exceed the MTU, and quinn rules out a black hole whenever a small packet is among the lost ones.
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let Some(packet_bytes) = transmit.segment_size else { return self.0.try_send(transmit) };
+        let Some(packet_bytes) = transmit.segment_size else { return self.outlet.send(transmit) };
         let last_bytes = transmit.contents.len() % packet_bytes;
         let is_last_small = (last_bytes..packet_bytes).contains(&usize::from(PACKET_BYTES_MIN));
         let (batch, small) =
             transmit.contents.split_at(transmit.contents.len() - if is_last_small { last_bytes } else { 0 });
         let chunk_bytes = SEND_BYTES_MAX / packet_bytes * packet_bytes;
-        for contents in batch.chunks(chunk_bytes).chain(small.chunks(chunk_bytes)) {
-            self.0.try_send(&Transmit { contents, ..transmit.clone() })?;
+        for contents in batch.chunks(chunk_bytes) {
+            self.outlet.send(&Transmit { contents, ..transmit.clone() })?;
+        }
+        if !small.is_empty() {
+            self.outlet.send(&Transmit { contents: small, segment_size: None, ..transmit.clone() })?;
         }
         Ok(())
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.0.max_receive_segments().min(RECEIVE_SEGMENTS_MAX)
+        self.inner.max_receive_segments().min(RECEIVE_SEGMENTS_MAX)
     }
 
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Arc::clone(&self.0).create_io_poller()
+        Arc::clone(&self.inner).create_io_poller()
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.0.max_transmit_segments()
+        self.inner.max_transmit_segments()
     }
 
     fn poll_recv(
@@ -125,14 +131,14 @@ impl AsyncUdpSocket for Socket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        self.0.poll_recv(cx, buffers, meta)
+        self.inner.poll_recv(cx, buffers, meta)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
+        self.inner.local_addr()
     }
 
     fn may_fragment(&self) -> bool {
-        self.0.may_fragment()
+        self.inner.may_fragment()
     }
 }
