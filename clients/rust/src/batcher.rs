@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -25,8 +25,10 @@ use crate::proto::{self, publish_request::Target};
 use crate::rpc::Rpc;
 use crate::warnings::keep_subscriber;
 
-/// While calls are in flight, messages collect until one is answered, or for this long after the last flush. A message
+/// While calls are in flight, messages collect until all are answered, or for this long after the last flush. A message
 /// after a pause is thus sent at once, and does not miss the server's next fsync. Tokio's timer adds up to 1 ms.
+///
+/// If each answer caused a flush, the callers of a small call would get another small call, and never join the others.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(1);
 /// A call that ends this soon after a message's deadline is waited for, because its error says more.
 const DEADLINE_SLACK: Duration = Duration::from_millis(50);
@@ -135,6 +137,8 @@ impl Batcher {
         let mut calls = FuturesUnordered::new();
         let mut send_at = None;
         let mut flushed_at = Instant::now();
+        // Whether the last flush has left messages behind, for a key in flight or for the limit on calls.
+        let mut has_held_back = false;
         loop {
             let now = Instant::now();
             while let Ok(entry) = inbox.try_recv() {
@@ -148,15 +152,23 @@ impl Batcher {
                     let Some(batch) = waiting.next_batch(self.limits, now) else { break };
                     calls.push(self.send(batch));
                 }
+                has_held_back = !waiting.entries.is_empty();
             }
             if calls.is_empty() {
                 on_idle(&inbox);
             }
             tokio::select! {
                 biased;
-                Some(ended) = calls.next() => {
-                    waiting.take_back(ended);
-                    send_at = Some(now);
+                Some(first) = calls.next() => {
+                    // The calls that have shared an fsync end together.
+                    let others = std::iter::from_fn(|| calls.next().now_or_never().flatten());
+                    for ended in std::iter::once(first).chain(others) {
+                        has_held_back |= !ended.left_over.is_empty();
+                        waiting.take_back(ended);
+                    }
+                    if has_held_back || waiting.entries.len() + inbox.len() >= self.limits.call_messages {
+                        send_at = Some(now);
+                    }
                     // The callers that were just woken often publish again at once.
                     tokio::task::yield_now().await;
                 }

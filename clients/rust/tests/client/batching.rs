@@ -71,6 +71,32 @@ async fn a_stuck_call_does_not_hold_up_later_publishes_for_long() {
 }
 
 #[tokio::test]
+async fn the_callers_of_overlapping_calls_meet_in_one_call() {
+    let mut fake = Fake::start().await;
+    let client = fake.client(Transport::Http2).await;
+    // A paused clock does not advance by itself while a blocking task runs.
+    let (_hold_clock, held) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || held.recv());
+    tokio::time::pause();
+    let first = queue(&client, "q", "a");
+    let first_call = fake.publish().await;
+    let second = queue(&client, "q", "b");
+    tokio::time::advance(Duration::from_millis(5)).await;
+    let second_call = fake.publish().await;
+
+    let _third = queue(&client, "q", "c");
+    first_call.respond(published(1, 1));
+    assert_eq!(first.await, Ok(1));
+    for _ in 0..10 {
+        tokio::task::yield_now().await;
+    }
+    let _fourth = queue(&client, "q", "d");
+    second_call.respond(published(2, 1));
+    assert_eq!(second.await, Ok(2));
+    assert_eq!(bodies(&fake.publish().await), ["c", "d"]);
+}
+
+#[tokio::test]
 async fn each_namespace_has_its_header_and_its_own_producer() {
     let mut fake = Fake::start().await;
     let client = fake.client(Transport::Auto).await;
