@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bbq_http3::{Opener, RecvHalf, SendHalf, StreamFailure, udp};
 use bytes::{Buf as _, Bytes};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select};
 use futures_util::{FutureExt, StreamExt, stream};
 use h3::ConnectionState as _;
 use h3::client::{RequestStream, SendRequest};
@@ -24,6 +24,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use quinn::{ConnectionError, TransportErrorCode, VarInt};
 use rustls::AlertDescription;
+use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
 use super::handshake::{CERTIFICATE_ALERTS, bad_client_certificate, bad_server_certificate, unreachable};
@@ -97,12 +98,21 @@ impl Connection {
         !self.h3.is_closing() && self.connection.close_reason().is_none()
     }
 
-    /// Closes the connection, and waits up to a second for the close to reach the server.
+    /// Closes the connection, and waits up to a second until the close has been sent.
     ///
     /// Cancel safe: the connection is closed at the first poll.
     pub(super) async fn close(&self) {
         bbq_http3::close(&self.connection, Code::H3_NO_ERROR, b"");
-        let _ = tokio::time::timeout(Duration::from_secs(1), self.endpoint.wait_idle()).await;
+        // The close is quinn's next datagram, unless it has just left. The endpoint becomes idle about 100 ms later,
+        // which would be most of the time that a short program takes.
+        let datagrams = || self.connection.stats().udp_tx.datagrams;
+        let before = datagrams();
+        let is_sent = async {
+            while datagrams() == before {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let _ = timeout(Duration::from_secs(1), select(pin!(is_sent), pin!(self.endpoint.wait_idle()))).await;
     }
 
     /// Makes one call.
@@ -129,7 +139,7 @@ impl Connection {
         };
         let response = response.map_err(|error| self.call_error(error.into()))?;
         let connection = Arc::clone(self);
-        let mut body_frames = Box::pin(stream::try_unfold(recv, next_frame));
+        let mut body_frames = Box::pin(stream::try_unfold(Box::new(recv), next_frame));
         let body = stream::poll_fn(move |cx| {
             poll_body_writer(&mut body_writer, cx);
             body_frames.poll_next_unpin(cx).map_err(|failure| connection.call_error(failure).into_status())
@@ -253,7 +263,8 @@ fn poll_body_writer(body_writer: &mut Option<BoxFuture<'static, ()>>, cx: &mut C
     }
 }
 
-type ResponseStream = RequestStream<RecvHalf, Bytes>;
+/// Boxed, because it is moved several times for each packet.
+type ResponseStream = Box<RequestStream<RecvHalf, Bytes>>;
 
 async fn next_frame(
     mut stream: ResponseStream,

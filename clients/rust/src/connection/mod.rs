@@ -173,7 +173,7 @@ impl Channel {
         awaits_renewal
     }
 
-    /// Closes the channel permanently. On HTTP/3, waits briefly for the close to reach the server.
+    /// Closes the channel permanently. On HTTP/3, waits until the close has been sent.
     ///
     /// Cancel safe: the channel is closed at the first poll.
     pub(crate) async fn close(&self) {
