@@ -87,8 +87,8 @@ def parse_flags():
     if flags.rounds < 1 or flags.seconds <= 0:
         parser.error("--rounds and --seconds must be positive")
     if flags.mixed:
-        # The mixes measure prefetching, which a generated client does not do.
-        rows = [row for row in ROWS if row.is_bbq and row.system != "bbq-generated"]
+        # The mixes measure prefetching, which a generated client does not do, and a transport does not change.
+        rows = [row for row in ROWS if row.is_bbq and row.system not in ("bbq-generated", "bbq-http2")]
     else:
         rows = [row for row in ROWS if row.is_bbq or row.settings == "tuned" or flags.peer_defaults]
     for selector in flags.only:

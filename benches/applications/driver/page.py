@@ -182,7 +182,7 @@ The worker starts as soon as the backlog is complete.
 - **Rows** take turns, each with a restarted, empty server. A run can miss work that a server does less often than every {flags.seconds:g} s, such as PostgreSQL's checkpoints and vacuum.
 - **Checks.** After publishing, the server must hold as many jobs as were confirmed. A worker must handle every job of its backlog, and leave none without an ack.
 - **Durability.** {durability}
-- **Connections** are on loopback: with TLS for BBQ, in plaintext for the others.
+- **Connections** are on a loopback with an MTU of 1,500 bytes: with TLS for BBQ, in plaintext for the others.
 
 The programs are in [benches/applications](../../benches/applications). `make bench-applications APPLICATIONS=--help` lists the flags, \
 which add the peers' default settings and workers with 64 slots. [Another page](benchmarks-mixed-jobs.md) measures how long a job waits when fast and slow jobs share a queue, \

@@ -76,6 +76,7 @@ ROWS = [
         (900, 900),
     ),
     Row("go", "bbq", "defaults", "bbq", "BBQ", "defaults; HTTP/3 with TLS", (75_000, 75_000)),
+    Row("go", "bbq-http2", "defaults", "bbq", "BBQ, HTTP/2", "`transport = \"http2\"`, with TLS", (75_000, 75_000)),
     Row(
         "go", "asynq", "tuned", "redis", "asynq, tuned",
         "`PoolSize: 80`, `TaskCheckInterval: 10ms`",

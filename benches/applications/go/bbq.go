@@ -13,8 +13,10 @@ type bbqSystem struct {
 	created map[string]bool
 }
 
-func connectBBQ(profile string) system {
-	return &bbqSystem{client: must(must(bbq.LoadProfile(profile)).Connect(ctx)), created: map[string]bool{}}
+func connectBBQ(path, transport string) system {
+	profile := must(bbq.LoadProfile(path))
+	profile.Transport = transport
+	return &bbqSystem{client: must(profile.Connect(ctx)), created: map[string]bool{}}
 }
 
 func (s *bbqSystem) open(queue string) {

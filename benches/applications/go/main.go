@@ -70,7 +70,9 @@ func main() {
 	p := program{pool: base64.StdEncoding.AppendEncode(nil, random), times: map[string][]atomic.Uint64{}}
 	switch name {
 	case "bbq":
-		p.system = connectBBQ(address)
+		p.system = connectBBQ(address, "http3")
+	case "bbq-http2":
+		p.system = connectBBQ(address, "http2")
 	case "asynq":
 		p.system = connectAsynq(address, settings)
 	case "river":

@@ -2,6 +2,7 @@
 
 use std::fs::{OpenOptions, read_to_string};
 use std::io::Write as _;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
@@ -30,6 +31,8 @@ pub struct Machine {
     pub file_system: String,
     /// The median time of a 4 KiB append plus fdatasync on that file system, in microseconds.
     pub fsync_us: f64,
+    /// The MTU of its loopback, in bytes.
+    pub mtu: u32,
     /// The day, in UTC.
     pub date: String,
 }
@@ -55,9 +58,16 @@ impl Machine {
             kernel: read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
             file_system,
             fsync_us: fsync_us(directory)?,
+            mtu: loopback_mtu().context("the MTU of the loopback is unknown")?,
             date: OffsetDateTime::now_utc().date().to_string(),
         })
     }
+}
+
+fn loopback_mtu() -> Result<u32> {
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+    socket.connect(socket.local_addr()?)?;
+    Ok(rustix::net::sockopt::ip_mtu(&socket)?)
 }
 
 /// The type of the file system that `directory` is on.

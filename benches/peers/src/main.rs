@@ -11,6 +11,7 @@ mod drive;
 mod figures;
 mod lineup;
 mod machine;
+mod nats;
 mod numbers;
 mod outcome;
 mod peer;

@@ -73,11 +73,12 @@ fn head(machine: &Machine, build: Option<&Build>, rounds: u32, outcomes: &[Outco
         "`{}` wrote this page on {}.{built} Run it to get the figures for your machine.\n\n\
          {figures}\n\
          Connections are plaintext unless the name says TLS. \
-         Servers fsync before they confirm. \
-         Servers and clients share {} cores.\n\n",
+         Servers fsync before they confirm, unless the name says \"not durable\". \
+         Servers and clients share {} cores, and a loopback with an MTU of {} bytes.\n\n",
         command(std::env::args().skip(1)),
         machine.date,
         machine.cores,
+        machine.mtu,
     )
 }
 
@@ -144,8 +145,7 @@ fn method(settings: &Settings, outcomes: &[Outcome]) -> String {
          **Batches** hold up to 1 MiB, or less where the settings below say so.\n\
          - **Server CPU** is the user and system time of all processes of all nodes. Kernel threads are not included.\n\
          - **Clients** are in [benches/peers](../../benches/peers), all in Rust and with one driver. \
-         A slow client lowers its server's figures.\n\
-         - **Loopback** takes large packets. Over a network with 1,500 bytes a packet, HTTP/3 needs more CPU.\n"
+         A slow client lowers its server's figures.\n"
     );
     if has(Case::Backlog) {
         text += "- **The backlog** is published first. Consumers wait whenever the queue is down to it, so it keeps its \
@@ -201,6 +201,13 @@ fn how(system: System) -> &'static str {
              XACKDEL pipelined; `TCP_NODELAY`"
         }
         System::RedisTls => "as plaintext Redis, with `tls-port`; TLS 1.3, no client certificates",
+        System::Nats => {
+            "`sync_interval: always`; a work-queue stream in files; asynchronous publishes; one pull consumer with \
+             explicit acks"
+        }
+        System::NatsDefault => {
+            "as above, with the default `sync_interval`: a power cut loses up to two minutes of confirmed messages"
+        }
         System::Rabbitmq => {
             "durable quorum queue, asynchronous publisher confirms, prefetch, acks with `multiple`"
         }

@@ -10,6 +10,7 @@ use crate::bbq::{Bbq, Transport};
 use crate::case::Workload;
 use crate::drive::drive;
 use crate::figures::Figures;
+use crate::nats::{Nats, Syncing};
 use crate::peer::Peer as _;
 use crate::postgres::Postgres;
 use crate::rabbitmq::RabbitMq;
@@ -28,6 +29,7 @@ const FILL_RATE_MIN: u64 = 2_000;
 pub enum Server {
     Bbq(Box<Bbq>),
     Redis(Box<Redis>),
+    Nats(Nats),
     RabbitMq(RabbitMq),
     Postgres(Postgres),
 }
@@ -44,6 +46,8 @@ impl Server {
             System::BbqHttp3 => Self::Bbq(Box::new(bbq(Transport::Http3).await?)),
             System::Redis => Self::Redis(Box::new(redis(Encryption::Plaintext).await?)),
             System::RedisTls => Self::Redis(Box::new(redis(Encryption::Tls).await?)),
+            System::Nats => Self::Nats(Nats::start(program, path, Syncing::Always).await?),
+            System::NatsDefault => Self::Nats(Nats::start(program, path, Syncing::Default).await?),
             System::Rabbitmq => {
                 Self::RabbitMq(RabbitMq::start(program, &settings.servers, path, nodes).await?)
             }
@@ -64,6 +68,7 @@ impl Server {
         match self {
             Self::Bbq(peer) => drive(peer.as_ref(), workload).await,
             Self::Redis(peer) => drive(peer.as_ref(), workload).await,
+            Self::Nats(peer) => drive(peer, workload).await,
             Self::RabbitMq(peer) => drive(peer, workload).await,
             Self::Postgres(peer) => drive(peer, workload).await,
         }
@@ -74,6 +79,7 @@ impl Server {
         match self {
             Self::Bbq(bbq) => bbq.end().await,
             Self::Redis(peer) => peer.end().await,
+            Self::Nats(peer) => peer.end().await,
             Self::RabbitMq(peer) => peer.end().await,
             Self::Postgres(peer) => peer.end().await,
         }

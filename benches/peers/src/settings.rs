@@ -12,6 +12,8 @@ use crate::system::{Nodes, System};
 
 /// The packages in [`Settings::servers`], as lines of `name=version`.
 const PACKAGES: &str = include_str!("../../servers.txt");
+/// The Go module of NATS's server, as `path@version`.
+const NATS_MODULE: &str = include_str!("../../nats.txt");
 
 /// The directory of the project's own benchmark pages.
 pub const PUBLISHED_DIRECTORY: &str = "docs";
@@ -45,7 +47,12 @@ pub struct Settings {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=20))]
     pub rounds: u32,
     /// The systems to measure
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "redis,bbq-http3,rabbitmq,postgres")]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "redis,bbq-http2,bbq-http3,nats,nats-default,rabbitmq,postgres"
+    )]
     pub only: Vec<System>,
     /// The cases to measure
     #[arg(long, value_enum, value_delimiter = ',', default_value = "batches,paced,awaited,single")]
@@ -116,6 +123,7 @@ impl Settings {
         let program = match system {
             System::BbqHttp3 | System::BbqHttp2 | System::BbqPlain => self.bbq.clone(),
             System::Redis | System::RedisTls => self.servers.join("bin/redis-server"),
+            System::Nats | System::NatsDefault => self.servers.join("bin/nats-server"),
             // The script in `bin` changes the working directory first.
             System::Rabbitmq => self.servers.join("lib/rabbitmq/sbin/rabbitmq-server"),
             System::Postgres => self.servers.join("bin/postgres"),
@@ -128,6 +136,10 @@ impl Settings {
     pub fn version(&self, system: System) -> Result<String> {
         let package = match system {
             System::Redis | System::RedisTls => "redis-server=",
+            System::Nats | System::NatsDefault => {
+                let (_, version) = NATS_MODULE.trim().split_once("@v").context("nats.txt has no version")?;
+                return Ok(version.to_owned());
+            }
             System::Rabbitmq => "rabbitmq-server=",
             System::Postgres => "postgresql=",
             System::BbqHttp3 | System::BbqHttp2 | System::BbqPlain => {

@@ -10,6 +10,8 @@ pub enum System {
     BbqHttp2,
     BbqHttp3,
     RedisTls,
+    Nats,
+    NatsDefault,
     Rabbitmq,
     Postgres,
 }
@@ -23,6 +25,8 @@ impl System {
             Self::BbqPlain => "BBQ, HTTP/2",
             Self::RedisTls => "Redis Streams, TLS",
             Self::Redis => "Redis Streams",
+            Self::Nats => "NATS JetStream",
+            Self::NatsDefault => "NATS JetStream, not durable",
             Self::Rabbitmq => "RabbitMQ quorum queue",
             Self::Postgres => "PostgreSQL SKIP LOCKED",
         }
