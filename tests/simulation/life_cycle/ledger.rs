@@ -158,14 +158,20 @@ impl Ledger {
         let [PeekedMessage { message, sub_queue, .. }] = &found[..] else {
             panic!("looking for {name} {sequence} found {found:?}")
         };
-        let deleted = queue.remove(sequence, OutcomeKind::Deleted, (log.now, log.now));
-        assert!(deleted.job.is_in(&message.content), "{name} {sequence} has another body");
+        assert!(queue.entry(sequence).job.is_in(&message.content), "{name} {sequence} has another body");
         let selected = SelectedMessage {
             sequence: message.sequence,
             size: message.content.size(),
             sub_queue: *sub_queue,
         };
-        assert_eq!(handle.delete_messages(name, vec![selected]).await, Ok(1));
+        match handle.delete_messages(name, vec![selected]).await {
+            // Earlier deletions, cancels and replacements have used up the share for tombstones.
+            Err(bbq_broker::BrokerError::TooManyDeleted { deleted: 1.., .. }) if queue.is_short_of_memory => {
+                return log.count("refused for memory");
+            }
+            deleted => assert_eq!(deleted, Ok(1)),
+        }
+        queue.remove(sequence, OutcomeKind::Deleted, (log.now, log.now));
     }
 
     pub async fn promote(&mut self, handle: &Handle, sequence: u64, log: &mut Log) {
