@@ -6,14 +6,16 @@
 
 use std::io;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use bbq::cli::Cli;
 use bbq_cli::DryRunFoundChanges;
 use bbq_cli::output::{OutputClosed, print_stderr};
 use clap::Parser as _;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
 
-/// The size of the blocking pool, which serves store reads, backups, token writes and CLI file I/O.
+/// The size of a runtime's blocking pool, which serves store reads, backups, token writes and CLI file I/O.
 ///
 /// These jobs never wait for each other, so a small pool cannot deadlock, and 16 concurrent reads saturate a
 /// disk. With tokio's default size, reading the backlogs of many queues could start up to 512 threads.
@@ -31,7 +33,7 @@ fn main() -> ExitCode {
     if let Err(error) = cli.drop_privileges() {
         return report_error(&error);
     }
-    let runtime = match build_runtime() {
+    let runtime = match build_runtime(&cli) {
         Ok(runtime) => runtime,
         Err(error) => return report_error(&anyhow::Error::new(error).context("cannot start the runtime")),
     };
@@ -44,8 +46,17 @@ fn main() -> ExitCode {
     }
 }
 
-fn build_runtime() -> io::Result<Runtime> {
-    Builder::new_multi_thread().enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()
+fn build_runtime(cli: &Cli) -> io::Result<Runtime> {
+    let builder = || {
+        let mut builder = Builder::new_multi_thread();
+        builder.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX);
+        builder
+    };
+    if cli.is_server() { bbq_limits::threads::start(builder, thread_cpu_time) } else { builder().build() }
+}
+
+fn thread_cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 /// Prints the error, unless it is an expected outcome, and returns the exit code for it.

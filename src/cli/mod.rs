@@ -99,6 +99,12 @@ impl Cli {
         }
     }
 
+    /// Whether the command runs a server.
+    #[must_use]
+    pub fn is_server(&self) -> bool {
+        matches!(self.command, CliCommand::Serve(_))
+    }
+
     /// Runs the command. `runtime` must be multi-threaded, because printing can block a thread.
     ///
     /// This is not an `async fn`, because rustc would then compile every command, and much of the server, a

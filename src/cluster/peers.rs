@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bbq_limits::threads::movable;
 use bbq_raft::{INFLIGHT_APPENDS_MAX, Node, RaftMessage, ReplicationLimits, Transport};
 use bbq_telemetry::audit::AuditLog;
 use bbq_transport::nodes::{Link, LinkWriter, RemoteNode};
@@ -203,7 +204,7 @@ impl PeerConnections {
             let (to, carries_appends) = key;
             let capacity = if carries_appends { APPEND_QUEUE_CAPACITY } else { QUEUE_CAPACITY };
             let (sender, messages) = mpsc::channel(capacity);
-            tokio::spawn(Arc::clone(self).run_sender(to, messages));
+            tokio::spawn(movable(Arc::clone(self).run_sender(to, messages)));
             OutboundQueue { messages: sender, bytes: Arc::default() }
         };
         lock(&self.outbound_queues).entry(key).or_insert_with(spawn_sender_task).clone()

@@ -36,6 +36,7 @@ use bbq_api::local::LocalClient;
 use bbq_auth::Authenticator;
 use bbq_auth::tokens::TokenTable;
 use bbq_broker::QueueMetrics;
+use bbq_limits::threads::movable;
 use bbq_os::files;
 use bbq_telemetry::operations::{
     MetricsSources, OperationsListener, Phase, Readiness, router as operations_router,
@@ -241,7 +242,7 @@ pub async fn run(
     let router = Router::new(Arc::clone(&cluster), public, uploads, admission);
     let router = IssueCodes::new(router, Arc::clone(&logins));
     let mut route = cluster.route();
-    let mut broker_task: BrokerTask = tokio::spawn(Arc::clone(&cluster).run(started));
+    let mut broker_task: BrokerTask = tokio::spawn(movable(Arc::clone(&cluster).run(started)));
     let admin_tokens = AdminTokenIssuer {
         config: config.clone(),
         address: grpc_address,

@@ -566,8 +566,10 @@ pub(super) fn handle_store_event(
 ///
 /// A busy broker always has a commit to wake it, so it never waits. The task that it woke last cannot move to
 /// another thread, and while the other threads sleep, nobody polls the sockets. The first yield runs that
-/// task and polls the sockets; the second runs the calls that have arrived.
+/// task and polls the sockets; the second runs the calls that have arrived. The step itself then runs beside the
+/// thread that polls the sockets.
 async fn let_others_run() {
+    bbq_limits::threads::expect_long_step();
     tokio::task::yield_now().await;
     tokio::task::yield_now().await;
 }

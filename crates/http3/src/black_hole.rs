@@ -239,7 +239,8 @@ mod tests {
         let [client_address, server_address] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let endpoint = |address, peer, outbox, inbox, config| {
             let socket = Socket { address, peer, mtu: Arc::clone(mtu), outbox, inbox: Mutex::new(inbox) };
-            udp::endpoint_on(Arc::new(socket), quinn::EndpointConfig::default(), config).unwrap()
+            udp::endpoint_on(Arc::new(socket), quinn::EndpointConfig::default(), config, udp::spawn_here)
+                .unwrap()
         };
         let (up, server_inbox) = delay_line();
         let (down, client_inbox) = delay_line();

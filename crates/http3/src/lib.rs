@@ -14,7 +14,6 @@ mod close;
 pub mod codec;
 mod connection;
 mod failure;
-pub mod gather;
 mod guard;
 mod stream;
 pub mod udp;

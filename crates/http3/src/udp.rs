@@ -26,6 +26,9 @@ const PACKET_BYTES_MAX: u16 = 8_952;
 /// memory with jumbo packets, because the kernel coalesces at most 64 KiB per read (GRO).
 const RECEIVE_SEGMENTS_MAX: usize = 8;
 
+/// One of quinn's tasks, which drives an endpoint or a connection.
+pub type Driver = Pin<Box<dyn Future<Output = ()> + Send>>;
+
 /// Path MTU discovery that probes up to jumbo frames.
 pub fn mtu_discovery() -> MtuDiscoveryConfig {
     let mut mtu_discovery = MtuDiscoveryConfig::default();
@@ -40,7 +43,11 @@ pub fn endpoint(
     server: Option<ServerConfig>,
 ) -> io::Result<Endpoint> {
     set_buffer_sizes(&socket, buffer_bytes);
-    endpoint_on(TokioRuntime.wrap_udp_socket(socket)?, EndpointConfig::default(), server)
+    endpoint_on(TokioRuntime.wrap_udp_socket(socket)?, EndpointConfig::default(), server, spawn_here)
+}
+
+pub(crate) fn spawn_here(driver: Driver) {
+    tokio::spawn(driver);
 }
 
 /// Asks for send and receive buffers of `buffer_bytes` each.
@@ -56,19 +63,22 @@ pub fn endpoint_on(
     socket: Arc<dyn AsyncUdpSocket>,
     mut config: EndpointConfig,
     server: Option<ServerConfig>,
+    spawn: fn(Driver),
 ) -> io::Result<Endpoint> {
     config.max_udp_payload_size(PACKET_BYTES_MAX).map_err(io::Error::other)?;
     let socket = Socket { outlet: Outlet::new(Arc::clone(&socket)), inner: socket };
-    Endpoint::new_with_abstract_socket(config, server, Arc::new(socket), Arc::new(BurstRuntime))
+    Endpoint::new_with_abstract_socket(config, server, Arc::new(socket), Arc::new(BurstRuntime { spawn }))
 }
 
 /// quinn's tokio runtime, with every driver task wrapped in [`in_bursts`].
 #[derive(Debug)]
-struct BurstRuntime;
+struct BurstRuntime {
+    spawn: fn(Driver),
+}
 
 impl Runtime for BurstRuntime {
-    fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        tokio::spawn(in_bursts(task));
+    fn spawn(&self, driver: Driver) {
+        (self.spawn)(Box::pin(in_bursts(driver)));
     }
 
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {

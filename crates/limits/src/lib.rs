@@ -9,11 +9,13 @@
 //! - `stream_table` applies the rule to the memory that a connection keeps after a burst of calls.
 //! - `windows` applies the rule to the flow-control windows of connections.
 //! - `pressure` compares the memory that the process really uses with its budget.
+//! - [`threads`] gives the tasks one thread or all cores, as their load requires.
 
 mod pressure;
 mod semaphore;
 mod slots;
 mod stream_table;
+pub mod threads;
 mod windows;
 
 pub use pressure::{MemoryLow, MemoryPressure};

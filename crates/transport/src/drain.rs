@@ -7,6 +7,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use bbq_limits::threads::movable;
 use futures_util::future::select_all;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -105,7 +106,7 @@ impl Drain {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.connections.spawn(connection)
+        self.connections.spawn(movable(connection))
     }
 }
 

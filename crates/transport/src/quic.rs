@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bbq_http3::{ClosableCubic, udp};
+use bbq_limits::threads::movable;
 use bbq_limits::{WindowBounds, WindowPool};
 use bbq_types::{MemoryBudget, cap};
 use quinn::crypto::rustls::QuicServerConfig;
@@ -209,8 +210,9 @@ pub fn endpoint(
     let buffer_bytes = usize::try_from(settings.socket_buffer_bytes).unwrap_or(usize::MAX);
     udp::set_buffer_sizes(&socket, buffer_bytes);
     let socket = Arc::new(IcmpSocket::new(socket).map_err(bind_error)?);
-    let quinn =
-        udp::endpoint_on(socket.clone(), reset_key.endpoint_config(), Some(config)).map_err(bind_error)?;
+    let spawn = |driver| drop(tokio::spawn(movable(driver)));
+    let quinn = udp::endpoint_on(socket.clone(), reset_key.endpoint_config(), Some(config), spawn)
+        .map_err(bind_error)?;
     let [keep_alive, probe_interval] =
         [settings.keep_alive_ms, settings.probe_interval_ms].map(Duration::from_millis);
     let liveness = Arc::new(Liveness::new(socket, keep_alive, probe_interval));

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use bbq_api::reason::Reason::TlsRequired;
-use bbq_http3::gather::gather_writes;
+use bbq_limits::threads::movable;
 use bbq_limits::{ReceiveWindow, SPARE_STREAMS, StreamPool, StreamTable, WindowBounds};
 use bbq_types::Disconnect;
 use bytes::Bytes;
@@ -35,6 +35,7 @@ use tower::service_fn;
 use tower_service::Service;
 
 use super::call::{self, CallContext};
+use super::gather::gather_writes;
 use super::pacing::{PacedSocket, Pacing};
 use super::settings::H2Settings;
 use crate::early_cancels::EarlyCancelLimiter;
@@ -402,10 +403,10 @@ where
                 // Nothing accounts for a call until it has been admitted, which its first poll does.
                 let mut call = Box::pin(call);
                 if call.as_mut().now_or_never().is_none() {
-                    self.calls.spawn(call);
+                    self.calls.spawn(movable(call));
                 }
             } else {
-                self.calls.spawn(call);
+                self.calls.spawn(movable(call));
             }
         }
     }

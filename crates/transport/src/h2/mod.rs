@@ -16,6 +16,7 @@
 
 mod call;
 mod connection;
+mod gather;
 mod pacing;
 mod plain;
 pub(crate) mod settings;
@@ -27,6 +28,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_limits::threads::movable;
 use bbq_types::Owner;
 use connection::ListenerContext;
 pub use connection::STREAM_BYTES;
@@ -143,10 +145,10 @@ async fn serve_tls_connection<S>(
             if slot.pin(&Owner::Token("cluster".into()), CancellationToken::new()).is_ok() {
                 // Spawn this task outside the drain, so that it keeps running during shutdown:
                 // the calls that are draining need Raft traffic in order to finish.
-                tokio::spawn(async move {
+                tokio::spawn(movable(async move {
                     serve_link.await;
                     drop(slot);
-                });
+                }));
             }
         }
         Ok(Ok(Negotiated::Finished)) => {}

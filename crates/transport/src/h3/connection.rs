@@ -12,6 +12,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bbq_http3::{RequestStream, close, quic_code};
+use bbq_limits::threads::movable;
 use bytes::Bytes;
 use h3::error::Code;
 use h3::frame::FrameStream;
@@ -175,8 +176,7 @@ where
         let handle = stream.send_handle();
         let resolver = Box::new(self.h3.create_resolver(FrameStream::new(BufRecvStream::new(stream))));
         let call = request::run(Arc::clone(context), self.service.clone(), resolver, handle, table_full);
-        // Boxed, because spawning and ending a task copy its future several times.
-        context.calls.spawn(Box::pin(call));
+        context.calls.spawn(movable(call));
     }
 
     /// Sends GOAWAY and rejects requests from `id` on. Returns `None` if the connection is lost.

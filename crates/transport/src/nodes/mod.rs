@@ -26,6 +26,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbq_limits::threads::movable;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{SinkExt, StreamExt as _};
@@ -302,7 +303,7 @@ impl Dialer {
             .handshake(TokioIo::new(stream));
         let (sender, connection) = handshake.await.map_err(io::Error::other)?;
         // A connection error reaches the calls themselves, so the result is not needed here.
-        tokio::spawn(connection);
+        tokio::spawn(movable(connection));
         Ok(sender)
     }
 

@@ -1,4 +1,4 @@
-//! Lets calls that are ready at the same time share a packet, on HTTP/2. With QUIC, the yields cost more than they save.
+//! Lets calls that are ready at the same time share a packet. With QUIC, the yields cost more than they save.
 //!
 //! tokio runs a woken task right after the task that woke it (its LIFO slot). A connection's task would
 //! therefore send each small response in a packet of its own, even when other tasks are about to write more.
@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::task::Poll;
 
 /// Drives `connection`, but yields after each wake-up so that other ready tasks can write first.
-pub async fn gather_writes<F: Future>(connection: F) -> F::Output {
+pub(super) async fn gather_writes<F: Future>(connection: F) -> F::Output {
     let mut connection = pin!(connection);
     loop {
         let mut was_polled = false;
