@@ -17,8 +17,8 @@ use crate::close::quic_code;
 use crate::failure::StreamFailure;
 use crate::guard::FrameGuard;
 
-/// How much of a frame is copied for one write. h3 only lends its bytes, and quinn must own them.
-const WRITE_BYTES_MAX: usize = 64 << 10;
+/// A frame of up to this size is copied, which joins its header and its payload. quinn shares a larger payload.
+const COPIED_BYTES_MAX: usize = 2 << 10;
 
 type StreamResult<T> = Result<T, StreamErrorIncoming>;
 
@@ -37,7 +37,7 @@ impl RequestStream {
             has_written: false,
         })));
         Self {
-            send: SendHalf { handle, frame: None, unsent: Bytes::new() },
+            send: SendHalf { handle, unsent: Default::default() },
             recv: RecvHalf { stream: recv, guard, has_ended: false },
         }
     }
@@ -102,40 +102,56 @@ impl Drop for SendState {
 /// The sending side of a [`RequestStream`].
 pub struct SendHalf {
     handle: SendHandle,
-    /// The rest of a large frame. Boxed to keep every stream small.
-    frame: Option<Box<WriteBuf<Bytes>>>,
-    /// The bytes before that rest which quinn has not taken yet.
-    unsent: Bytes,
+    /// The parts of a frame that quinn has not taken yet.
+    unsent: [Bytes; 2],
 }
 
-fn next_write(frame: &mut WriteBuf<Bytes>) -> Bytes {
-    frame.copy_to_bytes(frame.remaining().min(WRITE_BYTES_MAX))
+/// A frame of which only the last chunk is left. h3 only lends that chunk, and quinn must own it.
+struct LastChunk(WriteBuf<Bytes>);
+
+impl AsRef<[u8]> for LastChunk {
+    fn as_ref(&self) -> &[u8] {
+        self.0.chunk()
+    }
+}
+
+/// Splits a frame into a copy of its start, and the rest.
+fn split_frame(mut frame: WriteBuf<Bytes>) -> [Bytes; 2] {
+    if frame.remaining() <= COPIED_BYTES_MAX {
+        return [frame.copy_to_bytes(frame.remaining()), Bytes::new()];
+    }
+    let mut start = Vec::new();
+    while frame.chunk().len() < frame.remaining() {
+        start.extend_from_slice(frame.chunk());
+        frame.advance(frame.chunk().len());
+    }
+    [start.into(), Bytes::from_owner(LastChunk(frame))]
+}
+
+impl SendHalf {
+    fn has_unsent(&self) -> bool {
+        self.unsent.iter().any(|part| !part.is_empty())
+    }
 }
 
 impl quic::SendStream<Bytes> for SendHalf {
     fn send_data<T: Into<WriteBuf<Bytes>>>(&mut self, frame: T) -> StreamResult<()> {
-        if !self.unsent.is_empty() {
+        if self.has_unsent() {
             // An earlier write was cancelled in the middle of its frame.
             return Err(StreamFailure::Stopped.into());
         }
-        let mut frame = frame.into();
-        self.unsent = next_write(&mut frame);
-        self.frame = frame.has_remaining().then(|| Box::new(frame));
+        self.unsent = split_frame(frame.into());
         Ok(())
     }
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<StreamResult<()>> {
         let mut state = self.handle.lock();
-        while !self.unsent.is_empty() {
+        while self.has_unsent() {
             state.has_written = true;
-            // `write_chunks` is cancel safe, and removes from the chunk what it has written.
-            ready!(pin!(state.stream.write_chunks(std::slice::from_mut(&mut self.unsent))).poll(cx))
+            // `write_chunks` is cancel safe, and removes from the chunks what it has written.
+            ready!(pin!(state.stream.write_chunks(&mut self.unsent)).poll(cx))
                 .map_err(StreamFailure::from)?;
-            if self.unsent.is_empty() {
-                self.unsent = self.frame.as_deref_mut().map_or_default(next_write);
-            }
         }
-        self.frame = None;
         Poll::Ready(Ok(()))
     }
 
@@ -250,5 +266,23 @@ impl quic::RecvStream for RequestStream {
 
     fn recv_id(&self) -> StreamId {
         self.recv.recv_id()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use h3::proto::frame::Frame;
+
+    use super::*;
+
+    #[test]
+    fn a_large_payload_is_shared_and_every_frame_keeps_its_bytes() {
+        for size in [1, COPIED_BYTES_MAX - 3, COPIED_BYTES_MAX - 2, 100_000] {
+            let payload: Bytes = (0..=u8::MAX).cycle().take(size).collect();
+            let frame = || WriteBuf::from(Frame::Data(payload.clone()));
+            let parts = split_frame(frame());
+            assert_eq!(parts.concat(), frame().copy_to_bytes(frame().remaining()));
+            assert_eq!(parts[1].as_ptr() == payload.as_ptr(), size > COPIED_BYTES_MAX - 3, "{size}");
+        }
     }
 }
