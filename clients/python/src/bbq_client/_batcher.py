@@ -61,6 +61,14 @@ class _Entry(NamedTuple):
     caller: Caller
 
 
+def request_for(target: Target) -> proto.PublishRequest:
+    """An independent publish without messages."""
+    queue, topic, routing_key = target
+    if topic:
+        return proto.PublishRequest(topic=topic, routing_key=routing_key, independent=True)
+    return proto.PublishRequest(queue=queue, independent=True)
+
+
 def _keys_of(messages: Sequence[proto.Message]) -> set[str]:
     return {key for message in messages for key in (message.ordering_key, message.id) if key}
 
@@ -83,12 +91,8 @@ class Batcher:
         stop_at_refusal: bool = False,
     ) -> None:
         self._stub, self._limits, self._on_idle = stub, limits, on_idle
-        queue, topic, routing_key = target
         # Built here, so that a name that cannot be encoded fails its caller.
-        if topic:
-            self._template = proto.PublishRequest(topic=topic, routing_key=routing_key, independent=True)
-        else:
-            self._template = proto.PublishRequest(queue=queue, independent=True)
+        self._template = request_for(target)
         self._template.stop_at_refusal = stop_at_refusal
         # While this is set, waiting messages fail instead of being sent.
         self.is_stopped = False

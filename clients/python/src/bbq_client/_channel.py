@@ -53,6 +53,11 @@ class Channel:
     def is_closed(self) -> bool:
         return self._closed.done()
 
+    @property
+    def current(self) -> Connection | None:
+        """The connection that takes new calls, if there is one."""
+        return self._current if self._current is not None and self._current.is_usable else None
+
     async def connect(self, deadline: float) -> Connection:
         """Returns a usable connection. Raises if one attempt on each address fails, or at `deadline`."""
         while self._current is None or not self._current.is_usable:

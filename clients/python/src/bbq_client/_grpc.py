@@ -94,22 +94,18 @@ class Response:
         self.headers: dict[bytes, bytes] = {}
         self.status: Status | None = None
         self._buffer = bytearray()
-        self._messages: deque[bytes] = deque()
+        self.unread: deque[bytes] = deque()
         self._changed = asyncio.Event()
-
-    @property
-    def has_unread(self) -> bool:
-        return bool(self._messages)
 
     async def read(self) -> bytes | None:
         """The next message. None at the end, when `status` is set."""
-        while not self._messages:
+        while not self.unread:
             if self.status is not None:
                 return None
             self._changed.clear()
             await self._changed.wait()
-        message = self._messages.popleft()
-        if not self._messages:
+        message = self.unread.popleft()
+        if not self.unread:
             self._on_drained(self)
         return message
 
@@ -134,7 +130,7 @@ class Response:
                 return self.end(Status(Code.INTERNAL, "a response is compressed, or larger than 64 MiB"))
             if len(buffer) < PREFIX_BYTES + size:
                 return
-            self._messages.append(bytes(buffer[PREFIX_BYTES : PREFIX_BYTES + size]))
+            self.unread.append(bytes(buffer[PREFIX_BYTES : PREFIX_BYTES + size]))
             del buffer[: PREFIX_BYTES + size]
             self._changed.set()
 

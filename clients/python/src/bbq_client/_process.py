@@ -57,22 +57,31 @@ class Process:
     def new_socket(self, family: int, kind: int) -> socket.socket:
         """Opens a non-blocking socket that forked children do not keep open."""
         with self.lock:
-            opened: socket.socket = _native.original("socket", "socket")(family, kind)
-            self._sockets.add(opened)
+            opened = self.adopt(_native.original("socket", "socket")(family, kind))
         opened.setblocking(False)
+        return opened
+
+    def adopt(self, opened: socket.socket) -> socket.socket:
+        """Has forked children close a socket. No fork may happen between its creation and this call."""
+        self._sockets.add(opened)
         return opened
 
     @contextmanager
     def delaying_forks(self) -> Iterator[None]:
         """For a call that takes locks outside of Python, such as `getaddrinfo`."""
-        lock = _native.new_lock()
-        with lock:
-            with self.lock:
-                self._busy.add(lock)
-            try:
-                yield
-            finally:
-                self._busy.discard(lock)
+        while True:
+            lock = _native.new_lock()
+            with lock:
+                try:
+                    # Added first: a fork either finds the lock, or has already taken `_forking`.
+                    self._busy.add(lock)
+                    if not self._forking.locked():
+                        yield
+                        return
+                finally:
+                    self._busy.discard(lock)
+            with self._forking:
+                pass
 
     def _pause(self) -> None:
         self._forking.acquire()

@@ -148,6 +148,19 @@ class Rpc:
             self.telemetry.log.warning(text, *arguments)
 
 
+def call_headers(
+    rpc: Rpc, node: Profile, request: Message, timeout: float, numbering: str = ""
+) -> _grpc.Headers:
+    """The headers of one attempt. Thread-safe."""
+    headers = _grpc.request_headers(node.scheme, node.authority, METHODS[type(request)].path, timeout)
+    metadata = [*rpc.credentials.headers(), *rpc.telemetry.tracing.headers()]
+    if namespace := namespace_of(request):
+        metadata.append((NAMESPACE_HEADER, namespace))
+    if numbering:
+        metadata.append((_ATTEMPT_HEADER, numbering))
+    return headers + [(name.lower().encode(), value.encode()) for name, value in metadata]
+
+
 class Attempt:
     """A request that is sent once, and its responses."""
 
@@ -155,15 +168,8 @@ class Attempt:
         self, rpc: Rpc, connection: Connection, request: Message, deadline: float, numbering: str = ""
     ) -> None:
         self._rpc, self._connection, self._deadline = rpc, connection, deadline
-        self._method, node = METHODS[type(request)], connection.node
-        timeout = deadline - rpc.loop.time()
-        headers = _grpc.request_headers(node.scheme, node.authority, self._method.path, timeout)
-        metadata = [*rpc.credentials.headers(), *rpc.telemetry.tracing.headers()]
-        if namespace := namespace_of(request):
-            metadata.append((NAMESPACE_HEADER, namespace))
-        if numbering:
-            metadata.append((_ATTEMPT_HEADER, numbering))
-        headers += [(name.lower().encode(), value.encode()) for name, value in metadata]
+        self._method = METHODS[type(request)]
+        headers = call_headers(rpc, connection.node, request, deadline - rpc.loop.time(), numbering)
         self._response = connection.start(headers, request.SerializeToString())
 
     async def single(self) -> Any:
@@ -238,6 +244,14 @@ class Call:
         self.outage: BbqError | None = None
         # The error of the latest attempt that was repeated.
         self.previous: BbqError | None = None
+        # The error of an attempt on another connection, until `run` has dealt with it.
+        self._inherited: BbqError | None = None
+
+    def continue_after(self, error: BbqError, started: float) -> None:
+        """Makes `run` go on from a first attempt that somebody else has made."""
+        self._inherited = error
+        if not error.is_unprocessed:
+            self._uncertain_since = started
 
     @property
     def is_uncertain(self) -> bool:
@@ -283,6 +297,9 @@ class Call:
             await rpc.channel.sleep(pause)
 
     async def _attempt(self) -> Any:
+        if (inherited := self._inherited) is not None:
+            self._inherited = None
+            raise inherited
         deadline, before = self._last_moment(), self._uncertain_since
         connection = await self._rpc.channel.connect(deadline)
         if (now := self._rpc.loop.time()) >= deadline:

@@ -20,6 +20,7 @@ from . import _exit, _process, proto
 from ._background import Background
 from ._batcher import Batcher, Limits, Target
 from ._credentials import Credentials
+from ._direct import DirectPublisher
 from ._rpc import Rpc
 from ._stub import QueueStub
 from ._telemetry import Telemetry
@@ -91,6 +92,7 @@ class LoopState:
         self.stub = QueueStub(self.rpc, _exit.FLUSH_TIMEOUT)
         # The batchers of `publish`. A target without pending messages has none.
         self._batchers: dict[Target, Batcher] = {}
+        self.direct = DirectPublisher(self.stub)
         self.subscriptions: set[AsyncSubscription] = set()
         self.workers: set[Worker] = set()
         self.pipelines: weakref.WeakKeyDictionary[AsyncPublisher, Pipeline] = weakref.WeakKeyDictionary()
@@ -172,6 +174,7 @@ class LoopState:
         # First, because their handlers may still publish.
         for worker in list(self.workers):
             await worker.ended()
+        await self.direct.close()
         pipelines = self._all_pipelines()
         for pipeline in pipelines:
             pipeline.close()

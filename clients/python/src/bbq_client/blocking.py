@@ -25,6 +25,7 @@ from ._liveness import LivenessFile, touching
 from ._native import Hub, relay
 from ._session import ConsumerOptions, SubscribeOptions
 from ._signals import stopped_by_signals
+from ._state import LoopState
 from ._telemetry import TelemetryOptions
 from ._threads import LoopThread, inherited_error, shared_loop
 from .client import BYTES_MAX, DEADLINE, AsyncClient
@@ -176,7 +177,12 @@ class Client:
 
     def _publish(self, target: Target, message: proto.Message) -> proto.PublishResult:
         """Needs no task, and leaves as little as possible to the one thread that all callers share."""
-        return self._thread.wait(partial(self._client._enqueue, target, message))
+        client, thread = self._client, self._thread
+        enqueue = partial(client._enqueue, target, message)
+        state: LoopState | None = thread.process.states.get((client._identity.id, thread.loop))
+        if state is None:
+            return thread.wait(enqueue)
+        return state.direct.publish(thread, target, message, client._deadline, enqueue)
 
     def publish_all(self, queue: str, messages: Sequence[Message | bytes | str]) -> list[Published]:
         """Publishes up to 10,000 messages atomically and in order. Raises like `publish`."""
