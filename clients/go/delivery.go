@@ -84,6 +84,8 @@ type settlement struct {
 	heartbeat uint64
 	// job and the fields below are unset if a session returns an unstarted message.
 	job *Delivery
+	// isAwaited is set if a caller waits for done.
+	isAwaited bool
 	// onOutcome is called before done is closed.
 	onOutcome func(error)
 	// err is valid once done is closed.
@@ -277,7 +279,7 @@ func (d *Delivery) settle(ctx context.Context, disposition disposition) error {
 	}
 	ctx, cancel := withDeadline(ctx, Deadline)
 	defer cancel()
-	settled, needsCall := d.startSettlement(ctx, disposition, func(error) {})
+	settled, needsCall := d.startSettlement(ctx, disposition, nil)
 	if needsCall {
 		d.callSettlement(ctx, settled)
 		return settled.err
@@ -321,7 +323,7 @@ func (d *Delivery) settleLater(ctx context.Context, disposition disposition) {
 // ackBeforeStart acks an at-most-once message, and returns the delivery to process, or nil if the ack has
 // failed. If ctx ends first, it returns an error and can be called again.
 func (d *Delivery) ackBeforeStart(ctx context.Context) (*Delivery, error) {
-	settled, needsCall := d.startSettlement(ctx, disposition{ack: true}, func(error) {})
+	settled, needsCall := d.startSettlement(ctx, disposition{ack: true}, nil)
 	if needsCall {
 		// The session has left, which returns the message.
 		settled.finish(errLeft)
@@ -341,11 +343,12 @@ func (d *Delivery) ackBeforeStart(ctx context.Context) (*Delivery, error) {
 }
 
 // startSettlement returns the settlement that counts. A new one goes to the session if there still is one,
-// and otherwise needs a call. onOutcome is called only for a new one.
+// and otherwise needs a call. onOutcome is called only for a new one, and is nil if the caller waits instead.
 func (d *Delivery) startSettlement(
 	ctx context.Context, disposition disposition, onOutcome func(error),
 ) (_ *settlement, needsCall bool) {
 	own := &settlement{receipt: d.Receipt, disposition: disposition, job: d, done: make(chan struct{})}
+	own.isAwaited = onOutcome == nil
 	if disposition.ack {
 		own.value, _ = d.reports()
 	}
@@ -356,7 +359,9 @@ func (d *Delivery) startSettlement(
 	own.span = span.SpanContext()
 	own.onOutcome = func(err error) {
 		span.end(err)
-		onOutcome(err)
+		if onOutcome != nil {
+			onOutcome(err)
+		}
 	}
 	return own, d.session == nil || !d.session.settle(d, own)
 }

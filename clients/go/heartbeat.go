@@ -37,6 +37,9 @@ const (
 	extraPendingMax = 32
 )
 
+// ackDelay is how long an ack waits for others, while the server allows that.
+const ackDelay = 10 * time.Millisecond
+
 // progressDelay is how long a progress waits for later ones.
 const progressDelay = 100 * time.Millisecond
 
@@ -55,6 +58,26 @@ func (s *session) requestHeartbeat() {
 	case s.wake <- struct{}{}:
 	default:
 	}
+}
+
+// sendSettlements has the unsent settlements sent as soon as possible.
+func (s *session) sendSettlements() {
+	s.requestHeartbeat()
+	s.scheduleExtra()
+}
+
+// holdAcks sends the unsent acks after ackDelay, unless another heartbeat takes them along.
+func (s *session) holdAcks() {
+	if s.ackTimer != nil {
+		return
+	}
+	s.ackTimer = time.AfterFunc(ackDelay, func() {
+		s.owner.Lock()
+		defer s.owner.Unlock()
+		if s.ackTimer != nil {
+			s.sendSettlements()
+		}
+	})
 }
 
 func (s *session) requestRenewal() {
@@ -247,6 +270,10 @@ func (s *session) nextHeartbeat() *heartbeat {
 	s.lastSentAt = beat.sentAt
 	if s.extraTimer != nil && s.extraTimer.Stop() {
 		s.extraTimer = nil
+	}
+	if s.ackTimer != nil {
+		s.ackTimer.Stop()
+		s.ackTimer = nil
 	}
 	s.isHeartbeatDue = false
 	hasUnsent := slices.ContainsFunc(s.pending, func(one *settlement) bool { return one.heartbeat == 0 })

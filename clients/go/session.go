@@ -94,6 +94,10 @@ type session struct {
 	isHeartbeatDue, isRenewalDue bool
 	reportedBusySlots            uint32
 
+	// acksMayWait is the flag of the latest deliveries. ackTimer is nil unless an ack is waiting for others.
+	acksMayWait bool
+	ackTimer    *time.Timer
+
 	lastSentAt time.Time
 	// allowsExtras is set while a regular heartbeat is on its first attempt, until an extra one fails.
 	allowsExtras bool
@@ -144,8 +148,11 @@ func (s *session) settle(job *Delivery, result *settlement) bool {
 	}
 	delete(s.started, job.Receipt)
 	s.pending = append(s.pending, result)
-	s.requestHeartbeat()
-	s.scheduleExtra()
+	if result.disposition.ack && !result.isAwaited && s.acksMayWait && s.state == working {
+		s.holdAcks()
+	} else {
+		s.sendSettlements()
+	}
 	return true
 }
 
@@ -340,6 +347,12 @@ func (s *session) receive(stream *sessionStream, response *bbqv1.SubscribeRespon
 		s.requestRenewal()
 	}
 	stream.lastResponse = max(stream.lastResponse, response.GetNumber())
+	if len(response.GetDeliveries()) > 0 {
+		s.acksMayWait = response.GetAcksMayWait()
+		if s.ackTimer != nil && !s.acksMayWait {
+			s.sendSettlements()
+		}
+	}
 	for _, wire := range response.GetDeliveries() {
 		s.waiting = append(s.waiting, s.client.delivery(s.queue, wire, s))
 	}

@@ -10,8 +10,8 @@ use bbq_broker::{
     Subscription, WaitFor, WorkerStatus,
 };
 use bbq_types::{
-    Consumer, Content, DeliveryMode, Envelope, IdClaim, MessageId, Ordering, PublisherId, QueueName,
-    QueueSettings, Receipt, SessionId,
+    CircuitBreaker, Consumer, Content, DeliveryMode, Envelope, IdClaim, MessageId, Millis, Ordering,
+    PublisherId, QueueName, QueueSettings, Receipt, SessionId,
 };
 use futures_util::StreamExt as _;
 use tokio::task::JoinHandle;
@@ -181,4 +181,46 @@ async fn a_caller_that_awaits_the_outcome_ends_the_wait_of_the_ack() {
     _ = changed.unwrap().await;
     server.handle.job(job, None).await.unwrap();
     assert_eq!(ack.await.unwrap(), Duration::ZERO);
+}
+
+impl Server {
+    /// Whether a stream with `credit` may hold back the ack of the last of the messages that it gets at once.
+    async fn may_ack_wait(&self, credit: Credit) -> bool {
+        let options = ConsumerOptions { credit, ..options(credit.messages, SESSIONS[1]) };
+        let mut stream = self.handle.subscribe(queue(), options).await.unwrap();
+        stream.next().await.unwrap().unwrap().last().unwrap().ack_may_wait
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_consumer_may_hold_back_acks_while_half_of_its_credit_is_free() {
+    for (messages, bytes, may_wait) in [(4, 64, true), (3, 64, false), (4, 63, false)] {
+        assert_eq!(Server::holding(2).await.may_ack_wait(Credit { messages, bytes }).await, may_wait);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_consumer_may_not_hold_back_an_ack_that_anything_could_wait_for() {
+    let credit = Credit { messages: 8, bytes: 1 << 20 };
+    let defaults = QueueSettings::default;
+    let breaker = CircuitBreaker { failures: 3, max_probe_interval: Millis(1000), max_open: Millis(8000) };
+    for settings in [
+        QueueSettings::defaults_for(Ordering::Fifo, DeliveryMode::AtLeastOnce),
+        QueueSettings::defaults_for(Ordering::ByKey, DeliveryMode::AtLeastOnce),
+        QueueSettings::defaults_for(Ordering::Unordered, DeliveryMode::AtMostOnce),
+        QueueSettings { max_in_flight: 100.try_into().ok(), ..defaults() },
+        QueueSettings { max_in_flight_per_key: 100.try_into().ok(), ..defaults() },
+        QueueSettings { max_messages: 100, ..defaults() },
+        QueueSettings { max_bytes: 1 << 20, ..defaults() },
+        QueueSettings { processing_timeout: Millis(60_000), ..defaults() },
+        QueueSettings { circuit_breaker: Some(breaker), ..defaults() },
+    ] {
+        assert!(
+            !Server::with(settings.clone(), vec![plain()]).await.may_ack_wait(credit).await,
+            "{settings:?}"
+        );
+    }
+    let id = MessageId { hash: 1.into(), publisher: PublisherId::default(), claim: IdClaim::Keep };
+    let with_id = Content::new(&Envelope { id: Some(id), ..Envelope::default() }, b"");
+    assert!(!Server::with(defaults(), vec![with_id]).await.may_ack_wait(credit).await);
 }

@@ -316,6 +316,30 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
+    /// A settlement of `receipt` that is awaited if there is a `result`.
+    #[cfg(test)]
+    pub(crate) fn of(
+        receipt: &str,
+        disposition: Disposition,
+        result: Option<oneshot::Sender<Result<(), Error>>>,
+    ) -> Self {
+        let trace = MessageTrace::new(&Tracing::GLOBAL, 1, &crate::Message::new(""));
+        Self {
+            receipt: receipt.to_owned(),
+            disposition,
+            ack_result: Bytes::new(),
+            span: Tracing::GLOBAL.start_settle("ack", "q", &trace),
+            sequence: 1,
+            kind: String::new(),
+            attempt: 1,
+            result,
+        }
+    }
+
+    pub(crate) fn is_unawaited_ack(&self) -> bool {
+        self.disposition == Disposition::Ack && self.result.is_none()
+    }
+
     pub(crate) fn complete(self, queue: &str, result: Result<(), Error>) {
         self.span.end(&result);
         let unreported = match self.result {

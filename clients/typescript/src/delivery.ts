@@ -27,8 +27,17 @@ export interface Settler {
   readonly telemetry: Telemetry;
   /** The error that has held up settlements since `time`, unless `settle` rejects with that error itself. */
   errorSince?(time: number): BbqError | undefined;
-  /** Acks with `result`, or nacks if there is a `nack`. Rejects with a `ReceiptError` for a stale receipt. */
-  settle(receipt: string, nack: Nack | undefined, span: Span, result?: Uint8Array): Promise<void>;
+  /**
+   * Acks with `result`, or nacks if there is a `nack`. Rejects with a `ReceiptError` for a stale receipt. An ack `by`
+   * the worker holds up no handler, so it may wait for others.
+   */
+  settle(
+    receipt: string,
+    nack: Nack | undefined,
+    span: Span,
+    result?: Uint8Array,
+    by?: "worker",
+  ): Promise<void>;
   /** Sends a progress in the background. Without this, only `Delivery.extend` sends it. */
   reportProgress?(receipt: string, progress: Uint8Array): void;
   /** Stops renewing the delivery's lease. */
@@ -250,7 +259,7 @@ export class Delivery {
   /** @internal Acks or nacks for a worker, which waits without a deadline and needs no stack. */
   settleForWorker(nack: Nack | undefined): Promise<void> {
     const result = nack ? undefined : this.#result;
-    return this.#settle(nack, (span) => this.settler.settle(this.receipt, nack, span, result));
+    return this.#settle(nack, (span) => this.settler.settle(this.receipt, nack, span, result, "worker"));
   }
 
   /** @internal Whether the message is from an at-most-once queue, and must go through `ackBeforeStart`. */

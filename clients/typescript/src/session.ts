@@ -40,6 +40,8 @@ const NACK_GROUPS_MAX = 250;
 /** A heartbeat takes no further result, or progress, once it has this many bytes of them. */
 const RESULTS_BYTES_MAX = 128 * 1024;
 const PROGRESS_BYTES_MAX = 64 * 1024;
+/** How long an ack waits for others, while the server allows that. */
+const ACK_DELAY_MS = 10;
 /** The least time from any heartbeat to an extra one. */
 const EXTRA_INTERVAL_MS = 2;
 /** A consumer with more pending settlements is busy, and saves CPU time with full heartbeats. It sends no extra one. */
@@ -148,6 +150,10 @@ export class Session implements Settler {
   #reportedBusySlots = 0;
   #stopRenewalTimer = () => {};
   #stopProgressTimer: (() => void) | undefined;
+  /** `acksMayWait` of the latest deliveries. */
+  #acksMayWait = false;
+  /** Set while an ack waits for others. */
+  #stopAckTimer: (() => void) | undefined;
 
   /** Opens the stream, in the background. */
   constructor(
@@ -174,7 +180,13 @@ export class Session implements Settler {
     return delivery;
   }
 
-  settle(receipt: string, nack: Nack | undefined, span: Span, value?: Uint8Array): Promise<void> {
+  settle(
+    receipt: string,
+    nack: Nack | undefined,
+    span: Span,
+    value?: Uint8Array,
+    by?: "worker",
+  ): Promise<void> {
     if (this.#state === WorkerState.LEAVING)
       return directSettler(this.stub, this.queue).settle(receipt, nack, span, value);
     // The caller of an earlier settlement has stopped waiting, but that one still counts.
@@ -183,9 +195,15 @@ export class Session implements Settler {
     this.#started.delete(receipt);
     const result = { span, ...Promise.withResolvers<void>() };
     this.#pending.set(receipt, { receipt, nack, value, isSent: false, result });
+    if (by === "worker" && nack === undefined && this.#acksMayWait && this.#state === WorkerState.WORKING)
+      this.#stopAckTimer ??= after(ACK_DELAY_MS, () => this.#sendSettlements());
+    else this.#sendSettlements();
+    return result.promise;
+  }
+
+  #sendSettlements(): void {
     this.#requestHeartbeat();
     this.#scheduleExtra();
-    return result.promise;
   }
 
   reportProgress(receipt: string, progress: Uint8Array): void {
@@ -351,7 +369,11 @@ export class Session implements Settler {
     };
   }
 
-  #receive({ deliveries, lost, recall, cancelled }: SubscribeResponse): void {
+  #receive({ deliveries, lost, recall, cancelled, acksMayWait }: SubscribeResponse): void {
+    if (deliveries.length > 0) {
+      this.#acksMayWait = acksMayWait;
+      if (this.#stopAckTimer !== undefined && !acksMayWait) this.#sendSettlements();
+    }
     for (const wire of deliveries) this.#waiting.push(new Delivery(wire, this));
     for (const failure of failures(lost)) {
       const isRenewed = this.options.autoExtend !== false || !this.#started.has(failure.receipt);
@@ -473,6 +495,8 @@ export class Session implements Settler {
   /** Sends one heartbeat and applies its answer. Returns the error if it has to be repeated. */
   async #beat(kind: "regular" | "extra"): Promise<BbqError | undefined> {
     const { settlements, acks, nacks, results, hasMore } = nextSettlements(this.#pending.values());
+    this.#stopAckTimer?.();
+    this.#stopAckTimer = undefined;
     const progress = kind === "regular" ? this.#takeProgress() : {};
     // LEAVING would requeue the messages whose settlements are not in this heartbeat.
     const mustStay = this.#isLeaving && settlements.length < this.#pending.size;

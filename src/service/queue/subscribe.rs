@@ -87,10 +87,11 @@ impl Deliveries {
                 if self.is_plain {
                     self.read_by = Instant::now() + READ_TIME;
                 }
+                let acks_may_wait = deliveries.iter().all(|delivery| delivery.ack_may_wait);
                 let delivery = |delivery| delivery_to_proto(delivery, &self.clock);
                 let deliveries = deliveries.into_iter().map(delivery).collect();
                 let number = self.subscription.last_number().0;
-                SubscribeResponse { deliveries, number, ..Default::default() }
+                SubscribeResponse { deliveries, number, acks_may_wait, ..Default::default() }
             }
             SubscriptionEvent::Lost(lost) => {
                 SubscribeResponse { lost: lost.iter().map(lost_lease).collect(), ..Default::default() }

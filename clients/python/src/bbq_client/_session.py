@@ -38,6 +38,8 @@ ANSWER_TIMEOUT = 10.0
 # The contents of one heartbeat. They keep it below 1 MiB, which is nginx's default limit.
 SETTLEMENTS_MAX, NACK_GROUPS_MAX = 5_000, 250
 RESULTS_BYTES_MAX, PROGRESS_REPORTS_MAX = 128 * 1024, 64
+# Seconds for which an ack waits for others, while the server allows that.
+ACK_DELAY = 0.01
 # The least number of seconds from any heartbeat to an extra one.
 EXTRA_INTERVAL = 0.002
 # A consumer with more pending settlements is busy, and saves CPU time with full heartbeats. It sends no extra one.
@@ -158,6 +160,9 @@ class Session(Settler):
         self._is_heartbeat_due = self._is_renewal_due = False
         self._heartbeat_wanted = Condition()
         self._renewal_timer: asyncio.TimerHandle | None = None
+        # `acks_may_wait` of the latest deliveries, and the timer of the acks that do wait.
+        self._acks_may_wait = False
+        self._ack_timer: asyncio.TimerHandle | None = None
         self._last_sent_at = 0.0
         # Whether a regular heartbeat is on its first attempt, and no extra one has failed since it began.
         self._allows_extras = False
@@ -184,6 +189,13 @@ class Session(Settler):
         self._held.pop(delivery.receipt, None)
         self._pending[delivery.receipt] = delivery
         self._unsent.append(delivery)
+        is_unawaited_ack = delivery._nack is None and delivery._resolved is None
+        if not (is_unawaited_ack and self._acks_may_wait and self._state == WORKING):
+            self._send_settlements()
+        elif self._ack_timer is None:
+            self._ack_timer = self._rpc.loop.call_later(ACK_DELAY, self._send_settlements)
+
+    def _send_settlements(self) -> None:
         self._request_heartbeat()
         if not self._waiting and self._extra_timer is None and self._wants_extra():
             self._extra_timer = self._rpc.loop.call_at(self._last_sent_at + EXTRA_INTERVAL, self._start_extra)
@@ -314,6 +326,10 @@ class Session(Settler):
             attempt.cancel()
 
     def _receive(self, response: proto.SubscribeResponse) -> None:
+        if response.deliveries:
+            self._acks_may_wait = response.acks_may_wait
+            if self._ack_timer is not None and not self._acks_may_wait:
+                self._send_settlements()
         for wire in response.deliveries:
             delivery = AsyncDelivery(self.queue, wire, self)
             if self._state == WORKING:
@@ -429,9 +445,10 @@ class Session(Settler):
         must_stay = request.status.state != self._state
         self._is_heartbeat_due = must_stay or self._is_renewal_due or bool(self._unsent or self._progressed)
         self._last_sent_at = self._rpc.loop.time()
-        if self._extra_timer is not None:
-            self._extra_timer.cancel()
-            self._extra_timer = None
+        for timer in (self._extra_timer, self._ack_timer):
+            if timer is not None:
+                timer.cancel()
+        self._extra_timer = self._ack_timer = None
         try:
             # The call belongs to the trace of its first settlement.
             with _tracing.use_context(settled[0]._span.context if settled else None):

@@ -123,8 +123,9 @@ impl Session {
     /// Changes the state, and has a heartbeat sent if that calls for one.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
+        let due_at = state.due_at();
         let result = change(&mut state);
-        let is_due = state.is_heartbeat_due();
+        let is_due = state.is_heartbeat_due() || state.due_at() != due_at;
         let is_extra_due = state.extra_due_at().is_some();
         drop(state);
         if is_due {
@@ -438,7 +439,7 @@ impl Source for Session {
             if state.is_leaving() {
                 return Some(pending);
             }
-            state.settle(pending, self.direct.client().unsettled.token());
+            state.settle(pending, self.direct.client().unsettled.token(), Instant::now());
             None
         });
         if let Some(pending) = too_late {
@@ -464,9 +465,7 @@ impl Source for Session {
     }
 
     fn report_progress(&self, receipt: &str, progress: Bytes) {
-        if self.state().report_progress(receipt, progress, Instant::now()) {
-            self.heartbeat_due.notify_one();
-        }
+        self.update(|state| state.report_progress(receipt, progress, Instant::now()));
     }
 
     fn release(&self, receipt: &str) {

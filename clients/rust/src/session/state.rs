@@ -26,6 +26,8 @@ const HEARTBEAT_RESULT_BYTES: usize = 128 << 10;
 const HEARTBEAT_PROGRESS_BYTES: usize = 64 << 10;
 /// How long a progress waits for a heartbeat that is sent anyway. This bounds the calls of a talkative handler.
 const PROGRESS_DELAY: Duration = Duration::from_millis(100);
+/// How long an ack waits for others, while the server allows that.
+const ACK_DELAY: Duration = Duration::from_millis(10);
 /// The least time from any heartbeat to an extra one.
 const EXTRA_INTERVAL: Duration = Duration::from_millis(2);
 /// A consumer with more pending settlements is busy, and saves CPU time with full heartbeats. It sends no extra one.
@@ -57,6 +59,10 @@ pub(crate) struct State {
     leases: HashMap<String, Lease>,
     /// The settlements that are in no heartbeat, oldest first.
     unsent: VecDeque<Queued>,
+    /// `SubscribeResponse.acks_may_wait` of the latest deliveries.
+    acks_may_wait: bool,
+    /// How many of `unsent` are acks that wait for others, and until when.
+    held_acks: Option<(usize, Instant)>,
     /// The settlements of each heartbeat in flight, by its number.
     sent: BTreeMap<u64, Vec<Queued>>,
     /// By receipt, the latest progress that has not been sent.
@@ -123,6 +129,8 @@ impl State {
             waiting: VecDeque::new(),
             leases: HashMap::new(),
             unsent: VecDeque::new(),
+            acks_may_wait: false,
+            held_acks: None,
             sent: BTreeMap::new(),
             progress: HashMap::new(),
             has_abandoned_leases: false,
@@ -174,18 +182,18 @@ impl State {
         Some((delivery, signals))
     }
 
-    /// Notes the progress of a started message. Returns whether `due_at` may have changed.
-    pub(crate) fn report_progress(&mut self, receipt: &str, progress: Bytes, now: Instant) -> bool {
-        if !self.holds(receipt) {
-            return false;
+    /// Notes the progress of a started message.
+    pub(crate) fn report_progress(&mut self, receipt: &str, progress: Bytes, now: Instant) {
+        if self.holds(receipt) {
+            self.progress.insert(receipt.to_owned(), progress);
+            self.progress_at.get_or_insert(now + PROGRESS_DELAY);
         }
-        self.progress.insert(receipt.to_owned(), progress);
-        let is_first = self.progress_at.is_none();
-        self.progress_at.get_or_insert(now + PROGRESS_DELAY);
-        is_first
     }
 
-    pub(crate) fn settle(&mut self, pending: Pending, unconfirmed: TaskTrackerToken) {
+    pub(crate) fn settle(&mut self, pending: Pending, unconfirmed: TaskTrackerToken, now: Instant) {
+        if self.acks_may_wait && self.stage == WorkerState::Working && pending.is_unawaited_ack() {
+            self.held_acks.get_or_insert((0, now + ACK_DELAY)).0 += 1;
+        }
         self.leases.insert(pending.receipt.clone(), Lease::Settling);
         self.unsent.push_back(Queued::Result(pending, unconfirmed));
     }
@@ -307,6 +315,10 @@ impl State {
         // A stream's first response calls for a renewal.
         self.is_renewal_due |= self.last_response.is_none();
         self.last_response = self.last_response.max(Some(response.number));
+        if !response.deliveries.is_empty() {
+            self.acks_may_wait = response.acks_may_wait;
+            self.held_acks.take_if(|_| !response.acks_may_wait);
+        }
         self.waiting.extend(response.deliveries);
         let mut lost = reasons(response.lost);
         lost.retain(|receipt, reason| {
@@ -330,18 +342,24 @@ impl State {
 
     /// When the next heartbeat is due, unless something else calls for one first.
     pub(crate) fn due_at(&self) -> Option<Instant> {
-        self.renew_at.into_iter().chain(self.progress_at).min()
+        let acks_at = self.held_acks.map(|(_, until)| until);
+        self.renew_at.into_iter().chain(self.progress_at).chain(acks_at).min()
     }
 
     /// Whether there is a reason to send a heartbeat, other than the time.
     pub(crate) fn is_heartbeat_due(&self) -> bool {
-        self.has_opened() && (self.is_heartbeat_due || self.is_renewal_due || !self.unsent.is_empty())
+        self.has_opened() && (self.is_heartbeat_due || self.is_renewal_due || self.has_due_settlements())
+    }
+
+    fn has_due_settlements(&self) -> bool {
+        self.unsent.len() > self.held_acks.map_or(0, |(count, _)| count)
     }
 
     /// The next regular heartbeat, if one is due. It must be answered or failed before the next call.
     pub(crate) fn begin_heartbeat(&mut self, now: Instant) -> Option<(Beat, proto::HeartbeatRequest)> {
         self.is_renewal_due |= self.renew_at.take_if(|renew_at| *renew_at <= now).is_some();
         self.is_heartbeat_due |= self.progress_at.take_if(|progress_at| *progress_at <= now).is_some();
+        self.held_acks.take_if(|(_, until)| *until <= now);
         if !self.is_heartbeat_due() {
             return None;
         }
@@ -358,7 +376,7 @@ impl State {
     /// with waiting messages is not held up by that, and one with a `concurrency` of 0 must settle in order.
     pub(crate) fn extra_due_at(&self) -> Option<Instant> {
         let is_useful =
-            !self.unsent.is_empty() && self.waiting.is_empty() && self.options.request.concurrency > 0;
+            self.has_due_settlements() && self.waiting.is_empty() && self.options.request.concurrency > 0;
         if !is_useful || self.is_leaving() {
             return None;
         }
@@ -405,6 +423,7 @@ impl State {
         let must_stay = self.is_leaving() && (settlements < self.unsent.len() || !self.sent.is_empty());
         let stage = if must_stay { WorkerState::Draining } else { self.stage };
         self.is_heartbeat_due = must_stay;
+        self.held_acks = None;
         self.heartbeat_number += 1;
         let number = self.heartbeat_number;
         self.sent.insert(number, self.unsent.drain(..settlements).collect());
@@ -726,6 +745,57 @@ mod tests {
         state.repeat_heartbeat(&beat);
         assert_eq!(exchange(&mut state, due_at, Vec::new()).progress["a"], "2");
         assert!(state.begin_heartbeat(due_at + PROGRESS_DELAY).is_none());
+    }
+
+    fn deliver(state: &mut State, acks_may_wait: bool) {
+        let deliveries = vec![proto::Delivery::default()];
+        state.receive(proto::SubscribeResponse { deliveries, acks_may_wait, ..Default::default() });
+    }
+
+    fn settle(state: &mut State, pending: Pending, now: Instant) {
+        state.settle(pending, tokio_util::task::TaskTracker::new().token(), now);
+    }
+
+    /// A session that has held back the ack of "a" since `now`.
+    fn holding_an_ack(now: Instant) -> State {
+        let mut state = holding(&["a", "b"], now);
+        deliver(&mut state, true);
+        settle(&mut state, Pending::of("a", Disposition::Ack, None), now);
+        state
+    }
+
+    #[test]
+    fn acks_share_a_heartbeat_while_the_server_lets_them_wait() {
+        let now = Instant::now();
+        let mut state = holding_an_ack(now);
+        state.receive(proto::SubscribeResponse::default());
+        settle(&mut state, Pending::of("b", Disposition::Ack, None), now + ACK_DELAY / 2);
+        assert!(state.begin_heartbeat(now + ACK_DELAY / 2).is_none());
+        assert_eq!(state.due_at(), Some(now + ACK_DELAY));
+        assert_eq!(exchange(&mut state, now + ACK_DELAY, Vec::new()).acks, ["a", "b"]);
+        assert!(state.begin_heartbeat(now + 2 * ACK_DELAY).is_none());
+    }
+
+    #[test]
+    fn anything_urgent_takes_the_waiting_acks_along() {
+        let now = Instant::now();
+        let causes: [&dyn Fn(&mut State); 4] = [
+            &|state| deliver(state, false),
+            &|state| settle(state, Pending::of("b", Disposition::Nack(Nack::new()), None), now),
+            &|state| {
+                settle(
+                    state,
+                    Pending::of("b", Disposition::Ack, Some(tokio::sync::oneshot::channel().0)),
+                    now,
+                )
+            },
+            &State::drain,
+        ];
+        for cause in causes {
+            let mut state = holding_an_ack(now);
+            cause(&mut state);
+            assert_eq!(exchange(&mut state, now, Vec::new()).acks[0], "a");
+        }
     }
 
     #[test]

@@ -49,6 +49,8 @@ pub struct Delivery {
     pub start_first: bool,
     /// Whether the message is removed however its lease ends.
     pub is_final: bool,
+    /// Whether a slightly late ack would hold up nobody.
+    pub ack_may_wait: bool,
     /// The length of the lease, before `processing_timeout` is applied.
     pub lease_duration: Millis,
     pub message: StoredMessage,

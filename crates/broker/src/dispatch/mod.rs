@@ -27,7 +27,7 @@ mod workers;
 
 use std::collections::BTreeSet;
 
-use bbq_engine::{Depth, GrantedLease, Outcome};
+use bbq_engine::{Depth, GrantedLease, Outcome, Queue};
 use bbq_raft::replica::Replica;
 use bbq_store::Pressure;
 use bbq_types::{
@@ -342,6 +342,7 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
             ack_first: at_most_once && !is_final,
             start_first: takes_starts && !is_final,
             is_final,
+            ack_may_wait: false,
             lease_duration,
             message,
         });
@@ -360,9 +361,28 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
     if let Some(latency) = latencies.get_mut(id) {
         latency.wait.merge(&waited);
     }
-    for (owner, deliveries) in owners.into_iter().zip(by_owner) {
+    let is_relaxed = state.engine().queue(id).is_some_and(awaits_no_ack);
+    for (owner, mut deliveries) in owners.into_iter().zip(by_owner) {
+        if is_relaxed && state.consumers().ring(id).is_some_and(|ring| ring.is_half_free(owner)) {
+            for delivery in &mut deliveries {
+                // Somebody may await the outcome of a message with an id.
+                delivery.ack_may_wait = delivery.message.content.envelope().is_none_or(|it| it.id.is_none());
+            }
+        }
         if !deliveries.is_empty() {
             state.consumers_mut().deliver(batch, owner, deliveries);
         }
     }
+}
+
+/// Whether no message, publisher or timeout of `queue` waits for an ack.
+fn awaits_no_ack(queue: &Queue) -> bool {
+    let settings = queue.settings();
+    let has_limit = settings.max_in_flight.is_some()
+        || settings.max_in_flight_per_key.is_some()
+        || settings.circuit_breaker.is_some()
+        || settings.processing_timeout > Millis(0)
+        || settings.max_messages > 0
+        || settings.max_bytes > 0;
+    !has_limit && !queue.is_ordered() && !queue.at_most_once() && queue.depth().ready == 0
 }

@@ -368,6 +368,13 @@ impl ConsumerRing {
         }
     }
 
+    /// Whether a consumer holds at most half of its limit, in messages and in bytes.
+    pub(super) fn is_half_free(&self, lease_owner: LeaseOwnerId) -> bool {
+        self.slots.get(&lease_owner).is_some_and(|ConsumerSlot { held, limit, .. }| {
+            held.messages <= limit.messages / 2 && held.bytes <= limit.bytes / 2
+        })
+    }
+
     /// Whether a consumer can take a message of `size` bytes now.
     fn fits(&self, lease_owner: LeaseOwnerId, size: u32) -> bool {
         self.slots

@@ -831,7 +831,11 @@ type SubscribeResponse struct {
 	Recall bool `protobuf:"varint,4,opt,name=recall,proto3" json:"recall,omitempty"`
 	// The receipts of messages for which CancelMessage was called. The consumer keeps the leases, and should stop
 	// processing and settle the messages. An ack still counts, and any nack ends a message as cancelled.
-	Cancelled     []string `protobuf:"bytes,5,rep,name=cancelled,proto3" json:"cancelled,omitempty"`
+	Cancelled []string `protobuf:"bytes,5,rep,name=cancelled,proto3" json:"cancelled,omitempty"`
+	// If true, an ack would make no message deliverable, and at least half of the stream's credit is free. Until a
+	// response has deliveries without this flag, the consumer may hold an ack for 10 ms, so that later acks share the
+	// call. Set only in a response with deliveries.
+	AcksMayWait   bool `protobuf:"varint,6,opt,name=acks_may_wait,json=acksMayWait,proto3" json:"acks_may_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -899,6 +903,13 @@ func (x *SubscribeResponse) GetCancelled() []string {
 		return x.Cancelled
 	}
 	return nil
+}
+
+func (x *SubscribeResponse) GetAcksMayWait() bool {
+	if x != nil {
+		return x.AcksMayWait
+	}
+	return false
 }
 
 type HeartbeatRequest struct {
@@ -2152,7 +2163,7 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\fWorkerStatus\x12)\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x13.bbq.v1.WorkerStateR\x05state\x12\x1d\n" +
 	"\n" +
-	"busy_slots\x18\x02 \x01(\rR\tbusySlots\"\xbf\x01\n" +
+	"busy_slots\x18\x02 \x01(\rR\tbusySlots\"\xe3\x01\n" +
 	"\x11SubscribeResponse\x120\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x10.bbq.v1.DeliveryR\n" +
@@ -2160,7 +2171,8 @@ const file_bbq_v1_queue_service_proto_rawDesc = "" +
 	"\x04lost\x18\x02 \x03(\v2\x16.bbq.v1.ReceiptFailureR\x04lost\x12\x16\n" +
 	"\x06number\x18\x03 \x01(\x04R\x06number\x12\x16\n" +
 	"\x06recall\x18\x04 \x01(\bR\x06recall\x12\x1c\n" +
-	"\tcancelled\x18\x05 \x03(\tR\tcancelled\"\x95\x04\n" +
+	"\tcancelled\x18\x05 \x03(\tR\tcancelled\x12\"\n" +
+	"\racks_may_wait\x18\x06 \x01(\bR\vacksMayWait\"\x95\x04\n" +
 	"\x10HeartbeatRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x16\n" +

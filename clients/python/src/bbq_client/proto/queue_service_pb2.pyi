@@ -146,18 +146,20 @@ class WorkerStatus(_message.Message):
     def __init__(self, state: _Optional[_Union[WorkerState, str]] = ..., busy_slots: _Optional[int] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
-    __slots__ = ("deliveries", "lost", "number", "recall", "cancelled")
+    __slots__ = ("deliveries", "lost", "number", "recall", "cancelled", "acks_may_wait")
     DELIVERIES_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     RECALL_FIELD_NUMBER: _ClassVar[int]
     CANCELLED_FIELD_NUMBER: _ClassVar[int]
+    ACKS_MAY_WAIT_FIELD_NUMBER: _ClassVar[int]
     deliveries: _containers.RepeatedCompositeFieldContainer[_message_pb2.Delivery]
     lost: _containers.RepeatedCompositeFieldContainer[_message_pb2.ReceiptFailure]
     number: int
     recall: bool
     cancelled: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ..., lost: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., number: _Optional[int] = ..., recall: _Optional[bool] = ..., cancelled: _Optional[_Iterable[str]] = ...) -> None: ...
+    acks_may_wait: bool
+    def __init__(self, deliveries: _Optional[_Iterable[_Union[_message_pb2.Delivery, _Mapping]]] = ..., lost: _Optional[_Iterable[_Union[_message_pb2.ReceiptFailure, _Mapping]]] = ..., number: _Optional[int] = ..., recall: _Optional[bool] = ..., cancelled: _Optional[_Iterable[str]] = ..., acks_may_wait: _Optional[bool] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
     __slots__ = ("queue", "session", "number", "status", "last_response", "acks", "nacks", "renewal", "results", "progress")

@@ -474,6 +474,15 @@ public final class Delivery {
    * call.
    */
   CompletableFuture<Void> settle(Optional<Nack> nack) {
+    return settle(nack, false);
+  }
+
+  /** Like {@link #settle}, after the handler has ended. An ack may then wait for others. */
+  CompletableFuture<Void> settleForWorker(Optional<Nack> nack) {
+    return settle(nack, true);
+  }
+
+  private CompletableFuture<Void> settle(Optional<Nack> nack, boolean isByWorker) {
     if (receipt().isEmpty()) {
       return CompletableFuture.completedFuture(null);
     }
@@ -489,7 +498,7 @@ public final class Delivery {
     span.endWith(result);
     ByteString ackResult = nack.isEmpty() ? result() : ByteString.EMPTY;
     // Outside this object's lock, which a session takes while it holds its own.
-    origin.settle(new Settlement(receipt(), nack, ackResult, span, result));
+    origin.settle(new Settlement(receipt(), nack, ackResult, span, isByWorker, result));
     return result;
   }
 

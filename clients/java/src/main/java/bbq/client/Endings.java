@@ -224,7 +224,7 @@ final class Endings {
     }
     // If the handler has settled the message itself, this returns the outcome of that settlement.
     delivery
-        .settle(Optional.ofNullable(nack))
+        .settleForWorker(Optional.ofNullable(nack))
         .whenComplete((done, error) -> {
           if (error != null && error != failure) {
             log(delivery, "was handled, but not settled, and may be redelivered: " + error, null);

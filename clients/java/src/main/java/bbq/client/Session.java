@@ -68,6 +68,9 @@ final class Session implements Origin {
   private static final int RESULTS_BYTES_MAX = 128 * 1024;
   private static final int PROGRESS_REPORTS_MAX = 64;
 
+  /** How long an ack waits for others, while the server allows that. */
+  private static final Duration ACK_DELAY = Duration.ofMillis(10);
+
   /** The least time from any heartbeat to an extra one. */
   private static final Duration EXTRA_INTERVAL = Duration.ofMillis(2);
 
@@ -170,6 +173,12 @@ final class Session implements Origin {
   private final Set<String> progressDue = new LinkedHashSet<>();
 
   private boolean isProgressTimerSet;
+
+  /** The flag of the latest deliveries. */
+  private boolean acksMayWait;
+
+  /** Null unless an ack waits for others. */
+  private Future<?> ackTimer;
 
   /** Until when, by {@code System.nanoTime}, the leases of the waiting messages certainly last. */
   private long validUntil = System.nanoTime();
@@ -404,8 +413,12 @@ final class Session implements Origin {
     try {
       pending.put(settlement.receipt(), settlement);
       unsent.add(settlement);
-      requestHeartbeat();
-      scheduleExtra();
+      boolean mayWait = settlement.isByWorker() && settlement.nack().isEmpty() && acksMayWait;
+      if (!mayWait || state != WORKER_STATE_WORKING) {
+        sendSettlements();
+      } else if (ackTimer == null) {
+        ackTimer = Threads.after(ACK_DELAY, this::sendSettlements);
+      }
     } catch (Error error) {
       // This may be the application's thread, which would leave the session half updated.
       Threads.reportFatal(error);
@@ -623,6 +636,12 @@ final class Session implements Origin {
   }
 
   private void receive(SubscribeResponse response) {
+    if (response.getDeliveriesCount() > 0) {
+      acksMayWait = response.getAcksMayWait();
+      if (ackTimer != null && !acksMayWait) {
+        sendSettlements();
+      }
+    }
     for (bbq.v1.Delivery wire : response.getDeliveriesList()) {
       waiting.add(new Delivery(wire, this));
     }
@@ -678,7 +697,12 @@ final class Session implements Origin {
     if (state != WORKER_STATE_LEAVING) {
       settle(
           new Settlement(
-              receipt, UNSTARTED, ByteString.EMPTY, Tracing.NONE, new CompletableFuture<>()));
+              receipt,
+              UNSTARTED,
+              ByteString.EMPTY,
+              Tracing.NONE,
+              false,
+              new CompletableFuture<>()));
     }
   }
 
@@ -693,6 +717,15 @@ final class Session implements Origin {
       if (state != WORKER_STATE_LEAVING) {
         isRenewalDue = true;
         requestHeartbeat();
+      }
+    }
+  }
+
+  private void sendSettlements() {
+    synchronized (lock) {
+      if (!unsent.isEmpty()) {
+        requestHeartbeat();
+        scheduleExtra();
       }
     }
   }
@@ -826,6 +859,10 @@ final class Session implements Origin {
   /** Completes {@code request} with the status and the oldest unsent settlements. */
   private Beat nextBeat(HeartbeatRequest.Builder request) {
     List<Settlement> settlements = addSettlements(request);
+    if (ackTimer != null) {
+      ackTimer.cancel(false);
+      ackTimer = null;
+    }
     // LEAVING would requeue the messages whose settlements are not in this heartbeat.
     boolean mustStay = state == WORKER_STATE_LEAVING && settlements.size() < pending.size();
     Stream opened = stream != null && stream.stableAt != null ? stream : null;

@@ -10,6 +10,8 @@ import java.util.concurrent.CompletableFuture;
  *
  * @param nack empty for an ack
  * @param ackResult the handler's result; empty if it has none, and for a nack
+ * @param isByWorker whether a worker settles after its handler, so that no handler waits for the
+ *     result
  * @param result fails with a {@link ReceiptException} or a {@link CallException}
  */
 record Settlement(
@@ -17,6 +19,7 @@ record Settlement(
     Optional<Nack> nack,
     ByteString ackResult,
     Tracing.Span span,
+    boolean isByWorker,
     CompletableFuture<Void> result) {
   /** Completes the result with the server's answer; {@code failure} is null on success. */
   void complete(ReceiptFailure failure) {
