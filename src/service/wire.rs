@@ -4,7 +4,7 @@
 
 use bbq_api::proto;
 use bbq_broker::{
-    CircuitView, ClockView, Depth, LeaseView, MessageState, PeekedMessage, dead_letter_attribute,
+    CircuitView, ClockView, DeadLetterAttributes, Depth, LeaseView, MessageState, PeekedMessage,
 };
 use bbq_types::{
     CircuitState, DeliveryState, DeliveryStatus, LeaseOwner, Millis, REASON_DISK_DAMAGE, Sequence, WallTime,
@@ -65,18 +65,19 @@ pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) 
     // Until a dead letter is delivered again, it shows how it failed in the queue that it came from.
     let has_moved = message.content.envelope().is_some_and(|envelope| envelope.first_published_at.is_some());
     let is_undelivered = delivery_state.as_ref().is_none_or(|state| state.attempt.0 == 0);
-    let attribute = |key: &str| dead_letter_attribute(&message.content, key);
-    let earlier_attempts =
-        (has_moved && is_undelivered).then(|| attribute("attempts")?.parse().ok()).flatten();
+    let encoded = message.content.message();
+    let attributes = DeadLetterAttributes::of(if has_moved { &encoded } else { &[] });
+    let attribute = |key: &str| attributes.get(key).map(str::to_owned);
+    let earlier_attempts = is_undelivered.then(|| attribute("attempts")?.parse().ok()).flatten();
     let earlier_failure = || {
         Some(proto::Failure {
-            error: has_moved.then(|| attribute("error")).flatten()?,
+            error: attribute("error")?,
             consumer_name: attribute("consumer").unwrap_or_default(),
             peer: attribute("peer").unwrap_or_default(),
             failed_at: attribute("failed-at").and_then(|at| at.parse().ok()),
         })
     };
-    let dead_letter = has_moved.then(|| attribute("queue")).flatten().map(|source_queue| proto::DeadLetter {
+    let dead_letter = attribute("queue").map(|source_queue| proto::DeadLetter {
         source_queue,
         source_sequence: attribute("sequence").and_then(|text| text.parse().ok()).unwrap_or(0),
         reason: attribute("reason").unwrap_or_default(),
@@ -98,7 +99,7 @@ pub(super) fn peeked_message_to_proto(peeked: PeekedMessage, clock: &ClockView) 
         state: state.into(),
         attempts: earlier_attempts.unwrap_or(attempts),
         published_at: Some(timestamp(clock.wall(message.first_published_at()))),
-        message: Some(message.content.message()),
+        message: Some(encoded.clone()),
     }
 }
 

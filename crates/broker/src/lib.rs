@@ -76,7 +76,9 @@ pub use handle::Handle;
 pub use jobs::status::{JobState, JobStatus};
 pub use jobs::watchers::{Changed, WaitFor};
 pub use jobs::{Cancellation, JobRef};
-pub use maintenance::attributes::{attribute_value as attribute, dead_letter_attribute, dead_letter_source};
+pub use maintenance::attributes::{
+    DeadLetterAttributes, attribute_value as attribute, dead_letter_attribute, dead_letter_source,
+};
 pub use maintenance::stalled::StallReason;
 pub use node::{ExitRole, Leadership, NodeError, NodeHandle, NodeTask};
 pub use reads::REPAIR_WAIT_MAX;

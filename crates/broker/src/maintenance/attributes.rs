@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bbq_types::{Attributes, Content, Envelope, IdClaim, MessageId, QueueName, StoredMessage};
 use prost::Message as _;
-use prost::encoding::{DecodeContext, decode_key, skip_field};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 /// The prefix of the attributes that the server adds to a dead letter.
 pub(crate) const ATTRIBUTE_PREFIX: &str = "bbq-dead-letter-";
@@ -25,7 +25,25 @@ pub(crate) fn content_for_move(message: &StoredMessage, claim: IdClaim, attribut
 
 /// The value of the attribute `bbq-dead-letter-KEY`.
 pub fn dead_letter_attribute(content: &Content, key: &str) -> Option<String> {
-    attribute_value(&content.message(), &format!("{ATTRIBUTE_PREFIX}{key}"))
+    DeadLetterAttributes::of(&content.message()).get(key).map(str::to_owned)
+}
+
+/// The attributes that the server has added to an encoded dead letter, for reading several of them.
+pub struct DeadLetterAttributes<'a>(Vec<(&'a [u8], &'a [u8])>);
+
+impl<'a> DeadLetterAttributes<'a> {
+    #[must_use]
+    pub fn of(message: &'a [u8]) -> Self {
+        let without_prefix =
+            |(key, value): (&'a [u8], _)| Some((key.strip_prefix(ATTRIBUTE_PREFIX.as_bytes())?, value));
+        Self(attributes_in(message).filter_map(without_prefix).collect())
+    }
+
+    /// The value of the attribute `bbq-dead-letter-KEY`.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<&'a str> {
+        last_value(self.0.iter().copied(), key)
+    }
 }
 
 /// The queue in which a dead letter died; `None` for other messages.
@@ -54,7 +72,9 @@ pub(crate) fn replace_attributes(message: &[u8], prefix: &str, attributes: Attri
         let field = &message[range];
         let is_removed = match number {
             DELAY_FIELD | DELIVER_AT_FIELD | TIME_TO_LIVE_FIELD => true,
-            ATTRIBUTES_FIELD => decode_attribute(field).is_some_and(|(key, _)| key.starts_with(prefix)),
+            ATTRIBUTES_FIELD => {
+                decode_attribute(field).is_some_and(|(key, _)| key.starts_with(prefix.as_bytes()))
+            }
             _ => false,
         };
         if !is_removed {
@@ -65,16 +85,43 @@ pub(crate) fn replace_attributes(message: &[u8], prefix: &str, attributes: Attri
     out
 }
 
-/// Looks up an attribute in an encoded message. As in any protobuf map, the last duplicate wins.
+/// Looks up an attribute in an encoded message.
 pub fn attribute_value(message: &[u8], key: &str) -> Option<String> {
-    let attributes = split_fields(message).filter(|(number, _)| *number == ATTRIBUTES_FIELD);
-    let mut entries = attributes.filter_map(|(_, range)| decode_attribute(&message[range]));
-    entries.by_ref().filter(|(entry_key, _)| entry_key == key).last().map(|(_, value)| value)
+    last_value(attributes_in(message), key).map(str::to_owned)
 }
 
-/// Decodes one map entry.
-fn decode_attribute(field: &[u8]) -> Option<(String, String)> {
-    AttributesOnly::decode(field).ok()?.attributes.pop_first()
+/// As in any protobuf map, the last duplicate wins.
+fn last_value<'a>(entries: impl Iterator<Item = (&'a [u8], &'a [u8])>, key: &str) -> Option<&'a str> {
+    let (_, value) = entries.filter(|&(entry_key, _)| entry_key == key.as_bytes()).last()?;
+    str::from_utf8(value).ok()
+}
+
+/// Yields the key and the value of each attribute. prost would allocate both, and a scan reads millions.
+fn attributes_in(message: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let attributes = split_fields(message).filter(|(number, _)| *number == ATTRIBUTES_FIELD);
+    attributes.filter_map(|(_, range)| decode_attribute(&message[range]))
+}
+
+/// Decodes one map entry. An empty key or value may be omitted.
+fn decode_attribute(field: &[u8]) -> Option<(&[u8], &[u8])> {
+    let entry = payload_of(field)?;
+    let (mut key, mut value): (&[u8], &[u8]) = (&[], &[]);
+    for (number, range) in split_fields(entry) {
+        match number {
+            0 => return None,
+            1 => key = payload_of(&entry[range])?,
+            2 => value = payload_of(&entry[range])?,
+            _ => {}
+        }
+    }
+    Some((key, value))
+}
+
+/// The bytes of one length-delimited field.
+fn payload_of(mut field: &[u8]) -> Option<&[u8]> {
+    let (_, WireType::LengthDelimited) = decode_key(&mut field).ok()? else { return None };
+    decode_varint(&mut field).ok()?;
+    Some(field)
 }
 
 /// Yields each field's number and byte range. A malformed remainder is yielded as one field with number 0.
@@ -162,6 +209,15 @@ mod tests {
         );
         let removed = replace_attributes(&replaced, "bbq-", Attributes::new());
         assert_eq!(TestMessage::decode(&removed[..]).unwrap(), test_message(&[("kind", "a")]));
+    }
+
+    #[test]
+    fn a_dead_letter_shows_only_the_attributes_that_the_server_has_added() {
+        let attributes =
+            [("bbq-dead-letter-error", "déjà vu"), ("bbq-dead-letter-peer", ""), ("queue", "own")];
+        let message = test_message(&attributes).encode_to_vec();
+        let added = DeadLetterAttributes::of(&message);
+        assert_eq!(["error", "peer", "queue"].map(|key| added.get(key)), [Some("déjà vu"), Some(""), None]);
     }
 
     #[test]
