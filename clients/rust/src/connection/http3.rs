@@ -102,11 +102,11 @@ impl Connection {
     ///
     /// Cancel safe: the connection is closed at the first poll.
     pub(super) async fn close(&self) {
-        bbq_http3::close(&self.connection, Code::H3_NO_ERROR, b"");
-        // The close is quinn's next datagram, unless it has just left. The endpoint becomes idle about 100 ms later,
-        // which would be most of the time that a short program takes.
+        // The close is quinn's next datagram, and another thread may send it before `close` returns. The endpoint
+        // becomes idle about 100 ms later, which would be most of the time that a short program takes.
         let datagrams = || self.connection.stats().udp_tx.datagrams;
         let before = datagrams();
+        bbq_http3::close(&self.connection, Code::H3_NO_ERROR, b"");
         let is_sent = async {
             while datagrams() == before {
                 sleep(Duration::from_millis(1)).await;
