@@ -787,7 +787,7 @@ mod tests {
                     state,
                     Pending::of("b", Disposition::Ack, Some(tokio::sync::oneshot::channel().0)),
                     now,
-                )
+                );
             },
             &State::drain,
         ];

@@ -11,6 +11,7 @@ mod fake;
 mod http3;
 mod kinds;
 mod modules;
+mod polling;
 mod ports;
 mod publisher;
 mod publishing;
