@@ -254,7 +254,9 @@ pub(super) fn summary(reason: &str) -> String {
 /// Returns the start of a body as one escaped line.
 pub(super) fn preview(body: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(body) else { return format!("({} bytes)", body.len()) };
-    let escaped = escape(text);
+    // Escaping never shortens a text.
+    let start: String = text.chars().take(PREVIEW_CHARACTERS + 1).collect();
+    let escaped = escape(&start);
     if escaped.chars().count() <= PREVIEW_CHARACTERS {
         return escaped;
     }

@@ -23,6 +23,7 @@ from typing import Any, NoReturn
 from uuid import UUID
 
 CONTENT_TYPE = {"content-type": "application/json"}
+_SCALARS = (str, int, float, bool, NoneType)
 
 
 class UnsupportedAnnotation(TypeError):
@@ -69,6 +70,15 @@ _DECODER = json.JSONDecoder(parse_constant=_reject)
 
 def convert(value: Any, kind: Any, path: str) -> Any:
     """Checks a parsed value against the annotation `kind`. `path` locates the value in errors."""
+    # Most values of a large body are of these two sorts, and inspecting an annotation takes longer than all the rest.
+    if kind is type(value) and kind in _SCALARS:
+        return value
+    if (
+        type(kind) is type
+        and hasattr(kind, "__dataclass_fields__")
+        and not hasattr(kind, "model_validate_json")
+    ):
+        return _convert_object(_expect(value, dict, path), kind, path)
     origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
     if kind is Any or kind is object or isinstance(kind, typing.TypeVar):
         return value
@@ -186,7 +196,7 @@ def _convert_scalar(value: Any, kind: Any, path: str) -> Any:
     if kind is float and type(value) is int:
         with suppress(OverflowError):
             return float(value)
-    if kind in (NoneType, bool, int, float, str):
+    if kind in _SCALARS:
         return _expect(value, kind, path)
     try:
         if kind in (datetime, date, time):

@@ -15,7 +15,8 @@ pub(super) fn append(out: &mut Vec<u8>, value: &impl Serialize) {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    let mut out = Vec::new();
+    // Most values encode to less than their size in memory, which saves growing the buffer.
+    let mut out = Vec::with_capacity(size_of_val(value));
     append(&mut out, value);
     out
 }
