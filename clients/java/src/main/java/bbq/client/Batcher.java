@@ -34,8 +34,8 @@ import java.util.concurrent.TimeUnit;
 final class Batcher {
   /**
    * While calls are in flight, messages collect until one is answered, or for this long after the
-   * last flush. A message after a pause is thus sent at once, and does not miss the server's next
-   * fsync.
+   * last flush or answer. A message after a pause is thus sent at once, and does not miss the
+   * server's next fsync.
    */
   private static final Duration FLUSH_INTERVAL = Duration.ofMillis(2);
 
@@ -70,6 +70,9 @@ final class Batcher {
 
     final CompletableFuture<Published> result = new CompletableFuture<>();
 
+    /** Whether a thread in {@link Batcher#publish} waits for it. Guarded by the batcher's lock. */
+    boolean isAwaited;
+
     Entry(Message message, Deadline deadline) {
       this.message = message;
       this.deadline = deadline;
@@ -96,14 +99,24 @@ final class Batcher {
     final Set<String> keysInFlight = new HashSet<>();
     int callsInFlight;
 
-    /** When, by {@code System.nanoTime}, the waiting messages were last offered to a call. */
-    long flushedAt;
+    /**
+     * The answered messages whose threads have not woken yet. The next call waits for those
+     * threads, or the first to publish again would get a call of its own.
+     */
+    final Set<Entry> waking = new HashSet<>();
+
+    /** The time of the last flush or answer, by {@code System.nanoTime}. */
+    long collectingSince;
 
     /** Ends the wait for an answer; null while no message waits for that. */
     Future<?> timer;
 
     Target(PublishRequest destination) {
       this.destination = destination;
+    }
+
+    boolean isBusy() {
+      return callsInFlight > 0 || !waking.isEmpty();
     }
   }
 
@@ -137,7 +150,7 @@ final class Batcher {
     }
     Entry entry = new Entry(message, null);
     Target target = add(destination, entry);
-    if (target.callsInFlight == 0) {
+    if (!target.isBusy()) {
       flush(target);
     }
     return entry.result;
@@ -155,16 +168,28 @@ final class Batcher {
     Target target;
     List<Entry> alone;
     synchronized (this) {
+      entry.isAwaited = true;
       target = add(destination, entry);
-      alone = target.callsInFlight == 0 ? startCall(target) : List.of();
+      alone = target.isBusy() ? List.of() : startCall(target);
     }
-    if (!alone.isEmpty()) {
-      // Nobody shares this call, so the caller's thread makes it and saves two context switches.
-      send(target, alone);
-    } else if (!awaitResult(entry, deadline)) {
-      giveUp(target, entry);
+    try {
+      if (!alone.isEmpty()) {
+        // Nobody shares this call, so the caller's thread makes it and saves two context switches.
+        send(target, alone);
+      } else if (!awaitResult(entry, deadline)) {
+        giveUp(target, entry);
+      }
+    } finally {
+      onWoken(target, entry);
     }
     return Waits.result(entry.result, deadline);
+  }
+
+  private synchronized void onWoken(Target target, Entry entry) {
+    entry.isAwaited = false;
+    if (target.waking.remove(entry) && target.waking.isEmpty()) {
+      flush(target);
+    }
   }
 
   /** Like a call on the caller's own thread, the wait also ends with the caller's gRPC context. */
@@ -204,10 +229,8 @@ final class Batcher {
   private Target add(PublishRequest destination, Entry entry) {
     Target target = targets.computeIfAbsent(destination, Target::new);
     target.waiting.add(entry);
-    if (target.timer == null
-        && target.callsInFlight > 0
-        && target.callsInFlight < limits.callsInFlight()) {
-      Duration wait = FLUSH_INTERVAL.minusNanos(System.nanoTime() - target.flushedAt);
+    if (target.timer == null && target.isBusy() && target.callsInFlight < limits.callsInFlight()) {
+      Duration wait = FLUSH_INTERVAL.minusNanos(System.nanoTime() - target.collectingSince);
       target.timer = Threads.after(wait, () -> flush(target));
     }
     return target;
@@ -233,7 +256,7 @@ final class Batcher {
 
   /** Takes the messages of the next call, and counts it as in flight unless there are none. */
   private List<Entry> startCall(Target target) {
-    target.flushedAt = System.nanoTime();
+    target.collectingSince = System.nanoTime();
     List<Entry> batch = new ArrayList<>();
     long bytes = 0;
     Set<String> keysHeldBack = new HashSet<>();
@@ -341,7 +364,16 @@ final class Batcher {
         target.waiting.addFirst(leftOver.get(i));
       }
     }
-    flush(target);
+    for (Entry entry : batch) {
+      if (entry.isAwaited && !leftOver.contains(entry)) {
+        target.waking.add(entry);
+      }
+    }
+    if (target.waking.isEmpty()) {
+      flush(target);
+    } else {
+      target.collectingSince = System.nanoTime();
+    }
     return !isStopped;
   }
 }
