@@ -85,6 +85,21 @@ class Direct(ServerTest):
         proxy.answering.set()
         self.assertEqual(((await publishing).sequence, await self.bodies()), (1, [b"x"]))
 
+    async def test_a_silent_server_is_pinged_as_soon_as_the_direct_call_fails(self):
+        proxy = await self.start_proxy()
+        client = await self.warm_client(proxy.profile)
+        direct = publisher_of(client)._connection
+        direct._socket.settimeout(0.05)
+        with patch.multiple("bbq_client._http2", KEEPALIVE_TIME=3600, KEEPALIVE_TIMEOUT=0.05):
+            proxy.is_silent = True
+            publishing = asyncio.create_task(
+                asyncio.to_thread(client.with_deadline(3600).publish, self.queue, "x")
+            )
+            await self.until(lambda: not direct.parent.is_usable)
+        proxy.is_silent = False
+        await publishing
+        self.assertEqual(await self.bodies(), [b"x"])
+
     async def test_errors_say_that_nothing_was_stored(self):
         client = await self.warm_client(self.profile)
         with self.assertRaises(FailedPrecondition) as refused:

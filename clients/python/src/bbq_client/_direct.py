@@ -203,7 +203,7 @@ class DirectPublisher:
                 call = Call(self._rpc, request, started + timeout)
                 call.continue_after(status_error(answer, connection.node.address), started)
                 try:
-                    answer = bridge.run(self._repeat(call))
+                    answer = bridge.run(self._repeat(call, connection.parent))
                 except Closed as error:
                     # A loop that has stopped knows nothing of the first attempt.
                     error.is_unprocessed &= not call.is_uncertain
@@ -227,7 +227,9 @@ class DirectPublisher:
             return proto.PublishResponse.FromString(encoded)
         return Status(Code.INTERNAL, "the call did not have exactly one valid response")
 
-    async def _repeat(self, call: Call) -> proto.PublishResponse:
+    async def _repeat(self, call: Call, parent: Connection) -> proto.PublishResponse:
+        # If the server hangs, the time of the first attempt must not add to that of noticing it.
+        parent.ping()
         # The publish has begun before any `close`, so it is not refused.
         self._stub.writes.begin()
         try:

@@ -120,9 +120,17 @@ class Connection(Streams, asyncio.Protocol):
         elif now < self._heard_at + KEEPALIVE_TIME:
             self._keepalive = self._loop.call_at(self._heard_at + KEEPALIVE_TIME, self._check_silence)
         else:
-            self._h2.ping(bytes(8))
-            self._flush()
-            self._keepalive = self._loop.call_later(KEEPALIVE_TIMEOUT, self._check_ping, now)
+            self.ping()
+
+    def ping(self) -> None:
+        """Closes the connection unless the server answers in time."""
+        if self._is_closed:
+            return
+        if self._keepalive is not None:
+            self._keepalive.cancel()
+        self._h2.ping(bytes(8))
+        self._flush()
+        self._keepalive = self._loop.call_later(KEEPALIVE_TIMEOUT, self._check_ping, self._loop.time())
 
     def _check_ping(self, sent_at: float) -> None:
         if self._heard_at < sent_at:
