@@ -37,7 +37,7 @@ const (
 	extraPendingMax = 32
 )
 
-// ackDelay is how long an ack waits for others, while the server allows that.
+// ackDelay is how long an ack waits for others, while the server allows that and settlements are this frequent.
 const ackDelay = 10 * time.Millisecond
 
 // progressDelay is how long a progress waits for later ones.

@@ -95,8 +95,9 @@ type session struct {
 	reportedBusySlots            uint32
 
 	// acksMayWait is the flag of the latest deliveries. ackTimer is nil unless an ack is waiting for others.
-	acksMayWait bool
-	ackTimer    *time.Timer
+	acksMayWait   bool
+	ackTimer      *time.Timer
+	lastSettledAt time.Time
 
 	lastSentAt time.Time
 	// allowsExtras is set while a regular heartbeat is on its first attempt, until an extra one fails.
@@ -148,7 +149,10 @@ func (s *session) settle(job *Delivery, result *settlement) bool {
 	}
 	delete(s.started, job.Receipt)
 	s.pending = append(s.pending, result)
-	if result.disposition.ack && !result.isAwaited && s.acksMayWait && s.state == working {
+	now := time.Now()
+	isFrequent := now.Sub(s.lastSettledAt) < ackDelay
+	s.lastSettledAt = now
+	if result.disposition.ack && !result.isAwaited && isFrequent && s.acksMayWait && s.state == working {
 		s.holdAcks()
 	} else {
 		s.sendSettlements()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from unittest.mock import patch
 
 from bbq_client import _session
@@ -14,7 +15,11 @@ class HeldAcks(ServerTest):
         self.enterContext(patch.object(_session, "ACK_DELAY", 3600))
 
     async def subscribe(self, queue):
-        return await self.enterAsyncContext(self.client.subscribe(queue, max_in_flight=6, lease=3600))
+        jobs = await self.enterAsyncContext(self.client.subscribe(queue, max_in_flight=6, lease=3600))
+        # The first ack is sent at once.
+        (await self.next_job(jobs, queue)).ack_later()
+        await self.until_counts(queue, leased=0)
+        return jobs
 
     async def next_job(self, jobs, queue):
         await self.client.publish(queue, "x")
@@ -44,9 +49,21 @@ class HeldAcks(ServerTest):
 
     async def test_a_lone_ack_is_sent_after_the_delay(self):
         jobs = await self.subscribe(self.queue)
-        with patch.object(_session, "ACK_DELAY", 0.01):
-            (await self.next_job(jobs, self.queue)).ack_later()
+        job = await self.next_job(jobs, self.queue)
+        loop = asyncio.get_running_loop()
+        jobs._session._last_settled_at = (now := loop.time()) - 0.001
+        with patch.object(_session, "ACK_DELAY", 0.01), patch.object(loop, "time", lambda: now):
+            job.ack_later()
+        self.assertIsNotNone(jobs._session._ack_timer)
         await self.until_counts(self.queue, leased=0, ready=0)
+
+    async def test_a_frozen_clock_holds_no_ack(self):
+        jobs = await self.subscribe(self.queue)
+        both = [await self.next_job(jobs, self.queue) for _ in range(2)]
+        for job in both:
+            with patch.object(asyncio.get_running_loop(), "time", lambda: 1e12):
+                job.ack_later()
+            await self.until(lambda: not jobs._session._pending)
 
     async def test_closing_sends_the_waiting_acks(self):
         jobs = await self.subscribe(self.queue)

@@ -40,7 +40,7 @@ const NACK_GROUPS_MAX = 250;
 /** A heartbeat takes no further result, or progress, once it has this many bytes of them. */
 const RESULTS_BYTES_MAX = 128 * 1024;
 const PROGRESS_BYTES_MAX = 64 * 1024;
-/** How long an ack waits for others, while the server allows that. */
+/** How long an ack waits for others, while the server allows that and settlements are at least this frequent. */
 const ACK_DELAY_MS = 10;
 /** The least time from any heartbeat to an extra one. */
 const EXTRA_INTERVAL_MS = 2;
@@ -152,6 +152,7 @@ export class Session implements Settler {
   #stopProgressTimer: (() => void) | undefined;
   /** `acksMayWait` of the latest deliveries. */
   #acksMayWait = false;
+  #lastSettledAt = -Infinity;
   /** Set while an ack waits for others. */
   #stopAckTimer: (() => void) | undefined;
 
@@ -195,7 +196,12 @@ export class Session implements Settler {
     this.#started.delete(receipt);
     const result = { span, ...Promise.withResolvers<void>() };
     this.#pending.set(receipt, { receipt, nack, value, isSent: false, result });
-    if (by === "worker" && nack === undefined && this.#acksMayWait && this.#state === WorkerState.WORKING)
+    const previous = this.#lastSettledAt;
+    this.#lastSettledAt = now();
+    // If the clock stands still, as under a test's fake timers, no timer would fire.
+    const isFrequent = previous < this.#lastSettledAt && this.#lastSettledAt < previous + ACK_DELAY_MS;
+    const mayWait = by === "worker" && nack === undefined && this.#acksMayWait && isFrequent;
+    if (mayWait && this.#state === WorkerState.WORKING)
       this.#stopAckTimer ??= after(ACK_DELAY_MS, () => this.#sendSettlements());
     else this.#sendSettlements();
     return result.promise;

@@ -38,7 +38,7 @@ ANSWER_TIMEOUT = 10.0
 # The contents of one heartbeat. They keep it below 1 MiB, which is nginx's default limit.
 SETTLEMENTS_MAX, NACK_GROUPS_MAX = 5_000, 250
 RESULTS_BYTES_MAX, PROGRESS_REPORTS_MAX = 128 * 1024, 64
-# Seconds for which an ack waits for others, while the server allows that.
+# Seconds for which an ack waits for others, while the server allows that and settlements are this frequent.
 ACK_DELAY = 0.01
 # The least number of seconds from any heartbeat to an extra one.
 EXTRA_INTERVAL = 0.002
@@ -163,6 +163,7 @@ class Session(Settler):
         # `acks_may_wait` of the latest deliveries, and the timer of the acks that do wait.
         self._acks_may_wait = False
         self._ack_timer: asyncio.TimerHandle | None = None
+        self._last_settled_at = -math.inf
         self._last_sent_at = 0.0
         # Whether a regular heartbeat is on its first attempt, and no extra one has failed since it began.
         self._allows_extras = False
@@ -190,7 +191,10 @@ class Session(Settler):
         self._pending[delivery.receipt] = delivery
         self._unsent.append(delivery)
         is_unawaited_ack = delivery._nack is None and delivery._resolved is None
-        if not (is_unawaited_ack and self._acks_may_wait and self._state == WORKING):
+        previous, self._last_settled_at = self._last_settled_at, self._rpc.loop.time()
+        # If the clock stands still, as in a test that freezes it, no timer would fire.
+        is_frequent = 0 < self._last_settled_at - previous < ACK_DELAY
+        if not (is_unawaited_ack and is_frequent and self._acks_may_wait and self._state == WORKING):
             self._send_settlements()
         elif self._ack_timer is None:
             self._ack_timer = self._rpc.loop.call_later(ACK_DELAY, self._send_settlements)

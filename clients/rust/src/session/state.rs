@@ -26,7 +26,7 @@ const HEARTBEAT_RESULT_BYTES: usize = 128 << 10;
 const HEARTBEAT_PROGRESS_BYTES: usize = 64 << 10;
 /// How long a progress waits for a heartbeat that is sent anyway. This bounds the calls of a talkative handler.
 const PROGRESS_DELAY: Duration = Duration::from_millis(100);
-/// How long an ack waits for others, while the server allows that.
+/// How long an ack waits for others, while the server allows that and settlements are at least this frequent.
 const ACK_DELAY: Duration = Duration::from_millis(10);
 /// The least time from any heartbeat to an extra one.
 const EXTRA_INTERVAL: Duration = Duration::from_millis(2);
@@ -61,6 +61,7 @@ pub(crate) struct State {
     unsent: VecDeque<Queued>,
     /// `SubscribeResponse.acks_may_wait` of the latest deliveries.
     acks_may_wait: bool,
+    last_settled_at: Option<Instant>,
     /// How many of `unsent` are acks that wait for others, and until when.
     held_acks: Option<(usize, Instant)>,
     /// The settlements of each heartbeat in flight, by its number.
@@ -130,6 +131,7 @@ impl State {
             leases: HashMap::new(),
             unsent: VecDeque::new(),
             acks_may_wait: false,
+            last_settled_at: None,
             held_acks: None,
             sent: BTreeMap::new(),
             progress: HashMap::new(),
@@ -191,7 +193,12 @@ impl State {
     }
 
     pub(crate) fn settle(&mut self, pending: Pending, unconfirmed: TaskTrackerToken, now: Instant) {
-        if self.acks_may_wait && self.stage == WorkerState::Working && pending.is_unawaited_ack() {
+        let is_frequent = self.last_settled_at.replace(now).is_some_and(|last| now < last + ACK_DELAY);
+        if is_frequent
+            && self.acks_may_wait
+            && self.stage == WorkerState::Working
+            && pending.is_unawaited_ack()
+        {
             self.held_acks.get_or_insert((0, now + ACK_DELAY)).0 += 1;
         }
         self.leases.insert(pending.receipt.clone(), Lease::Settling);
@@ -760,6 +767,7 @@ mod tests {
     fn holding_an_ack(now: Instant) -> State {
         let mut state = holding(&["a", "b"], now);
         deliver(&mut state, true);
+        state.last_settled_at = Some(now);
         settle(&mut state, Pending::of("a", Disposition::Ack, None), now);
         state
     }
@@ -774,6 +782,17 @@ mod tests {
         assert_eq!(state.due_at(), Some(now + ACK_DELAY));
         assert_eq!(exchange(&mut state, now + ACK_DELAY, Vec::new()).acks, ["a", "b"]);
         assert!(state.begin_heartbeat(now + 2 * ACK_DELAY).is_none());
+    }
+
+    #[test]
+    fn the_first_ack_after_a_pause_does_not_wait() {
+        let now = Instant::now();
+        let mut state = holding(&["a", "b"], now);
+        deliver(&mut state, true);
+        for (receipt, at) in [("a", now), ("b", now + ACK_DELAY)] {
+            settle(&mut state, Pending::of(receipt, Disposition::Ack, None), at);
+            assert_eq!(exchange(&mut state, at, Vec::new()).acks, [receipt]);
+        }
     }
 
     #[test]

@@ -68,7 +68,10 @@ final class Session implements Origin {
   private static final int RESULTS_BYTES_MAX = 128 * 1024;
   private static final int PROGRESS_REPORTS_MAX = 64;
 
-  /** How long an ack waits for others, while the server allows that. */
+  /**
+   * How long an ack waits for others, while the server allows that and settlements are at least
+   * this frequent.
+   */
   private static final Duration ACK_DELAY = Duration.ofMillis(10);
 
   /** The least time from any heartbeat to an extra one. */
@@ -176,6 +179,8 @@ final class Session implements Origin {
 
   /** The flag of the latest deliveries. */
   private boolean acksMayWait;
+
+  private long lastSettledAt = System.nanoTime() - ACK_DELAY.toNanos();
 
   /** Null unless an ack waits for others. */
   private Future<?> ackTimer;
@@ -414,7 +419,10 @@ final class Session implements Origin {
       pending.put(settlement.receipt(), settlement);
       unsent.add(settlement);
       boolean mayWait = settlement.isByWorker() && settlement.nack().isEmpty() && acksMayWait;
-      if (!mayWait || state != WORKER_STATE_WORKING) {
+      long now = System.nanoTime();
+      boolean isFrequent = now - lastSettledAt < ACK_DELAY.toNanos();
+      lastSettledAt = now;
+      if (!mayWait || !isFrequent || state != WORKER_STATE_WORKING) {
         sendSettlements();
       } else if (ackTimer == null) {
         ackTimer = Threads.after(ACK_DELAY, this::sendSettlements);
