@@ -34,8 +34,8 @@ import java.util.concurrent.TimeUnit;
 final class Batcher {
   /**
    * While calls are in flight, messages collect until one is answered, or for this long after the
-   * last flush or answer. A message after a pause is thus sent at once, and does not miss the
-   * server's next fsync.
+   * last flush. A message after a pause is thus sent at once, and does not miss the server's next
+   * fsync.
    */
   private static final Duration FLUSH_INTERVAL = Duration.ofMillis(2);
 
@@ -70,9 +70,6 @@ final class Batcher {
 
     final CompletableFuture<Published> result = new CompletableFuture<>();
 
-    /** Whether a thread in {@link Batcher#publish} waits for it. Guarded by the batcher's lock. */
-    boolean isAwaited;
-
     Entry(Message message, Deadline deadline) {
       this.message = message;
       this.deadline = deadline;
@@ -99,24 +96,14 @@ final class Batcher {
     final Set<String> keysInFlight = new HashSet<>();
     int callsInFlight;
 
-    /**
-     * The answered messages whose threads have not woken yet. The next call waits for those
-     * threads, or the first to publish again would get a call of its own.
-     */
-    final Set<Entry> waking = new HashSet<>();
-
-    /** The time of the last flush or answer, by {@code System.nanoTime}. */
-    long collectingSince;
+    /** When, by {@code System.nanoTime}, the waiting messages were last offered to a call. */
+    long flushedAt;
 
     /** Ends the wait for an answer; null while no message waits for that. */
     Future<?> timer;
 
     Target(PublishRequest destination) {
       this.destination = destination;
-    }
-
-    boolean isBusy() {
-      return callsInFlight > 0 || !waking.isEmpty();
     }
   }
 
@@ -150,7 +137,7 @@ final class Batcher {
     }
     Entry entry = new Entry(message, null);
     Target target = add(destination, entry);
-    if (!target.isBusy()) {
+    if (target.callsInFlight == 0) {
       flush(target);
     }
     return entry.result;
@@ -168,28 +155,16 @@ final class Batcher {
     Target target;
     List<Entry> alone;
     synchronized (this) {
-      entry.isAwaited = true;
       target = add(destination, entry);
-      alone = target.isBusy() ? List.of() : startCall(target);
+      alone = target.callsInFlight == 0 ? startCall(target) : List.of();
     }
-    try {
-      if (!alone.isEmpty()) {
-        // Nobody shares this call, so the caller's thread makes it and saves two context switches.
-        send(target, alone);
-      } else if (!awaitResult(entry, deadline)) {
-        giveUp(target, entry);
-      }
-    } finally {
-      onWoken(target, entry);
+    if (!alone.isEmpty()) {
+      // Nobody shares this call, so the caller's thread makes it and saves two context switches.
+      send(target, alone);
+    } else if (!awaitResult(entry, deadline)) {
+      giveUp(target, entry);
     }
     return Waits.result(entry.result, deadline);
-  }
-
-  private synchronized void onWoken(Target target, Entry entry) {
-    entry.isAwaited = false;
-    if (target.waking.remove(entry) && target.waking.isEmpty()) {
-      flush(target);
-    }
   }
 
   /** Like a call on the caller's own thread, the wait also ends with the caller's gRPC context. */
@@ -229,8 +204,10 @@ final class Batcher {
   private Target add(PublishRequest destination, Entry entry) {
     Target target = targets.computeIfAbsent(destination, Target::new);
     target.waiting.add(entry);
-    if (target.timer == null && target.isBusy() && target.callsInFlight < limits.callsInFlight()) {
-      Duration wait = FLUSH_INTERVAL.minusNanos(System.nanoTime() - target.collectingSince);
+    if (target.timer == null
+        && target.callsInFlight > 0
+        && target.callsInFlight < limits.callsInFlight()) {
+      Duration wait = FLUSH_INTERVAL.minusNanos(System.nanoTime() - target.flushedAt);
       target.timer = Threads.after(wait, () -> flush(target));
     }
     return target;
@@ -256,7 +233,7 @@ final class Batcher {
 
   /** Takes the messages of the next call, and counts it as in flight unless there are none. */
   private List<Entry> startCall(Target target) {
-    target.collectingSince = System.nanoTime();
+    target.flushedAt = System.nanoTime();
     List<Entry> batch = new ArrayList<>();
     long bytes = 0;
     Set<String> keysHeldBack = new HashSet<>();
@@ -364,16 +341,7 @@ final class Batcher {
         target.waiting.addFirst(leftOver.get(i));
       }
     }
-    for (Entry entry : batch) {
-      if (entry.isAwaited && !leftOver.contains(entry)) {
-        target.waking.add(entry);
-      }
-    }
-    if (target.waking.isEmpty()) {
-      flush(target);
-    } else {
-      target.collectingSince = System.nanoTime();
-    }
+    flush(target);
     return !isStopped;
   }
 }
