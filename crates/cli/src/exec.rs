@@ -5,7 +5,6 @@
 //! Invariant: a message is settled only after its command has exited, and the exit code decides how. The
 //! command is killed when its lease is lost or its message is cancelled, and keeps its slot until it has exited.
 
-use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
@@ -21,9 +20,10 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::sync::CancellationToken;
 
+use super::exec_variables::Variables;
 use super::output::{Output, OutputClosed, print_stderr};
 use super::process_group::{Ending, ProcessGroup};
-use super::record::{format_time, json_object, message_label, text_json};
+use super::record::{json_object, message_label, text_json};
 
 /// The exit code that dead-letters the message: `EX_DATAERR` in sysexits.h.
 pub(super) const EXIT_DEAD_LETTER: i32 = 65;
@@ -69,9 +69,9 @@ The body is on standard input. The environment has
   BBQ_PRIORITY      0 to 9
   BBQ_ATTR_<KEY>    each attribute
 
-<KEY> is the attribute's key in upper case, with _ for everything but ASCII letters and digits. If several \
-keys map to one name, such as a-b and a_b, the last in byte order wins: a_b. A value with a NUL byte is \
-omitted.";
+<KEY> is the attribute's key in upper case, with _ for everything but ASCII letters and digits. If two \
+values would share a name, as with a-b and a_b, or a value has a NUL byte, the command does not run and the \
+message is nacked with that reason. `bbq subscribe --json` can read it.";
 
 /// The destination of a command's standard output.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -120,20 +120,9 @@ async fn run_for_delivery(
     command: &str,
     stdout: StdoutUse,
     delivery: &Delivery,
+    variables: Variables,
     stop: &CancellationToken,
 ) -> Result<Exit> {
-    let mut variables = attribute_variables(delivery.attributes());
-    variables.push(("BBQ_QUEUE".to_owned(), delivery.queue().to_owned()));
-    variables.push(("BBQ_KIND".to_owned(), delivery.message().kind.clone()));
-    variables.push(("BBQ_MESSAGE_ID".to_owned(), delivery.message().id.clone()));
-    variables.push(("BBQ_SEQUENCE".to_owned(), delivery.sequence().to_string()));
-    variables.push(("BBQ_ATTEMPT".to_owned(), delivery.attempt().to_string()));
-    variables.push(("BBQ_PUBLISHED_AT".to_owned(), delivery.published_at().map_or_default(format_time)));
-    variables.push(("BBQ_ORDERING_KEY".to_owned(), delivery.message().ordering_key.clone()));
-    variables.push(("BBQ_FAIRNESS_KEY".to_owned(), delivery.message().fairness_key.clone()));
-    variables.push(("BBQ_PRIORITY".to_owned(), delivery.message().priority.to_string()));
-    // An id or a key with a NUL byte would keep the command from starting.
-    variables.retain(|(_, value)| !value.contains('\0'));
     let is_result = stdout == StdoutUse::Result && delivery.id().is_some() && !delivery.receipt().is_empty();
     let stdout = if is_result { Stdio::piped() } else { Stdio::inherit() };
     run_shell(command, variables, stdout, delivery.body(), &delivery.lost(), stop).await
@@ -141,14 +130,15 @@ async fn run_for_delivery(
 
 async fn run_shell(
     command: &str,
-    variables: Vec<(String, String)>,
+    variables: Variables,
     stdout: Stdio,
     body: &[u8],
     kill: &CancellationToken,
     stop: &CancellationToken,
 ) -> Result<Exit> {
     let (mut child, group) = ProcessGroup::spawn(command, |shell| {
-        shell.envs(variables).stdout(stdout).stderr(Stdio::piped());
+        variables.apply(shell);
+        shell.stdout(stdout).stderr(Stdio::piped());
     })
     .await?;
     let input = child.stdin.take();
@@ -231,18 +221,6 @@ async fn forward_stderr(output: &[u8], tail: &mut Vec<u8>) {
     _ = stderr.flush().await;
 }
 
-/// Converts attributes to environment variables, sorted by key so that name collisions resolve
-/// deterministically. Skips values with a NUL byte, which the environment cannot hold.
-fn attribute_variables(attributes: &HashMap<String, String>) -> Vec<(String, String)> {
-    let name = |key: &str| {
-        let part = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
-        format!("BBQ_ATTR_{}", key.chars().map(part).collect::<String>())
-    };
-    let representable = attributes.iter().filter(|(_, value)| !value.contains('\0'));
-    let sorted: BTreeMap<_, _> = representable.collect();
-    sorted.into_iter().map(|(key, value)| (name(key), value.clone())).collect()
-}
-
 /// Runs the `--exec` command for each message, and settles the message by its exit code.
 pub(super) struct CommandRunner {
     command: String,
@@ -292,13 +270,23 @@ impl CommandRunner {
         // The worker drops this handler if it cancels it. The task then keeps the delivery, and with it the
         // slot, until the command has exited.
         tokio::spawn(async move {
-            let exit = run_for_delivery(&runner.command, runner.stdout, &delivery, &runner.stop).await;
+            let exit = match Variables::of(&delivery) {
+                Ok(variables) => {
+                    Ok(run_for_delivery(&runner.command, runner.stdout, &delivery, variables, &runner.stop)
+                        .await)
+                }
+                Err(problem) => Err(format!("the command did not run: {problem}")),
+            };
             // A cancelled message still has its lease.
             if delivery.lost().is_cancelled() && !delivery.cancel_requested().is_cancelled() {
                 return;
             }
             let mut results = runner.lock_results();
-            if let Err(error) = results.settle(delivery, exit) {
+            let settled = match exit {
+                Ok(exit) => results.settle(delivery, exit),
+                Err(reason) => results.refuse(delivery, reason),
+            };
+            if let Err(error) = settled {
                 runner.stop_fetching.cancel();
                 results.first_error = std::mem::replace(&mut results.first_error, Ok(())).and(Err(error));
             }
@@ -322,15 +310,21 @@ impl CommandRunner {
 }
 
 impl ResultRecorder {
+    /// Nacks a message whose command has not run, and reports that. Other messages go on.
+    fn refuse(&mut self, delivery: Delivery, reason: String) -> Result<()> {
+        let Some(tracker) = &self.tracker else { return Ok(()) };
+        let subject = Subject::of(&delivery);
+        let outcome = if delivery.is_at_most_once() { "lost" } else { "nacked" };
+        print_stderr(format_args!("{}: {reason}; {outcome}", subject.label()));
+        tracker.track(delivery.nack_with(Nack { reason, ..Nack::new() }));
+        self.output.print_if_json(&subject.into_json(outcome, None))
+    }
+
     /// Settles a message by its command's exit status, and reports the outcome.
     fn settle(&mut self, delivery: Delivery, exit: Result<Exit>) -> Result<()> {
         let is_redeliverable = !delivery.is_at_most_once();
-        let sequence = delivery.sequence();
-        let kind = delivery.message().kind.clone();
-        let id = delivery.message().id.clone();
-        let label = message_label(sequence, &kind, &id);
-        let attempt = delivery.attempt();
-        let queue = delivery.queue().to_owned();
+        let subject = Subject::of(&delivery);
+        let label = subject.label();
         let Some(tracker) = &self.tracker else { return Ok(()) };
         let exit = match exit {
             Ok(exit) => exit,
@@ -373,16 +367,45 @@ impl ResultRecorder {
         if has_lost_reader {
             return Err(OutputClosed.into());
         }
-        let json = json_object([
-            ("queue", queue.into()),
-            ("sequence", sequence.into()),
-            ("kind", text_json(&kind)),
-            ("id", text_json(&id)),
-            ("attempt", attempt.into()),
+        self.output.print_if_json(&subject.into_json(outcome, status.code()))
+    }
+}
+
+/// What a report says of a message, which its settlement consumes.
+struct Subject {
+    queue: String,
+    sequence: u64,
+    kind: String,
+    id: String,
+    attempt: u32,
+}
+
+impl Subject {
+    fn of(delivery: &Delivery) -> Self {
+        Self {
+            queue: delivery.queue().to_owned(),
+            sequence: delivery.sequence(),
+            kind: delivery.message().kind.clone(),
+            id: delivery.message().id.clone(),
+            attempt: delivery.attempt(),
+        }
+    }
+
+    fn label(&self) -> String {
+        message_label(self.sequence, &self.kind, &self.id)
+    }
+
+    fn into_json(self, outcome: &str, exit_code: Option<i32>) -> serde_json::Value {
+        let fields = json_object([
+            ("queue", self.queue.into()),
+            ("sequence", self.sequence.into()),
+            ("kind", text_json(&self.kind)),
+            ("id", text_json(&self.id)),
+            ("attempt", self.attempt.into()),
             ("outcome", outcome.into()),
-            ("exit_code", status.code().into()),
+            ("exit_code", exit_code.into()),
         ]);
-        self.output.print_if_json(&json.into())
+        fields.into()
     }
 }
 
@@ -424,37 +447,5 @@ impl SettlementTracker {
     pub(super) async fn finish(self) -> u64 {
         drop(self.settlements);
         self.task.await.unwrap_or_default()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    // Only the integration tests spawn commands. Between fork and exec, a child of this process would hold
-    // the file locks of other tests' stores.
-
-    fn variables_of(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
-        let map: HashMap<_, _> =
-            pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
-        attribute_variables(&map)
-    }
-
-    #[test]
-    fn attributes_become_variables_unless_they_contain_nul() {
-        let variables = variables_of(&[("content-type", "a b"), ("nul", "a\0b"), ("größe", "5")]);
-        let expected = [("BBQ_ATTR_CONTENT_TYPE", "a b"), ("BBQ_ATTR_GR__E", "5")];
-        assert_eq!(variables, expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    }
-
-    /// Repeated, because a `HashMap`'s iteration order is random.
-    #[test]
-    fn the_last_of_colliding_attribute_keys_wins() {
-        for _ in 0..20 {
-            let variables =
-                variables_of(&[("a-b", "1"), ("a.b", "2"), ("a_b", "3"), ("A_B", "0"), ("a b", "4")]);
-            assert!(variables.iter().all(|(name, _)| name == "BBQ_ATTR_A_B"), "{variables:?}");
-            assert_eq!(variables.last().map(|(_, value)| value.as_str()), Some("3"));
-        }
     }
 }

@@ -13,6 +13,7 @@ mod connection;
 mod declaration;
 mod deletion;
 mod exec;
+mod exec_variables;
 mod failures;
 mod field;
 mod global_args;

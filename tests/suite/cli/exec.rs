@@ -232,15 +232,20 @@ async fn a_command_need_not_read_the_body() {
 
 /// Several attributes can map to one variable name. The help documents which one wins.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_sees_the_last_of_attributes_with_one_name() {
+async fn a_command_runs_only_with_all_of_its_own_attributes() {
     let server = Server::start().await;
-    server.run(&["queue", "create", "q"]).await.ok();
-    server
-        .run(&["publish", "q", "x", "--attr", "a_b=last", "--attr", "a-b=first", "--attr", "a.b=middle"])
-        .await
-        .ok();
-    let command = "echo \"$BBQ_ATTR_A_B\"";
-    assert_eq!(server.run(&["subscribe", "q", "--count", "1", "--exec", command]).await.ok(), "last\n");
+    server.run(&["queue", "create", "q", "--ordering", "FIFO", "--max-attempts", "1"]).await.ok();
+    server.run(&["publish", "q", "x", "--attr", "user_id=1", "--attr", "user-id=2"]).await.ok();
+    server.client().await.publish("q", bbq_client::Message::new("x").attribute("a", "\0")).await.unwrap();
+    server.run(&["publish", "q", "x", "--attr", "user-id=3"]).await.ok();
+    let command = "echo \"$BBQ_ATTR_USER_ID ${BBQ_ATTR_TENANT-unset}\"";
+    let worker = server.cli(&["subscribe", "q", "--count", "3", "--exec", command]);
+    let run = worker.env("BBQ_ATTR_TENANT", "inherited").run().await;
+    assert_eq!(run.stdout, "3 unset\n");
+    let failures = server.run(&["failures", "q", "--json"]).await.ok();
+    for reason in ["would both be BBQ_ATTR_USER_ID", "BBQ_ATTR_A cannot hold a NUL byte"] {
+        assert!(run.stderr.contains(reason) && failures.contains(reason), "{run:?} {failures}");
+    }
 }
 
 /// The help must list every variable.
