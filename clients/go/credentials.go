@@ -6,7 +6,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"os"
 	"regexp"
 	"strings"
 	"sync"
@@ -124,13 +123,13 @@ func (c *credentials) awaitsRenewal(failure *Error) bool {
 }
 
 func readToken(path string) (string, error) {
-	text, err := os.ReadFile(path)
+	text, err := readText(path)
 	if err != nil && tokenPattern.MatchString(path) {
 		return "", errTokenAsPath
 	} else if err != nil {
 		return "", fmt.Errorf("cannot read the token file: %w", err)
 	}
-	token := strings.TrimSpace(strings.TrimPrefix(string(text), "\uFEFF"))
+	token := strings.TrimSpace(text)
 	if !isToken(token) {
 		return "", fmt.Errorf("the token file %s is empty or contains invalid characters", path)
 	}

@@ -70,7 +70,11 @@ var (
 // not change it.
 func LoadProfile(path string) (*Profile, error) {
 	profile := new(Profile)
-	meta, err := toml.DecodeFile(path, profile)
+	var meta toml.MetaData
+	text, err := readText(path)
+	if err == nil {
+		meta, err = toml.Decode(text, profile)
+	}
 	if syntax, ok := errors.AsType[toml.ParseError](err); ok {
 		// The parser's message may quote the token.
 		return nil, fmt.Errorf("%s: line %d is not valid TOML; write key = \"value\"",
@@ -317,9 +321,10 @@ func (p *Profile) pem(key, value string) ([]byte, error) {
 	if inline(value) {
 		return []byte(value), nil
 	}
-	text, err := os.ReadFile(value)
+	text, err := readText(value)
 	if err != nil {
 		return nil, fmt.Errorf("cannot read `%s` of the profile: %w", key, err)
 	}
-	return text, nil
+	// A file that was joined from several can have a byte order mark before each section.
+	return []byte(strings.ReplaceAll(text, byteOrderMark, "")), nil
 }

@@ -20,7 +20,7 @@ pub(super) struct Restore {
     /// A file created by `bbq backup`
     file: PathBuf,
     /// The data directory to create; it must be new or empty
-    #[arg(long, value_name = "DIRECTORY")]
+    #[arg(long, value_name = "DIRECTORY", value_parser = config::path)]
     data_dir: PathBuf,
     /// Keep the backup's tokens; those that were revoked after the backup become valid again
     #[arg(long)]

@@ -117,10 +117,10 @@ fn an_out_of_range_value_is_rejected_with_its_range() {
     for (line, expected) in [
         ("bbq queue create q --max-attempts -1", "give a whole number, 0 to 4294967295"),
         ("bbq queue create q --max-messages -1", "give a whole number, 0 or more"),
-        ("bbq queue create q --max-bytes -1", "64KiB, 16MiB or 2GiB"),
-        ("bbq queue create q --max-bytes 1MB", "64KiB, 16MiB or 2GiB"),
+        ("bbq queue create q --max-bytes -1", "64kB, 16MiB or 1.5GiB"),
+        ("bbq queue create q --max-bytes 1XB", "64kB, 16MiB or 1.5GiB"),
         ("bbq queue create q --retry-initial 1s --retry-multiplier -2", "give a number, 1 or more"),
-        ("bbq queue create q --lease-duration 99999999999999999999h", "the duration is too long"),
+        ("bbq queue create q --lease-duration 99999999999999999999h", "less than 10000y"),
         ("bbq queue create q --rate -1/s", "give a whole number, 1 to 1000000, per period"),
         ("bbq queue create q --rate 5/s --burst 0", "give a whole number, 1 to 1000000"),
         ("bbq queue create q --circuit-breaker 0", "1 to 10000, or `none`"),

@@ -8,6 +8,7 @@
 
 use anyhow::{Context as _, anyhow, ensure};
 use bbq_os::files::{self, Content, Origin};
+use bbq_os::text_file;
 use ring::hmac;
 use tokio::task::spawn_blocking;
 
@@ -40,13 +41,14 @@ pub(super) enum Direction {
 }
 
 impl Secret {
-    /// Reads the secret. White space around it doesn't count.
+    /// Reads the secret. It may be binary. White space around it, and a text's byte order mark, don't count.
     pub(super) async fn load(settings: &ClusterSection) -> anyhow::Result<Self> {
         let path = settings.secret_file.clone().context("cluster.secret_file is not set")?;
         let read = move || {
             files::verify(&path, Origin::Explicit, Content::Secret)?;
-            let text = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-            let secret = text.trim_ascii();
+            let bytes =
+                text_file::read_bytes(&path).with_context(|| format!("cannot read {}", path.display()))?;
+            let secret = text_file::decode(&bytes).map_or(&bytes[..], str::as_bytes).trim_ascii();
             ensure!(
                 secret.len() >= SECRET_BYTES_MIN,
                 "the secret has {} bytes, and needs at least {SECRET_BYTES_MIN}; `openssl rand -hex 32` makes one",
@@ -82,6 +84,21 @@ fn covered_bytes(direction: Direction, keys: &Keys, content: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_secret_is_the_same_however_an_editor_saves_it() {
+        let seal = async |content: &[u8]| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, content).unwrap();
+            let settings =
+                ClusterSection { secret_file: Some(file.path().into()), ..ClusterSection::default() };
+            let keys = Keys { asking: vec![], answering: vec![] };
+            Secret::load(&settings).await.unwrap().seal(Direction::Request, &keys, &7_u64).code
+        };
+        let secret = "s".repeat(SECRET_BYTES_MIN);
+        assert_eq!(seal(format!("\u{feff}{secret}\r\n").as_bytes()).await, seal(secret.as_bytes()).await);
+        assert_ne!(seal(&[0xfe; SECRET_BYTES_MIN]).await, seal(&[0xff; SECRET_BYTES_MIN]).await);
+    }
 
     #[test]
     fn a_message_opens_only_with_its_secret_direction_and_keys() {

@@ -4,7 +4,7 @@ use super::load::merge_sources;
 use super::{Config, ConfigError};
 
 fn parse_config(toml: &str) -> Result<Config, ConfigError> {
-    merge_sources(Some(("bbq.toml".to_owned(), toml.to_owned())), std::iter::empty(), &[])
+    merge_sources(Some(("bbq.toml".to_owned(), toml.to_owned())), std::iter::empty(), &[], |_| Vec::new())
 }
 
 /// The input is the text of a `bbq.toml`.

@@ -4,11 +4,13 @@
 //! correction. An unknown variable is an error only if it resembles a setting, because other programs use the
 //! prefix too: Kubernetes sets `BBQ_PORT` for a service named `bbq`.
 
+use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use bbq_auth::jwt::JwtSettings;
 use bbq_os::files::{self, Content, Origin, UntrustedFile};
+use bbq_os::text_file;
 use bbq_os::toml_file::{self, Toml};
 use bbq_telemetry::audit;
 use figment::providers::{Format as _, Serialized};
@@ -18,6 +20,7 @@ use figment::{Figment, Metadata, Profile, Provider};
 
 use super::memory::AvailableMemory;
 use super::sections::{AuthSettings, ClusterSection, Config, InvalidSetting, Tls};
+use super::spelling::{self, Resolver};
 
 /// The default configuration file. It is optional.
 const DEFAULT_FILE: &str = "bbq.toml";
@@ -72,13 +75,13 @@ impl Override {
         if key.is_empty() || key.split('.').any(str::is_empty) {
             return Err(ConfigError::Pair(pair.to_owned()));
         }
-        Ok(Self { key: key.to_owned(), value: parse_value(value), origin: format!("--set {key}") })
+        Ok(Self { key: key.to_owned(), value: parse_value(key, value), origin: format!("--set {key}") })
     }
 
     /// The override from an environment variable, if that variable sets a key.
     fn variable(keys: &ConfigKeys, (name, value): (String, String)) -> Result<Option<Self>, ConfigError> {
         match keys.key_for_variable(&name) {
-            Ok(key) => Ok(key.map(|key| Self { key, value: parse_value(&value), origin: name })),
+            Ok(key) => Ok(key.map(|key| Self { value: parse_value(&key, &value), key, origin: name })),
             Err(suggestion) => {
                 let reason = format!("there is no such setting; did you mean {suggestion}?");
                 Err(ConfigError::Source { origin: name, reason })
@@ -87,9 +90,14 @@ impl Override {
     }
 }
 
-fn parse_value(value: &str) -> Value {
-    let Ok(value) = value.parse();
-    value
+/// A setting that holds text keeps it, even if it looks like a number, as an audience may.
+fn parse_value(key: &str, text: &str) -> Value {
+    let Ok(value) = text.parse();
+    let holds_text = || ConfigKeys::all().0.get(key).is_some_and(toml::Value::is_str);
+    match value {
+        Value::Num(..) | Value::Bool(..) if holds_text() => Value::from(text.trim()),
+        _ => value,
+    }
 }
 
 impl Provider for Override {
@@ -110,12 +118,12 @@ impl Provider for Override {
 pub fn load(file: Option<&Path>, overrides: &[Override]) -> Result<Config, ConfigError> {
     let to_utf8 = |text: std::ffi::OsString| text.into_string().ok();
     let variables = std::env::vars_os().filter_map(|(name, value)| Some((to_utf8(name)?, to_utf8(value)?)));
-    merge_sources(read_config_file(file)?, variables, overrides)
+    merge_sources(read_config_file(file)?, variables, overrides, spelling::resolve)
 }
 
 /// Validates the defaults with `overrides` applied. Reads no file and no environment variable.
 pub fn from_overrides(overrides: &[Override]) -> Result<Config, ConfigError> {
-    merge_sources(None, std::iter::empty(), overrides)
+    merge_sources(None, std::iter::empty(), overrides, spelling::resolve)
 }
 
 /// Where a server's configuration comes from, so that it can be loaded again.
@@ -153,7 +161,7 @@ fn read_config_file(file: Option<&Path>) -> Result<Option<(String, String)>, Con
         if file.is_some() { Origin::Explicit } else { Origin::DefaultPath },
         Content::Settings,
     )?;
-    match fs::read_to_string(path) {
+    match text_file::read(path) {
         Ok(text) => Ok(Some((path.display().to_string(), text))),
         Err(error) if file.is_none() && error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(ConfigError::Read { path: path.to_owned(), error }),
@@ -166,21 +174,33 @@ struct ConfigSource {
     data: Figment,
 }
 
+impl ConfigSource {
+    fn new(name: String, provider: impl Provider, resolver: Resolver) -> Result<Self, ConfigError> {
+        let written = Self { name, data: Figment::from(provider) };
+        let mut table: Dict = written.data.extract().map_err(|error| describe_error(&written, &error))?;
+        match spelling::normalize(&mut table, "", resolver) {
+            Ok(()) => Ok(Self { name: written.name, data: Figment::from(Serialized::defaults(table)) }),
+            Err(reason) => Err(ConfigError::Source { origin: written.name, reason }),
+        }
+    }
+}
+
 /// Merges the sources over the defaults. `file` is the file's name and text.
 pub(super) fn merge_sources(
     file: Option<(String, String)>,
     variables: impl Iterator<Item = (String, String)>,
     overrides: &[Override],
+    resolver: Resolver,
 ) -> Result<Config, ConfigError> {
     let mut sources = Vec::new();
     if let Some((name, text)) = file {
-        sources.push(ConfigSource { name, data: Figment::from(Toml::string(&text)) });
+        sources.push(ConfigSource::new(name, Toml::string(&text), resolver)?);
     }
     let keys = ConfigKeys::all();
     let variables = variables.filter_map(|variable| Override::variable(&keys, variable).transpose());
     for key_override in variables.chain(overrides.iter().cloned().map(Ok)) {
         let key_override = key_override?;
-        sources.push(ConfigSource { name: key_override.origin.clone(), data: Figment::from(key_override) });
+        sources.push(ConfigSource::new(key_override.origin.clone(), key_override, resolver)?);
     }
 
     // Check each source separately first, so that an error can name it.
@@ -215,8 +235,8 @@ const OTHER_VARIABLES: [&str; 8] =
 /// A variable name that is a prefix of a key is reported as a misspelling if it has at least this length.
 const TRUNCATED_LEN_MIN: usize = 3;
 
-/// All configuration keys, written as `section.key`.
-struct ConfigKeys(Vec<String>);
+/// All configuration keys, written as `section.key`, each with a value of its type.
+struct ConfigKeys(BTreeMap<String, toml::Value>);
 
 impl ConfigKeys {
     fn all() -> Self {
@@ -238,8 +258,10 @@ impl ConfigKeys {
         let all = toml::Table::try_from(Config { cluster, auth, tls, jwt, audit, ..Config::default() })
             .unwrap_or_default();
         let keys = all.into_iter().flat_map(|(name, value)| match value {
-            toml::Value::Table(section) => section.keys().map(|key| format!("{name}.{key}")).collect(),
-            _ => vec![name],
+            toml::Value::Table(section) => {
+                section.into_iter().map(|(key, value)| (format!("{name}.{key}"), value)).collect()
+            }
+            _ => vec![(name, value)],
         });
         Self(keys.collect())
     }
@@ -253,7 +275,7 @@ impl ConfigKeys {
         if OTHER_VARIABLES.contains(&name.as_str()) {
             return Ok(None);
         }
-        if name.contains("__") || self.0.contains(&name) {
+        if name.contains("__") || self.0.contains_key(&name) {
             return Ok(Some(name.replace("__", ".")));
         }
         let distance = |key: &String| {
@@ -261,7 +283,7 @@ impl ConfigKeys {
             let is_truncated_key = name.len() >= TRUNCATED_LEN_MIN && key.starts_with(&name);
             if is_truncated_key { 0 } else { strsim::damerau_levenshtein(&name, &key) }
         };
-        match self.0.iter().min_by_key(|key| distance(key)) {
+        match self.0.keys().min_by_key(|key| distance(key)) {
             Some(key) if distance(key) <= (name.len() / 5).max(1) => {
                 Err(format!("{PREFIX}{}", key.replace('.', "__").to_uppercase()))
             }

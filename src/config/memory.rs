@@ -1,8 +1,7 @@
 //! The `memory` setting, and the limits of the cgroup and the machine that its default follows.
 
 use bbq_os::platform;
-use bbq_types::MemoryBudget;
-use bytesize::ByteSize;
+use bbq_types::{MemoryBudget, notation};
 use serde::{Deserialize, Serialize};
 
 const MIB: u64 = 1 << 20;
@@ -36,7 +35,7 @@ impl TryFrom<Written> for Memory {
         let bytes = match written {
             Written::Text(text) if text == "auto" => return Ok(Self::Auto),
             Written::Text(text) => {
-                text.trim().parse::<ByteSize>().map_err(|_| "expected `auto`, or a size such as 512MiB")?.0
+                notation::size(&text).map_err(|_| "expected `auto`, or a size such as 512MiB")?
             }
             Written::Bytes(bytes) => bytes,
         };

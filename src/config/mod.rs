@@ -15,6 +15,7 @@ mod memory;
 #[cfg(test)]
 mod reference;
 mod sections;
+mod spelling;
 #[cfg(test)]
 mod tests;
 
@@ -25,3 +26,4 @@ pub use sections::{
     AuthSettings, ClusterSection, Config, InvalidSetting, Listen, LiveQuotas, Plaintext, PlaintextAddress,
     PlaintextAddressError, Quotas, SqsSection, Tls, WebSection,
 };
+pub(crate) use spelling::path;

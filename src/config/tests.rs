@@ -12,8 +12,14 @@ fn loaded(file: &str, variables: &[(&str, &str)], sets: &[&str]) -> Result<Confi
     let variables = variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
     let overrides = sets.iter().map(|set| Override::set(set)).collect::<Result<Vec<_>, _>>();
     overrides
-        .and_then(|overrides| merge_sources(file, variables, &overrides))
+        .and_then(|overrides| merge_sources(file, variables, &overrides, resolve))
         .map_err(|error| error.to_string())
+}
+
+/// Knows only `localhost`, with IPv6 first.
+fn resolve(address: &str) -> Vec<std::net::SocketAddr> {
+    let addresses = |port| ["[::1]", "127.0.0.1"].map(|ip| format!("{ip}:{port}").parse().unwrap()).into();
+    address.strip_prefix("localhost:").map_or_default(addresses)
 }
 
 fn rejected(file: &str, variables: &[(&str, &str)], sets: &[&str]) -> String {
@@ -188,7 +194,7 @@ fn plaintext_stays_on_this_machine_unless_a_mesh_encrypts_it() {
     for remote in ["0.0.0.0:1", "[::]:1", "192.0.2.1:1"] {
         assert!(!is_accepted(remote, "false") && is_accepted(remote, "true"), "{remote}");
     }
-    for malformed in ["localhost:1", "unix:", "127.0.0.1"] {
+    for malformed in ["nowhere:1", "unix:", "127.0.0.1"] {
         assert!(!is_accepted(malformed, "true"), "{malformed} was accepted");
     }
 }
@@ -231,4 +237,48 @@ fn a_request_size_that_does_not_fit_names_the_memory_that_it_needs() {
     let error = rejected("", &[], &["memory=256MiB", large]);
     let needed = error.split("raise memory to ").nth(1).expect(&error);
     assert!(loaded("", &[("BBQ_MEMORY", needed)], &[large]).is_ok());
+}
+
+#[test]
+fn a_value_as_people_write_it_equals_the_plain_one() {
+    let home = std::env::home_dir().unwrap().display().to_string();
+    for (key, written, plain) in [
+        ("limits.message_bytes", "2MiB", "2097152"),
+        ("store.scrub_bytes_per_second", "1.5 MB", "1500000"),
+        ("quotas.namespaces.shop.bytes", "1GiB", "1073741824"),
+        ("drain_timeout_ms", "1m 30s", "90000"),
+        ("cluster.version_delay_ms", "P1D", "86400000"),
+        ("listen", "localhost:7000", "'127.0.0.1:7000'"),
+        ("plaintext.listen", "localhost:7000", "'127.0.0.1:7000'"),
+        ("web.listen", "OFF", "''"),
+        ("log.format", "JSON", "'json'"),
+        ("data_dir", "~/bbq", &format!("'{home}/bbq'")),
+        ("audit.file", "~/audit.log", &format!("'{home}/audit.log'")),
+        ("data_dir", "007", "'007'"),
+    ] {
+        let expected = Ok(loaded(&format!("{key} = {plain}"), &[], &[]).unwrap());
+        let variable = format!("BBQ_{}", key.replace('.', "__").to_uppercase());
+        assert_eq!(loaded(&format!("{key} = '{written}'"), &[], &[]), expected, "{key}");
+        assert_eq!(loaded("", &[(&variable, &format!("{written}\r"))], &[]), expected, "{variable}");
+        assert_eq!(loaded("", &[], &[&format!("{key}={written}")]), expected, "--set {key}");
+    }
+}
+
+#[test]
+fn a_value_that_cannot_be_read_is_reported_with_a_remedy() {
+    for (set, remedy) in [
+        ("limits.message_bytes=lots", "16MiB"),
+        ("drain_timeout_ms=soon", "30s"),
+        ("listen=6789", "0.0.0.0:6789"),
+        ("listen=nowhere:6789", "no address"),
+        ("data_dir=$HOME/bbq", "full path"),
+        ("data_dir=~bob/bbq", "full path"),
+    ] {
+        let (key, value) = set.split_once('=').unwrap();
+        let error = rejected("", &[], &[set]);
+        assert!(
+            error.starts_with(&format!("--set {key}: {key} is {value:?}")) && error.contains(remedy),
+            "{error}"
+        );
+    }
 }

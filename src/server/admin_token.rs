@@ -65,7 +65,7 @@ impl FirstSecrets {
         let read = |setting: &str, path: &Path| {
             let context = || format!("{setting} ({})", path.display());
             files::verify(path, files::Origin::Explicit, files::Content::Secret).with_context(context)?;
-            let secret = fs::read_to_string(path).with_context(context)?.trim().to_owned();
+            let secret = bbq_os::text_file::read(path).with_context(context)?.trim().to_owned();
             token_id_of(&secret).ok_or(CreateError::Secret).with_context(context)?;
             anyhow::Ok(secret)
         };

@@ -41,9 +41,9 @@ pub(super) fn open_generated(
 pub(super) fn read_authority(config: &Config) -> anyhow::Result<Option<Authority>> {
     let Some(path) = &config.tls.ca_file else { return Ok(None) };
     files::verify(path, Origin::Explicit, Content::Secret).context("tls.ca_file")?;
-    let text =
-        std::fs::read(path).with_context(|| format!("cannot read {} (tls.ca_file)", path.display()))?;
-    let authority = Authority::from_pem(&text).map_err(|problem| {
+    let text = bbq_os::text_file::read_pem(path)
+        .with_context(|| format!("cannot read {} (tls.ca_file)", path.display()))?;
+    let authority = Authority::from_pem(text.as_bytes()).map_err(|problem| {
         anyhow!(
             "{} (tls.ca_file) {problem}; it needs a self-signed certificate and its private key",
             path.display()

@@ -10,6 +10,7 @@ use anyhow::{Context as _, ensure};
 use bbq_auth::Authenticator;
 use bbq_auth::jwt::{JwtSettings, KeyRequests, KeySet, is_safe_url};
 use bbq_os::files::{self, Content, Origin};
+use bbq_os::text_file;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use ureq::Agent;
@@ -80,7 +81,7 @@ fn fetch(settings: &JwtSettings) -> anyhow::Result<KeySet> {
     let mut source = settings.keys.clone();
     let jwks = if settings.has_key_file() {
         files::verify(source.as_ref(), Origin::Explicit, Content::Settings).context("jwt.keys")?;
-        std::fs::read(&source).with_context(|| format!("cannot read {source} (jwt.keys)"))?
+        text_file::read(source.as_ref()).with_context(|| format!("cannot read {source} (jwt.keys)"))?
     } else {
         let agent = build_agent(settings)?;
         if source.is_empty() {
@@ -88,18 +89,18 @@ fn fetch(settings: &JwtSettings) -> anyhow::Result<KeySet> {
         }
         download(&agent, &source)?
     };
-    KeySet::parse(&jwks).with_context(|| format!("{source} is not a JWKS (jwt.keys)"))
+    KeySet::parse(jwks.as_bytes()).with_context(|| format!("{source} is not a JWKS (jwt.keys)"))
 }
 
 /// Finds the JWKS URL with OpenID Connect discovery.
 fn discover(agent: &Agent, issuer: &str) -> anyhow::Result<String> {
     let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-    let document: serde_json::Value = serde_json::from_slice(&download(agent, &url)?).unwrap_or_default();
+    let document: serde_json::Value = serde_json::from_str(&download(agent, &url)?).unwrap_or_default();
     let jwks_uri = document["jwks_uri"].as_str().filter(|jwks_uri| is_safe_url(jwks_uri));
     Ok(jwks_uri.with_context(|| format!("{url} has no https URL in jwks_uri; set jwt.keys"))?.to_owned())
 }
 
-fn download(agent: &Agent, url: &str) -> anyhow::Result<Vec<u8>> {
+fn download(agent: &Agent, url: &str) -> anyhow::Result<String> {
     let mut request = agent.get(url).config();
     if !url.starts_with("https:") {
         // Plain HTTP is allowed only on loopback, so it must not go through a proxy.
@@ -111,16 +112,16 @@ fn download(agent: &Agent, url: &str) -> anyhow::Result<Vec<u8>> {
         "{url} returned {}; redirects are not followed (jwt.keys)",
         response.status()
     );
-    response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().with_context(|| url.to_owned())
+    let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
+    let body = body.with_context(|| url.to_owned())?;
+    Ok(text_file::decode(&body).with_context(|| url.to_owned())?.to_owned())
 }
 
 fn build_agent(settings: &JwtSettings) -> anyhow::Result<Agent> {
     let roots = match &settings.ca {
         Some(file) => {
             files::verify(file, Origin::Explicit, Content::Settings).context("jwt.ca")?;
-            let roots = rustls_native_certs::load_certs_from_paths(Some(file), None).certs;
-            ensure!(!roots.is_empty(), "{} is unreadable or has no certificate (jwt.ca)", file.display());
-            roots
+            bbq_transport::tls::read_certificates(file).context("jwt.ca")?
         }
         None => rustls_native_certs::load_native_certs().certs,
     };

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 use bbq_cli::GlobalArgs;
-use bbq_cli::argument::{duration, integer};
+use bbq_cli::argument::integer;
 use bbq_cli::bench::TargetArgs;
 use bbq_cli::bench::report::{Report, latency_histogram, micros};
 use bbq_cli::bench::target::BenchServer;
 use bbq_cli::output::Output;
 use bbq_client::{Client, Message};
+use bbq_types::notation::duration;
 use bytes::Bytes;
 use clap::Args;
 use futures_util::future::try_join_all;

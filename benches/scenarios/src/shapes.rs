@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bbq_cli::GlobalArgs;
-use bbq_cli::argument::{duration, integer};
+use bbq_cli::argument::integer;
 use bbq_cli::bench::target::BenchServer;
 use bbq_cli::bench::{BenchDurability, TargetArgs};
 use bbq_cli::output::Output;
 use bbq_client::{Client, Delivery, Message, Nack, Ordering, proto};
 use bbq_os::platform;
+use bbq_types::notation::duration;
 use clap::{Args, ValueEnum};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};

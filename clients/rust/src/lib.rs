@@ -74,6 +74,7 @@ mod spans;
 use no_spans as spans;
 mod subscription;
 pub mod testing;
+mod text_file;
 mod warnings;
 mod work;
 mod worker;

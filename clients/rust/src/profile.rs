@@ -9,7 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::Error;
+use crate::{Error, text_file};
 
 /// How to reach a server. The fields are the keys of `client.toml`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,7 +96,7 @@ impl Profile {
     /// [`Error::Profile`] if the file cannot be read, is not TOML, lacks `url` or has an unknown key.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
-        let text = fs::read_to_string(path).map_err(|error| {
+        let text = text_file::read(path).map_err(|error| {
             Error::Profile(format!(
                 "cannot read the profile {}: {error}; `bbq serve` writes one into its data directory",
                 path.display()
@@ -169,7 +169,7 @@ impl Pem {
     pub fn text(&self, field_name: &str) -> Result<String, Error> {
         match self {
             Self::Inline(text) => Ok(text.clone()),
-            Self::File(path) => fs::read_to_string(path).map_err(|error| {
+            Self::File(path) => text_file::read_pem(path).map_err(|error| {
                 Error::Profile(format!(
                     "cannot read the profile's `{field_name}` from {}: {error}",
                     path.display()

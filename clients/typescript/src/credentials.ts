@@ -6,12 +6,13 @@
 //   is a token that the server has never accepted, which is more likely wrong than late.
 
 import { createPrivateKey, X509Certificate } from "node:crypto";
-import { existsSync, readFileSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { createSecureContext, type SecureContext } from "node:tls";
 
 import { usesTls } from "./address.js";
 import { BbqError, CLIENT_CERTIFICATE_REFUSED, rootMessage } from "./error.js";
 import type { Logger } from "./telemetry.js";
+import { readText } from "./text-file.js";
 import { now } from "./time.js";
 
 /** How long a token is cached before its file is read again. */
@@ -124,7 +125,8 @@ export function isPem(value: string): boolean {
 function pem(value: string): string {
   if (isPem(value)) return value;
   try {
-    return readFileSync(value, "utf8");
+    // A file that was joined from several can have a byte order mark before each section.
+    return readText(value).replaceAll("\uFEFF", "");
   } catch (error) {
     throw new BbqError(
       "PROFILE",
@@ -140,8 +142,7 @@ export function checkToken(token: string): void {
 
 export function readToken(path: string): string {
   try {
-    // `trim` also removes a byte order mark.
-    const token = readFileSync(path, "utf8").trim();
+    const token = readText(path).trim();
     checkToken(token);
     return token;
   } catch (error) {

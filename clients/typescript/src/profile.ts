@@ -4,13 +4,14 @@
 //
 // Invariant: an error names the file or variable at fault, and never quotes a token.
 
-import { existsSync, readFileSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { dirname, resolve } from "node:path";
 import { parse } from "smol-toml";
 
 import { parseAddresses, usesTls } from "./address.js";
 import { checkToken, isPem, readCertificates, readToken } from "./credentials.js";
 import { BbqError, rootMessage } from "./error.js";
+import { readText } from "./text-file.js";
 
 /** The default profile path: the file that `bbq serve` writes into its data directory. */
 export const PROFILE_PATH = "bbq-data/client.toml";
@@ -70,7 +71,7 @@ export function loadProfile(path: string): Profile {
   const invalid = (problem: string) => new BbqError("PROFILE", `${path}: ${problem}`);
   let table: Record<string, unknown>;
   try {
-    table = parse(readFileSync(path, "utf8"));
+    table = parse(readText(path));
   } catch (error) {
     throw invalid(
       `${(error as Error).message.split("\n")[0]}; \`bbq serve\` writes a profile into its data directory`,

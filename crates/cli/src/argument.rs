@@ -1,17 +1,20 @@
-//! Parsers for argument values: durations, times, numbers, sizes, rates, attributes, grants and commands.
+//! Parsers for argument values: numbers, rates, choices, attributes, grants and commands. Durations, times and sizes
+//! are in [`bbq_types::notation`].
 //!
 //! Every error states the allowed range or gives an example of a valid value.
 
 use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::marker::PhantomData;
 use std::ops::RangeInclusive;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::bail;
 use bbq_client::proto::{Grant, Permission};
+use bbq_types::notation::{duration, size, wait};
 use bbq_types::{LEASE_MAX, LEASE_MIN, RETRY_DELAY_MAX};
-
-/// Byte units and their multipliers.
-const UNITS: [(&str, u64); 5] = [("", 1), ("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
+use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
+use clap::{Arg, Command, ValueEnum};
 
 /// The most messages per period of a rate limit, and its largest burst.
 pub(super) const RATE_MAX: u64 = 1_000_000;
@@ -36,7 +39,7 @@ pub(super) struct Rate {
 
 /// Parses a rate such as `5/s`, `100/m` or `10/15m`, or `none`.
 pub(super) fn rate(text: &str) -> Result<Switch<Rate>, String> {
-    if text == "none" {
+    if text.eq_ignore_ascii_case("none") {
         return Ok(Switch::Off);
     }
     let (count, period) = text.split_once('/').unwrap_or((text, ""));
@@ -62,64 +65,11 @@ pub(super) fn rate(text: &str) -> Result<Switch<Rate>, String> {
 
 /// Parses the number of failures that opens a circuit breaker, or `none`.
 pub(super) fn breaker_failures(text: &str) -> Result<Switch<u32>, String> {
-    if text == "none" {
+    if text.eq_ignore_ascii_case("none") {
         return Ok(Switch::Off);
     }
     let failures = parse_integer(text, &(1..=BREAKER_FAILURES_MAX));
     failures.map(Switch::On).map_err(|problem| format!("{problem}, or `none` for no circuit breaker"))
-}
-
-/// Parses a duration such as `30s`, `5m`, `1h 30m` or `500ms`.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    // To `humantime`, `5M` is five months.
-    if text.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M") {
-        return Err(
-            "M could mean minutes or months; give m for minutes, or a number of days, such as 30d".to_owned()
-        );
-    }
-    let duration = humantime::parse_duration(text).map_err(|error| match error {
-        humantime::DurationError::NumberOverflow => "the duration is too long".to_owned(),
-        _ if text.trim_start().starts_with('-') => "it must not be negative".to_owned(),
-        _ => "give a number and a unit, such as 500ms, 30s, 5m, 1h or 7d".to_owned(),
-    })?;
-    // Protobuf allows nanoseconds, but the server would round them to milliseconds.
-    if duration.subsec_nanos() % 1_000_000 != 0 {
-        return Err("give whole milliseconds; smaller units are not supported".to_owned());
-    }
-    Ok(duration)
-}
-
-/// Parses a time to wait. Scripts compute it from a clock, so a negative one means no wait.
-pub(super) fn wait(text: &str) -> Result<Duration, String> {
-    match text.strip_prefix('-') {
-        Some(elapsed) => duration(elapsed).map(|_| Duration::ZERO),
-        None => duration(text),
-    }
-}
-
-/// Parses a time in RFC 3339, such as `2027-03-01T09:00:00+01:00`. One without a time zone is refused.
-pub(super) fn time(text: &str) -> Result<SystemTime, String> {
-    // `humantime` reads only UTC.
-    let parse = || {
-        if text.ends_with('Z') {
-            return humantime::parse_rfc3339(text).ok();
-        }
-        let (local, zone) = text.split_at_checked(text.len().checked_sub("+00:00".len())?)?;
-        let local = humantime::parse_rfc3339(&format!("{local}Z")).ok()?;
-        let (sign, offset) = zone.split_at_checked(1)?;
-        // Parse the `HH:MM` offset as a time on 1970-01-01, so that it equals the time since the epoch.
-        let offset = humantime::parse_rfc3339(&format!("1970-01-01T{offset}:00Z")).ok()?;
-        let offset = offset.duration_since(SystemTime::UNIX_EPOCH).ok()?;
-        match sign {
-            "+" => local.checked_sub(offset),
-            "-" => local.checked_add(offset),
-            _ => None,
-        }
-    };
-    parse().ok_or_else(|| {
-        "give a date, a time and a time zone, such as 2027-03-01T09:00:00Z or 2027-03-01T09:00:00+01:00"
-            .to_owned()
-    })
 }
 
 /// Parses the delay of a nack. Rejects one above `RETRY_DELAY_MAX`, which the server would silently clamp.
@@ -165,17 +115,38 @@ pub(super) fn positive_number(text: &str) -> Result<f64, String> {
     number.ok_or_else(|| "give a number greater than 0".to_owned())
 }
 
-/// Parses a size such as `1000`, `64KiB` or `16 MiB`.
-pub(super) fn bytes(text: &str) -> Result<u64, String> {
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    let unit = UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit.trim()));
-    match (number.parse::<u64>(), unit) {
-        (Ok(number), Some((_, multiplier))) => {
-            number.checked_mul(*multiplier).ok_or_else(|| "the size is too large".to_owned())
-        }
-        (Err(_), Some(_)) if !number.is_empty() => Err("the size is too large".to_owned()),
-        _ => Err("give bytes, or a number and a unit: 1000, 64KiB, 16MiB or 2GiB".to_owned()),
+/// Returns a clap value parser for a size within `bounds`.
+pub(super) fn size_within(
+    bounds: RangeInclusive<u32>,
+) -> impl Fn(&str) -> Result<u32, String> + Clone + Send + Sync + 'static {
+    move |text| {
+        let bytes = u32::try_from(size(text)?).ok().filter(|bytes| bounds.contains(bytes));
+        bytes.ok_or_else(|| format!("give {} to {} bytes", bounds.start(), bounds.end()))
+    }
+}
+
+/// Returns the spelling of a choice that `--help` lists. The API and the docs spell `by-key` as `BY_KEY`.
+pub(super) fn choice_name(text: &str) -> String {
+    text.trim().to_lowercase().replace('_', "-")
+}
+
+/// Returns a clap value parser for the variants of `T`, in either spelling.
+pub(super) fn choice<T: ValueEnum + Send + Sync + 'static>() -> impl TypedValueParser<Value = T> {
+    Choice(PhantomData)
+}
+
+#[derive(Clone)]
+struct Choice<T>(PhantomData<T>);
+
+impl<T: ValueEnum + Send + Sync + 'static> TypedValueParser for Choice<T> {
+    type Value = T;
+
+    fn parse_ref(&self, command: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<T, clap::Error> {
+        EnumValueParser::new().parse_ref(command, arg, choice_name(&value.to_string_lossy()).as_ref())
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        Some(Box::new(T::value_variants().iter().filter_map(T::to_possible_value)))
     }
 }
 
@@ -211,7 +182,9 @@ pub(super) fn check_one_value_per_key(flag: &str, pairs: &[(String, String)]) ->
 /// Parses `PERMISSION` or `PERMISSION:QUEUES`.
 pub(super) fn grant(text: &str) -> Result<Grant, String> {
     let (permission, queues) = match text.split_once(':') {
-        Some(("admin", "")) => return Err("give `admin` without a colon".to_owned()),
+        Some((permission, "")) if choice_name(permission) == "admin" => {
+            return Err("give `admin` without a colon".to_owned());
+        }
         // The server reads an empty pattern as all queues, which is unlikely to be the intent here.
         Some((permission, "")) => {
             return Err(format!(
@@ -222,7 +195,7 @@ pub(super) fn grant(text: &str) -> Result<Grant, String> {
         Some((permission, queues)) => (permission, queues),
         None => (text, ""),
     };
-    let permission = match permission {
+    let permission = match choice_name(permission).as_str() {
         "publish" => Permission::Publish,
         "consume" => Permission::Consume,
         "manage" => Permission::Manage,
@@ -261,56 +234,10 @@ mod tests {
     }
 
     #[test]
-    fn bytes_have_units() {
-        for (text, expected) in [("0", 0), ("1000", 1000), ("7B", 7), ("64KiB", 65_536), ("2 gib", 2 << 30)] {
-            assert_eq!(bytes(text), Ok(expected), "{text}");
-        }
-        for (bad, expected) in [
-            ("1MB", "16MiB"),
-            ("-1", "16MiB"),
-            ("KiB", "16MiB"),
-            ("1.5MiB", "16MiB"),
-            ("18446744073709551616", "too large"),
-            ("18446744073709551615KiB", "too large"),
-        ] {
-            assert!(bytes(bad).unwrap_err().contains(expected), "{bad}: {:?}", bytes(bad));
-        }
-    }
-
-    #[test]
-    fn an_invalid_duration_is_rejected_with_the_reason() {
-        assert_eq!(duration("1h 30m"), Ok(Duration::from_secs(5400)));
-        for (bad, expected) in [
-            ("30", "such as 500ms"),
-            ("99999999999999999999h", "too long"),
-            ("-1s", "negative"),
-            ("1h 5M", "minutes or months"),
-            ("100us", "whole milliseconds"),
-            ("1ms 1ns", "whole milliseconds"),
-        ] {
-            assert!(duration(bad).unwrap_err().contains(expected), "{bad}: {:?}", duration(bad));
-        }
-    }
-
-    #[test]
     fn a_negative_wait_is_none_and_what_the_server_would_clamp_is_rejected() {
-        assert_eq!(wait("-2ms"), Ok(Duration::ZERO));
         assert_eq!(nack_delay("-1h"), Ok(Duration::ZERO));
-        assert!(wait("--json").is_err());
         assert!(nack_delay("30d").is_ok() && nack_delay("31d").is_err());
         assert!(lease_extension("12h").is_ok() && lease_extension("13h").is_err());
-    }
-
-    #[test]
-    fn a_time_needs_a_time_zone() {
-        let expected = SystemTime::UNIX_EPOCH + Duration::from_secs(1_795_453_200);
-        for text in ["2026-11-23T17:00:00Z", "2026-11-23T22:30:00+05:30", "2026-11-23T09:00:00.000-08:00"] {
-            assert_eq!(time(text), Ok(expected), "{text}");
-        }
-        for bad in ["2026-11-23T17:00:00", "2026-11-23", "2026-11-23T17:00:00+25:00", "", "€€€€€€€x"]
-        {
-            assert!(time(bad).is_err(), "{bad}");
-        }
     }
 
     #[test]

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bbq_client::proto::{self, NodeRole};
+use bbq_types::notation::duration;
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 use indicatif::HumanBytes;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::argument::duration;
 use crate::connection::{lazy_client, with_client};
 use crate::global_args::GlobalArgs;
 use crate::output::{Column, Output, print_stderr};

@@ -226,7 +226,7 @@ mod tests {
             ("[queues.a]\nmax_attempts = -1", "max_attempts: it is -1; give a whole number, 0 to 4294967295"),
             ("[queues.a]\nmax_attempts = \"3\"", "give a whole number, without quotes"),
             ("[queues.a]\nmax_messages = 1.5", "it is 1.5; give a whole number, 0 or more"),
-            ("[queues.a]\nmax_bytes = \"1MB\"", "is \"1MB\": give bytes, or a number and a unit"),
+            ("[queues.a]\nmax_bytes = \"1XB\"", "is \"1XB\": give whole bytes, or a number and a unit"),
             ("[queues.a]\nretry_initial = \"1s\"\nretry_multiplier = 0", "it is 0; give a number, 1 or more"),
             ("[queues.a]\npaused = \"yes\"", "is \"yes\": give true or false, without quotes"),
             ("[topics.t]\nbindings = [{ pattern = \"x\" }]", "queue"),

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use bbq_types::notation;
 use clap::ValueEnum;
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
 
@@ -27,9 +28,8 @@ pub(super) fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Opt
         Scalar::Integer(number) if *number >= 0 => {
             Err(format!("give a unit too, in quotes, such as \"{number}s\""))
         }
-        Scalar::Text(_) | Scalar::Integer(_) | Scalar::Bool(_) | Scalar::Float(_) => {
-            argument::duration(&scalar.text())
-        }
+        Scalar::Integer(_) => Err("it must not be negative".to_owned()),
+        Scalar::Text(_) | Scalar::Bool(_) | Scalar::Float(_) => notation::duration(&scalar.text()),
     };
     parsed.map(Some).map_err(|problem| scalar.error(&problem))
 }
@@ -53,7 +53,7 @@ where
 /// Deserializes a size, given as a number of bytes or as a string with a unit.
 pub(super) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     let scalar = Scalar::deserialize(deserializer)?;
-    argument::bytes(&scalar.text()).map(Some).map_err(|problem| scalar.error(&problem))
+    notation::size(&scalar.text()).map(Some).map_err(|problem| scalar.error(&problem))
 }
 
 /// Deserializes a growth factor of at least 1.
@@ -95,7 +95,7 @@ pub(super) fn choice<'de, T: ValueEnum, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     let scalar = Scalar::deserialize(deserializer)?;
-    T::from_str(&scalar.text(), false).map(Some).map_err(|_| {
+    T::from_str(&argument::choice_name(&scalar.text()), false).map(Some).map_err(|_| {
         let values = T::value_variants().iter().filter_map(ValueEnum::to_possible_value);
         let names = values.map(|value| value.get_name().to_owned()).collect::<Vec<_>>();
         scalar.error(&format!("give one of {}", names.join(", ")))

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use bbq_os::text_file;
 use bytes::Bytes;
 use tokio::fs::File;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
@@ -35,41 +36,85 @@ pub(super) async fn read_standard_input() -> Result<Bytes> {
     Ok(body.into())
 }
 
-/// Reads the next line without its `\n`, which the last line may lack. Returns `None` at the end of input.
-pub(super) async fn read_line(reader: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Bytes>> {
-    let mut line = Vec::new();
-    let mut limited = reader.take(BODY_BYTES_MAX + 1);
-    let bytes_read = limited.read_until(b'\n', &mut line).await.context("cannot read the next line")?;
-    if bytes_read == 0 {
-        return Ok(None);
+/// The lines of a text, as bodies.
+pub(super) struct Lines<R> {
+    reader: R,
+    /// How many lines have been read, with the blank ones.
+    count: u64,
+}
+
+impl<R: AsyncBufRead + Unpin> Lines<R> {
+    pub(super) fn new(reader: R) -> Self {
+        Self { reader, count: 0 }
     }
-    if line.last() == Some(&b'\n') {
-        line.pop();
-    } else if u64::try_from(line.len()).is_ok_and(|length| length > BODY_BYTES_MAX) {
-        bail!("a line is longer than {BODY_BYTES_MAX} bytes, which is too large for one message");
+
+    /// Returns the next line that is not blank, with its number and without its ending. `None` at the end of input.
+    pub(super) async fn next(&mut self) -> Result<Option<(u64, Bytes)>> {
+        loop {
+            self.count += 1;
+            let number = self.count;
+            let mut bytes = Vec::new();
+            let mut limited = (&mut self.reader).take(BODY_BYTES_MAX + 1);
+            if limited.read_until(b'\n', &mut bytes).await.context("cannot read the next line")? == 0 {
+                return Ok(None);
+            }
+            let has_ending = bytes.ends_with(b"\n");
+            if limited.limit() == 0 && !has_ending {
+                bail!(
+                    "line {number} is longer than {BODY_BYTES_MAX} bytes, which is too large for one message"
+                );
+            }
+            let line = text_file::decode(&bytes).with_context(|| format!("line {number}"))?;
+            let line = line.trim_end_matches(['\r', '\n']);
+            if number == 1 && !has_ending && line.contains('\r') {
+                bail!("the lines end with CR alone; save the input with LF or CRLF");
+            }
+            if !line.trim().is_empty() {
+                let range = bytes.subslice_range(line.as_bytes()).unwrap_or_default();
+                return Ok(Some((number, Bytes::from(bytes).slice(range))));
+            }
+        }
     }
-    Ok(Some(line.into()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    async fn bodies(input: &[u8]) -> Result<Vec<String>, String> {
+        let mut lines = Lines::new(input);
+        let mut bodies = Vec::new();
+        while let Some((number, body)) = lines.next().await.map_err(|error| format!("{error:#}"))? {
+            bodies.push(format!("{number}:{}", str::from_utf8(&body).unwrap()));
+        }
+        Ok(bodies)
+    }
+
     #[tokio::test]
-    async fn each_line_is_a_message() {
+    async fn each_line_with_text_is_a_message() {
         for (text, expected) in [
-            ("", vec![]),
-            ("a\nb\n", vec!["a", "b"]),
-            ("a\n\nb", vec!["a", "", "b"]),
-            ("\n", vec![""]),
-            ("a\r\n", vec!["a\r"]),
+            ("", &[][..]),
+            ("\n", &[]),
+            ("a\nb\n", &["1:a", "2:b"]),
+            ("a\n\n \t\r\nb", &["1:a", "4:b"]),
+            ("\u{feff}a\r\n\u{feff}b\r\r\n", &["1:a", "2:b"]),
+            (" größe\t\r1 \u{feff}\n", &["1: größe\t\r1 \u{feff}"]),
         ] {
-            let mut reader = text.as_bytes();
-            let mut lines = Vec::new();
-            while let Some(line) = read_line(&mut reader).await.unwrap() {
-                lines.push(String::from_utf8(line.to_vec()).unwrap());
-            }
-            assert_eq!(lines, expected, "{text:?}");
+            assert_eq!(bodies(text.as_bytes()).await.unwrap(), expected, "{text:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn input_that_would_become_wrong_bodies_is_refused_with_the_cause() {
+        for (input, expected) in [
+            (&b"\xff\xfea\0\r\0\n\0"[..], "line 1: it is not UTF-8"),
+            (b"a\0\n\0", "UTF-16"),
+            (b"\0a\0\n", "UTF-16"),
+            (b"a\n\ngr\xf6\xdfe\n", "line 3: it is not UTF-8"),
+            (b"a\rb\r", "CR alone"),
+        ] {
+            let error = bodies(input).await.unwrap_err();
+            assert!(error.contains(expected), "{input:?}: {error}");
         }
     }
 }

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use bbq_client::{CancelResult, Cancellation, Client, DropReason, JobState, MessageStatus, Page};
+use bbq_types::notation::duration;
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Map, Value};
 
-use crate::argument::{duration, integer};
+use crate::argument::integer;
 use crate::connection::with_client;
 use crate::global_args::GlobalArgs;
 use crate::inspect::{collect_pages, preview, summary};

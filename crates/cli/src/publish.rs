@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, anyhow, bail};
 use bbq_client::{Client, Message, Published, Publisher, proto};
+use bbq_types::notation::{duration, time, wait};
 use bytes::Bytes;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
@@ -24,10 +25,10 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::argument::{attribute, check_one_value_per_key, duration, integer, time, wait};
+use crate::argument::{attribute, check_one_value_per_key, integer};
 use crate::connection::{cancel_on_signal, with_client};
 use crate::global_args::GlobalArgs;
-use crate::input::{STANDARD_INPUT, open_input, read_line, read_standard_input};
+use crate::input::{Lines, STANDARD_INPUT, open_input, read_standard_input};
 use crate::output::{Output, print_stderr};
 use crate::record::{count_with_noun, count_with_verb, json_object};
 
@@ -52,7 +53,7 @@ pub struct Publish {
     /// To publish a hyphen itself, pipe it in: printf - | bbq publish QUEUE
     #[arg(value_name = "BODY")]
     bodies: Vec<OsString>,
-    /// Publish each line of a file as a message; - for standard input
+    /// Publish each line of a UTF-8 text as a message, except blank ones; - for standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = ["bodies", "count"])]
     lines: Option<PathBuf>,
     /// Publish the bodies this many times
@@ -158,14 +159,14 @@ impl Publish {
         check_one_value_per_key("--attr", &self.properties.attributes)?;
         let destination = self.take_destination()?;
         if let Some(path) = &self.lines {
-            let mut reader = open_input(path).await?;
+            let mut lines = Lines::new(open_input(path).await?);
             return with_client(global, async |client| {
                 let stop = cancel_on_signal()?;
                 let next = async || {
                     tokio::select! {
                         // The whole lines in the buffer have left the pipe, so they are published first.
                         biased;
-                        line = read_line(&mut reader) => line,
+                        line = lines.next() => line,
                         () = stop.cancelled() => bail!("interrupted"),
                     }
                 };
@@ -272,19 +273,20 @@ impl Publish {
         global: &GlobalArgs,
     ) -> Result<()> {
         let total = self.count.saturating_mul(u64::try_from(bodies.len()).unwrap_or(u64::MAX));
-        let mut pending = (0..self.count).flat_map(|_| bodies).cloned();
+        let mut pending = (1..).zip((0..self.count).flat_map(|_| bodies).cloned());
         let stop = cancel_on_signal()?;
         let next =
             async || if stop.is_cancelled() { Err(anyhow!("interrupted")) } else { Ok(pending.next()) };
         self.publish_batched(client, destination, next, ProgressBar::new(total), global).await
     }
 
-    /// Publishes bodies through a batching publisher until `next` returns `None`.
+    /// Publishes bodies through a batching publisher until `next` returns `None`. Each comes with its position
+    /// in the input, where blank lines count too.
     async fn publish_batched(
         &self,
         client: &Client,
         destination: &Destination,
-        mut next: impl AsyncFnMut() -> Result<Option<Bytes>>,
+        mut next: impl AsyncFnMut() -> Result<Option<(u64, Bytes)>>,
         progress: ProgressBar,
         global: &GlobalArgs,
     ) -> Result<()> {
@@ -294,18 +296,20 @@ impl Publish {
         let (confirmations, mut unconfirmed) = mpsc::channel(UNCONFIRMED_MAX);
         let sender = publisher.clone();
         let send = async move {
-            while let Some(body) = next().await? {
+            while let Some((position, body)) = next().await? {
                 let confirmation = sender.publish(self.properties.build_message(body)).await?;
-                if confirmations.send(confirmation).await.is_err() {
+                if confirmations.send((position, confirmation)).await.is_err() {
                     break;
                 }
             }
             Ok::<(), anyhow::Error>(())
         };
         let mut tally = PublishTally::default();
+        let mut last_position = 0;
         let confirm = async {
-            while let Some(confirmation) = unconfirmed.recv().await {
+            while let Some((position, confirmation)) = unconfirmed.recv().await {
                 tally.add(&confirmation.into_result().await?);
+                last_position = position;
                 progress.set_position(tally.published);
             }
             Ok::<(), anyhow::Error>(())
@@ -314,10 +318,16 @@ impl Publish {
         // A confirmation has the error of one message. The publisher's error also has the counts.
         let outcome = publisher.flush().await.map_err(anyhow::Error::from).and(outcome);
         progress.finish_and_clear();
+        // Whoever resumes needs the line, which blank lines make differ from the count.
+        let resume = if last_position > tally.published {
+            format!("; the last published one is line {last_position}")
+        } else {
+            String::new()
+        };
         outcome.map_err(|error| match error.downcast_ref().and_then(bbq_client::Error::publish_counts) {
-            Some(counts) => anyhow!("message {}: {error:#}", counts.stored + 1),
+            Some(counts) => anyhow!("message {}: {error:#}{resume}", counts.stored + 1),
             None => anyhow!(
-                "{error:#}; {} published before this error",
+                "{error:#}; {} published before this error{resume}",
                 count_with_verb(tally.published, "message")
             ),
         })?;

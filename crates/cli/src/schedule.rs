@@ -9,11 +9,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use bbq_client::proto::{MissedPolicy, Schedule, ScheduleSpec};
 use bbq_client::{Client, Message, Published};
+use bbq_types::notation::duration;
 use clap::{Args, Subcommand, ValueEnum};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
-use crate::argument::{attribute, check_one_value_per_key, duration, integer, to_proto_duration};
+use crate::argument::{attribute, check_one_value_per_key, choice, integer, to_proto_duration};
 use crate::connection::with_client;
 use crate::field;
 use crate::global_args::GlobalArgs;
@@ -168,7 +169,7 @@ pub(super) struct SpecArgs {
     #[serde(deserialize_with = "field::flag")]
     replace: Option<bool>,
     /// Whether missed times publish one message together, or nothing [default: fire-once]
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = choice::<MissedFlag>())]
     #[serde(deserialize_with = "field::choice")]
     missed: Option<MissedFlag>,
     /// A time is missed if its message cannot be published for this long, 1s to 30days [default: 10s]

@@ -16,7 +16,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
 
-use crate::argument::{attribute, check_one_value_per_key, integer};
+use crate::argument::{attribute, check_one_value_per_key, choice, integer};
 use crate::output::print_stderr;
 use crate::record::count_with_verb;
 
@@ -29,7 +29,7 @@ pub(super) struct SelectorArgs {
     messages: Vec<u64>,
     /// Only messages in this state. A dead letter that has moved is `dead` only with --failed or --source on the
     /// queue that it came from; in its dead-letter queue it is `ready`
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = choice::<StateFlag>())]
     state: Option<StateFlag>,
     /// Only messages with this attribute; may be repeated
     #[arg(long = "attr", value_name = "KEY=VALUE", value_parser = attribute)]

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use bbq_client::proto;
+use bbq_types::notation::{duration, size};
 use bbq_types::{DeliveryMode, Ordering, QueueSettings, RetryBackoff};
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::argument::{
-    RATE_MAX, Rate, Switch, breaker_failures, bytes, duration, factor, integer, rate, to_proto_duration,
+    RATE_MAX, Rate, Switch, breaker_failures, choice, factor, integer, rate, to_proto_duration,
 };
 use super::field;
 use super::record::{enum_name, format_proto_duration, json_object, unquoted};
@@ -28,15 +29,15 @@ const MAX_OPEN_DEFAULT: Duration = Duration::from_secs(3600);
 #[serde(default, deny_unknown_fields)]
 pub(super) struct SettingsArgs {
     /// The order of delivery
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = choice::<OrderingFlag>())]
     #[serde(deserialize_with = "field::choice")]
     ordering: Option<OrderingFlag>,
     /// Deliver until acked, or at most once
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = choice::<DeliveryFlag>())]
     #[serde(deserialize_with = "field::choice")]
     delivery: Option<DeliveryFlag>,
     /// Whether a confirmed message survives a power failure (synced) or only a server crash (buffered)
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = choice::<DurabilityFlag>())]
     #[serde(deserialize_with = "field::choice")]
     durability: Option<DurabilityFlag>,
     /// How long the server waits for a consumer that it does not hear from, 1s to 12h; 0s for the default
@@ -90,11 +91,11 @@ pub(super) struct SettingsArgs {
     #[serde(deserialize_with = "field::count")]
     max_messages: Option<u64>,
     /// The maximum number of bytes the queue may hold, such as 64MiB; 0 for no limit
-    #[arg(long, value_name = "BYTES", value_parser = bytes, allow_hyphen_values = true)]
+    #[arg(long, value_name = "BYTES", value_parser = size, allow_hyphen_values = true)]
     #[serde(deserialize_with = "field::bytes")]
     max_bytes: Option<u64>,
     /// How a full queue handles a publish
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = choice::<OverflowFlag>())]
     #[serde(deserialize_with = "field::choice")]
     overflow: Option<OverflowFlag>,
     /// How long deduplication ids are remembered, at most 24h

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use bbq_client::{Client, Delivery, FailedReceipt, ReceiptFailure};
+use bbq_types::notation::{duration, wait};
 use clap::Args;
 use serde_json::json;
 
-use crate::argument::{duration, integer, lease_extension, nack_delay, wait};
+use crate::argument::{integer, lease_extension, nack_delay};
 use crate::connection::{cancel_on_signal, with_client};
 use crate::global_args::GlobalArgs;
 use crate::output::Output;

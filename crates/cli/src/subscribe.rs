@@ -15,11 +15,12 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use bbq_client::proto::{self, DeliveryMode};
 use bbq_client::{Client, Delivery, Error, Subscription};
+use bbq_types::notation::duration;
 use clap::Args;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::argument::{command, duration, integer};
+use crate::argument::{command, integer};
 use crate::connection::{cancel_on_signal, cancel_on_signals, lazy_client, with_client};
 use crate::exec::{CommandRunner, EXEC_HELP, StdoutUse};
 use crate::global_args::GlobalArgs;

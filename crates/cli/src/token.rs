@@ -8,11 +8,12 @@ use std::time::Duration;
 use anyhow::Result;
 use bbq_client::proto;
 use bbq_os::files;
+use bbq_types::notation::duration;
 use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use serde_json::{Map, Value, json};
 
-use crate::argument::{duration, grant, to_proto_duration};
+use crate::argument::{grant, to_proto_duration};
 use crate::connection::with_client;
 use crate::global_args::GlobalArgs;
 use crate::output::{Column, Output, print_stderr};

@@ -7,13 +7,14 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use bbq_client::{Client, Error, proto};
+use bbq_types::notation::duration;
 use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::argument::{duration, integer, to_proto_duration};
+use crate::argument::{integer, to_proto_duration};
 use crate::connection::{cancel_on_signal, with_client};
 use crate::global_args::GlobalArgs;
 use crate::layout::Priorities;

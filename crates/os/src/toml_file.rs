@@ -1,6 +1,5 @@
 //! Reads TOML files that people write, with errors that name the key and suggest a correction.
 
-use std::fs;
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
@@ -29,8 +28,8 @@ impl Format for Toml {
 /// If the file cannot be read, is not TOML, or does not match `T`.
 pub fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let name = path.display();
-    let text =
-        fs::read_to_string(path).map_err(|error| anyhow!("cannot read the configuration {name}: {error}"))?;
+    let text = crate::text_file::read(path)
+        .map_err(|error| anyhow!("cannot read the configuration {name}: {error}"))?;
     let data = Figment::from(Toml::string(&text));
     data.extract().map_err(|error| anyhow!("{name}: {}", describe_error(&data, &error)))
 }

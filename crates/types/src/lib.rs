@@ -22,6 +22,7 @@ mod memory;
 mod message;
 mod message_id;
 mod name;
+pub mod notation;
 mod numbered;
 mod opaque_row;
 mod page;

@@ -63,7 +63,7 @@ impl Servers {
     }
 
     /// Writes a file, and returns its path.
-    fn file(&self, name: &str, text: &str) -> String {
+    fn file(&self, name: &str, text: impl AsRef<[u8]>) -> String {
         std::fs::write(self.path(name), text).unwrap();
         self.path(name).display().to_string()
     }
@@ -74,18 +74,41 @@ impl Servers {
         self.path(name).display().to_string()
     }
 
-    fn cases(&self) -> Vec<(&'static str, Variables, Expected)> {
+    /// The files of `remote`'s client, as Windows saves them, and a file without an end.
+    fn file_cases(&self) -> Vec<(&'static str, Variables, Expected)> {
+        use Expected::{Failure, Remote};
+
+        let Self { local, remote, .. } = self;
+        let notepad = |text: &str| format!("\u{feff}{}\r\n", text.trim().replace('\n', "\r\n"));
+        let utf_16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+        let [other_ca, ca] = [local, remote].map(|server| std::fs::read_to_string(ca(server)).unwrap());
+        self.file("saved.pem", notepad(&other_ca) + &notepad(&ca));
+        self.file("saved-token", notepad(&token(remote)));
+        let profile = format!("url = '{}'\nca = 'saved.pem'\ntoken_file = 'saved-token'", url(remote));
+        let saved = ("BBQ_PROFILE", self.file("saved.toml", notepad(&profile)));
+        let with = |name, path| vec![saved.clone(), (name, path)];
+        let wide = Failure("UTF-16");
+        vec![
+            ("notepad", vec![saved.clone()], Remote),
+            ("utf-16-profile", vec![("BBQ_PROFILE", self.file("16.toml", utf_16(&notepad(&profile))))], wide),
+            ("utf-16-ca", with("BBQ_CA_FILE", self.file("16.pem", utf_16(&notepad(&ca)))), wide),
+            ("utf-16-token", with("BBQ_TOKEN_FILE", self.file("16", utf_16(&token(remote)))), wide),
+            ("endless-token", with("BBQ_TOKEN_FILE", "/dev/zero".into()), Failure("16 MiB")),
+        ]
+    }
+
+    fn variable_cases(&self) -> Vec<(&'static str, Variables, Expected)> {
         use Expected::{Failure, Local, Remote};
 
         let Self { local, remote, .. } = self;
         let remote_url = ("BBQ_URL", url(remote));
         let remote_ca = ("BBQ_CA_FILE", ca(remote));
         let remote_token = ("BBQ_TOKEN", token(remote));
-        let token_file = ("BBQ_TOKEN_FILE", self.file("token", &(token(remote) + "\n")));
+        let token_file = ("BBQ_TOKEN_FILE", self.file("token", token(remote) + "\n"));
         let moved = self.profile("moved.toml", &Profile { url: DEAD_URL.into(), ..remote.profile() });
         let other = Profile {
             ca: Some(Pem::File(ca(local).into())),
-            token_file: Some(self.file("local-token", &token(local)).into()),
+            token_file: Some(self.file("local-token", token(local)).into()),
             ..Profile::new(url(local))
         };
         let other = ("BBQ_PROFILE", self.profile("other.toml", &other));
@@ -128,6 +151,10 @@ impl Servers {
             ("invalid-url", vec![invalid_url, remote_ca, remote_token], Failure("BBQ_URL")),
             ("invalid-transport", vec![("BBQ_TRANSPORT", "smoke".into())], Failure("BBQ_TRANSPORT")),
         ]
+    }
+
+    fn cases(&self) -> Vec<(&'static str, Variables, Expected)> {
+        [self.variable_cases(), self.file_cases()].concat()
     }
 
     /// Runs `command`, which publishes to `queue`, and checks where the message arrives.

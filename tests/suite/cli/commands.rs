@@ -94,8 +94,12 @@ async fn messages_come_from_arguments_lines_files_and_standard_input() {
     let one = |sequence: u64| json!({"queue": "q", "sequence": sequence, "duplicate": false});
     assert_eq!(published, [one(1), one(2)]);
     assert_eq!(server.cli(&["publish", "q"]).stdin("whole\ninput").run().await.ok(), "3\n");
-    let lines =
-        server.cli(&["publish", "q", "--lines", "-", "--json"]).stdin("a\nb\n\nlast").run().await.json();
+    let lines = server
+        .cli(&["publish", "q", "--lines", "-", "--json"])
+        .stdin("\u{feff}a\r\nb\n\nc\nlast")
+        .run()
+        .await
+        .json();
     assert_eq!(
         (&lines[0]["published"], &lines[0]["first_sequence"], &lines[0]["last_sequence"]),
         (&json!(4), &json!(4), &json!(7))
@@ -105,7 +109,7 @@ async fn messages_come_from_arguments_lines_files_and_standard_input() {
     server.run(&["publish", "q", "--lines", path.to_str().unwrap()]).await.ok();
     server.run(&["publish", "q", "again", "--count", "3", "--attr", "kind=x=y", "--attr", "n=1"]).await.ok();
     let bodies = server.run(&["subscribe", "q", "--count", "11"]).await.ok();
-    let expected = "one\ntwo\nwhole\ninput\na\nb\n\nlast\nfrom a file\nagain\nagain\nagain\n";
+    let expected = "one\ntwo\nwhole\ninput\na\nb\nc\nlast\nfrom a file\nagain\nagain\nagain\n";
     let sorted = |text: &str| {
         let mut lines = text.lines().map(ToOwned::to_owned).collect::<Vec<_>>();
         lines.sort();

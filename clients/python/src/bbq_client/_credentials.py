@@ -5,7 +5,6 @@ Invariant: an unusable file is an error at startup. Later, the client keeps the 
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 import ssl
@@ -15,6 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from time import monotonic
 
+from ._text_file import read_text
 from .errors import BbqError, ProfileError, Unauthenticated
 from .profile import Profile, pem
 
@@ -24,9 +24,7 @@ TOKEN_AGE_MAX = 1.0
 TOKEN_PATTERN = r"bbq_[\w-]{40}|eyJ[\w.-]{20}"
 
 
-def _tls_context(
-    profile: Profile, ca: bytes | None, key: bytes | None, chain: bytes | None
-) -> ssl.SSLContext:
+def _tls_context(ca: bytes | None, key: bytes | None, chain: bytes | None) -> ssl.SSLContext:
     if (key is None) != (chain is None):
         raise ProfileError("the profile needs both `client_certificate` and `client_key`, or neither")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -37,8 +35,8 @@ def _tls_context(
             context.load_default_certs()
         else:
             context.load_verify_locations(cadata=ca.decode("ascii", "ignore"))
-        if profile.client_certificate and profile.client_key:
-            with as_file(profile.client_certificate) as chain_path, as_file(profile.client_key) as key_path:
+        if chain is not None and key is not None:
+            with as_file(chain) as chain_path, as_file(key) as key_path:
                 # Without a password, OpenSSL would prompt for that of an encrypted key.
                 context.load_cert_chain(chain_path, key_path, password=lambda: "")
     except (ValueError, OSError) as error:
@@ -47,17 +45,16 @@ def _tls_context(
 
 
 @contextmanager
-def as_file(text: str) -> Iterator[Path]:
-    """`ssl` reads keys only from files. Inline PEM stays in memory where possible."""
-    if "-----BEGIN" not in text:
-        yield Path(text)
-    elif hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
-        with open(os.memfd_create("bbq-client"), "w") as file:
-            print(text, file=file, flush=True)
+def as_file(content: bytes) -> Iterator[Path]:
+    """`ssl` reads keys only from files. The content stays in memory where possible."""
+    if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
+        with open(os.memfd_create("bbq-client"), "wb") as file:
+            file.write(content + b"\n")
+            file.flush()
             yield Path(f"/proc/self/fd/{file.fileno()}")
     else:
         with tempfile.TemporaryDirectory() as directory:
-            (path := Path(directory, "client.pem")).write_text(text)
+            (path := Path(directory, "client.pem")).write_bytes(content)
             yield path
 
 
@@ -72,7 +69,7 @@ class Credentials:
         self._tls: ssl.SSLContext | None = None
         if profile._uses_tls:
             self._pems = self._read_pems()
-            self._tls = _tls_context(profile, *self._pems)
+            self._tls = _tls_context(*self._pems)
         # Whether the server has ever accepted this client.
         self.were_accepted = False
 
@@ -108,7 +105,7 @@ class Credentials:
         assert self._tls is not None
         with suppress(ProfileError):
             if (pems := self._read_pems()) != self._pems:
-                self._tls, self._pems = _tls_context(self._profile, *pems), pems
+                self._tls, self._pems = _tls_context(*pems), pems
         return self._tls
 
     def _read_pems(self) -> tuple[bytes | None, ...]:
@@ -120,7 +117,7 @@ class Credentials:
 def _read_token(path: str) -> str:
     remedy = "check `token_file` or BBQ_TOKEN_FILE"
     try:
-        token = Path(path).read_bytes().removeprefix(codecs.BOM_UTF8).strip()
+        token = read_text(path).strip()
     except OSError as error:
         if re.search(TOKEN_PATTERN, str(path)):
             raise ProfileError(
@@ -128,6 +125,6 @@ def _read_token(path: str) -> str:
                 "use `token` or BBQ_TOKEN"
             ) from None
         raise ProfileError(f"cannot read the token file {path}: {error.strerror}; {remedy}") from error
-    if not re.fullmatch(rb"[!-~]+", token):
+    if not re.fullmatch("[!-~]+", token):
         raise ProfileError(f"the token file {path} is empty, or is not printable ASCII; {remedy}")
-    return token.decode()
+    return token

@@ -78,9 +78,11 @@ def _configuration(profile: Profile) -> QuicConfiguration:
     else:
         system = ssl.get_default_verify_paths()
         configuration.load_verify_locations(cafile=system.cafile, capath=system.capath)
-    if profile.client_certificate and profile.client_key:
-        with as_file(profile.client_certificate) as chain, as_file(profile.client_key) as key:
-            configuration.load_cert_chain(chain, key)
+    chain, key = pem(profile.client_certificate, "client_certificate"), pem(profile.client_key, "client_key")
+    if chain and key:
+        # aioquic splits a chain at LF alone.
+        with as_file(chain.replace(b"\r\n", b"\n")) as chain_path, as_file(key) as key_path:
+            configuration.load_cert_chain(chain_path, key_path)
     return configuration
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import SplitResult, urlsplit
 
+from ._text_file import read_text
 from .errors import ProfileError
 
 PROFILE_PATH = Path("bbq-data/client.toml")
@@ -135,7 +136,7 @@ class Profile:
     @classmethod
     def _read(cls, path: Path) -> dict[str, Any]:
         try:
-            values = tomllib.loads(path.read_text("utf-8"))
+            values = tomllib.loads(read_text(path))
         except OSError as error:
             raise ProfileError(
                 f"cannot read the profile {path}: {error}; `bbq serve` writes one into its data directory"
@@ -248,6 +249,7 @@ def pem(text: str | None, key: str) -> bytes | None:
     if text is None or "-----BEGIN" in text:
         return None if text is None else text.encode()
     try:
-        return Path(text).read_bytes()
+        # A file that was joined from several can have a byte order mark before each section.
+        return read_text(text).replace("\ufeff", "").encode()
     except OSError as error:
         raise ProfileError(f"cannot read `{key}` of the profile, {text}: {error}") from error

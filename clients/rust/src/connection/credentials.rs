@@ -193,8 +193,8 @@ impl TokenSource {
 fn read_token(file: &Path) -> Result<HeaderValue, Error> {
     let token_file_error =
         |reason: String| Error::Profile(format!("cannot use the token file {}: {reason}", file.display()));
-    let text = std::fs::read_to_string(file).map_err(|error| token_file_error(error.to_string()))?;
-    let token = Some(text.trim_start_matches('\u{feff}').trim()).filter(|token| !token.is_empty());
+    let text = crate::text_file::read(file).map_err(|error| token_file_error(error.to_string()))?;
+    let token = Some(text.trim()).filter(|token| !token.is_empty());
     token
         .and_then(bearer_header)
         .ok_or_else(|| token_file_error("it must contain a token on a single line".into()))

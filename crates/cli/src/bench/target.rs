@@ -15,6 +15,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
+use crate::argument::choice;
 use crate::connection::load_profile;
 use crate::deletion::message_count;
 use crate::global_args::GlobalArgs;
@@ -176,7 +177,7 @@ pub struct TargetArgs {
     #[arg(long, conflicts_with = "profile")]
     pub spawn: bool,
     /// The durability of the benchmark's queue
-    #[arg(long, value_enum, default_value_t = BenchDurability::Synced)]
+    #[arg(long, value_parser = choice::<BenchDurability>(), default_value = "synced")]
     pub durability: BenchDurability,
 }
 

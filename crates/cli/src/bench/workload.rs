@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::report::{Report, Usage, latency_histogram};
 use super::target::{BenchServer, TargetArgs};
-use crate::argument::{integer, positive_number};
+use crate::argument::{integer, positive_number, size_within};
 use crate::global_args::GlobalArgs;
 use crate::output::Output;
 
@@ -46,7 +46,7 @@ pub(super) struct Workload {
         allow_negative_numbers = true)]
     messages: u64,
     /// The size of each body in bytes, at least 8
-    #[arg(long, default_value_t = 1024, value_parser = integer::<u32>(8..=4 << 20),
+    #[arg(long, default_value_t = 1024, value_parser = size_within(8..=4 << 20),
         allow_negative_numbers = true)]
     size: u32,
     /// The number of producers, each with its own connection

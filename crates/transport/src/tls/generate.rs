@@ -104,11 +104,12 @@ impl GeneratedFiles {
 
     fn read_authority(&self) -> Result<Authority, IdentityError> {
         let unusable = |reason: String| IdentityError::Authority { path: self.ca_key.clone(), reason };
-        let text = fs::read(&self.ca_key).map_err(|error| match error.kind() {
+        let text = bbq_os::text_file::read_pem(&self.ca_key).map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => unusable(format!("cannot be read: {error}")),
             io::ErrorKind::NotFound => unusable("is missing, but other certificate files exist".to_owned()),
             _ => io_error(&self.ca_key)(error),
         })?;
-        let authority = Authority::from_pem(&text).map_err(unusable)?;
+        let authority = Authority::from_pem(text.as_bytes()).map_err(unusable)?;
         // After a crash during a rotation, the two files still have a root in common.
         match self.read_roots() {
             Ok(roots) if !authority.roots().any(|root| roots.contains(root)) => {

@@ -26,7 +26,7 @@ pub use client_config::{ClientAuth, ClientAuthConfig};
 use clients::ReloadingClientVerifier;
 pub use error::{AUTHORITY_ADVICE, IdentityError};
 pub use generate::{GeneratedCertificate, GeneratedFiles, generate_if_absent};
-pub use pem::CertificateFiles;
+pub use pem::{CertificateFiles, read_certificates};
 use resolver::ReloadingResolver;
 use rustls::pki_types::CertificateDer;
 use rustls::server::NoServerSessionStorage;

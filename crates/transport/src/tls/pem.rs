@@ -2,9 +2,9 @@
 //!
 //! Every error names the file. A file without the expected kind of section is an error, not an empty list.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fs, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,7 +19,10 @@ use super::error::IdentityError;
 const SECTION_START: &str = "-----BEGIN ";
 
 /// Reads all certificates in a file. Fails if there are none.
-pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+///
+/// # Errors
+/// If the file cannot be read, or is not PEM.
+pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let text = read_pem_file(path)?;
     let parsed: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let certificates = parsed.map_err(|error| not_pem(path, &error))?;
@@ -63,10 +66,6 @@ pub(super) fn read_revocation_lists(
     path: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, IdentityError> {
     let text = read_pem_file(path)?;
-    if text.contains('\0') {
-        let reason = "a part is binary or UTF-16; convert each list to PEM in ASCII".to_owned();
-        return Err(IdentityError::NotPem { path: path.to_owned(), reason });
-    }
     // The parser skips a section that does not begin a line, and drops one that has no end. An older list would then
     // apply, so each section is parsed on its own.
     let mut lists = Vec::new();
@@ -92,14 +91,15 @@ pub(super) fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Id
     })
 }
 
-/// Reads a file that must have at least one PEM section. Drops byte order marks, which would hide the section
-/// that follows. A file that was joined from several can have them anywhere.
+/// Reads a file that must have at least one PEM section.
 fn read_pem_file(path: &Path) -> Result<String, IdentityError> {
-    let bytes = fs::read(path).map_err(|source| match source.kind() {
+    let text = bbq_os::text_file::read_pem(path).map_err(|source| match source.kind() {
+        io::ErrorKind::InvalidData => {
+            IdentityError::NotPem { path: path.to_owned(), reason: source.to_string() }
+        }
         io::ErrorKind::NotFound => IdentityError::Missing { path: path.to_owned() },
         _ => IdentityError::Io { path: path.to_owned(), source },
     })?;
-    let text = String::from_utf8_lossy(&bytes).replace('\u{feff}', "");
     if !text.contains(SECTION_START) {
         return Err(IdentityError::NotPem { path: path.to_owned(), reason: "no section found".to_owned() });
     }

@@ -10,7 +10,6 @@ import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import java.io.IOException;
-import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.EnumSet;
@@ -162,7 +161,7 @@ final class Authorization implements ClientInterceptor {
   private String read() {
     String name = "the token file " + file + " (`token_file` or BBQ_TOKEN_FILE)";
     try {
-      String text = Files.readString(Path.of(file)).replaceFirst("^\\uFEFF", "").strip();
+      String text = TextFile.read(Path.of(file)).strip();
       if (!text.matches("[!-~]+")) {
         throw new ProfileException(name + " is empty or contains invalid characters");
       }

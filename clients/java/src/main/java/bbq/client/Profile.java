@@ -150,7 +150,7 @@ public record Profile(
   public static Profile load(Path path) {
     JsonNode table;
     try {
-      table = new TomlMapper().readTree(Files.readString(path));
+      table = new TomlMapper().readTree(TextFile.read(path));
     } catch (IOException | JacksonException error) {
       String why = error.getMessage().lines().findFirst().orElse("it cannot be read");
       throw new ProfileException(
@@ -349,7 +349,8 @@ public record Profile(
       return value;
     }
     try {
-      return Files.readString(Path.of(value));
+      // A file that was joined from several can have a byte order mark before each section.
+      return TextFile.read(Path.of(value)).replace(TextFile.BYTE_ORDER_MARK, "");
     } catch (IOException error) {
       throw new ProfileException("cannot read a certificate or key of the profile: " + error);
     }
