@@ -31,9 +31,10 @@ def run(handler: Any, *middleware: Any) -> Outcome:
 
 
 @pytest.mark.parametrize("delivery", [RecordingDelivery, AsyncRecordingDelivery])
-def test_text_decodes_the_body_as_utf_8_and_replaces_invalid_bytes(delivery: Any) -> None:
+def test_text_decodes_the_body_as_utf_8_and_refuses_other_bytes(delivery: Any) -> None:
     assert delivery("Grüße 🔥").text() == "Grüße 🔥"
-    assert delivery(b"a\xffb").text() == "a\N{REPLACEMENT CHARACTER}b"
+    with pytest.raises(Permanent, match="not UTF-8 at byte 3"):
+        delivery("café".encode("latin-1")).text()
 
 
 def raising(error: BaseException) -> Outcome:

@@ -10,8 +10,10 @@ from enum import Enum
 from typing import Any, Literal, NotRequired, TypedDict
 from uuid import UUID
 
+import pydantic
 import pytest
 from bbq_client import InvalidArgument, InvalidJson, Message
+from bbq_client.jobs import encode_progress
 from bbq_client.testing import AsyncRecordingDelivery as Received
 
 
@@ -104,3 +106,36 @@ def test_a_body_that_does_not_fit_is_a_permanent_failure(body: bytes, kind: obje
 def test_an_unsupported_type_is_not_blamed_on_the_message() -> None:
     with pytest.raises(TypeError, match="cannot decode JSON as"):
         Received("1").json(complex)
+
+
+def test_a_key_that_is_no_string_is_sent_only_where_an_annotation_restores_it() -> None:
+    @dataclass
+    class Loose:
+        counts: dict[Any, int]
+
+    for value in ({7: 19}, [{"a": {None: 1}}], Loose({7: 19})):
+        with pytest.raises(InvalidArgument, match="would not arrive"):
+            Message.json(value)
+        with pytest.raises(InvalidArgument, match="would not arrive"):
+            encode_progress(value)
+    with pytest.raises(InvalidJson, match="must be written as 7"):
+        Received('{"7":1,"07":2}').json(dict[int, int])
+
+
+@pytest.mark.parametrize("number", ["99999999999999.99", "9007199254740993", "1e999", "1e-999"])
+def test_a_number_that_no_float_holds_is_never_rounded(number: str) -> None:
+    assert Received(number).json() == Received(number).json(Decimal) == Decimal(number)
+    with pytest.raises(InvalidJson, match="a float cannot hold"):
+        Received(number).json(float)
+
+    def field_of(kind: Any) -> Any:
+        model = pydantic.create_model("Reading", values=(list[kind], ...))
+        return Received(f'{{"values":[{number}]}}').json(model).values[0]
+
+    assert field_of(Decimal) == Decimal(number)
+    with pytest.raises(InvalidJson, match=r"values\[0\]"):
+        field_of(float)
+
+
+def test_minus_zero_keeps_its_sign_unless_it_is_an_integer() -> None:
+    assert repr(Received("[-0,-0,-0]").json(tuple[Any, float, int])) == "(-0.0, -0.0, 0)"

@@ -27,6 +27,7 @@ from bbq_client import (
     MessageNotFound,
     NotFound,
     Profile,
+    ResultLost,
     Snooze,
     Tasks,
     current_job,
@@ -122,6 +123,19 @@ def test_a_duplicate_names_the_first_job(tasks: Tasks) -> None:
 def test_an_argument_that_is_not_json_fails_the_enqueue(tasks: Tasks, value: object) -> None:
     with pytest.raises(InvalidArgument, match="bad arguments for task echo"):
         tasks.task(name="echo")(lambda value: value).enqueue(value)
+
+
+def test_a_result_needs_an_annotation_where_an_argument_does(tasks: Tasks) -> None:
+    @tasks.task
+    def annotated() -> dict[int, date]:
+        return {7: date(2020, 1, 1)}
+
+    with run_inline(tasks):
+        assert annotated.enqueue().result() == {7: date(2020, 1, 1)}
+        for index, value in enumerate([{7: 19}, [date(2020, 1, 1)]]):
+            job = tasks.task(name=f"bare-{index}")(lambda: value).enqueue()
+            with pytest.raises(ResultLost, match="has succeeded.*would (not )?arrive"):
+                job.result()
 
 
 def test_a_wrong_call_fails_both_the_type_check_and_the_enqueue(tasks: Tasks) -> None:

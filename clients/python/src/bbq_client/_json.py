@@ -3,16 +3,19 @@
 Dataclasses and pydantic models are objects. Dates and times (ISO 8601), UUIDs, paths and decimals are strings, and
 an enum is its value. pydantic is recognized by its methods, and never imported.
 
-Invariant: a body that does not fit raises ValueError, and an unsupported annotation raises TypeError.
+Invariants:
+- A body that does not fit raises ValueError, and an unsupported annotation raises TypeError.
+- A number is never rounded, and a key that is not a string is sent only where an annotation restores it.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import json
+import math
+import re
 import typing
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal, InvalidOperation
 from enum import Enum
@@ -22,8 +25,12 @@ from types import GenericAlias, NoneType, UnionType
 from typing import Any, NoReturn
 from uuid import UUID
 
+from . import _numbers
+
 CONTENT_TYPE = {"content-type": "application/json"}
 _SCALARS = (str, int, float, bool, NoneType)
+# A float holds every number of 15 digits, unless its exponent has three.
+_LONG_NUMBER = re.compile(r"[\d.]{16}|E[-+]\d{3}")
 
 
 class UnsupportedAnnotation(TypeError):
@@ -31,8 +38,50 @@ class UnsupportedAnnotation(TypeError):
 
 
 def encode(value: object) -> bytes:
-    """Raises ValueError, TypeError or RecursionError for a value that JSON cannot represent."""
+    """Encodes a value that has no annotation. Raises like `dump`, and ValueError if a key would change."""
+    body = dump(value)
+    _check_keys(value)
+    return body
+
+
+def dump(value: object) -> bytes:
+    """Raises ValueError, TypeError or RecursionError for a value that JSON cannot represent.
+
+    The caller must check the keys, as `check_unchanged` does.
+    """
     return _ENCODER.encode(value).encode()
+
+
+def _check_keys(value: Any) -> None:
+    if isinstance(value, dict):
+        for key, member in value.items():
+            if not isinstance(key, str):
+                raise ValueError(_key_problem(key))
+            if type(member) not in _SCALARS:
+                _check_keys(member)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            if type(item) not in _SCALARS:
+                _check_keys(item)
+    elif (fields := _fields_of(value)) is not None:
+        try:
+            _check_keys(fields)
+        except ValueError:
+            # The annotations of its fields may restore the keys.
+            check_unchanged(value, decode(dump(value), type(value)))
+
+
+def _fields_of(value: Any) -> dict[str, Any] | None:
+    """The fields of a dataclass or a pydantic model. None for any other value."""
+    if hasattr(value, "model_dump"):
+        return dict(vars(value))
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    return None
+
+
+def _key_problem(key: object) -> str:
+    return f"the key {key!r} would not arrive; use a str, or name its type in an annotation"
 
 
 def _simplify(value: Any) -> object:
@@ -53,7 +102,8 @@ def _simplify(value: Any) -> object:
 def decode(body: bytes, kind: Any) -> Any:
     # `JSONDecoder.decode` skips whitespace with regular expressions, which takes as long as a small body.
     text = body.decode().strip(" \t\n\r")
-    value, end = _DECODER.raw_decode(text)
+    # A hook for integers is slow, and only `-0` needs it.
+    value, end = (_SIGNED_ZERO_DECODER if "-0" in text else _DECODER).raw_decode(text)
     if end < len(text):
         raise json.JSONDecodeError("Extra data", text, end)
     return value if kind is object else convert(value, kind, "$")
@@ -65,7 +115,10 @@ def _reject(constant: str) -> NoReturn:
 
 # With options, `json.dumps` and `json.loads` would build these again for each call.
 _ENCODER = json.JSONEncoder(default=_simplify, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
-_DECODER = json.JSONDecoder(parse_constant=_reject)
+_DECODER = json.JSONDecoder(parse_constant=_reject, parse_float=_numbers.parse_fraction)
+_SIGNED_ZERO_DECODER = json.JSONDecoder(
+    parse_constant=_reject, parse_float=_numbers.parse_fraction, parse_int=_numbers.parse_integer
+)
 
 
 def convert(value: Any, kind: Any, path: str) -> Any:
@@ -94,7 +147,7 @@ def convert(value: Any, kind: Any, path: str) -> Any:
             raise ValueError(f"{path} must be one of {', '.join(map(repr, arguments))}")
         return value
     if hasattr(kind, "model_validate_json"):
-        return kind.model_validate_json(json.dumps(value))
+        return _convert_model(value, kind, path)
     if dataclasses.is_dataclass(origin) or typing.is_typeddict(origin):
         return _convert_object(_expect(value, dict, path), origin, path)
     if isinstance(origin, type) and issubclass(origin, tuple) and hasattr(origin, "_fields"):
@@ -114,12 +167,42 @@ def convert(value: Any, kind: Any, path: str) -> Any:
     if origin in (dict, Mapping):
         key_kind, item_kind = arguments or (Any, Any)
         return {
-            convert(int(key) if key_kind is int else key, key_kind, path): convert(
-                item, item_kind, f"{path}.{key}"
-            )
+            _convert_key(key, key_kind, path): convert(item, item_kind, f"{path}.{key}")
             for key, item in _expect(value, dict, path).items()
         }
     return _convert_scalar(value, NoneType if kind is None else kind, path)
+
+
+def _convert_key(key: str, kind: Any, path: str) -> Any:
+    if kind is not int:
+        return convert(key, kind, path)
+    # Otherwise "07" would replace "7".
+    if str(int(key)) != key:
+        raise ValueError(f"the key {key!r} of {path} must be written as {int(key)}")
+    return int(key)
+
+
+def _convert_model(value: Any, kind: Any, path: str) -> Any:
+    # pydantic reads all digits of a Decimal only from a string.
+    text = json.dumps(value, default=str)
+    model = kind.model_validate_json(text)
+    if _LONG_NUMBER.search(text):
+        _check_numbers(value, model.model_dump(mode="python", by_alias=True), path)
+    return model
+
+
+def _check_numbers(sent: Any, dumped: Any, path: str) -> None:
+    """Raises ValueError if pydantic has rounded a number of the JSON value `sent`, or left it a string."""
+    if isinstance(sent, dict) and isinstance(dumped, dict):
+        for key, member in dumped.items():
+            _check_numbers(sent.get(str(key)), member, f"{path}.{key}")
+    elif isinstance(sent, list) and isinstance(dumped, list | tuple):
+        for index, pair in enumerate(zip(sent, dumped)):
+            _check_numbers(*pair, f"{path}[{index}]")
+    elif type(sent) in (int, Decimal) and isinstance(dumped, float):
+        _convert_scalar(sent, float, path)
+    elif isinstance(sent, Decimal) and dumped == str(sent):
+        raise ValueError(f"{path} has more digits than a float holds; annotate it as a Decimal")
 
 
 def _aliased(kind: object) -> Any:
@@ -193,9 +276,13 @@ def _fields(kind: Any) -> tuple[dict[str, Any], set[str]]:
 
 
 def _convert_scalar(value: Any, kind: Any, path: str) -> Any:
-    if kind is float and type(value) is int:
-        with suppress(OverflowError):
-            return float(value)
+    if kind is float and type(value) in (int, Decimal):
+        if (number := _numbers.to_float(value)) is None:
+            raise ValueError(f"a float cannot hold {path}; annotate it as an int or a Decimal")
+        return number
+    # JavaScript's arithmetic on integers can yield -0.
+    if kind is int and type(value) is float and value == 0 and math.copysign(1, value) < 0:
+        return 0
     if kind in _SCALARS:
         return _expect(value, kind, path)
     try:
@@ -218,3 +305,34 @@ def _expect(value: Any, kind: type, path: str) -> Any:
     if type(value) is not kind:
         raise ValueError(f"{path} must be {kind.__name__}, not {type(value).__name__}")
     return value
+
+
+def check_unchanged(sent: Any, received: Any) -> None:
+    """Raises ValueError unless `received`, which was read from the JSON of `sent`, is the same value."""
+    if sent == received:
+        return
+    if isinstance(sent, list | tuple) and isinstance(received, list | tuple):
+        for pair in zip(sent, received):
+            check_unchanged(*pair)
+    elif isinstance(sent, dict) and isinstance(received, dict):
+        for key, value in sent.items():
+            if key not in received:
+                raise ValueError(_key_problem(key))
+            check_unchanged(value, received[key])
+    elif type(sent) is not type(received):
+        raise ValueError(
+            f"a {type(sent).__name__} is not JSON, and would arrive as a {type(received).__name__}; "
+            "convert it, or annotate it with its type and no other, imported outside TYPE_CHECKING"
+        )
+    elif dataclasses.is_dataclass(sent):
+        for field in dataclasses.fields(sent):
+            before, after = getattr(sent, field.name, None), getattr(received, field.name, None)
+            if not field.init and before != after:
+                raise ValueError(f"the field {field.name} would lose its value, because it has init=False")
+            check_unchanged(before, after)
+    elif hasattr(sent, "model_dump"):
+        # Field by field, because equality also covers private attributes.
+        check_unchanged(dict(sent), dict(received))
+    elif not isinstance(sent, datetime):
+        # A datetime in an hour that summer time repeats is unequal to the same instant with a fixed offset.
+        raise ValueError(f"a {type(sent).__name__} would arrive with another value; pass plain JSON instead")

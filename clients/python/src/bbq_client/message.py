@@ -15,7 +15,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from . import _json, proto
-from .errors import InvalidArgument, InvalidJson
+from .errors import InvalidArgument, InvalidJson, Permanent
 
 Value = TypeVar("Value")
 
@@ -118,7 +118,8 @@ class Message:
         """A message whose body is `value` as JSON, with the attribute `content-type: application/json`.
 
         Dataclasses and pydantic models become objects, an enum its value, and dates, times, UUIDs, paths and
-        decimals strings. Raises InvalidArgument for anything else that is not JSON, such as NaN or a cycle.
+        decimals strings. Raises InvalidArgument for anything else that is not JSON, such as NaN or a cycle,
+        and for a key that is not a str, unless the annotation of a field names its type.
         """
         try:
             body = _json.encode(value)
@@ -296,8 +297,13 @@ class Received:
         """The opaque `str` that settles this delivery, from any client. Empty in an at-most-once queue."""
 
     def text(self) -> str:
-        """The body as UTF-8. Invalid bytes become U+FFFD; use `body.decode()` to get an error instead."""
-        return self.body.decode(errors="replace")
+        """The body as UTF-8. Raises Permanent for other bytes, so the message becomes a dead letter."""
+        try:
+            return self.body.decode()
+        except UnicodeDecodeError as error:
+            raise Permanent(
+                f"the body is not UTF-8 at byte {error.start}; publish it in UTF-8, or decode `body` yourself"
+            ) from None
 
     @overload
     def json(self, kind: type[Value]) -> Value: ...

@@ -258,7 +258,8 @@ class BbqBackend(BaseTaskBackend):
         if may_hold_work(value):
             value = wait_for(value, job)
         try:
-            stored = value = normalize_json(value)
+            # Like the arguments in `_as_json`.
+            stored = value = json.loads(json.dumps(normalize_json(value)))
         except Exception:
             # The job succeeds, and the worker logs that its result is not JSON.
             stored = object()

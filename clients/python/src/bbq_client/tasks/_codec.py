@@ -1,13 +1,12 @@
 """A task's arguments and result as JSON; see "Wire format" in docs/reference/tasks.md.
 
-Invariant: an argument reaches the task as it was passed, or the enqueue fails. Only a tuple may become a list.
+Invariant: an argument or a result arrives as it was sent, or is not sent. Only a tuple may become a list.
 A worker with another version of the task takes the whole call, or none of it.
 """
 
 from __future__ import annotations
 
 import inspect
-import json
 import sys
 import traceback
 import typing
@@ -15,7 +14,6 @@ from annotationlib import Format
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from datetime import datetime
 from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any
@@ -89,8 +87,8 @@ class Codec:
         try:
             if unset := self._unset_fields(args, kwargs):
                 call["unset"] = unset
-            body = _json.encode(call)
-            _check_unchanged((args, kwargs), self._convert(*parse_call(body)))
+            body = _json.dump(call)
+            _json.check_unchanged((args, kwargs), self._convert(*parse_call(body)))
         except (ValueError, TypeError, RecursionError) as error:
             raise InvalidArgument(
                 f"bad arguments for task {self._name}: {error}; nothing was stored"
@@ -185,9 +183,18 @@ class Codec:
         args.extend(rest)
         kwargs.update(given)
 
+    def encode_result(self, value: object) -> bytes:
+        """Raises ValueError, TypeError or RecursionError if the value would arrive changed."""
+        result = _json.dump(value)
+        if (plain := _json.decode(result, object)) != value:
+            _json.check_unchanged(value, self._convert_result(plain))
+        return result
+
     def decode_result(self, result: bytes) -> Any:
         """Raises ValueError if it is not JSON."""
-        value = json.loads(result) if result else None
+        return self._convert_result(_json.decode(result, object) if result else None)
+
+    def _convert_result(self, value: Any) -> Any:
         # The work is done, so a wrong annotation must not hide its result.
         with suppress(ValueError, TypeError):
             return _convert(value, self._result, "result")
@@ -291,33 +298,3 @@ def _members(sent: dict[str, Any], converted: Any) -> Mapping[str, Any] | None:
         return converted
     # The keys were converted too, for example to integers.
     return dict(zip(sent, converted.values())) if len(sent) == len(converted) else None
-
-
-def _check_unchanged(sent: Any, received: Any) -> None:
-    if sent == received:
-        return
-    if isinstance(sent, list | tuple) and isinstance(received, list | tuple):
-        for pair in zip(sent, received):
-            _check_unchanged(*pair)
-    elif isinstance(sent, dict) and isinstance(received, dict):
-        for key, value in sent.items():
-            if key not in received:
-                raise ValueError(f"the key {key!r} would not arrive; use a str, or name it in the annotation")
-            _check_unchanged(value, received[key])
-    elif type(sent) is not type(received):
-        raise ValueError(
-            f"a {type(sent).__name__} is not JSON, and would arrive as a {type(received).__name__}; "
-            "convert it, or annotate the parameter with its type and no other, imported outside TYPE_CHECKING"
-        )
-    elif is_dataclass(sent):
-        for field in fields(sent):
-            before, after = getattr(sent, field.name, None), getattr(received, field.name, None)
-            if not field.init and before != after:
-                raise ValueError(f"the field {field.name} would lose its value, because it has init=False")
-            _check_unchanged(before, after)
-    elif hasattr(sent, "model_dump"):
-        # Field by field, because equality also covers private attributes.
-        _check_unchanged(dict(sent), dict(received))
-    elif not isinstance(sent, datetime):
-        # A datetime in an hour that summer time repeats is unequal to the same instant with a fixed offset.
-        raise ValueError(f"a {type(sent).__name__} would arrive with another value; pass plain JSON instead")

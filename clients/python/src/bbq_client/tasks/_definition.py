@@ -15,7 +15,7 @@ from functools import cached_property
 from types import FrameType, TracebackType
 from typing import Any, NamedTuple, TypedDict
 
-from .. import _json, proto
+from .. import proto
 from .._failures import headline, nack_for
 from .._handlers import check_handler, finish, may_hold_work
 from ..errors import FailedPrecondition
@@ -191,7 +191,7 @@ class Definition:
         finally:
             CURRENT.reset(token)
         try:
-            return None if value is None else _json.encode(value)
+            return None if value is None else self.codec.encode_result(value)
         except Exception as error:
             job._log.warning(
                 "%s: the result of %s is not JSON, and is not kept", job.queue, job._label, error=error
