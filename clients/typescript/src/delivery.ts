@@ -7,7 +7,7 @@ import { timestampDate, timestampMs } from "@bufbuild/protobuf/wkt";
 import { BbqError, deadlineExceeded, invalidArgument, ReceiptError, withCallerStack } from "./error.js";
 import { describe } from "./failure.js";
 import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
-import { encodeReport, parseJson } from "./json.js";
+import { encodeReport, parseJson, parseText } from "./json.js";
 import { type Publishable, type Published, type Target, wireMessages } from "./message.js";
 import { checkNack, type Extension, type Nack, type QueueStub } from "./stub.js";
 import type { Telemetry } from "./telemetry.js";
@@ -15,7 +15,6 @@ import { durationMs, now, waitUpTo } from "./time.js";
 import type { Span } from "./tracing.js";
 import { checkArgumentCount } from "./validation.js";
 
-const UTF8 = new TextDecoder();
 /** The server's limits on a result and a progress. */
 export const RESULT_BYTES_MAX = 16 * 1024;
 const PROGRESS_BYTES_MAX = 1024;
@@ -157,13 +156,14 @@ export class Delivery {
     return this.settler.queue;
   }
 
-  /** The body as UTF-8. */
+  /** The body as UTF-8. Throws `Permanent` for other bytes, so a worker dead-letters the message. */
   text(): string {
-    return UTF8.decode(this.body);
+    return parseText(this.body);
   }
 
   /**
    * The body as JSON. `T` is not checked, unless you pass a `parse` that does: `job.json(Order.parse)`.
+   * An integer that a `number` cannot hold is a `bigint`.
    * Throws `Permanent` if the body is not JSON or `parse` throws, so a worker dead-letters the message.
    */
   json<T = unknown>(parse?: (value: unknown) => T): T {

@@ -13,6 +13,7 @@ import {
   type MessageStatus as WireStatus,
 } from "./gen/bbq/v1/message_pb.js";
 import { CancelResult, QueueService } from "./gen/bbq/v1/queue_service_pb.js";
+import { decodeJson, decodeText } from "./json.js";
 import { type Message, plainMessage } from "./message.js";
 import type { QueueStub } from "./stub.js";
 import { duration, durationMs, now } from "./time.js";
@@ -26,7 +27,6 @@ const POLL_MS = 30_000;
 const LAST_ANSWER_MS = 1_000;
 /** The server's largest page of ListOutcomes. */
 const PAGE_SIZE_MAX = 1_000;
-const UTF8 = new TextDecoder();
 
 /**
  * Where a message is in its life cycle. `succeeded` and all after it are final. `unknown` is a state that a
@@ -103,24 +103,30 @@ export class MessageStatus {
         : (nameOf(WireDropReason, wire.dropReason) as DropReason);
   }
 
-  /** The result as UTF-8. */
+  /** The result as UTF-8. Throws a TypeError for other bytes. */
   resultText(): string {
-    return UTF8.decode(this.result);
+    return decodeText(this.result);
   }
 
-  /** The result as JSON, or undefined if there is none. `T` is not checked. Throws a SyntaxError. */
+  /**
+   * The result as JSON, read like `Delivery.json`, or undefined if there is none. `T` is not checked. Throws a
+   * SyntaxError, a TypeError if it is not UTF-8, or a RangeError for a decimal that no `number` holds.
+   */
   resultJson<T = unknown>(): T | undefined {
-    return this.result.length === 0 ? undefined : JSON.parse(this.resultText());
+    return this.result.length === 0 ? undefined : (decodeJson(this.result) as T);
   }
 
-  /** The progress as UTF-8. */
+  /** The progress as UTF-8. Throws a TypeError for other bytes. */
   progressText(): string {
-    return UTF8.decode(this.progress);
+    return decodeText(this.progress);
   }
 
-  /** The progress as JSON, or undefined if there is none. `T` is not checked. Throws a SyntaxError. */
+  /**
+   * The progress as JSON, read like `Delivery.json`, or undefined if there is none. `T` is not checked. Throws a
+   * SyntaxError, a TypeError if it is not UTF-8, or a RangeError for a decimal that no `number` holds.
+   */
   progressJson<T = unknown>(): T | undefined {
-    return this.progress.length === 0 ? undefined : JSON.parse(this.progressText());
+    return this.progress.length === 0 ? undefined : (decodeJson(this.progress) as T);
   }
 }
 

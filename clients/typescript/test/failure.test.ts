@@ -189,7 +189,18 @@ test("a test delivery whose lease is lost stays unsettled", async () => {
 test("a value that JSON would change is refused", () => {
   const cycle: unknown[] = [];
   cycle.push(cycle);
-  const odd = [undefined, NaN, Infinity, 1n, () => {}, Symbol(), new Map(), turn(), new Date(NaN), cycle];
+  const odd = [
+    undefined,
+    NaN,
+    Infinity,
+    "\ud800",
+    () => {},
+    Symbol(),
+    new Map(),
+    turn(),
+    new Date(NaN),
+    cycle,
+  ];
   for (const value of odd.flatMap((value) => [value, { nested: [value] }]))
     assert.throws(() => json(value), { code: "INVALID_ARGUMENT", message: /not JSON/ });
   assert.deepEqual(json({ at: new Date(0), absent: undefined }, { priority: 1, attributes: { a: "b" } }), {

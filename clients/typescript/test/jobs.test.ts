@@ -78,7 +78,7 @@ test("a return value is the result, and a bad one does not fail the job", TIMEOU
     text: "é",
     json: { rows: 2 },
     nothing: undefined,
-    bigint: 1n,
+    surrogate: "\ud800",
     large: "x".repeat(5 << 20),
     "": { toJSON: () => assert.fail("the message has no id") },
   };
@@ -87,7 +87,7 @@ test("a return value is the result, and a bad one does not fail the job", TIMEOU
   await untilCounts(queue, { ready: 0, leased: 0 });
 
   const results = { bytes: values["bytes"], text: bytes("é"), json: bytes('{"rows":2}') };
-  const none = { nothing: bytes(""), bigint: bytes(""), large: bytes("") };
+  const none = { nothing: bytes(""), surrogate: bytes(""), large: bytes("") };
   for (const [id, expected] of Object.entries({ ...results, ...none })) {
     const { state, attempts, result, resultDropped } = await client.waitForMessage(queue, id);
     assert.deepEqual([state, attempts, result, resultDropped], ["succeeded", 1, expected, id === "large"]);

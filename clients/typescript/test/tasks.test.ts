@@ -1,5 +1,6 @@
 // Tasks: arguments, attempts, hooks, timeouts, the helpers for tests, and the README's programs.
 
+import { create } from "@bufbuild/protobuf";
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { once } from "node:events";
@@ -10,8 +11,11 @@ import { setImmediate as turn } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
+import { JobState, MessageStatusSchema } from "../src/gen/bbq/v1/message_pb.js";
 import * as bbq from "../src/index.js";
 import { currentJob, JobFailed, type QueueSettings, Tasks } from "../src/index.js";
+import { MessageStatus } from "../src/jobs.js";
+import { resultOf } from "../src/tasks/registry.js";
 import { Runner } from "../src/tasks/runner.js";
 import { parameterCount } from "../src/tasks/signature.js";
 import { recordJobs, runHandler, runInline, TestDelivery } from "../src/testing.js";
@@ -133,6 +137,25 @@ test("the type of a result is what arrives after JSON", async (context) => {
   await assert.rejects(lost.result(), bbq.ResultLost);
 });
 
+test("a number arrives unchanged as an argument and as a result, or not at all", async () => {
+  const tasks = new Tasks();
+  using _ = runInline(tasks);
+  const echo = tasks.task("echo", (value: { id: number | bigint }) => value.id);
+  for (const id of [3889108265204450030n, 3889108265204450000n, 2n ** 60n, 2 ** 60, 1e18, -0, 0.1])
+    assert.equal(await (await echo.enqueue({ id })).result(), id);
+  assert.equal(await (await echo.enqueue({ id: 7n })).result(), 7);
+  Reflect.set(BigInt.prototype, "toJSON", () => "a string");
+  const { body } = echo.message({ id: 7n });
+  Reflect.deleteProperty(BigInt.prototype, "toJSON");
+  assert.equal(body, '{"args":[{"id":7}]}');
+
+  const succeeded = (result: Uint8Array) =>
+    new MessageStatus(create(MessageStatusSchema, { state: JobState.SUCCEEDED, result }));
+  assert.throws(() => resultOf(succeeded(Buffer.from("99999999999999.99"))), /cannot hold 99999999999999.99/);
+  assert.throws(() => resultOf(succeeded(Buffer.of(0x22, 0xe9, 0x22))), bbq.ResultLost);
+  assert.throws(() => succeeded(Buffer.of(0xe9)).resultText(), TypeError);
+});
+
 test("a bad declaration or argument fails without a connection", async () => {
   const tasks = new Tasks({ profile: "/no/such/profile" });
   const task = tasks.task("a", (..._: unknown[]) => {});
@@ -143,7 +166,7 @@ test("a bad declaration or argument fails without a connection", async () => {
   const cycle: unknown[] = [];
   cycle.push(cycle);
   const objects = [new Date(), new Map(), new (class User {})(), Buffer.of(1), { [Symbol()]: 1 }, cycle];
-  for (const value of [...objects, NaN, 1n, nothing, { toJSON: () => 1 }, [undefined], new Array(1)])
+  for (const value of [...objects, NaN, "\ud800", nothing, { toJSON: () => 1 }, [undefined], new Array(1)])
     for (const argument of [value, { value }]) await assert.rejects(task.enqueue(argument), /only JSON/);
   await assert.rejects(task.enqueue(undefined, 1), /args\[0\] is undefined/);
   assert.equal(task.message(null, { a: undefined }, undefined).body, '{"args":[null,{}]}');
@@ -167,7 +190,7 @@ test("a body in the wire format runs, and any other is dead at once", TIMEOUT, a
 test("a result cannot fail its job, but returned work can", TIMEOUT, async (context) => {
   context.mock.method(console, "error", nothing);
   const { tasks } = await setUp(context, { maxAttempts: 1 });
-  const values = ["7", null, undefined, 1n, "x".repeat(20_000)];
+  const values = ["7", null, undefined, NaN, "x".repeat(20_000)];
   const pick = tasks.task("pick", (index: number) => (index < 0 ? [broken()] : values[index]));
   void tasks.work(QUIET);
   const run = async (index: number) => (await pick.enqueue(index)).result();

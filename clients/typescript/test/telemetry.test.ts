@@ -50,7 +50,7 @@ test("a worker's logger takes the place of the client's, also for a delivery's l
   const [queue, ofClient, ofWorker] = [await createQueue(), keptLog(), keptLog()];
   await using client = await Client.connect(profile, { logger: ofClient.logger });
   await client.publish(queue, { body: "x", id: "a" });
-  void client.work(queue, () => 1n, { logger: ofWorker.logger });
+  void client.work(queue, () => NaN, { logger: ofWorker.logger });
   await client.waitForMessage(queue, "a");
   assert.match(ofWorker.lines.join("\n"), /^error the result of .* is dropped: .*$/);
   assert.deepEqual(ofClient.lines, []);

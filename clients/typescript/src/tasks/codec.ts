@@ -1,12 +1,12 @@
 // A task's arguments as JSON, and the types that say what JSON does; see "Wire format" in docs/reference/tasks.md.
 //
 // Invariant: an argument reaches the task as it was passed, or the enqueue fails. Only a property or a
-// trailing argument that is `undefined` is left out.
+// trailing argument that is `undefined` is left out, and a bigint becomes a `number` if that holds it.
 
 import { invalidArgument, rootMessage } from "../error.js";
 import { Permanent } from "../failure.js";
 import { isPlainObject } from "../handlers.js";
-import { parseJson } from "../json.js";
+import { checkValue, parseJson } from "../json.js";
 import type { Message } from "../message.js";
 import { isRecord, typeName } from "../validation.js";
 
@@ -16,10 +16,11 @@ type Callable = (...args: never) => unknown;
 /**
  * `T`, with `never` for each part that JSON would change. That includes methods, so a Date or a Map is not
  * assignable to it. Arrays are not mapped like tuples, because a recursive type would then expand without end.
+ * A bigint may arrive as a number, so `Whole`, the union that it is in, must have both.
  */
-type Unchanged<T> = unknown extends T
+type Unchanged<T, Whole = T> = unknown extends T
   ? T
-  : T extends Primitive | undefined | void
+  : T extends Primitive | undefined | void | (number extends Whole ? bigint : never)
     ? T
     : T extends bigint | symbol | Callable
       ? never
@@ -34,11 +35,12 @@ export type TakesJson<Args extends unknown[]> = [Args] extends [
   { [Index in keyof Args]: Unchanged<Args[Index]> },
 ]
   ? unknown
-  : { "a task's parameters must be JSON, without a Date, Map, Set, bigint or function": never };
+  : {
+      "a task's parameters must be JSON, without a Date, Map, Set or function; a bigint must be `number | bigint`": never;
+    };
 
 /** The values for which `Job.result` throws `ResultLost`. Promises and typed arrays have a `toStringTag`. */
 type NotJson =
-  | bigint
   | symbol
   | Callable
   | RegExp
@@ -48,21 +50,23 @@ type NotJson =
 
 /**
  * The type of a task's result `T` after JSON has carried it. `toJSON` applies, so a Date becomes a string, and an
- * instance of a class loses its methods. A value that JSON cannot hold, such as a Map or a bigint, is `never`.
+ * instance of a class loses its methods. A value that JSON cannot hold, such as a Map, is `never`.
  */
 export type AfterJson<T> = unknown extends T
   ? T
   : T extends Primitive | undefined | void
     ? T
-    : T extends { toJSON(...args: never): infer Json }
-      ? AfterJson<Json>
-      : T extends NotJson
-        ? never
-        : T extends readonly unknown[]
-          ? T[number][] extends T
-            ? AfterJson<T[number]>[]
-            : { [Index in keyof T]: AfterJson<T[Index]> }
-          : { [Key in keyof T as DataKey<Key, T[Key]>]: AfterJson<T[Key]> };
+    : T extends bigint
+      ? number | bigint
+      : T extends { toJSON(...args: never): infer Json }
+        ? AfterJson<Json>
+        : T extends NotJson
+          ? never
+          : T extends readonly unknown[]
+            ? T[number][] extends T
+              ? AfterJson<T[number]>[]
+              : { [Index in keyof T]: AfterJson<T[Index]> }
+            : { [Key in keyof T as DataKey<Key, T[Key]>]: AfterJson<T[Key]> };
 
 /** `Key`, unless it is a symbol or names a method. */
 type DataKey<Key, Value> = Key extends symbol
@@ -82,25 +86,30 @@ function encodeArguments(task: string, given: unknown[]): string {
   const args = [...given];
   while (args.length > 0 && args.at(-1) === undefined) args.pop();
   try {
-    // First, because it detects cycles.
-    const body = JSON.stringify({ args });
-    checkUnchanged(args, "args");
-    return body;
+    checkUnchanged(args, "args", []);
+    return JSON.stringify({ args }, withoutToJson);
   } catch (error) {
     throw invalidArgument(`task ${task} takes only JSON: ${rootMessage(error)}; nothing was stored`);
   }
 }
 
-function checkUnchanged(value: unknown, path: string): void {
-  if (value === null || typeof value === "string" || typeof value === "boolean" || Number.isFinite(value))
+/** Many programs give `BigInt.prototype` a `toJSON`, which would turn the argument into a string. */
+function withoutToJson(this: Record<string, unknown>, key: string): unknown {
+  return checkValue.call(this, key, this[key]);
+}
+
+function checkUnchanged(value: unknown, path: string, parents: unknown[]): void {
+  if (value === null || ["string", "boolean", "bigint"].includes(typeof value) || Number.isFinite(value))
     return;
+  if (parents.includes(value)) throw new TypeError(`${path} contains itself`);
+  const chain = [...parents, value];
   if (Array.isArray(value) && value.constructor.name === "Array") {
-    for (const [index, item] of value.entries()) checkUnchanged(item, `${path}[${index}]`);
+    for (const [index, item] of value.entries()) checkUnchanged(item, `${path}[${index}]`, chain);
   } else if (isRecord(value) && isPlainObject(value)) {
     if (Object.getOwnPropertySymbols({ ...value }).length > 0)
       throw new TypeError(`${path} has a symbol key`);
     for (const [key, item] of Object.entries(value))
-      if (item !== undefined) checkUnchanged(item, `${path}.${key}`);
+      if (item !== undefined) checkUnchanged(item, `${path}.${key}`, chain);
   } else {
     const type = typeof value === "object" ? `an instance of ${value.constructor?.name}` : typeName(value);
     throw new TypeError(`${path} is ${type}`);

@@ -342,7 +342,8 @@ export function resultOf(status: MessageStatus): unknown {
   if (status.resultDropped) throw lost("exceeded 16 KiB, or the server had no room");
   try {
     return status.resultJson();
-  } catch {
-    throw lost(`is not JSON: ${JSON.stringify(status.resultText().slice(0, 200))}`);
+  } catch (error) {
+    if (error instanceof RangeError) throw lost(`cannot be read: ${error.message}`);
+    throw lost(`is not JSON: ${JSON.stringify(Buffer.from(status.result).toString().slice(0, 200))}`);
   }
 }
