@@ -8,6 +8,7 @@ package bbq
 import (
 	"bytes"
 	"encoding/json"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
 	"maps"
@@ -28,7 +29,7 @@ func encodeCall[T any](arg T) ([]byte, error) {
 		return []byte(callPrefix + callSuffix), nil
 	}
 	// The pointer lets encoding/json find a MarshalJSON method of *T.
-	encoded, err := json.Marshal(&arg)
+	encoded, err := encodeJSON(&arg)
 	if err != nil {
 		return nil, fmt.Errorf("cannot encode the argument as JSON: %w", err)
 	}
@@ -74,15 +75,8 @@ func decodeCall[T any](body []byte) (T, error) {
 // decodeWhole decodes exactly one JSON value, and refuses unknown fields.
 func decodeWhole[T any](text []byte) (T, error) {
 	var value T
-	decoder := json.NewDecoder(bytes.NewReader(text))
-	decoder.DisallowUnknownFields()
-	// A float64 in an interface would round a large ID.
-	decoder.UseNumber()
-	if err := decoder.Decode(&value); err != nil {
+	if err := jsonv2.Unmarshal(text, &value, exactJSON, jsonv2.RejectUnknownMembers(true)); err != nil {
 		return *new(T), err
-	}
-	if decoder.InputOffset() != int64(len(text)) {
-		return *new(T), errors.New("more text follows the value")
 	}
 	if string(bytes.TrimSpace(text)) == "null" && !isNullable(reflect.TypeFor[T]()) {
 		return *new(T), errors.New("the argument is null")
@@ -95,7 +89,7 @@ func isNullable(target reflect.Type) bool {
 	case reflect.Pointer, reflect.Interface, reflect.Map, reflect.Slice:
 		return true
 	}
-	return hasOwnDecoder(target)
+	return decodesJSON(target)
 }
 
 // isPlainStruct reports whether a type accepts only the names of its fields.
@@ -103,11 +97,7 @@ func isPlainStruct(target reflect.Type) bool {
 	if target.Kind() == reflect.Pointer {
 		target = target.Elem()
 	}
-	return target.Kind() == reflect.Struct && !hasOwnDecoder(target)
-}
-
-func hasOwnDecoder(target reflect.Type) bool {
-	return reflect.PointerTo(target).Implements(reflect.TypeFor[json.Unmarshaler]())
+	return target.Kind() == reflect.Struct && !decodesJSON(target)
 }
 
 // parsedCall is a body in the wire format. Its values stay text, so that numbers keep their precision.
@@ -123,7 +113,7 @@ func parseCall(body []byte) (parsed parsedCall, ok bool) {
 		return parsed, true
 	}
 	var fields map[string]json.RawMessage
-	if json.Unmarshal(body, &fields) != nil || fields == nil {
+	if jsonv2.Unmarshal(body, &fields, exactJSON) != nil || fields == nil {
 		return parsed, false
 	}
 	args, kwargs := fields["args"], fields["kwargs"]

@@ -2,7 +2,7 @@ package bbq
 
 import (
 	"bytes"
-	"encoding/json"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
 	"reflect"
@@ -56,10 +56,10 @@ type Message struct {
 }
 
 // JSON returns a message whose body is the value encoded by [encoding/json], with the attribute content-type
-// set to application/json. If the value has no JSON form (NaN, a channel, a cycle), publishing the message
-// fails with InvalidArgument.
+// set to application/json. If the value has no JSON form (NaN, a channel, a cycle, a string that is not UTF-8),
+// publishing the message fails with InvalidArgument.
 func JSON(value any) Message {
-	body, err := json.Marshal(value)
+	body, err := encodeJSON(value)
 	if err != nil {
 		err = fmt.Errorf("cannot encode a message as JSON: %w", err)
 	}
@@ -71,10 +71,14 @@ func JSON(value any) Message {
 // zero values, and null is an error unless T can be nil. If T or *T has a method Validate() error, it then
 // checks the value, unless that is a nil pointer.
 //
+// Nothing is rounded, replaced or cut. A number in an interface is a float64 if that holds it, and otherwise an
+// [encoding/json.Number]. A number that its field cannot hold is an error, and so are text that is not UTF-8, a
+// repeated key, and an array of another length.
+//
 // The error wraps its cause and a [Permanent], so a handler that returns it dead-letters the message.
 func DecodeJSON[T any](job *Delivery) (T, error) {
 	var value T
-	err := json.Unmarshal(job.Body, &value)
+	err := jsonv2.Unmarshal(job.Body, &value, exactJSON)
 	if err == nil {
 		err = validate(job.Body, &value)
 	}

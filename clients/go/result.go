@@ -7,7 +7,6 @@ package bbq
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -108,7 +107,7 @@ func encodeReport(value any, bytesMax int) ([]byte, error) {
 	default:
 		// A MarshalJSON method may panic.
 		err := guard(func() (err error) {
-			encoded, err = json.Marshal(value)
+			encoded, err = encodeJSON(value)
 			return err
 		})
 		if err != nil {

@@ -68,10 +68,10 @@ type Registration[T any] struct{ runner *runner }
 // The options overrule the kind's Attempts, RetryBackoff and Timeout, for values that come from the worker's
 // configuration. Register panics if an option is invalid, or is another option than these three.
 //
-// The argument is decoded by [encoding/json]. A missing field has its zero value, and a number in an interface is
-// a [encoding/json.Number]. A job with an unknown field at any depth, a value of another type or several arguments
-// waits for another version of the worker, as in [Router.Handle]. A type with an UnmarshalJSON method must refuse
-// unknown fields itself. A body that is not a call becomes a dead letter at once.
+// The argument is decoded as in [DecodeJSON], so a missing field has its zero value. A job with an unknown field at
+// any depth, a value of another type or several arguments waits for another version of the worker, as in
+// [Router.Handle]. A type with an UnmarshalJSON method must refuse unknown fields itself. A body that is not a call
+// becomes a dead letter at once.
 func (k Kind[T]) Register(
 	router *Router, handler func(ctx context.Context, job *Delivery, arg T) error, options ...KindOption,
 ) Registration[T] {
