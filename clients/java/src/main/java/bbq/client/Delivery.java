@@ -92,9 +92,13 @@ public final class Delivery {
     return wire.getMessage().getBody().toByteArray();
   }
 
-  /** Returns the body decoded as UTF-8. */
+  /**
+   * Returns the body decoded as UTF-8.
+   *
+   * @throws Permanent if it is not UTF-8, so that a worker dead-letters the message
+   */
   public String text() {
-    return wire.getMessage().getBody().toStringUtf8();
+    return message().text();
   }
 
   /**

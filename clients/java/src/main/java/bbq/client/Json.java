@@ -5,8 +5,10 @@ import com.google.protobuf.ByteString;
 import java.lang.reflect.Type;
 import tools.jackson.core.JacksonException;
 import tools.jackson.core.JsonGenerator;
+import tools.jackson.core.JsonParser;
 import tools.jackson.core.StreamReadConstraints;
 import tools.jackson.core.StreamWriteConstraints;
+import tools.jackson.core.exc.StreamReadException;
 import tools.jackson.core.exc.StreamWriteException;
 import tools.jackson.core.json.JsonFactory;
 import tools.jackson.core.util.JsonGeneratorDelegate;
@@ -24,7 +26,7 @@ import tools.jackson.databind.type.LogicalType;
 
 /**
  * Encodes and decodes JSON bodies with Jackson, in the form that the clients of other languages
- * use.
+ * use; see docs/reference/values.md.
  */
 final class Json {
   private static final int DEPTH_MAX = 1000;
@@ -39,7 +41,7 @@ final class Json {
                       StreamWriteConstraints.builder().maxNestingDepth(DEPTH_MAX).build())
                   .build())
           .configureForJackson2()
-          .addModules(new TextValues(), new Locales())
+          .addModules(new TextValues(), new Locales(), new Calendars(), new MapKeys(Json::isString))
           .accessorNaming(new PropertyNames())
           .changeDefaultVisibility(visible ->
               visible
@@ -47,6 +49,9 @@ final class Json {
                   .withScalarConstructorVisibility(Visibility.ANY))
           .disable(DateTimeFeature.WRITE_DATES_AS_TIMESTAMPS)
           .disable(DateTimeFeature.WRITE_DURATIONS_AS_TIMESTAMPS)
+          // Either would move a time to UTC, and so to another date.
+          .disable(DateTimeFeature.WRITE_DATES_WITH_CONTEXT_TIME_ZONE)
+          .disable(DateTimeFeature.ADJUST_DATES_TO_CONTEXT_TIME_ZONE)
           // A consumer may gain a field before its producers. Jackson reads a missing one as null.
           .disable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES)
           // A producer may add a field before its consumers know it.
@@ -68,7 +73,7 @@ final class Json {
 
   static ByteString encode(Object value) {
     ByteString.Output body = ByteString.newOutput();
-    try (JsonGenerator generator = new FiniteNumbers(MAPPER.createGenerator(body))) {
+    try (JsonGenerator generator = new ExactValues(MAPPER.createGenerator(body))) {
       MAPPER.writeValue(generator, value);
     } catch (JacksonException | StackOverflowError invalid) {
       String why =
@@ -82,7 +87,7 @@ final class Json {
   static <T> T decode(ByteString body, Type type) {
     T value;
     try {
-      value = MAPPER.readValue(body.newInput(), MAPPER.constructType(type));
+      value = read(MAPPER.readerFor(MAPPER.constructType(type)), textOf(body));
     } catch (InvalidDefinitionException unusable) {
       // The program is at fault and the message is not, so it must survive until the program is
       // fixed.
@@ -99,15 +104,58 @@ final class Json {
     return value;
   }
 
+  /**
+   * Returns a body without its byte order mark. Jackson would take some bytes that are not UTF-8.
+   *
+   * @throws Permanent if the body is not UTF-8
+   */
+  static String textOf(ByteString body) {
+    String text = Utf8.decode("the body", body, Permanent::new);
+    return text.startsWith("\uFEFF") ? text.substring(1) : text;
+  }
+
+  /** Reads one value, whose numbers must fit their types. */
+  static <T> T read(ObjectReader reader, String json) {
+    try (JsonParser parser = new ExactNumbers(reader.createParser(json))) {
+      return reader.readValue(parser);
+    } catch (NumberFormatException outOfRange) {
+      throw new StreamReadException(null, "a number is out of range", outOfRange);
+    }
+  }
+
+  private static boolean isString(Object value) {
+    return MAPPER.valueToTree(value).isString();
+  }
+
   /** Returns a reader that refuses an unknown field at any depth. */
   static ObjectReader strictReader(Class<?> type) {
     return MAPPER.readerFor(type).with(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES);
   }
 
-  /** Rejects NaN and the infinities, which Jackson would silently write as strings. */
-  private static final class FiniteNumbers extends JsonGeneratorDelegate {
-    FiniteNumbers(JsonGenerator generator) {
+  /**
+   * Rejects NaN and the infinities, which Jackson would silently write as strings, and lone
+   * surrogates.
+   */
+  private static final class ExactValues extends JsonGeneratorDelegate {
+    ExactValues(JsonGenerator generator) {
       super(generator, false);
+    }
+
+    @Override
+    public JsonGenerator writeName(String name) {
+      super.writeName(Utf8.check("a key", name));
+      return this;
+    }
+
+    @Override
+    public JsonGenerator writeString(String text) {
+      super.writeString(text == null ? null : Utf8.check("a string", text));
+      return this;
+    }
+
+    @Override
+    public JsonGenerator writeString(char[] text, int offset, int length) {
+      return writeString(new String(text, offset, length));
     }
 
     @Override

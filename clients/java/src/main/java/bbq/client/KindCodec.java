@@ -5,18 +5,19 @@ import java.util.ArrayList;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.StringJoiner;
 import tools.jackson.core.JacksonException;
 import tools.jackson.core.JsonParser;
 import tools.jackson.core.JsonToken;
 import tools.jackson.databind.ObjectReader;
-import tools.jackson.databind.util.TokenBuffer;
+import tools.jackson.databind.node.StringNode;
 
 /**
  * Converts between a kind's argument and a message's body; see "Wire format" in
  * docs/reference/tasks.md.
  *
  * <p>Invariants: a worker takes the whole call or none of it. A body that the same version of the
- * kind cannot read fails the enqueue. Values wait as tokens, which keep every digit of a number.
+ * kind cannot read fails the enqueue. Values wait as text, which keeps every digit of a number.
  */
 final class KindCodec<T> {
   private static final ByteString NO_ARGUMENTS = ByteString.copyFromUtf8("{\"args\":[]}");
@@ -33,8 +34,7 @@ final class KindCodec<T> {
   }
 
   /** {@code names} are the positional parameters of a caller in Python. */
-  private record Call(
-      List<TokenBuffer> args, Map<String, TokenBuffer> kwargs, List<String> names) {}
+  private record Call(List<String> args, Map<String, String> kwargs, List<String> names) {}
 
   /** What the call of a {@code Void} kind must fit. */
   private record NoArgument() {}
@@ -59,7 +59,7 @@ final class KindCodec<T> {
     }
     ByteString json = Json.encode(argument);
     try {
-      reader.readValue(json.newInput());
+      Json.read(reader, json.toStringUtf8());
     } catch (JacksonException unreadable) {
       // For example, Jackson writes a field for a method such as isValid(), and cannot read it.
       throw new IllegalArgumentException(
@@ -90,14 +90,14 @@ final class KindCodec<T> {
 
   private T bind(Call call) throws IncompatibleCall {
     if (call.args().size() == 1 && call.kwargs().isEmpty()) {
-      TokenBuffer only = call.args().get(0);
+      String only = call.args().get(0);
       // An object is never tried as a field: a newer version's argument could fit there by chance.
-      boolean mayBeField = !call.names().isEmpty() && only.firstToken() != JsonToken.START_OBJECT;
+      boolean mayBeField = !call.names().isEmpty() && !only.startsWith("{");
       if (!mayBeField) {
-        return reader.readValue(only);
+        return Json.read(reader, only);
       }
       try {
-        T argument = reader.readValue(only);
+        T argument = Json.read(reader, only);
         if (argument != null) {
           return argument;
         }
@@ -105,29 +105,24 @@ final class KindCodec<T> {
         // Python's welcome.enqueue(7) means {"user_id": 7}.
       }
     }
-    return reader.readValue(asObject(call));
+    return Json.read(reader, asObject(call));
   }
 
   /** Returns one object with a field for each argument. */
-  private static TokenBuffer asObject(Call call) throws IncompatibleCall {
+  private static String asObject(Call call) throws IncompatibleCall {
     if (call.args().size() > call.names().size()) {
       int count = call.args().size() + (call.kwargs().isEmpty() ? 0 : 1);
       throw new IncompatibleCall("the call has " + count + " arguments, and a kind takes one");
     }
-    Map<String, TokenBuffer> fields = new LinkedHashMap<>(call.kwargs());
+    Map<String, String> fields = new LinkedHashMap<>(call.kwargs());
     for (int i = 0; i < call.args().size(); i++) {
       if (fields.put(call.names().get(i), call.args().get(i)) != null) {
         throw new IncompatibleCall("the call has two values for " + call.names().get(i));
       }
     }
-    TokenBuffer object = TokenBuffer.forGeneration();
-    object.writeStartObject();
-    for (Map.Entry<String, TokenBuffer> field : fields.entrySet()) {
-      object.writeName(field.getKey());
-      object.append(field.getValue());
-    }
-    object.writeEndObject();
-    return object;
+    StringJoiner object = new StringJoiner(",", "{", "}");
+    fields.forEach((name, value) -> object.add(StringNode.valueOf(name) + ":" + value));
+    return object.toString();
   }
 
   private Call parse(byte[] body) {
@@ -135,7 +130,8 @@ final class KindCodec<T> {
     if (body.length == 0) {
       return call;
     }
-    try (JsonParser parser = reader.createParser(body)) {
+    String json = Json.textOf(ByteString.copyFrom(body));
+    try (JsonParser parser = reader.createParser(json.toCharArray())) {
       requireCall(parser.nextToken() == JsonToken.START_OBJECT);
       boolean hasArguments = false;
       boolean hasOtherKeys = false;
@@ -143,7 +139,7 @@ final class KindCodec<T> {
         boolean isArguments = key.equals("args") || key.equals("kwargs");
         hasArguments |= isArguments;
         hasOtherKeys |= !isArguments;
-        parseValue(key, parser, call);
+        parseValue(key, parser, json, call);
       }
       requireCall((hasArguments || !hasOtherKeys) && parser.nextToken() == null);
       return call;
@@ -153,18 +149,18 @@ final class KindCodec<T> {
   }
 
   /** Reads the value of one of the body's keys into {@code call}. */
-  private static void parseValue(String key, JsonParser parser, Call call) {
+  private static void parseValue(String key, JsonParser parser, String json, Call call) {
     JsonToken start = parser.nextToken();
     if (key.equals("args") && start != JsonToken.VALUE_NULL) {
       requireCall(start == JsonToken.START_ARRAY);
       while (parser.nextToken() != JsonToken.END_ARRAY) {
-        call.args().add(copyValue(parser));
+        call.args().add(cutValue(parser, json));
       }
     } else if (key.equals("kwargs") && start != JsonToken.VALUE_NULL) {
       requireCall(start == JsonToken.START_OBJECT);
       for (String name = parser.nextName(); name != null; name = parser.nextName()) {
         parser.nextToken();
-        call.kwargs().put(name, copyValue(parser));
+        call.kwargs().put(name, cutValue(parser, json));
       }
     } else if (key.equals("names") && start == JsonToken.START_ARRAY) {
       while (parser.nextToken() != JsonToken.END_ARRAY) {
@@ -176,10 +172,12 @@ final class KindCodec<T> {
     }
   }
 
-  private static TokenBuffer copyValue(JsonParser parser) {
-    TokenBuffer value = TokenBuffer.forBuffering(parser, parser.objectReadContext());
-    value.copyCurrentStructure(parser);
-    return value;
+  /** Returns the part of {@code json} with the value at which its parser stands. */
+  private static String cutValue(JsonParser parser, String json) {
+    int start = (int) parser.currentTokenLocation().getCharOffset();
+    parser.skipChildren();
+    parser.finishToken();
+    return json.substring(start, (int) parser.currentLocation().getCharOffset());
   }
 
   private static void requireCall(boolean isCall) {

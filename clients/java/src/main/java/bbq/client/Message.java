@@ -2,7 +2,6 @@ package bbq.client;
 
 import bbq.v1.IfExists;
 import com.google.protobuf.ByteString;
-import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.Map;
@@ -14,7 +13,8 @@ import tools.jackson.core.type.TypeReference;
  * A message body with its options: {@code Message.of("hello").priority(5).attribute("from",
  * "Ann")}.
  *
- * <p>Immutable: each setter returns a copy. A null argument throws {@link NullPointerException}.
+ * <p>Immutable: each setter returns a copy. A null argument throws {@link NullPointerException}. A
+ * string with a lone surrogate, which UTF-8 cannot encode, throws {@link IllegalArgumentException}.
  */
 public final class Message {
   private final bbq.v1.Message wire;
@@ -25,7 +25,7 @@ public final class Message {
 
   /** Creates a message whose body is this text in UTF-8. */
   public static Message of(String body) {
-    return new Message(bbq.v1.Message.newBuilder().setBody(ByteString.copyFromUtf8(body)).build());
+    return new Message(bbq.v1.Message.newBuilder().setBody(Utf8.encode("the body", body)).build());
   }
 
   /** Creates a message with a copy of this body, which may be empty. */
@@ -59,7 +59,11 @@ public final class Message {
 
   /** Adds or replaces an attribute. A message has at most 64, with 64 KiB in total. */
   public Message attribute(String name, String value) {
-    return new Message(wire.toBuilder().putAttributes(name, value).build());
+    return new Message(
+        wire.toBuilder()
+            .putAttributes(
+                Utf8.check("an attribute's name", name), Utf8.check("an attribute", value))
+            .build());
   }
 
   /**
@@ -67,7 +71,8 @@ public final class Message {
    * order.
    */
   public Message orderingKey(String key) {
-    return new Message(wire.toBuilder().setOrderingKey(key).build());
+    return new Message(
+        wire.toBuilder().setOrderingKey(Utf8.check("the ordering key", key)).build());
   }
 
   /**
@@ -75,7 +80,8 @@ public final class Message {
    * keys take turns. Other queues reject it with {@code FAIRNESS_KEY_NOT_SUPPORTED}.
    */
   public Message fairnessKey(String key) {
-    return new Message(wire.toBuilder().setFairnessKey(key).build());
+    return new Message(
+        wire.toBuilder().setFairnessKey(Utf8.check("the fairness key", key)).build());
   }
 
   /** Sets the priority, from 0 (the default) to 9. Higher priorities are delivered first. */
@@ -106,7 +112,8 @@ public final class Message {
    * same id are stored once.
    */
   public Message deduplicationId(String id) {
-    return new Message(wire.toBuilder().setDeduplicationId(id).build());
+    return new Message(
+        wire.toBuilder().setDeduplicationId(Utf8.check("the deduplication id", id)).build());
   }
 
   /**
@@ -116,7 +123,7 @@ public final class Message {
    * it has {@link #replace}.
    */
   public Message id(String id) {
-    return new Message(wire.toBuilder().setId(id).build());
+    return new Message(wire.toBuilder().setId(Utf8.check("the id", id)).build());
   }
 
   /**
@@ -133,7 +140,7 @@ public final class Message {
    * shown in lists, logs and spans. At most 128 bytes, without control characters.
    */
   public Message kind(String kind) {
-    return new Message(wire.toBuilder().setKind(kind).build());
+    return new Message(wire.toBuilder().setKind(Utf8.check("the kind", kind)).build());
   }
 
   /** Returns a copy of the body. */
@@ -141,9 +148,13 @@ public final class Message {
     return wire.getBody().toByteArray();
   }
 
-  /** Returns the body decoded as UTF-8. */
+  /**
+   * Returns the body decoded as UTF-8.
+   *
+   * @throws Permanent if it is not UTF-8, so that a worker dead-letters the message
+   */
   public String text() {
-    return wire.getBody().toString(StandardCharsets.UTF_8);
+    return Utf8.decode("the body", wire.getBody(), Permanent::new);
   }
 
   /**

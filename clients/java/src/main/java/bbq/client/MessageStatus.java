@@ -138,9 +138,13 @@ public final class MessageStatus {
     return wire.getProgress().toByteArray();
   }
 
-  /** Returns the progress decoded as UTF-8. */
+  /**
+   * Returns the progress decoded as UTF-8.
+   *
+   * @throws IllegalArgumentException if it is not UTF-8
+   */
   public String progressText() {
-    return wire.getProgress().toStringUtf8();
+    return Utf8.decode("the progress", wire.getProgress(), IllegalArgumentException::new);
   }
 
   /** Decodes the progress like {@link #resultJson(Class)}. */
@@ -153,9 +157,13 @@ public final class MessageStatus {
     return wire.getResult().toByteArray();
   }
 
-  /** Returns the result decoded as UTF-8. */
+  /**
+   * Returns the result decoded as UTF-8.
+   *
+   * @throws IllegalArgumentException if it is not UTF-8
+   */
   public String resultText() {
-    return wire.getResult().toStringUtf8();
+    return Utf8.decode("the result", wire.getResult(), IllegalArgumentException::new);
   }
 
   /**

@@ -65,7 +65,7 @@ final class Reports {
     } else if (value instanceof byte[] bytes) {
       return ByteString.copyFrom(bytes);
     } else if (value instanceof String text) {
-      return ByteString.copyFromUtf8(text);
+      return Utf8.encode("the text", text);
     }
     return Json.encode(value);
   }

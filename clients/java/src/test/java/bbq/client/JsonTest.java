@@ -3,13 +3,20 @@ package bbq.client;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
+import com.fasterxml.jackson.annotation.JsonFormat;
+import java.math.BigDecimal;
 import java.time.DayOfWeek;
 import java.time.Duration;
 import java.time.Instant;
 import java.time.Month;
+import java.time.OffsetDateTime;
+import java.time.OffsetTime;
 import java.time.Year;
+import java.time.ZonedDateTime;
 import java.util.ArrayList;
+import java.util.Calendar;
 import java.util.Date;
+import java.util.GregorianCalendar;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
@@ -190,6 +197,79 @@ class JsonTest {
     String body = "[".repeat(1000) + "]".repeat(1000);
     assertEquals(body, Message.ofJson(Message.of(body).json(List.class)).text());
     assertThrows(Permanent.class, () -> Message.of("[" + body + "]").json(List.class));
+  }
+
+  record Zoned(
+      OffsetDateTime offset,
+      ZonedDateTime zoned,
+      OffsetTime time,
+      Calendar calendar,
+      @JsonFormat(pattern = "yyyy") Calendar year) {}
+
+  @Test
+  void aTimeKeepsItsOffset() {
+    ZonedDateTime berlin = ZonedDateTime.parse("2028-03-01T00:30+01:00[Europe/Berlin]");
+    OffsetDateTime offset = berlin.toOffsetDateTime();
+    Calendar calendar = GregorianCalendar.from(berlin);
+    String body =
+        """
+        {"offset":"2028-03-01T00:30:00+01:00","zoned":"2028-03-01T00:30:00+01:00",\
+        "time":"00:30+01:00","calendar":"2028-03-01T00:30:00.000+01:00","year":"2028"}\
+        """;
+    Zoned sent = new Zoned(offset, berlin, offset.toOffsetTime(), calendar, calendar);
+    assertEquals(body, Message.ofJson(sent).text());
+    assertEquals(body, Message.ofJson(Message.of(body).json(Zoned.class)).text());
+  }
+
+  record Numbers(
+      double wide, float narrow, byte small, double[] many, BigDecimal exact, Number any) {}
+
+  @Test
+  void aNumberThatItsTypeCannotHoldIsRefused() throws Exception {
+    for (String body :
+        List.of(
+            "{'wide':9007199254740993}",
+            "{'wide':1e999}",
+            "{'wide':1e-99999999999}",
+            "{'narrow':16777217}",
+            "{'small':200}",
+            "{'many':[99999999999999.99]}")) {
+      String json = body.replace('\'', '"');
+      assertThrows(Permanent.class, () -> Message.of(json).json(Numbers.class), body);
+      byte[] call = Message.of("{\"kwargs\":" + json + "}").body();
+      assertThrows(
+          KindCodec.IncompatibleCall.class,
+          () -> new KindCodec<>(Numbers.class).decode(call),
+          body);
+    }
+    String call = "{'kwargs': {'exact': 0.10000000000000001 , 'any':99999999999999.99}}";
+    Numbers read =
+        new KindCodec<>(Numbers.class).decode(Message.of(call.replace('\'', '"')).body());
+    assertEquals(new BigDecimal("0.10000000000000001"), read.exact());
+    assertEquals(new BigDecimal("99999999999999.99"), read.any());
+  }
+
+  record Counts(Map<Integer, Integer> byId) {}
+
+  @Test
+  void aNumberIsAKeyOnlyWhereATypeRestoresIt() {
+    Counts counts = new Counts(Map.of(7, 19));
+    assertEquals(counts, Message.ofJson(counts).json(Counts.class));
+    assertEquals("{\"SMALL\":1}", Message.ofJson(Map.of(Size.SMALL, 1)).text());
+    for (Object key : List.of(7, true, counts)) {
+      assertThrows(IllegalArgumentException.class, () -> Message.ofJson(Map.of(key, 19)));
+      assertThrows(IllegalArgumentException.class, () -> Reports.encodeProgress(Map.of(key, 19)));
+    }
+  }
+
+  @Test
+  void textThatUtf8CannotCarryIsRefused() {
+    String half = "🔥".substring(0, 1);
+    Message message = Message.of("");
+    assertThrows(IllegalArgumentException.class, () -> message.id(half));
+    assertThrows(IllegalArgumentException.class, () -> message.attribute("a", half));
+    assertThrows(IllegalArgumentException.class, () -> Reports.encodeProgress(half));
+    assertThrows(Permanent.class, () -> Message.of(new byte[] {(byte) 0xe9}).text());
   }
 
   @Test
