@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde::de::{self, DeserializeOwned, Visitor};
 use serde_json::{Map, Value};
 
+use crate::numbers::Numbers;
 use crate::{Error, Message};
 
 /// What `encode` writes around an argument.
@@ -39,25 +40,27 @@ pub(crate) fn encode<A: Serialize>(argument: &A) -> Result<Message, Error> {
 }
 
 pub(crate) fn decode<A: DeserializeOwned>(body: &[u8]) -> Result<A, DecodeError> {
-    if let Some(argument) = decode_directly(body) {
+    let numbers = Numbers::of(body);
+    if let Some(argument) = decode_directly(body, &numbers) {
         return Ok(argument);
     }
     let call = Call::parse(body).ok_or(DecodeError::NotACall)?;
     let count = call.args.len() + usize::from(!call.kwargs.is_empty());
     if count == 0 {
-        return read(Value::Object(Map::new())).or_else(|error| read(Value::Null).map_err(|_| error));
+        return read(Value::Object(Map::new()), &numbers)
+            .or_else(|error| read(Value::Null, &numbers).map_err(|_| error));
     }
     match (&call.args[..], count, call.by_name()) {
         // Python's `welcome(7)` may name a field, and its `send(Mail(..))` may pass the whole struct.
         ([only], 1, Some(fields)) if is_struct::<A>() => {
             if only.is_object() {
-                read(only).or_else(|error| read(fields).map_err(|_| error))
+                read(only, &numbers).or_else(|error| read(fields, &numbers).map_err(|_| error))
             } else {
-                read(fields)
+                read(fields, &numbers)
             }
         }
-        ([only], 1, _) => read(only),
-        (_, _, Some(fields)) => read(fields),
+        ([only], 1, _) => read(only, &numbers),
+        (_, _, Some(fields)) => read(fields, &numbers),
         (_, _, None) => {
             Err(DecodeError::Incompatible(format!("the call has {count} arguments instead of 1")))
         }
@@ -65,9 +68,9 @@ pub(crate) fn decode<A: DeserializeOwned>(body: &[u8]) -> Result<A, DecodeError>
 }
 
 /// Reads a body as `encode` writes it, without the cost of a `Value`. `None` for any other body, or a misfit.
-fn decode_directly<A: DeserializeOwned>(body: &[u8]) -> Option<A> {
+fn decode_directly<A: DeserializeOwned>(body: &[u8], numbers: &Numbers<'_>) -> Option<A> {
     let mut json = serde_json::Deserializer::from_slice(body.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?);
-    let argument = read(&mut json).ok()?;
+    let argument = read(&mut json, numbers).ok()?;
     json.end().is_ok().then_some(argument)
 }
 
@@ -106,10 +109,13 @@ impl Call {
     }
 }
 
-/// Deserializes an argument, and fails on an unknown field.
-fn read<'de, A: DeserializeOwned>(json: impl de::Deserializer<'de>) -> Result<A, DecodeError> {
+/// Deserializes an argument, and fails on an unknown field or a number that would be rounded.
+fn read<'de, A: DeserializeOwned>(
+    json: impl de::Deserializer<'de>,
+    numbers: &Numbers<'_>,
+) -> Result<A, DecodeError> {
     let mut unknown = None;
-    let argument = serde_ignored::deserialize(json, |path| {
+    let argument = serde_ignored::deserialize(numbers.exact(json), |path| {
         unknown.get_or_insert_with(|| path.to_string());
     });
     match unknown {

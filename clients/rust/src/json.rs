@@ -8,6 +8,7 @@ use std::io;
 use serde::ser::{self, Error as _};
 use serde::{Deserialize, Serialize};
 
+use crate::numbers::Numbers;
 use crate::{CallError, Delivery, Error, Message, Permanent};
 
 /// How deeply arrays and objects may be nested. `serde_json` reads no deeper by default.
@@ -44,13 +45,16 @@ impl Delivery {
     /// Parses the body as JSON, whatever its `content-type` is.
     ///
     /// An unknown field is ignored, and a missing `Option` is `None`. Any other missing field is an error, so
-    /// give a field that you add later `#[serde(default)]`.
+    /// give a field that you add later `#[serde(default)]`. A number that its type cannot hold is an error too,
+    /// and is never rounded.
     ///
     /// # Errors
     /// [`Permanent`] with the parse error, because another attempt would fail too. A handler that returns it
     /// with `?` dead-letters the message.
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, Permanent> {
-        serde_json::from_slice(self.body()).map_err(|error| {
+        let mut json = serde_json::Deserializer::from_slice(self.body());
+        let value = T::deserialize(Numbers::of(self.body()).exact(&mut json));
+        value.and_then(|value| json.end().map(|()| value)).map_err(|error| {
             Permanent::new(format_args!(
                 "the body is not the JSON of {}: {error}",
                 std::any::type_name::<T>()

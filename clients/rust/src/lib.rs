@@ -51,6 +51,7 @@ mod message;
 mod namespace;
 #[cfg(not(feature = "opentelemetry"))]
 mod no_spans;
+mod numbers;
 mod pacing;
 mod panic;
 mod producer;
