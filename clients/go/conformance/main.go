@@ -53,6 +53,10 @@ func main() {
 	flag.IntVar(&fixture.messages, "messages", 0, "how many messages")
 	flag.IntVar(&fixture.subscriptions, "subscriptions", 0, "how many subscriptions")
 	flag.Parse()
+	if *scenario == "values" {
+		serveValues()
+		return
+	}
 	if err := run(&fixture, *scenario, *transport); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		if workers[*scenario] == nil {

@@ -44,6 +44,18 @@ async fn every_client_passes_every_scenario_over_every_transport() {
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
+/// See `clients/conformance/values.md`.
+#[tokio::test(flavor = "multi_thread")]
+async fn values_arrive_equal_or_are_refused_between_every_pair_of_languages() {
+    let mut command = super::script_command(&bbq_harness::root().join("tests/interop/clients/values.py"));
+    command.args(["--count", scaled("40", "1000")]).stdin(Stdio::null()).kill_on_drop(true);
+    for language in super::prepared().await {
+        command.arg(language.directory());
+    }
+    let output = tokio::time::timeout(STEP_TIMEOUT, command.output()).await.unwrap().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
 /// Keeps `SCENARIOS` in step with the headings of `scenarios.md`.
 #[test]
 fn the_scenarios_match_the_documentation() {

@@ -18,6 +18,7 @@ mod leases;
 mod outage;
 mod publishers;
 mod testing;
+mod values;
 mod working;
 
 use std::process::ExitCode;
@@ -32,6 +33,10 @@ type Outcome = Result<(), Failure>;
 #[tokio::main]
 async fn main() -> ExitCode {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
+    if std::env::args().skip(1).eq(["--scenario", "values"]) {
+        values::serve().await;
+        return ExitCode::SUCCESS;
+    }
     let (scenario, context) = match Context::from_args().await {
         Ok(given) => given,
         Err(error) => {

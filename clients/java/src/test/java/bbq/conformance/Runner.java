@@ -15,6 +15,10 @@ final class Runner {
 
   public static void main(String[] args) {
     Host host = new Host();
+    if (List.of(args).equals(List.of("--scenario", "values"))) {
+      Values.serve(host);
+      return;
+    }
     boolean isWorker = List.of(args).contains("work") || List.of(args).contains("scripted");
     if (isWorker) {
       exitWithZeroAfterSigterm();
