@@ -129,7 +129,7 @@ def test_a_number_that_no_float_holds_is_never_rounded(number: str) -> None:
         Received(number).json(float)
 
     def field_of(kind: Any) -> Any:
-        model = pydantic.create_model("Reading", values=(list[kind], ...))
+        model: Any = pydantic.create_model("Reading", values=(list[kind], ...))
         return Received(f'{{"values":[{number}]}}').json(model).values[0]
 
     assert field_of(Decimal) == Decimal(number)
