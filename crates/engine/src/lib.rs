@@ -55,5 +55,6 @@ pub use publish::{Deduplicated, Removals};
 pub use queue::{
     Depth, Eligibility, OWN_LANES_MAX, OldestWaiting, PagedTotals, Queue, Throttle, ThrottleCause,
 };
+pub use requeue::AttemptEnd;
 pub use sessions::LeaseCursor;
 pub use topic::{COMPARISONS_MAX, RouteBudget, RouteError, Topic};

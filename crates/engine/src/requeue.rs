@@ -20,7 +20,22 @@ use bbq_types::{
 
 use crate::engine::Engine;
 use crate::outcome::{Effects, FailedAttempt, FailureKind, LeaseEnd, Outcome};
-use crate::queue::{Arrival, OpenedLanes, QUEUE_DELAY_TIMER};
+use crate::queue::{Arrival, OpenedLanes, QUEUE_DELAY_TIMER, Queue};
+
+// The errors of the attempts that end without a nack. They are stored, and `is_nack` depends on them.
+const LEASE_EXPIRED: &str = "the lease expired";
+const TIMED_OUT: &str = "processing_timeout was exceeded";
+const STALLED: &str = "the worker stopped renewing its leases";
+const STREAM_ENDED: &str = "the consumer's stream ended";
+const DISCONNECTED: &str = "the consumer disconnected and did not return";
+
+/// How a failed attempt ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AttemptEnd {
+    Nacked,
+    /// By a crash, an expired lease or `processing_timeout`.
+    Lost,
+}
 
 /// Why a lease ends without an ack.
 #[derive(Clone, Copy, Debug)]
@@ -79,15 +94,13 @@ impl RequeueCause<'_> {
             }
             Self::Nack(_, reason) if !reason.is_empty() => (FailureKind::Nack, Arc::clone(reason)),
             Self::Nack(..) => (FailureKind::Nack, "nacked without a reason".into()),
-            Self::Expired => (FailureKind::Timeout, "the lease expired".into()),
-            Self::TimedOut => (FailureKind::Timeout, "processing_timeout was exceeded".into()),
-            Self::Stall => (FailureKind::Crash, "the worker stopped renewing its leases".into()),
+            Self::Expired => (FailureKind::Timeout, LEASE_EXPIRED.into()),
+            Self::TimedOut => (FailureKind::Timeout, TIMED_OUT.into()),
+            Self::Stall => (FailureKind::Crash, STALLED.into()),
             Self::Crash | Self::CrashAlone if lease.consumer.session.is_none() => {
-                (FailureKind::Crash, "the consumer's stream ended".into())
+                (FailureKind::Crash, STREAM_ENDED.into())
             }
-            Self::Crash | Self::CrashAlone => {
-                (FailureKind::Crash, "the consumer disconnected and did not return".into())
-            }
+            Self::Crash | Self::CrashAlone => (FailureKind::Crash, DISCONNECTED.into()),
         })
     }
 
@@ -266,6 +279,25 @@ impl Engine {
         }
         self.requeue(id, sequence, cause, effects)
     }
+}
+
+impl Queue {
+    /// How the latest failed attempt of a waiting message ended. `None` if none has failed, or if it was lost
+    /// without counting.
+    #[must_use]
+    pub fn previous_attempt(&self, sequence: Sequence) -> Option<AttemptEnd> {
+        let state = self.delivery_state(sequence)?;
+        if is_nack(state.last_failure()?) {
+            return Some(AttemptEnd::Nacked);
+        }
+        // A later lease erases the lapsed one, even if the message comes back unstarted.
+        let lapsed = state.history.as_ref()?.lapsed.as_ref();
+        lapsed.map_or(state.is_suspect(), |lapsed| lapsed.was_counted).then_some(AttemptEnd::Lost)
+    }
+}
+
+fn is_nack(failure: &Failure) -> bool {
+    ![LEASE_EXPIRED, TIMED_OUT, STALLED, STREAM_ENDED, DISCONNECTED].contains(&&*failure.error)
 }
 
 /// The outcome of a message that is removed even if its lease ends without an ack. `None` for any other message.

@@ -13,8 +13,8 @@ use std::time::Duration;
 use bbq_api::rejection::OnlyToResume;
 use bbq_auth::identity::Identity;
 use bbq_broker::{
-    ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect, RESPONSE_BYTES_MAX,
-    Subscription, SubscriptionEvent,
+    AttemptEnd, ClockView, ConsumerOptions, Credit, DELIVERY_OVERHEAD, Delivery, Disconnect,
+    RESPONSE_BYTES_MAX, Subscription, SubscriptionEvent,
 };
 use bbq_transport::{FinishSignal, MayBeBusy};
 use bbq_types::{Consumer, DisconnectCause, Millis, SessionId, split_u128};
@@ -307,6 +307,7 @@ fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
         receipt,
         attempt,
         is_last_attempt,
+        previous_attempt,
         lease_expires_at,
         ack_first,
         start_first,
@@ -314,6 +315,11 @@ fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
         message,
         ..
     } = delivery;
+    let previous_attempt = match previous_attempt {
+        None => proto::AttemptEnd::Unspecified,
+        Some(AttemptEnd::Nacked) => proto::AttemptEnd::Nacked,
+        Some(AttemptEnd::Lost) => proto::AttemptEnd::Lost,
+    };
     proto::Delivery {
         receipt: if lease_expires_at.is_some() { receipt_text(&receipt) } else { String::new() },
         sequence: message.sequence.0,
@@ -323,6 +329,7 @@ fn delivery_to_proto(delivery: Delivery, clock: &ClockView) -> proto::Delivery {
         message: Some(message.content.message()),
         lease_remaining: lease_expires_at.map(|at| wire::duration(clock.until(at))),
         last_attempt: is_last_attempt,
+        previous_attempt: previous_attempt.into(),
         ack_first,
         start_first,
         lease_duration: lease_expires_at.map(|_| wire::duration(lease_duration)),

@@ -56,6 +56,13 @@ async fn receive(raw: &Raw) -> String {
     raw.queues.clone().receive(request).await.unwrap().into_inner().deliveries.remove(0).receipt
 }
 
+async fn nack(raw: &Raw, receipt: String, delay_seconds: Option<i64>) {
+    let delay = delay_seconds.map(|seconds| prost_types::Duration { seconds, nanos: 0 });
+    let request =
+        proto::NackRequest { queue: "q".to_owned(), receipts: vec![receipt], delay, ..Default::default() };
+    raw.queues.clone().nack(request).await.unwrap();
+}
+
 async fn ack(raw: &Raw, receipt: String, result: Vec<u8>) {
     let results = [(receipt.clone(), result.into())].into();
     let request = proto::AckRequest {
@@ -207,6 +214,27 @@ async fn more_waiting_calls_than_a_connection_carries_leave_room_for_its_worker(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_delivery_tells_whether_the_previous_attempt_was_nacked_or_lost() {
+    let (_server, raw) = start().await;
+    publish(&raw, with_id("x")).await.unwrap();
+    let receive_for = async |seconds| {
+        let lease_duration = Some(prost_types::Duration { seconds, nanos: 0 });
+        let request = proto::ReceiveRequest {
+            queue: "q".to_owned(),
+            wait: MINUTE,
+            lease_duration,
+            ..Default::default()
+        };
+        raw.queues.clone().receive(request).await.unwrap().into_inner().deliveries.remove(0)
+    };
+    assert_eq!(receive_for(1).await.previous_attempt(), proto::AttemptEnd::Unspecified);
+    let second = receive_for(60).await;
+    assert_eq!(second.previous_attempt(), proto::AttemptEnd::Lost);
+    nack(&raw, second.receipt, Some(0)).await;
+    assert_eq!(receive_for(60).await.previous_attempt(), proto::AttemptEnd::Nacked);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_schedule_with_an_id_skips_its_times_while_a_run_is_unfinished() {
     let (_server, raw) = start().await;
     let name = || "tick".to_owned();
@@ -236,10 +264,7 @@ async fn a_schedule_with_an_id_skips_its_times_while_a_run_is_unfinished() {
     assert_eq!((now.duplicate, now.sequence), (true, 1));
 
     // The next due time ends the backoff.
-    let delay = Some(prost_types::Duration { seconds: 3600, nanos: 0 });
-    let nack =
-        proto::NackRequest { queue: "q".to_owned(), receipts: vec![receipt], delay, ..Default::default() };
-    raw.queues.clone().nack(nack).await.unwrap();
+    nack(&raw, receipt, Some(3600)).await;
     ack(&raw, receive(&raw).await, Vec::new()).await;
     eventually("the next run", async || Some(schedule().await).filter(|it| it.fired == 2)).await;
 }

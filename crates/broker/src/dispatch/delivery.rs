@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::task::{Context, Poll, ready};
 
+use bbq_engine::AttemptEnd;
 use bbq_types::{Credit, LeaseOwnerId, LeaseRef, Millis, Receipt, ReceiptFailure, StoredMessage, Timestamp};
 use futures_util::Stream;
 use tokio::sync::mpsc;
@@ -40,6 +41,8 @@ pub struct Delivery {
     pub attempt: u32,
     /// Whether this attempt reaches the queue's `max_attempts`.
     pub is_last_attempt: bool,
+    /// See [`Queue::previous_attempt`](bbq_engine::Queue::previous_attempt).
+    pub previous_attempt: Option<AttemptEnd>,
     /// When the lease ends. `None` if the broker has acked the message, as it does in an at-most-once queue for a
     /// Receive call.
     pub lease_expires_at: Option<Timestamp>,

@@ -298,9 +298,13 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
         (terms.duration, deadline, terms.is_final)
     };
     let timings: Vec<_> = terms.iter().map(timing).collect();
-    // A lease erases the time at which its message became ready.
-    let waits: Vec<_> =
-        messages.iter().map(|(sub_queue, message)| wait_of(queue, *sub_queue, message, batch.now)).collect();
+    // A lease erases the time at which its message became ready, and the lapsed lease.
+    let pasts: Vec<_> = messages
+        .iter()
+        .map(|(sub_queue, message)| {
+            (wait_of(queue, *sub_queue, message, batch.now), queue.previous_attempt(message.sequence))
+        })
+        .collect();
     let outcome = state.apply(batch, Command::Lease { queue: id, terms, candidates: candidates.clone() });
     let mut granted = match outcome {
         Outcome::Leased(granted) => granted.into_iter().peekable(),
@@ -311,7 +315,9 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
     let mut redelivered = 0;
     let mut waited = Histogram::default();
     let mut by_owner: Vec<Vec<Delivery>> = owners.iter().map(|_| Vec::new()).collect();
-    for ((candidate, (_, message)), wait) in candidates.into_iter().zip(messages).zip(waits) {
+    for ((candidate, (_, message)), (wait, previous_attempt)) in
+        candidates.into_iter().zip(messages).zip(pasts)
+    {
         // A candidate without terms was only set aside, for example behind its ordering key.
         let Some(index) = candidate.terms_index else { continue };
         let index = usize::try_from(index).unwrap_or(usize::MAX);
@@ -338,6 +344,7 @@ fn apply_leases(state: &mut State, batch: &mut Batch, id: QueueId, plan: Plan) {
             receipt,
             attempt: counted_attempts,
             is_last_attempt: attempts_max > 0 && counted_attempts >= attempts_max,
+            previous_attempt,
             lease_expires_at,
             ack_first: at_most_once && !is_final,
             start_first: takes_starts && !is_final,

@@ -226,6 +226,59 @@ func (DropReason) EnumDescriptor() ([]byte, []int) {
 	return file_bbq_v1_message_proto_rawDescGZIP(), []int{2}
 }
 
+// How a failed attempt ended.
+type AttemptEnd int32
+
+const (
+	// No attempt has failed, or the latest failure was a crash that did not count. Older servers send only this value.
+	AttemptEnd_ATTEMPT_END_UNSPECIFIED AttemptEnd = 0
+	// The consumer nacked the message.
+	AttemptEnd_ATTEMPT_END_NACKED AttemptEnd = 1
+	// The consumer crashed, the lease expired, or the queue's `processing_timeout` passed, and the attempt counted.
+	AttemptEnd_ATTEMPT_END_LOST AttemptEnd = 2
+)
+
+// Enum value maps for AttemptEnd.
+var (
+	AttemptEnd_name = map[int32]string{
+		0: "ATTEMPT_END_UNSPECIFIED",
+		1: "ATTEMPT_END_NACKED",
+		2: "ATTEMPT_END_LOST",
+	}
+	AttemptEnd_value = map[string]int32{
+		"ATTEMPT_END_UNSPECIFIED": 0,
+		"ATTEMPT_END_NACKED":      1,
+		"ATTEMPT_END_LOST":        2,
+	}
+)
+
+func (x AttemptEnd) Enum() *AttemptEnd {
+	p := new(AttemptEnd)
+	*p = x
+	return p
+}
+
+func (x AttemptEnd) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (AttemptEnd) Descriptor() protoreflect.EnumDescriptor {
+	return file_bbq_v1_message_proto_enumTypes[3].Descriptor()
+}
+
+func (AttemptEnd) Type() protoreflect.EnumType {
+	return &file_bbq_v1_message_proto_enumTypes[3]
+}
+
+func (x AttemptEnd) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use AttemptEnd.Descriptor instead.
+func (AttemptEnd) EnumDescriptor() ([]byte, []int) {
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{3}
+}
+
 // The reason why a receipt had no effect.
 type ReceiptFailureReason int32
 
@@ -280,11 +333,11 @@ func (x ReceiptFailureReason) String() string {
 }
 
 func (ReceiptFailureReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_bbq_v1_message_proto_enumTypes[3].Descriptor()
+	return file_bbq_v1_message_proto_enumTypes[4].Descriptor()
 }
 
 func (ReceiptFailureReason) Type() protoreflect.EnumType {
-	return &file_bbq_v1_message_proto_enumTypes[3]
+	return &file_bbq_v1_message_proto_enumTypes[4]
 }
 
 func (x ReceiptFailureReason) Number() protoreflect.EnumNumber {
@@ -293,7 +346,7 @@ func (x ReceiptFailureReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReceiptFailureReason.Descriptor instead.
 func (ReceiptFailureReason) EnumDescriptor() ([]byte, []int) {
-	return file_bbq_v1_message_proto_rawDescGZIP(), []int{3}
+	return file_bbq_v1_message_proto_rawDescGZIP(), []int{4}
 }
 
 // A message, as published by a producer and received by a consumer.
@@ -673,9 +726,12 @@ type Delivery struct {
 	AckFirst bool `protobuf:"varint,10,opt,name=ack_first,json=ackFirst,proto3" json:"ack_first,omitempty"`
 	// Set with `ack_first` in a FIFO or BY_KEY queue. The ack lets the next message of the key start. To hold that
 	// message back until this one is processed, call Extend with `start` instead, and ack or nack afterwards.
-	StartFirst    bool `protobuf:"varint,11,opt,name=start_first,json=startFirst,proto3" json:"start_first,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	StartFirst bool `protobuf:"varint,11,opt,name=start_first,json=startFirst,proto3" json:"start_first,omitempty"`
+	// How the latest failed attempt ended. With it, a worker that has its own limit of attempts can tell a message that
+	// kills workers from a message that another worker has asked to retry.
+	PreviousAttempt AttemptEnd `protobuf:"varint,12,opt,name=previous_attempt,json=previousAttempt,proto3,enum=bbq.v1.AttemptEnd" json:"previous_attempt,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Delivery) Reset() {
@@ -785,6 +841,13 @@ func (x *Delivery) GetStartFirst() bool {
 	return false
 }
 
+func (x *Delivery) GetPreviousAttempt() AttemptEnd {
+	if x != nil {
+		return x.PreviousAttempt
+	}
+	return AttemptEnd_ATTEMPT_END_UNSPECIFIED
+}
+
 // A receipt that had no effect.
 type ReceiptFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -887,7 +950,7 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\vdrop_reason\x18\x0e \x01(\x0e2\x12.bbq.v1.DropReasonR\n" +
 	"dropReason\x12\x18\n" +
 	"\aversion\x18\x0f \x01(\x06R\aversion\x12\x12\n" +
-	"\x04kind\x18\x10 \x01(\tR\x04kind\"\xf1\x03\n" +
+	"\x04kind\x18\x10 \x01(\tR\x04kind\"\xb0\x04\n" +
 	"\bDelivery\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x18\n" +
@@ -901,7 +964,8 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\tack_first\x18\n" +
 	" \x01(\bR\backFirst\x12\x1f\n" +
 	"\vstart_first\x18\v \x01(\bR\n" +
-	"startFirst\"`\n" +
+	"startFirst\x12=\n" +
+	"\x10previous_attempt\x18\f \x01(\x0e2\x12.bbq.v1.AttemptEndR\x0fpreviousAttempt\"`\n" +
 	"\x0eReceiptFailure\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x124\n" +
 	"\x06reason\x18\x02 \x01(\x0e2\x1c.bbq.v1.ReceiptFailureReasonR\x06reason*P\n" +
@@ -928,7 +992,12 @@ const file_bbq_v1_message_proto_rawDesc = "" +
 	"\x12DROP_REASON_PURGED\x10\x01\x12\x17\n" +
 	"\x13DROP_REASON_DELETED\x10\x02\x12\x15\n" +
 	"\x11DROP_REASON_MOVED\x10\x03\x12\x18\n" +
-	"\x14DROP_REASON_OVERFLOW\x10\x04*\x9e\x02\n" +
+	"\x14DROP_REASON_OVERFLOW\x10\x04*W\n" +
+	"\n" +
+	"AttemptEnd\x12\x1b\n" +
+	"\x17ATTEMPT_END_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12ATTEMPT_END_NACKED\x10\x01\x12\x14\n" +
+	"\x10ATTEMPT_END_LOST\x10\x02*\x9e\x02\n" +
 	"\x14ReceiptFailureReason\x12&\n" +
 	"\"RECEIPT_FAILURE_REASON_UNSPECIFIED\x10\x00\x12%\n" +
 	"!RECEIPT_FAILURE_REASON_SUPERSEDED\x10\x01\x12\"\n" +
@@ -951,44 +1020,46 @@ func file_bbq_v1_message_proto_rawDescGZIP() []byte {
 	return file_bbq_v1_message_proto_rawDescData
 }
 
-var file_bbq_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_bbq_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
 var file_bbq_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_bbq_v1_message_proto_goTypes = []any{
 	(IfExists)(0),                 // 0: bbq.v1.IfExists
 	(JobState)(0),                 // 1: bbq.v1.JobState
 	(DropReason)(0),               // 2: bbq.v1.DropReason
-	(ReceiptFailureReason)(0),     // 3: bbq.v1.ReceiptFailureReason
-	(*Message)(nil),               // 4: bbq.v1.Message
-	(*MessageStatus)(nil),         // 5: bbq.v1.MessageStatus
-	(*Delivery)(nil),              // 6: bbq.v1.Delivery
-	(*ReceiptFailure)(nil),        // 7: bbq.v1.ReceiptFailure
-	nil,                           // 8: bbq.v1.Message.AttributesEntry
-	(*durationpb.Duration)(nil),   // 9: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 10: google.protobuf.Timestamp
+	(AttemptEnd)(0),               // 3: bbq.v1.AttemptEnd
+	(ReceiptFailureReason)(0),     // 4: bbq.v1.ReceiptFailureReason
+	(*Message)(nil),               // 5: bbq.v1.Message
+	(*MessageStatus)(nil),         // 6: bbq.v1.MessageStatus
+	(*Delivery)(nil),              // 7: bbq.v1.Delivery
+	(*ReceiptFailure)(nil),        // 8: bbq.v1.ReceiptFailure
+	nil,                           // 9: bbq.v1.Message.AttributesEntry
+	(*durationpb.Duration)(nil),   // 10: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 11: google.protobuf.Timestamp
 }
 var file_bbq_v1_message_proto_depIdxs = []int32{
-	8,  // 0: bbq.v1.Message.attributes:type_name -> bbq.v1.Message.AttributesEntry
-	9,  // 1: bbq.v1.Message.delay:type_name -> google.protobuf.Duration
-	9,  // 2: bbq.v1.Message.time_to_live:type_name -> google.protobuf.Duration
+	9,  // 0: bbq.v1.Message.attributes:type_name -> bbq.v1.Message.AttributesEntry
+	10, // 1: bbq.v1.Message.delay:type_name -> google.protobuf.Duration
+	10, // 2: bbq.v1.Message.time_to_live:type_name -> google.protobuf.Duration
 	0,  // 3: bbq.v1.Message.if_exists:type_name -> bbq.v1.IfExists
-	10, // 4: bbq.v1.Message.deliver_at:type_name -> google.protobuf.Timestamp
+	11, // 4: bbq.v1.Message.deliver_at:type_name -> google.protobuf.Timestamp
 	1,  // 5: bbq.v1.MessageStatus.state:type_name -> bbq.v1.JobState
-	10, // 6: bbq.v1.MessageStatus.published_at:type_name -> google.protobuf.Timestamp
-	10, // 7: bbq.v1.MessageStatus.ready_at:type_name -> google.protobuf.Timestamp
-	10, // 8: bbq.v1.MessageStatus.started_at:type_name -> google.protobuf.Timestamp
-	10, // 9: bbq.v1.MessageStatus.finished_at:type_name -> google.protobuf.Timestamp
+	11, // 6: bbq.v1.MessageStatus.published_at:type_name -> google.protobuf.Timestamp
+	11, // 7: bbq.v1.MessageStatus.ready_at:type_name -> google.protobuf.Timestamp
+	11, // 8: bbq.v1.MessageStatus.started_at:type_name -> google.protobuf.Timestamp
+	11, // 9: bbq.v1.MessageStatus.finished_at:type_name -> google.protobuf.Timestamp
 	2,  // 10: bbq.v1.MessageStatus.drop_reason:type_name -> bbq.v1.DropReason
-	10, // 11: bbq.v1.Delivery.published_at:type_name -> google.protobuf.Timestamp
-	10, // 12: bbq.v1.Delivery.lease_expires_at:type_name -> google.protobuf.Timestamp
-	4,  // 13: bbq.v1.Delivery.message:type_name -> bbq.v1.Message
-	9,  // 14: bbq.v1.Delivery.lease_remaining:type_name -> google.protobuf.Duration
-	9,  // 15: bbq.v1.Delivery.lease_duration:type_name -> google.protobuf.Duration
-	3,  // 16: bbq.v1.ReceiptFailure.reason:type_name -> bbq.v1.ReceiptFailureReason
-	17, // [17:17] is the sub-list for method output_type
-	17, // [17:17] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	11, // 11: bbq.v1.Delivery.published_at:type_name -> google.protobuf.Timestamp
+	11, // 12: bbq.v1.Delivery.lease_expires_at:type_name -> google.protobuf.Timestamp
+	5,  // 13: bbq.v1.Delivery.message:type_name -> bbq.v1.Message
+	10, // 14: bbq.v1.Delivery.lease_remaining:type_name -> google.protobuf.Duration
+	10, // 15: bbq.v1.Delivery.lease_duration:type_name -> google.protobuf.Duration
+	3,  // 16: bbq.v1.Delivery.previous_attempt:type_name -> bbq.v1.AttemptEnd
+	4,  // 17: bbq.v1.ReceiptFailure.reason:type_name -> bbq.v1.ReceiptFailureReason
+	18, // [18:18] is the sub-list for method output_type
+	18, // [18:18] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_bbq_v1_message_proto_init() }
@@ -1001,7 +1072,7 @@ func file_bbq_v1_message_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_bbq_v1_message_proto_rawDesc), len(file_bbq_v1_message_proto_rawDesc)),
-			NumEnums:      4,
+			NumEnums:      5,
 			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   0,

@@ -39,6 +39,12 @@ class DropReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DROP_REASON_MOVED: _ClassVar[DropReason]
     DROP_REASON_OVERFLOW: _ClassVar[DropReason]
 
+class AttemptEnd(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    ATTEMPT_END_UNSPECIFIED: _ClassVar[AttemptEnd]
+    ATTEMPT_END_NACKED: _ClassVar[AttemptEnd]
+    ATTEMPT_END_LOST: _ClassVar[AttemptEnd]
+
 class ReceiptFailureReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     RECEIPT_FAILURE_REASON_UNSPECIFIED: _ClassVar[ReceiptFailureReason]
@@ -67,6 +73,9 @@ DROP_REASON_PURGED: DropReason
 DROP_REASON_DELETED: DropReason
 DROP_REASON_MOVED: DropReason
 DROP_REASON_OVERFLOW: DropReason
+ATTEMPT_END_UNSPECIFIED: AttemptEnd
+ATTEMPT_END_NACKED: AttemptEnd
+ATTEMPT_END_LOST: AttemptEnd
 RECEIPT_FAILURE_REASON_UNSPECIFIED: ReceiptFailureReason
 RECEIPT_FAILURE_REASON_SUPERSEDED: ReceiptFailureReason
 RECEIPT_FAILURE_REASON_EXPIRED: ReceiptFailureReason
@@ -147,7 +156,7 @@ class MessageStatus(_message.Message):
     def __init__(self, id: _Optional[str] = ..., state: _Optional[_Union[JobState, str]] = ..., sequence: _Optional[int] = ..., published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ready_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., started_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., finished_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., attempts: _Optional[int] = ..., last_error: _Optional[str] = ..., progress: _Optional[bytes] = ..., result: _Optional[bytes] = ..., result_dropped: _Optional[bool] = ..., cancel_requested: _Optional[bool] = ..., drop_reason: _Optional[_Union[DropReason, str]] = ..., version: _Optional[int] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class Delivery(_message.Message):
-    __slots__ = ("receipt", "sequence", "attempt", "published_at", "lease_expires_at", "message", "lease_remaining", "last_attempt", "lease_duration", "ack_first", "start_first")
+    __slots__ = ("receipt", "sequence", "attempt", "published_at", "lease_expires_at", "message", "lease_remaining", "last_attempt", "lease_duration", "ack_first", "start_first", "previous_attempt")
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -159,6 +168,7 @@ class Delivery(_message.Message):
     LEASE_DURATION_FIELD_NUMBER: _ClassVar[int]
     ACK_FIRST_FIELD_NUMBER: _ClassVar[int]
     START_FIRST_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     receipt: str
     sequence: int
     attempt: int
@@ -170,7 +180,8 @@ class Delivery(_message.Message):
     lease_duration: _duration_pb2.Duration
     ack_first: bool
     start_first: bool
-    def __init__(self, receipt: _Optional[str] = ..., sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[Message, _Mapping]] = ..., lease_remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., last_attempt: _Optional[bool] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., ack_first: _Optional[bool] = ..., start_first: _Optional[bool] = ...) -> None: ...
+    previous_attempt: AttemptEnd
+    def __init__(self, receipt: _Optional[str] = ..., sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., published_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., message: _Optional[_Union[Message, _Mapping]] = ..., lease_remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., last_attempt: _Optional[bool] = ..., lease_duration: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., ack_first: _Optional[bool] = ..., start_first: _Optional[bool] = ..., previous_attempt: _Optional[_Union[AttemptEnd, str]] = ...) -> None: ...
 
 class ReceiptFailure(_message.Message):
     __slots__ = ("receipt", "reason")
