@@ -180,7 +180,7 @@ impl Engine {
             effects.failures.push(FailedAttempt { queue: id, sequence, kind, failure: failure.clone() });
             failure
         });
-        let seed = sequence.0 ^ u64::from(id.0) << 40;
+        let seed = backoff_seed(id, sequence);
         let mut state = state_after(
             Ending { cause, was_counted, wait_min, failure },
             &old,
@@ -294,6 +294,30 @@ impl Queue {
         let lapsed = state.history.as_ref()?.lapsed.as_ref();
         lapsed.map_or(state.is_suspect(), |lapsed| lapsed.was_counted).then_some(AttemptEnd::Lost)
     }
+}
+
+impl Engine {
+    /// Whether a message waits for a retry by the queue's `retry_backoff`, and not by a delay that its consumer
+    /// has named. The origin of a delay is not stored, but the backoff can be computed again.
+    #[must_use]
+    pub fn waits_for_backoff(&self, id: QueueId, sequence: Sequence) -> bool {
+        let Some(queue) = self.queue(id) else { return false };
+        let Some(state) = queue.delivery_state(sequence).filter(|state| state.is_retry()) else {
+            return false;
+        };
+        let (&DeliveryStatus::Delayed { until }, Some(failure)) = (&state.status, state.last_failure())
+        else {
+            return false;
+        };
+        let seed = backoff_seed(id, sequence);
+        let backoff =
+            queue.settings().retry_backoff.map(|backoff| backoff.delay(state.counted_attempts(), seed));
+        !is_nack(failure) || backoff == Some(until.since(failure.at))
+    }
+}
+
+fn backoff_seed(id: QueueId, sequence: Sequence) -> u64 {
+    sequence.0 ^ u64::from(id.0) << 40
 }
 
 fn is_nack(failure: &Failure) -> bool {

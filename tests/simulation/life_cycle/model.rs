@@ -161,6 +161,8 @@ pub struct Entry {
     pub attempts: u32,
     pub lease: Option<Lease>,
     pub is_dead: bool,
+    /// Whether its latest lease ended with a nack that named a delay.
+    pub has_named_delay: bool,
     /// It has arrived since the last audit.
     pub is_new: bool,
     /// The leases that have ended and used no attempt.
@@ -200,6 +202,7 @@ impl Entry {
             attempts: 0,
             lease: None,
             is_dead: false,
+            has_named_delay: false,
             is_new: true,
             uncounted: 0,
             kept_place: None,
@@ -591,6 +594,7 @@ impl Model {
             }
             _ => Some((0, entry.place().1.min(lease.granted))),
         };
+        entry.has_named_delay = matches!(end, End::Nack(Retry::After(_) | Retry::Snooze(_)));
         let lateness = if longest > 0 { self.lateness } else { 0 };
         (entry.waits_since, entry.ready) = (now, (now + shortest, now + longest + lateness));
         match end {

@@ -184,8 +184,7 @@ impl Schedule {
         let Some(run) = run.filter(|&run| !ledger.queue.is_overdue(run, now)) else { return };
         self.skip_until(now + 1, log);
         let entry = ledger.queue.entry(run);
-        // The job of a schedule never snoozes.
-        if entry.is_waiting() && entry.was_leased() && now < entry.ready.1 {
+        if entry.is_waiting() && entry.was_leased() && !entry.has_named_delay && now < entry.ready.1 {
             log.note("backoffs ended by a schedule", format_args!("{} {run}", self.name));
             entry.promote(now);
         }

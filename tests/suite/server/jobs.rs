@@ -263,10 +263,25 @@ async fn a_schedule_with_an_id_skips_its_times_while_a_run_is_unfinished() {
         .into_inner();
     assert_eq!((now.duplicate, now.sequence), (true, 1));
 
-    // The next due time ends the backoff.
-    nack(&raw, receipt, Some(3600)).await;
+    // The next due time ends the queue's backoff.
+    let initial = Some(prost_types::Duration { seconds: 3600, nanos: 0 });
+    let retry_backoff = Some(proto::RetryBackoff { initial, ..Default::default() });
+    let update = proto::UpdateQueueRequest {
+        name: "q".to_owned(),
+        settings: Some(proto::QueueSettings { retry_backoff, ..Default::default() }),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["retry_backoff".to_owned()] }),
+        ..Default::default()
+    };
+    raw.admin.clone().update_queue(update).await.unwrap();
+    nack(&raw, receipt, None).await;
     ack(&raw, receive(&raw).await, Vec::new()).await;
     eventually("the next run", async || Some(schedule().await).filter(|it| it.fired == 2)).await;
+
+    // A delay that the consumer has named holds.
+    nack(&raw, receive(&raw).await, Some(600)).await;
+    let skipped = schedule().await.skipped;
+    eventually("a skipped time", async || Some(schedule().await).filter(|it| it.skipped > skipped)).await;
+    assert!(get(&raw, "x").await.unwrap().ready_at.is_some());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

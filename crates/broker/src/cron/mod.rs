@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bbq_store::Pressure;
 use bbq_types::{
-    Attributes, ClusterVersion, Command, Content, DelayCause, EngineRecord, FoundIds, IdClaim, IdKey, Millis,
-    QueueName, RowChange, RowKey, RowKind, ScheduleName, Timestamp, WallTime,
+    Attributes, ClusterVersion, Command, Content, EngineRecord, FoundIds, IdClaim, IdKey, Millis, QueueName,
+    RowChange, RowKey, RowKind, ScheduleName, Timestamp, WallTime,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -425,13 +425,12 @@ fn has_default_id(name: &ScheduleName, spec: &ScheduleSpec) -> bool {
     named == name.as_str() || name.as_str().split_once('/').is_some_and(|(_, short)| named == short)
 }
 
-/// Makes the unfinished run ready if it waits for a retry. A backoff can grow far beyond the schedule's period.
+/// Makes the unfinished run ready if it waits for the queue's backoff, which can grow far beyond the schedule's period.
+/// A delay that the consumer has named holds, as when a service has asked it to stay away.
 fn end_backoff(state: &mut State, batch: &mut Batch, found: &FoundIds) {
     for (&IdKey { queue, .. }, record) in found {
         let sequence = record.holder.sequence;
-        let cause =
-            state.engine().queue(queue).and_then(|queue| queue.delivery_state(sequence)?.delay_cause());
-        if cause == Some(DelayCause::Retry) {
+        if state.engine().waits_for_backoff(queue, sequence) {
             state.apply(batch, Command::Promote { queue, sequences: vec![sequence] });
         }
     }
