@@ -30,7 +30,7 @@ impl Services {
         self.authorize(caller, &[Permission::Consume], &queue)?;
         let (heartbeat, receipts) = parse_heartbeat(caller, request)?;
         let result = self.broker.heartbeat(queue, heartbeat).await?;
-        let renew_after = result.lease_duration.map(|lease| Millis(lease.0 / 3).min(RENEW_AFTER_MAX));
+        let renew_after = result.renew_after.map(|after| after.min(RENEW_AFTER_MAX));
         Ok(HeartbeatResponse {
             failures: receipt_failures(&result.failures, &receipts),
             lease_duration: result.lease_duration.map(wire::duration),

@@ -58,6 +58,8 @@ pub struct HeartbeatResult {
     pub failures: Vec<FailedReceipt>,
     /// The length of the renewed leases, if there was a renewal.
     pub lease_duration: Option<Millis>,
+    /// When the next renewal is due, if there was a renewal.
+    pub renew_after: Option<Millis>,
     /// The receipts of the renewal whose messages are cancelled.
     pub cancelled: Vec<Receipt>,
 }
@@ -72,6 +74,7 @@ pub(crate) fn apply(
     let queue = state.queue_by_name(name)?;
     let id = queue.record().id;
     let default_duration = queue.settings().default_lease();
+    let timeout = Some(queue.settings().processing_timeout.0).filter(|&ms| ms > 0).unwrap_or(u64::MAX);
     // `None` while the worker is reconnecting, or after it has gone.
     let stream = state.consumers().stream_of_session(id, heartbeat.session);
     state.consumers_mut().end_stall(heartbeat.session);
@@ -86,9 +89,12 @@ pub(crate) fn apply(
                 // renews earlier.
                 duration = duration.min(Millis(state.settings().session_reconnect_ms).max(LEASE_MIN));
             }
+            // A frozen worker must be recognized before `processing_timeout` ends the leases of its unstarted jobs.
             if let Some(stream) = stream {
-                state.consumers_mut().on_renewal(stream, batch.now.after(duration));
+                let patience = duration.min(Millis(timeout / 4 * 3));
+                state.consumers_mut().on_renewal(stream, batch.now.after(patience));
             }
+            result.renew_after = Some(Millis((duration.0 / 3).min(timeout / 4)));
             result.lease_duration = Some(duration);
             result.cancelled = cancelled_among(state, id, receipts);
             // The worker cannot name deliveries that have not reached it yet, so they are renewed for it.

@@ -28,7 +28,7 @@ impl ResponseNumber {
 pub(super) struct StreamProgress {
     last_heartbeat: u64,
     last_sent: ResponseNumber,
-    /// When the leases of the latest renewal end.
+    /// When the worker counts as frozen unless it renews again. Zero before its first renewal.
     renewed_until: Timestamp,
 }
 
@@ -47,6 +47,10 @@ impl StreamProgress {
 
     pub(super) fn on_renewal(&mut self, until: Timestamp) {
         self.renewed_until = until;
+    }
+
+    pub(super) fn has_renewed(&self) -> bool {
+        self.renewed_until != Timestamp::default()
     }
 
     pub(super) fn has_stopped_renewing(&self, now: Timestamp) -> bool {

@@ -400,9 +400,12 @@ fn detach_stalled(state: &mut State, batch: &mut Batch) -> bool {
             leases.map(|(_, lease)| lease).partition(|lease| lease.deadline <= batch.now);
         let next_deadline = others.iter().map(|lease| lease.deadline).min();
         // A worker that still renews has only given up this message, and a timeout can come before the first renewal.
-        let has_stalled =
-            state.consumers().progress(stream).is_some_and(|it| it.has_stopped_renewing(batch.now))
-                && expiring.iter().any(|lease| lease.granted_at.after(lease.duration) <= lease.deadline);
+        let has_stalled = state.consumers().progress(stream).is_some_and(|progress| {
+            progress.has_stopped_renewing(batch.now)
+                && expiring.iter().any(|lease| {
+                    progress.has_renewed() || lease.granted_at.after(lease.duration) <= lease.deadline
+                })
+        });
         let consumers = state.consumers();
         let is_crash = match consumers.progress(stream) {
             // Any of its jobs may have frozen the worker.

@@ -341,6 +341,41 @@ async fn a_message_that_reaches_a_frozen_worker_uses_no_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_delivery_follows_a_lost_attempt_only_if_the_crash_has_counted() {
+    for (messages, expected) in [(1, Some(crate::AttemptEnd::Lost)), (2, None)] {
+        let test = Test::new(QueueSettings::default(), messages).await;
+        let mut worker = test.worker(1, 2, busy(0)).await;
+        worker.take(messages).await;
+        assert!(!worker.was_recalled());
+        drop(worker);
+        test.depth().await;
+        test.advance(LEASE_MS + 1).await;
+        let mut next = test.worker(2, 1, busy(0)).await;
+        assert_eq!(next.stream.next().await.unwrap().unwrap()[0].previous_attempt, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_processing_timeout_counts_only_for_a_worker_that_is_not_frozen() {
+    for (renewals, kept) in [(1, 2), (4, 0)] {
+        let settings =
+            QueueSettings { max_attempts: 1, processing_timeout: Millis(1000), ..QueueSettings::default() };
+        let test = Test::new(settings, 2).await;
+        let mut worker = test.worker(1, 2, busy(0)).await;
+        let held = worker.take(2).await;
+        assert!(!worker.was_recalled());
+        for quarter in 0..4 {
+            if quarter < renewals {
+                assert_eq!(test.beat(&mut worker, &[(RENEW, &held)]).await.renew_after, Some(Millis(250)));
+            }
+            test.advance(251).await;
+        }
+        let depth = test.depth().await;
+        assert_eq!(depth.messages() - depth.dead, kept);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lease_that_a_renewing_worker_lets_expire_counts() {
     let test = Test::new(QueueSettings { max_attempts: 1, ..QueueSettings::default() }, 2).await;
     let mut worker = test.worker(1, 2, busy(0)).await;

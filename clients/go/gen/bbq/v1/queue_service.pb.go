@@ -1102,8 +1102,8 @@ type HeartbeatResponse struct {
 	// The duration of the renewed leases, and of the leases of later deliveries, measured from when the request was
 	// sent. Set if the request had a `renewal`.
 	LeaseDuration *durationpb.Duration `protobuf:"bytes,2,opt,name=lease_duration,json=leaseDuration,proto3" json:"lease_duration,omitempty"`
-	// The time until the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s.
-	// Set if the request had a `renewal`.
+	// The time until the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s
+	// or a quarter of the queue's `processing_timeout`. Set if the request had a `renewal`.
 	RenewAfter *durationpb.Duration `protobuf:"bytes,3,opt,name=renew_after,json=renewAfter,proto3" json:"renew_after,omitempty"`
 	// The receipts in `renewal` whose messages are being cancelled; see `SubscribeResponse.cancelled`.
 	Cancelled     []string `protobuf:"bytes,4,rep,name=cancelled,proto3" json:"cancelled,omitempty"`

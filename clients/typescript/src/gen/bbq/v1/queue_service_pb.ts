@@ -573,8 +573,8 @@ export type HeartbeatResponse = Message<"bbq.v1.HeartbeatResponse"> & {
   leaseDuration?: Duration | undefined;
 
   /**
-   * The time until the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s.
-   * Set if the request had a `renewal`.
+   * The time until the next `renewal`, measured in the same way: a third of `lease_duration`, and at most 20 s
+   * or a quarter of the queue's `processing_timeout`. Set if the request had a `renewal`.
    *
    * @generated from field: google.protobuf.Duration renew_after = 3;
    */
