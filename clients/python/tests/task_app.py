@@ -179,3 +179,46 @@ async def blocks_its_loop() -> None:
 @tasks.task(attempts=1)
 def segfaults() -> None:
     ctypes.string_at(0)
+
+
+@tasks.task(attempts=1, timeout=1)
+def awaits_briefly(queue: str) -> None:
+    pid.using(queue=queue).enqueue().result()
+
+
+@tasks.task
+def awaits(queue: str) -> None:
+    child = pid.using(queue=queue, delay=FOREVER).enqueue()
+    note("enqueued")
+    child.result()
+
+
+@tasks.task
+async def awaits_async(queue: str) -> None:
+    await (await pid.using(queue=queue, delay=FOREVER).enqueue_async()).result_async()
+
+
+@tasks.task
+def collects(id: str) -> int:
+    return pid.job(id).result()
+
+
+@tasks.task(attempts=1)
+def quotes(text: str) -> None:
+    raise ValueError(text) from KeyError(text)
+
+
+@tasks.task(on_failure=note_failure)
+def kills_worker() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@tasks.task
+async def blocks_loop_until_released() -> None:
+    note("blocking")
+    waits()
+
+
+@tasks.task(attempts=1, timeout=0.5)
+async def starts_late() -> None:
+    note("started")

@@ -304,14 +304,17 @@ def test_without_an_id_a_return_value_is_not_encoded() -> None:
     value.model_dump.assert_not_called()
 
 
-def test_an_oversized_progress_is_an_error_of_its_caller() -> None:
-    def handler(job: Delivery) -> None:
-        job.report_progress(bytes(1024))
-        job.report_progress(bytes(1025))
-
-    outcome = run_handler(handler, RecordingDelivery(Message("x", id="a")))
-    assert isinstance(outcome.error, InvalidArgument)
-    assert outcome.progress == bytes(1024)
+def test_a_long_progress_is_cut_between_characters() -> None:
+    for report, kept in [
+        (bytes(1024), bytes(1024)),
+        (bytes(1025), bytes(1024)),
+        (b"\x80" * 2000, b"\x80" * 1021),
+        ("a" + "😀" * 300, ("a" + "😀" * 255).encode()),
+        (["x" * 2000], b'["' + b"x" * 1022),
+    ]:
+        delivery = RecordingDelivery(Message("x", id="a"))
+        outcome = run_handler(lambda job, report=report: job.report_progress(report), delivery)
+        assert (outcome.kind, outcome.progress) == ("acked", kept)
 
 
 def test_the_package_does_not_import_its_django_backend() -> None:

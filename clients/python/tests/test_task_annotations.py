@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def test_an_import_under_type_checking_does_not_affect_the_other_parameters() -> None:
-    tasks = Tasks()
+    tasks = Tasks("shop")
 
     @tasks.task
     def describe(id: UUID, context: Context | None, others: list[Context]) -> tuple[str, Context | None]:
@@ -23,7 +23,7 @@ def test_an_import_under_type_checking_does_not_affect_the_other_parameters() ->
 
 
 def test_a_periodic_task_and_its_hook_may_name_classes_that_are_defined_later() -> None:
-    tasks = Tasks()
+    tasks = Tasks("shop")
 
     def alert(job: JobContext, error: Later | BaseException) -> None:
         pass

@@ -25,14 +25,40 @@ def deliver(
     sender: Function, receiver: Function, *args: Any, age: int = 0, queue_delay: int = 0, **kwargs: Any
 ) -> Any:
     """Returns the receiver's value, or else how its job was settled."""
-    delivery = RecordingDelivery(Tasks().task(name="task")(sender).message(*args, **kwargs))
+    delivery = RecordingDelivery(Tasks("shop").task(name="task")(sender).message(*args, **kwargs))
     delivery._wire.published_at.FromSeconds(int(time.time()) - age)
     values = []
-    tasks = Tasks(middleware=[lambda job, run: values.append(run())])
+    tasks = Tasks("shop", middleware=[lambda job, run: values.append(run())])
     tasks.task(name="task", attempts=1)(receiver)
     with closing(ThreadRunner(tasks._definitions, queue_delay, Log(None), print)) as runner:
         outcome = run_handler(runner.handle, delivery)
     return values[0] if values else outcome.kind
+
+
+@pytest.mark.parametrize(
+    ("attempts", "has_hook", "is_last", "previous", "runs"),
+    [
+        (1, False, False, proto.ATTEMPT_END_NACKED, True),
+        (1, False, False, proto.ATTEMPT_END_LOST, False),
+        (1, False, False, proto.ATTEMPT_END_UNSPECIFIED, False),
+        (None, True, True, proto.ATTEMPT_END_LOST, False),
+        (None, True, True, proto.ATTEMPT_END_NACKED, True),
+        (None, True, True, proto.ATTEMPT_END_UNSPECIFIED, True),
+        (None, True, False, proto.ATTEMPT_END_LOST, True),
+        (None, False, True, proto.ATTEMPT_END_LOST, True),
+    ],
+)
+def test_only_a_crash_takes_the_second_attempt_from_a_job(
+    attempts: int | None, has_hook: bool, is_last: bool, previous: Any, runs: bool
+) -> None:
+    tasks, errors = Tasks("shop"), []
+    hook = (lambda job, error: errors.append(type(error).__name__)) if has_hook else None
+    task = tasks.task(name="task", attempts=attempts, on_failure=hook)(lambda: None)
+    delivery = RecordingDelivery(task.message(), attempt=2, last_attempt=is_last)
+    delivery._wire.previous_attempt = previous
+    with closing(ThreadRunner(tasks._definitions, 0, Log(None), print)) as runner:
+        assert run_handler(runner.handle, delivery).kind == ("acked" if runs else "dead_lettered")
+    assert errors == (["TaskCrashed"] if has_hook and not runs else [])
 
 
 def decorated(function: Function) -> Function:

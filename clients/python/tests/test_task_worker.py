@@ -262,6 +262,96 @@ def test_a_crash_of_the_worker_uses_an_attempt_of_the_running_job_only(worker: W
     behind.result(TIMEOUT)
 
 
+@in_both_modes
+def test_a_wait_for_another_job_never_blocks_the_worker(worker: Worker, mode: str) -> None:
+    unserved = f"{worker.queue}-unserved"
+    worker.client.ensure_queue(unserved)
+    worker.start(mode, "1")
+    for job in (worker.enqueue(app.awaits, worker.queue), worker.enqueue(app.awaits_async, worker.queue)):
+        assert "of the same queue" in error_of(job) and job.status().attempts == 1
+    finished = worker.enqueue(app.pid)
+    assert finished.result(TIMEOUT) == worker.enqueue(app.collects, finished.id).result(TIMEOUT)
+
+    cancelled = worker.enqueue(app.awaits, unserved)
+    until(lambda: "enqueued" in worker.events(cancelled))
+    cancelled.cancel()
+    assert worker.outcomes(cancelled) == ["INFO cancelled"]
+    assert error_of(worker.enqueue(app.awaits_briefly, unserved)).startswith("TaskTimeout")
+    assert worker.pid_of_next_job()
+
+
+@in_both_modes
+def test_an_exception_cannot_forge_a_line_of_the_log(worker: Worker, mode: str) -> None:
+    worker.start(mode, "1")
+    assert worker.outcomes(worker.enqueue(app.quotes, "é\x1b[2J\x9b\r\nforged\u2028")) == ["ERROR dead"]
+    log = worker.log.read_bytes().decode()
+    assert r"ValueError: é\x1b[2J\x9b\r\nforged\u2028" in log
+    assert log.replace("\n", "").isprintable() and not re.search(r"\n\s*forged", log)
+
+
+def test_an_async_task_behind_a_blocked_event_loop_uses_no_attempt(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("STOP_TIMEOUT", "0")
+    worker.start()
+    blocking = worker.enqueue(app.blocks_loop_until_released)
+    until(lambda: "blocking" in worker.events(blocking))
+    behind = worker.enqueue(app.starts_late)
+    until(lambda: behind.status().state not in ("ready", "running"))
+    worker.release(blocking)
+    behind.result(TIMEOUT)
+    assert worker.events(behind) == ["attempt 1", "attempt 1", "started"]
+
+
+def test_a_job_that_another_release_has_failed_gets_its_next_attempt(worker: Worker) -> None:
+    worker.client.ensure_queue(worker.queue)
+    job = worker.enqueue(app.waits)
+    worker.release(job)
+    worker.client.receive(worker.queue, wait=TIMEOUT / 2)[0].nack(delay=0)
+    worker.start()
+    assert job.result(TIMEOUT) == worker.process.pid
+
+
+def test_the_hook_of_a_job_that_keeps_killing_its_worker_runs(worker: Worker) -> None:
+    worker.start(max_attempts=2, retry_backoff=0)
+    job = worker.enqueue(app.kills_worker)
+    worker.process.wait(TIMEOUT)
+    worker.start()
+    assert error_of(job).startswith("TaskCrashed")
+    assert worker.events(job) == ["attempt 1", "hook TaskCrashed []"]
+
+
+def test_the_liveness_file_goes_stale_while_all_children_are_frozen(worker: Worker, tmp_path: Path) -> None:
+    # The task holds the GIL until the test closes its pipe.
+    (tmp_path / "frozen.py").write_text(
+        f"{FAST_TOUCHES}import ctypes, application\n"
+        "def freeze(pipe):\n"
+        "    ctypes.PyDLL(None).system(f'exec cat {pipe}'.encode())\n"
+        "application.tasks.task(freeze)\n"
+    )
+    worker.start("frozen", "--processes", "2", "--liveness-file", "alive")
+    other = f"{worker.queue}-clock"
+    worker.client.ensure_queue(other)
+
+    def freeze(pipe: str) -> Any:
+        os.mkfifo(tmp_path / pipe)
+        worker.publish("freeze", f'{{"args": ["{pipe}"]}}')
+        return open(tmp_path / pipe, "w")
+
+    def stays_untouched() -> bool:
+        touched_at = (tmp_path / "alive").stat().st_mtime
+        # The poll lasts as long as 50 touches.
+        worker.client.receive(other, wait=0.5)
+        return (tmp_path / "alive").stat().st_mtime == touched_at
+
+    with freeze("first"):
+        for _ in range(3):
+            wait_for_touch(tmp_path / "alive")
+        with freeze("second"):
+            until(stays_untouched)
+        wait_for_touch(tmp_path / "alive")
+
+
 def test_a_worker_that_starts_before_its_server_waits_for_it(
     server: EphemeralServer, worker: Worker, tmp_path: Path
 ) -> None:

@@ -163,7 +163,9 @@ def test_an_enqueue_gives_up_at_the_enqueue_timeout(port: str) -> None:
         listener.bind(("127.0.0.1", 0))
         if port == "silent":
             listener.listen()
-        tasks = Tasks(profile=Profile(f"http://127.0.0.1:{listener.getsockname()[1]}"), enqueue_timeout=0.1)
+        tasks = Tasks(
+            "shop", profile=Profile(f"http://127.0.0.1:{listener.getsockname()[1]}"), enqueue_timeout=0.1
+        )
         with closing(tasks.client):
             started_at = time.monotonic()
             with pytest.raises(BbqError):
@@ -205,7 +207,7 @@ def test_recorded_jobs_are_not_published_and_run_on_request(tasks: Tasks) -> Non
 
 
 def test_inline_jobs_get_their_attempts_and_their_hook_without_a_server() -> None:
-    tasks, failed = Tasks(profile="missing"), []
+    tasks, failed = Tasks("shop", profile="missing"), []
 
     @tasks.task(attempts=3, backoff=DAY, on_failure=lambda job, error: failed.append((job.attempt, job.args)))
     async def succeeds_at(attempt: int) -> int:
@@ -246,7 +248,7 @@ def test_an_annotated_argument_arrives_unchanged_or_fails_the_enqueue(tasks: Tas
 
 def test_defaults_apply_unless_overridden_and_middleware_sees_the_value() -> None:
     seen = []
-    tasks = Tasks(defaults={"attempts": 2}, middleware=[lambda job, run: seen.append(run())])
+    tasks = Tasks("shop", defaults={"attempts": 2}, middleware=[lambda job, run: seen.append(run())])
     with run_inline(tasks):
         tasks.task(name="default")(lambda: current_job().last_attempt).enqueue()
         tasks.task(name="own", attempts=1)(lambda: current_job().last_attempt).enqueue()
@@ -297,7 +299,7 @@ def test_async_calls_need_no_thread_of_the_application(tasks: Tasks) -> None:
 
 
 def test_inline_async_tasks_run_on_their_callers_loop() -> None:
-    tasks, loops = Tasks(middleware=[lambda job, run: run()]), []
+    tasks, loops = Tasks("shop", middleware=[lambda job, run: run()]), []
 
     @tasks.task
     async def nested(depth: int) -> None:
@@ -308,3 +310,9 @@ def test_inline_async_tasks_run_on_their_callers_loop() -> None:
     with run_inline(tasks), asyncio.Runner() as runner:
         runner.run(nested.enqueue_async(1))
         assert loops == [runner.get_loop()] * 2
+
+
+def test_a_task_has_no_default_queue_that_applications_could_share() -> None:
+    with pytest.raises(ValueError, match="task print has no queue.*no other application"):
+        Tasks().task(print)
+    assert Tasks().task(queue="shop")(print).queue == "shop"

@@ -59,7 +59,7 @@ def test_a_reason_has_the_handlers_frame(case: str, directory: str, wrappers: in
     library = load(LIBRARY, INSTALLED, "library", {})
     shop = load(APPLICATION.format(HANDLERS[case]), directory, "shop", library)
     middleware = [shop["middleware"]] * wrappers
-    tasks = Tasks(middleware=middleware)
+    tasks = Tasks("shop", middleware=middleware)
     with run_inline(tasks) as jobs, pytest.raises(OSError):
         tasks.task(shop["handle"]).enqueue()
     for reason in (

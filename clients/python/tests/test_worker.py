@@ -72,6 +72,20 @@ class Threads(ServerTest):
             await asyncio.wait_for(working, TIMEOUT)
         self.assertEqual([job.is_lost for job in started], [True, True])
 
+    async def test_a_job_that_has_waited_behind_a_blocked_loop_gets_a_new_processing_timeout(self) -> None:
+        queue = await self.new_queue(processing_timeout=5, max_attempts=1)
+        deadlines: asyncio.Queue[int] = asyncio.Queue()
+
+        async def handle(job: AsyncDelivery) -> None:
+            if job.body == b"blocks":
+                self.release.wait(0.6)
+            deadlines.put_nowait(job._wire.lease_expires_at.ToMilliseconds())
+
+        await self.client.publish_all(queue, ["blocks", "behind"])
+        await self.start({queue: handle})
+        first, second = [await asyncio.wait_for(deadlines.get(), TIMEOUT) for _ in range(2)]
+        self.assertGreater(second - first, 500)
+
     async def test_closing_lets_a_handler_finish_and_publish(self) -> None:
         out, started = await self.new_queue(), threading.Event()
 

@@ -28,6 +28,7 @@ from . import _attempts, _exit, _signals, _tracing
 from ._failures import nack_for
 from ._handlers import check_handler, finish, is_async, may_hold_work
 from ._threads import Bridge, HandlerThreads
+from ._waiting import Caller
 from .delivery import AsyncDelivery, Delivery
 from .message import Nack
 
@@ -96,7 +97,7 @@ class Handling:
         It needs a task of its own, because a handler may cancel its task or change its context.
         """
         _current.set(self)
-        with self.delivery._telemetry.tracing.process(self.delivery) as span:
+        with self._caller(), self.delivery._telemetry.tracing.process(self.delivery) as span:
             error = await self._capture(self._run_steps())
             self._record(error, span)
             self.settle()
@@ -109,7 +110,7 @@ class Handling:
     def run_in_thread(self) -> None:
         """Runs steps that all block. The event loop is involved only if they return work."""
         _current.set(self)
-        with self.delivery._telemetry.tracing.process(self.delivery) as span:
+        with self._caller(), self.delivery._telemetry.tracing.process(self.delivery) as span:
             error = None
             try:
                 result = self._call_here(0)
@@ -122,6 +123,10 @@ class Handling:
             except BaseException as raised:
                 error = raised
             self._record(error, span)
+
+    def _caller(self) -> Caller:
+        job = self.delivery
+        return Caller(job._settler.stub.profile, job.queue, lambda: job.is_lost or job.is_cancelled)
 
     def _record(self, error: BaseException | None, span: _tracing.Span) -> None:
         delivery = self.delivery

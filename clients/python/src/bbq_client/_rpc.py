@@ -101,7 +101,7 @@ class Rpc:
     def __init__(
         self, profile: Profile, credentials: Credentials, declared_queues: set[str], telemetry: Telemetry
     ) -> None:
-        self.telemetry = telemetry
+        self.profile, self.telemetry = profile, telemetry
         self.declared_queues = declared_queues
         self.channel, self.credentials = Channel(profile, credentials, telemetry.log), credentials
         self.loop = asyncio.get_running_loop()

@@ -38,6 +38,8 @@ ANSWER_TIMEOUT = 10.0
 # The contents of one heartbeat. They keep it below 1 MiB, which is nginx's default limit.
 SETTLEMENTS_MAX, NACK_GROUPS_MAX = 5_000, 250
 RESULTS_BYTES_MAX, PROGRESS_REPORTS_MAX = 128 * 1024, 64
+# A message is stale once it has waited for a tenth of its first lease. The shortest lease is 1 s.
+STALE_MIN = 0.1
 # Seconds for which an ack waits for others, while the server allows that and settlements are this frequent.
 ACK_DELAY = 0.01
 # The least number of seconds from any heartbeat to an extra one.
@@ -145,6 +147,7 @@ class Session(Settler):
 
         # The messages that have not started.
         self._waiting: deque[AsyncDelivery] = deque()
+        self._may_return_stale = True
         # The messages without an ack or nack, waiting or started, by receipt.
         self._held: dict[str, AsyncDelivery] = {}
         # The messages whose ack or nack the server has not answered, by receipt.
@@ -183,6 +186,26 @@ class Session(Settler):
             return self._waiting.popleft() if monotonic() < self._valid_until else None
         except IndexError:
             return None
+
+    def return_stale(self) -> None:
+        """Call it before `take`. It returns the waiting messages if a blocked event loop has held them up.
+
+        The queue's `processing_timeout` counts from the delivery. The next message starts in any case, or another
+        queue's jobs could starve this one.
+        """
+        if not self._waiting:
+            return
+        oldest = self._waiting[0]
+        waited = monotonic() - oldest._arrived_at
+        # The first comparison spares fast jobs the conversion.
+        is_stale = (
+            self._may_return_stale
+            and waited > STALE_MIN
+            and waited > seconds(oldest._wire.lease_remaining) / 10
+        )
+        self._may_return_stale = not is_stale
+        if is_stale:
+            self._return_waiting()
 
     def settle(self, delivery: AsyncDelivery) -> None:
         if self._state == LEAVING:
@@ -334,8 +357,10 @@ class Session(Settler):
             self._acks_may_wait = response.acks_may_wait
             if self._ack_timer is not None and not self._acks_may_wait:
                 self._send_settlements()
+        now = monotonic()
         for wire in response.deliveries:
             delivery = AsyncDelivery(self.queue, wire, self)
+            delivery._arrived_at = now
             if self._state == WORKING:
                 self._held[delivery.receipt] = delivery
                 self._waiting.append(delivery)

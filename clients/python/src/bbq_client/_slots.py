@@ -168,6 +168,7 @@ class Slots:
     async def _work_in_task(self) -> None:
         if not self._pacer.may_run():
             await self._pacer.wait()
+        self.session.return_stale()
         if (delivery := self._take()) is not None:
             await self._pacer.run(self._handle(delivery))
         # The callback would cost another iteration of the event loop. It remains for a task that fails.

@@ -23,6 +23,7 @@ from ._pacing import Pacer
 from ._rpc import Call, Rpc
 from .errors import BbqError, Closed, Internal, ReceiptError
 from .message import Nack, Seconds, duration
+from .profile import Profile
 
 # The server's limit on the receipts or messages of one call.
 ITEMS_MAX = 10_000
@@ -109,9 +110,12 @@ class Producer:
 class QueueStub:
     """Makes calls with one timeout, in seconds. Copies share everything else."""
 
+    # None in a test without a server.
+    profile: Profile | None = None
+
     def __init__(self, rpc: Rpc, timeout: float) -> None:
         self.rpc, self.timeout, self.process = rpc, timeout, _process.current()
-        self.telemetry = rpc.telemetry
+        self.profile, self.telemetry = rpc.profile, rpc.telemetry
         self.writes = Writes()
         self.pacer = Pacer(rpc.loop)
         # Kept alive by whatever uses this stub, so that the connection is not closed under it.

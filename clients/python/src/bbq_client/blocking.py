@@ -306,7 +306,8 @@ class Client:
         """Waits until the message has finished, in whatever way, and returns its status.
 
         Raises MessageNotFound for an unknown id, and TimeoutError after `timeout` seconds (None: no limit),
-        which does not cancel the message.
+        which does not cancel the message. In a handler, it raises Cancelled once the handler should stop, and
+        FailedPrecondition for an unfinished message of the handler's own queue.
         """
         return self._run(self._client.wait_for_message(queue, id, timeout))
 

@@ -405,6 +405,9 @@ class AsyncClient:
 
         Raises TimeoutError after `timeout` seconds (None: no limit), which does not cancel the message. A
         restart of the server is waited for, as by any call. See `get_message` for other errors.
+
+        In a handler, it raises Cancelled once the handler should stop, and FailedPrecondition for an unfinished
+        message of the handler's own queue.
         """
         return await jobs.wait_until_finished(self._stub, queue, id, timeout)
 

@@ -105,6 +105,8 @@ class AsyncDelivery(Received):
     _error: BbqError | None = None
     # Exists only once somebody waits for the settlement.
     _resolved: asyncio.Future[None] | None = None
+    # When its session received it, on the monotonic clock.
+    _arrived_at = 0.0
     # When its handler started, on the monotonic clock. None unless the attempt still needs its record.
     _started_at: float | None = None
     # The level of that record, unless the attempt fails.
@@ -192,7 +194,7 @@ class AsyncDelivery(Received):
     def report_progress(self, value: object) -> None:
         """Sets the progress that `get_message` shows, encoded like a result. It does not wait.
 
-        The latest value is sent after 0.1 s. Raises InvalidArgument if it cannot be encoded or exceeds 1 KiB.
+        The latest value is sent after 0.1 s, cut to 1 KiB. Raises InvalidArgument if it cannot be encoded.
         It has no effect on a message without an id. After `receive`, it also renews the lease.
         """
         self._check_process()
@@ -466,7 +468,7 @@ class Delivery(Received):
     def report_progress(self, value: object) -> None:
         """Sets the progress that `get_message` shows, encoded like a result. It does not wait.
 
-        The latest value is sent after 0.1 s. Raises InvalidArgument if it cannot be encoded or exceeds 1 KiB.
+        The latest value is sent after 0.1 s, cut to 1 KiB. Raises InvalidArgument if it cannot be encoded.
         It has no effect on a message without an id. After `receive`, it also renews the lease.
         """
         if self._delivery._store_progress(value):

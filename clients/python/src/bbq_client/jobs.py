@@ -10,7 +10,7 @@ from datetime import datetime, timezone
 from time import monotonic
 from typing import Any, Literal, TypeVar, cast, overload
 
-from . import _json, proto
+from . import _json, _waiting, proto
 from ._stub import QueueStub
 from .errors import DeadlineExceeded, InvalidArgument
 from .message import Message, Seconds, duration, from_wire, parse_json, seconds
@@ -178,14 +178,15 @@ def encode_value(value: object) -> bytes:
 
 
 def encode_progress(value: object) -> bytes:
-    """Raises InvalidArgument if the value cannot be encoded, or is too large."""
+    """Raises InvalidArgument if the value cannot be encoded. Cuts a long one between two UTF-8 characters."""
     try:
         encoded = encode_value(value)
     except (ValueError, TypeError, RecursionError) as error:
         raise InvalidArgument(f"the progress cannot be encoded: {error}") from error
-    if len(encoded) > PROGRESS_BYTES_MAX:
-        raise InvalidArgument(f"the progress has {len(encoded)} bytes; the limit is {PROGRESS_BYTES_MAX}")
-    return encoded
+    end = PROGRESS_BYTES_MAX
+    while PROGRESS_BYTES_MAX - 3 < end < len(encoded) and encoded[end] & 0xC0 == 0x80:
+        end -= 1
+    return encoded[:end]
 
 
 async def wait_until_finished(stub: QueueStub, queue: str, id: str, timeout: Seconds | None) -> MessageStatus:
@@ -193,7 +194,7 @@ async def wait_until_finished(stub: QueueStub, queue: str, id: str, timeout: Sec
     ends_at = monotonic() + limit
     try:
         async with asyncio.timeout(None if limit == math.inf else limit + ANSWER_SLACK):
-            while not _is_finished(wire := await _poll(stub, queue, id, ends_at - monotonic())):
+            while not _is_finished(wire := await _wait(stub, queue, id, ends_at - monotonic())):
                 if monotonic() >= ends_at:
                     raise TimeoutError
     except TimeoutError:
@@ -204,12 +205,21 @@ async def wait_until_finished(stub: QueueStub, queue: str, id: str, timeout: Sec
 async def watch(stub: QueueStub, queue: str, id: str) -> AsyncIterator[MessageStatus]:
     version = 0
     while True:
-        wire = await _poll(stub, queue, id, POLL_MAX if version else 0, version)
+        wire = await _wait(stub, queue, id, POLL_MAX if version else 0, version)
         if wire.version != version:
             version = wire.version
             yield status_of(wire)
         if _is_finished(wire):
             return
+
+
+async def _wait(stub: QueueStub, queue: str, id: str, wait: float, version: int = 0) -> proto.MessageStatus:
+    """Like `_poll`, with the rules for a caller that is a job itself."""
+    if wait <= 0 or not _waiting.is_own_queue(stub.profile, queue):
+        return await _waiting.while_caller_runs(_poll(stub, queue, id, wait, version))
+    if not _is_finished(wire := await _poll(stub, queue, id, 0)):
+        raise _waiting.own_queue_error(queue, id)
+    return wire
 
 
 async def _poll(stub: QueueStub, queue: str, id: str, wait: float, version: int = 0) -> proto.MessageStatus:

@@ -53,7 +53,7 @@ DEFAULT_OPTIONS: dict[str, Any] = {
     "ENQUEUE_TIMEOUT": 10,
     "MIDDLEWARE": (),
     "PROFILE": None,
-    "QUEUE_PREFIX": "django.",
+    "QUEUE_PREFIX": None,
     "RETRY_ON": ("django.db.OperationalError", "django.db.InterfaceError"),
     "TASK_MODULES": (),
     "TIMEOUT": None,
@@ -77,7 +77,8 @@ class BbqBackend(BaseTaskBackend):
         ENQUEUE_TIMEOUT: The seconds for which `enqueue` and `get_result` try to reach the server. Default: 10.
         MIDDLEWARE: The dotted paths of functions around each attempt; see `Tasks`. Default: none.
         PROFILE: The path of a profile. Default: that of `Profile.find()`.
-        QUEUE_PREFIX: Precedes a name in QUEUES to form that of the BBQ queue. Default: "django.".
+        QUEUE_PREFIX: Precedes a name in QUEUES to form that of the BBQ queue, such as "shop.". Required,
+            because sites with one prefix would run each other's tasks.
         RETRY_ON: The dotted paths of the exceptions after which a task is retried. Default: Django's
             OperationalError and InterfaceError, which a lost database connection raises.
         TASK_MODULES: The dotted paths of the modules that declare tasks, besides each app's `tasks`.
@@ -98,6 +99,11 @@ class BbqBackend(BaseTaskBackend):
             known = ", ".join(DEFAULT_OPTIONS)
             raise ImproperlyConfigured(f"TASKS[{alias!r}] has no option {min(unknown)!r}; there are {known}")
         self.options = {**DEFAULT_OPTIONS, **params.get("OPTIONS", {})}
+        if not isinstance(self.options["QUEUE_PREFIX"], str):
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}] needs a prefix for its queues that no other site on the server uses; "
+                'add "OPTIONS": {"QUEUE_PREFIX": "shop."}'
+            )
         for name in ("MIDDLEWARE", "TASK_MODULES"):
             if isinstance(self.options[name], str):
                 raise ImproperlyConfigured(f"{name} of TASKS[{alias!r}] is a string; make it a list")

@@ -42,7 +42,17 @@ class JobContext(Received):
         kwargs: The keyword arguments, likewise.
     """
 
-    __slots__ = ("_attempts", "_coroutine", "_is_blocking", "_lease", "_log", "_timeout", "args", "kwargs")
+    __slots__ = (
+        "_attempts",
+        "_coroutine",
+        "_is_blocking",
+        "_lease",
+        "_log",
+        "_loop_wait",
+        "_timeout",
+        "args",
+        "kwargs",
+    )
 
     def __init__(self, message: Received, lease: Lease, attempts: int | None, log: Log) -> None:
         self._log = log
@@ -54,6 +64,8 @@ class JobContext(Received):
         self._is_blocking = False
         # What an async task has returned, while it is awaited.
         self._coroutine: object = None
+        # The seconds for which an async task has waited for its event loop. None while it waits.
+        self._loop_wait: float | None = 0.0
         self.args: list[Any] = []
         self.kwargs: dict[str, Any] = {}
 
@@ -73,7 +85,7 @@ class JobContext(Received):
             raise asyncio.CancelledError("the job was cancelled")
 
     def report_progress(self, value: object) -> None:
-        """Sets the progress in `Job.status`: at most 1 KiB. See `Delivery.report_progress`."""
+        """Sets the progress in `Job.status`, cut to 1 KiB. See `Delivery.report_progress`."""
         self._lease.report_progress(value)
 
 

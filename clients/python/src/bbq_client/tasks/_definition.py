@@ -6,8 +6,10 @@ Invariant: once the function has returned, its value cannot fail the job.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import math
 import random
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -98,6 +100,10 @@ class Definition:
         check_handler(self.function, f"task {self.name}")
         if not 0 < len(self.name.encode()) <= NAME_BYTES_MAX or not self.name.isprintable():
             raise ValueError(f"the task name {self.name!r} must have 1 to {NAME_BYTES_MAX} printable bytes")
+        if not self.queue:
+            raise ValueError(
+                f'task {self.name} has no queue; name one that no other application uses, as in Tasks("shop")'
+            )
         if self.attempts is not None and (type(self.attempts) is not int or self.attempts < 1):
             raise ValueError(f"task {self.name} has attempts={self.attempts!r}; it must be at least 1")
         self.time_limit = math.inf if self.timeout is None else seconds(self.timeout)
@@ -271,12 +277,22 @@ def wait_for(value: object, job: JobContext | None) -> object:
     """
     if job is not None:
         job._is_blocking = False
-        job._coroutine = value
-    return run_coroutine(_supervise(value, job)).result()
+        job._coroutine, job._loop_wait = value, None
+    return run_coroutine(_supervise(value, job, time.monotonic())).result()
 
 
-async def _supervise(work: object, job: JobContext | None) -> asyncio.Task[object]:
-    task = asyncio.create_task(finish(work))
+async def _start(work: object, job: JobContext | None, queued_at: float) -> object:
+    """Another task may have blocked the loop since `queued_at`. That time does not count towards the timeout."""
+    if job is not None:
+        job._loop_wait = time.monotonic() - queued_at
+        if (job._timeout or job._lease.is_lost) and inspect.iscoroutine(work):
+            work.close()
+            raise asyncio.CancelledError
+    return await finish(work)
+
+
+async def _supervise(work: object, job: JobContext | None, queued_at: float) -> asyncio.Task[object]:
+    task = asyncio.create_task(_start(work, job, queued_at))
     while not task.done():
         await asyncio.wait([task], timeout=POLL_INTERVAL)
         if job is not None and not task.done() and not task.cancelling() and job.is_cancelled:

@@ -26,17 +26,19 @@ import subprocess
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing.connection import Connection, Pipe
 from queue import SimpleQueue
 from types import FrameType
 from typing import Any
 
-from .. import _exit, _tracing, proto
+from .. import _exit, _liveness, _tracing, proto
 from .._failures import ChildError, error_type, frames_of_dump, headline
+from .._log import format_traceback
+from .._waiting import Caller
 from ..blocking import Client
 from ..delivery import Delivery
 from ..errors import Aborted, InvalidJson
@@ -53,7 +55,7 @@ START_TIMEOUT, EXIT_TIMEOUT = 300.0, 2.0
 LOST_TIMEOUT = 1.0
 DUMP_BYTES_MAX = 65_536
 
-_BOOTSTRAP = f"import sys; sys.path[:] = sys.argv[4:]; from {__name__} import serve; serve()"
+_BOOTSTRAP = f"import sys; sys.path[:] = sys.argv[5:]; from {__name__} import serve; serve()"
 
 
 @dataclass(frozen=True)
@@ -77,10 +79,11 @@ class ProcessRunner(Runner):
         client: Client,
         options: Processes,
         count: int,
+        pulse: _liveness.Pulse,
     ) -> None:
         super().__init__(tasks, queue_delay, client._client._telemetry.log)
-        self._max_jobs = options.max_jobs or math.inf
-        self._children = [_Child(options.load, client) for _ in range(count)]
+        self._max_jobs, self._pulse = options.max_jobs or math.inf, pulse
+        self._children = [_Child(options.load, client, pulse) for _ in range(count)]
         self._idle: SimpleQueue[_Child] = SimpleQueue()
 
     def start(self) -> None:
@@ -90,6 +93,10 @@ class ProcessRunner(Runner):
         for child in self._children:
             child.ensure_ready()
             self._idle.put(child)
+
+    def is_frozen(self) -> bool:
+        """Whether all children exist, and none has run Python code since the last call."""
+        return not self._pulse.has_beaten() and all(child.exists for child in self._children)
 
     def close(self) -> None:
         for child in self._children:
@@ -150,8 +157,8 @@ def _run_hook(child: _Child, delivery: Delivery, error: BaseException) -> None:
 class _Child:
     """The parent's end of a slot. It starts another process when the last one is gone."""
 
-    def __init__(self, load: Callable[[], Any], client: Client) -> None:
-        self._setup = load, client
+    def __init__(self, load: Callable[[], Any], client: Client, pulse: _liveness.Pulse) -> None:
+        self._setup, self._pulse = (load, client, pulse.interval), pulse
         self._process: subprocess.Popen[bytes] | None = None
         self._is_ready = self._is_closed = False
         # The tasks that the process has loaded.
@@ -161,13 +168,22 @@ class _Child:
         # The stack of the last process at its end. Empty unless it crashed or was killed at a timeout.
         self.dump = ""
 
+    @property
+    def exists(self) -> bool:
+        """A missing process is started for the next job."""
+        if (process := self._process) is not None:
+            with suppress(ChildProcessError):
+                # `poll` would free the process's id, which `stop` still needs.
+                return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+        return False
+
     def spawn(self) -> None:
         (self._socket, socket), (lifeline, self._lifeline) = Pipe(), Pipe(duplex=False)
         self._dumps, dumps = Pipe(duplex=False)
         for end in (self._dumps, dumps):
             os.set_blocking(end.fileno(), False)
         with socket, lifeline, dumps:
-            inherited = socket.fileno(), lifeline.fileno(), dumps.fileno()
+            inherited = socket.fileno(), lifeline.fileno(), dumps.fileno(), self._pulse.fileno()
             command = [sys.executable, "-P", "-c", _BOOTSTRAP, *map(str, inherited), *map(str, sys.path)]
             # In its own session, it does not get the terminal's Ctrl+C.
             self._process = subprocess.Popen(
@@ -339,12 +355,15 @@ class _Timeout:
 
 def serve() -> None:
     """The main function of a child."""
-    socket, lifeline, dumps = map(int, sys.argv[1:4])
+    socket, lifeline, dumps, pulse = map(int, sys.argv[1:5])
     del sys.argv[1:]
     _tie_to_parent(lifeline)
-    os.set_inheritable(socket, False)
+    for descriptor in (socket, pulse):
+        os.set_inheritable(descriptor, False)
     parent, pid, raised = Connection(socket), os.getpid(), None
-    load, client = parent.recv()
+    load, client, pulse_interval = parent.recv()
+    if pulse_interval is not None:
+        _liveness.start_pulse(pulse, pulse_interval)
     tasks = load()
     # A logger and providers are not pickled. The import has created this process's own.
     telemetry = client._client._identity.telemetry = tasks._telemetry
@@ -367,18 +386,19 @@ def serve() -> None:
                 error = raised
             else:
                 context = contextvars.copy_context()
+            caller = Caller(client._client._identity.profile, queue, partial(getattr, job, "is_cancelled"))
             if error is None:
-                outcome = context.run(_run_traced, span, timeout.run, task, job)
+                outcome = context.run(_run_as, caller, span, timeout.run, task, job)
             else:
-                outcome = context.run(_run_traced, span, task.run_hook, job, error)
+                outcome = context.run(_run_as, caller, span, task.run_hook, job, error)
             raised = outcome.error if isinstance(outcome, Failure) else None
             if os.getpid() != pid:
                 _exit.end_forked_child(raised)
             lease.finish(_portable(outcome) if isinstance(outcome, Failure) else outcome)
 
 
-def _run_traced(span: Any, function: Callable[..., Any], *arguments: object) -> Any:
-    with _tracing.use_context(span):
+def _run_as(caller: Caller, span: Any, function: Callable[..., Any], *arguments: object) -> Any:
+    with caller, _tracing.use_context(span):
         return with_fresh_connections(function, *arguments)
 
 
@@ -388,7 +408,7 @@ def _portable(failure: Failure) -> Failure:
         return failure
     error = ChildError(headline(failure.error))
     error._error_type = error_type(failure.error)
-    error.add_note("".join(traceback.format_exception(failure.error)).rstrip())
+    error.add_note(format_traceback(failure.error))
     return Failure(error, failure.nack)
 
 

@@ -16,7 +16,7 @@ from typing import Any, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack
 
 from .. import _json, proto
 from .._handlers import check_handler, is_async
-from .._liveness import LivenessFile, touching
+from .._liveness import LivenessFile, Pulse, touching
 from .._native import Hub
 from .._telemetry import Telemetry, TelemetryOptions
 from ..blocking import Client
@@ -95,6 +95,8 @@ class Job(Generic[Result]):
         """Waits through all attempts, and returns the task's value.
 
         Raises JobFailed, ResultLost, or TimeoutError after `timeout` seconds, which does not cancel the job.
+        In a task, it raises Cancelled once that task should stop, and FailedPrecondition for an unfinished job of
+        that task's own queue.
         """
         return self._value_of(self._task._tasks.client.wait_for_message(self.queue, self.id, timeout))
 
@@ -214,7 +216,8 @@ class Tasks:
     """The tasks of an application. It connects on first use.
 
     Args:
-        queue: The queue of the tasks that name none. Default: "tasks".
+        queue: The queue of the tasks that name none. No other application on the server may use it. There is no
+            default, because applications would share that, and run each other's jobs.
         profile: A profile or its path. Default: that of `Profile.find()`.
         enqueue_timeout: The seconds for which `enqueue`, `status` and `cancel` try to reach the server.
             Default: 10, which outlasts an election.
@@ -228,7 +231,7 @@ class Tasks:
 
     def __init__(
         self,
-        queue: str = "tasks",
+        queue: str = "",
         *,
         profile: Profile | str | os.PathLike[str] | None = None,
         enqueue_timeout: Seconds = 10,
@@ -328,7 +331,8 @@ class Tasks:
         """Runs the tasks of `queues`, by default of all, until SIGTERM or SIGINT. See `Client.work`.
 
         `concurrency` is the number of threads for each queue or, with `processes`, of children. The
-        `liveness_file` is also touched while the worker waits for its first connection.
+        `liveness_file` is also touched while the worker waits for its first connection, but not while all
+        children of a queue are frozen.
 
         It first ensures the schedules of the tasks with `cron`. It names those that no task declares any more,
         which `sync_schedules` deletes. Raises FailedPrecondition if two tasks have one name, or if a
@@ -338,8 +342,15 @@ class Tasks:
         self._has_worked = True
         counts = concurrency_by_queue(sorted(queues or self.queues), concurrency)
         client = self.client
+        pools: list[ProcessRunner] = []
+
+        def is_frozen() -> bool:
+            return any(pool.is_frozen() for pool in pools)
+
         with ExitStack() as stack:
-            stack.enter_context(touching(liveness_file, client._thread, Hub.current(), self._telemetry.log))
+            is_watched = stack.enter_context(
+                touching(liveness_file, client._thread, Hub.current(), self._telemetry.log, is_frozen)
+            )
             settings = self._prepare(list(counts))
 
             def fail(error: BbqError) -> None:
@@ -352,8 +363,11 @@ class Tasks:
                     threads = ThreadRunner(self._definitions, delay, self._telemetry.log, fail)
                     runners[queue] = stack.enter_context(closing(threads))
                 else:
-                    pool = ProcessRunner(self._definitions, delay, client, processes, count)
-                    runners[queue] = pool
+                    pulse = stack.enter_context(closing(Pulse(is_watched=is_watched)))
+                    pool = runners[queue] = ProcessRunner(
+                        self._definitions, delay, client, processes, count, pulse
+                    )
+                    pools.append(pool)
                     stack.enter_context(closing(pool)).start()
             handlers = {queue: runner.handle for queue, runner in runners.items()}
             worker = Worker(handlers, None, (), counts, grace, {})

@@ -19,9 +19,10 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from .. import _attempts
+from .. import _attempts, proto
 from .._failures import Snooze
 from .._log import Log
+from .._waiting import Caller
 from ..delivery import Delivery
 from ..errors import BbqError, fatal_error
 from ..message import seconds
@@ -93,11 +94,15 @@ def put_back(delivery: Delivery, delay: float) -> Snooze:
 
 
 def exhausted(task: Definition, delivery: Delivery) -> Failure | None:
-    """The failure of a job whose last attempt has ended without its worker making a dead letter."""
-    if task.attempts is None or delivery.attempt <= task.attempts:
+    """The failure of a job that must not run again after a crash."""
+    previous = delivery._wire.previous_attempt
+    # After a nack, a release that allows more attempts has asked for this one.
+    is_used_up = delivery.attempt > (task.attempts or math.inf) and previous != proto.ATTEMPT_END_NACKED
+    # After another crash, the server would make the dead letter, and no hook would run.
+    is_for_hook = task.on_failure and delivery.last_attempt and previous == proto.ATTEMPT_END_LOST
+    if not is_used_up and not is_for_hook:
         return None
-    cause = "ended with a crash or a lost lease, or ran in a release that allows more attempts"
-    return Failure.of(TaskCrashed(f"attempt {task.attempts}, the last, {cause}"))
+    return Failure.of(TaskCrashed(f"attempt {delivery.attempt - 1} ended with a crash or a lost lease"))
 
 
 def fail(
@@ -123,6 +128,14 @@ def fail(
         elif not delivery.is_lost:
             delivery.dead_letter(nack.reason)
     return error
+
+
+def _give_back(delivery: Delivery) -> None:
+    """Ends the lease of an async task that a blocked event loop has kept from starting. Its thread is stuck."""
+    delivery._delivery._started_at = None
+    with suppress(BbqError):
+        delivery.snooze(PREDECESSOR_SNOOZE)
+    delivery._delivery.is_lost = True
 
 
 class _TimedAttempt(NamedTuple):
@@ -179,7 +192,8 @@ class ThreadRunner(Runner):
             deadline = time.monotonic() + task.time_limit
             self._timed[job] = _TimedAttempt(deadline, threading.get_ident(), task, delivery)
         try:
-            outcome = with_fresh_connections(task.run, job)
+            with Caller(delivery._delivery._settler.stub.profile, job.queue, lambda: job.is_cancelled):
+                outcome = with_fresh_connections(task.run, job)
         finally:
             del self._running[key]
         if task.timeout is not None and self._timed.pop(job, None) is None:
@@ -212,7 +226,13 @@ class ThreadRunner(Runner):
     def _check_timeouts(self) -> None:
         now = time.monotonic()
         for job, (deadline, thread, task, delivery) in self._timed.copy().items():
-            if now >= deadline and job._timeout is None:
+            loop_wait = job._loop_wait
+            deadline += loop_wait or 0
+            if loop_wait is None:
+                if now >= deadline + STOP_TIMEOUT and self._timed.pop(job, None) is not None:
+                    job._timeout = task.timeout_error()
+                    threading.Thread(target=_give_back, args=(delivery,), daemon=True).start()
+            elif now >= deadline and job._timeout is None:
                 task.time_out(job, sys._current_frames().get(thread))
             elif now >= deadline + STOP_TIMEOUT and self._timed.pop(job, None) is not None:
                 # In its own thread, because the hook may be slow.
