@@ -4,9 +4,9 @@
 
 import { timestampDate, timestampMs } from "@bufbuild/protobuf/wkt";
 
-import { BbqError, deadlineExceeded, invalidArgument, ReceiptError, withCallerStack } from "./error.js";
+import { BbqError, deadlineExceeded, ReceiptError, withCallerStack } from "./error.js";
 import { describe } from "./failure.js";
-import type { Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
+import type { AttemptEnd, Delivery as WireDelivery } from "./gen/bbq/v1/message_pb.js";
 import { encodeReport, parseJson, parseText } from "./json.js";
 import { type Publishable, type Published, type Target, wireMessages } from "./message.js";
 import { checkNack, type Extension, type Nack, type QueueStub } from "./stub.js";
@@ -19,10 +19,19 @@ import { checkArgumentCount } from "./validation.js";
 export const RESULT_BYTES_MAX = 16 * 1024;
 const PROGRESS_BYTES_MAX = 1024;
 
+/** Cuts between two UTF-8 characters, which have up to three continuation bytes. */
+function cutProgress(progress: Uint8Array): Uint8Array {
+  let end = PROGRESS_BYTES_MAX;
+  while (end > PROGRESS_BYTES_MAX - 3 && ((progress[end] ?? 0) & 0xc0) === 0x80) end -= 1;
+  return progress.subarray(0, end);
+}
+
 /** Where a delivery's settlement goes: into a session's heartbeat, a call of its own, or a test's record. */
 export interface Settler {
   readonly queue: string;
-  readonly stub: Pick<QueueStub, "extendOne" | "startOne" | "transact" | "timeoutMs">;
+  readonly stub: Pick<QueueStub, "extendOne" | "startOne" | "transact" | "timeoutMs"> & {
+    connection?: object;
+  };
   readonly telemetry: Telemetry;
   /** The error that has held up settlements since `time`, unless `settle` rejects with that error itself. */
   errorSince?(time: number): BbqError | undefined;
@@ -97,6 +106,10 @@ export class Delivery {
   readonly leaseExpiresAt: Date | undefined;
   /** @internal When the message was first due, in milliseconds since the epoch. */
   readonly dueAtMs: number;
+  /** @internal When it has waited for a tenth of its first lease, which the processing timeout can shorten. */
+  readonly staleAt: number;
+  /** @internal */
+  readonly previousAttempt: AttemptEnd;
   /** Set if the message may start only once it is acked. */
   readonly #acksFirst: WireDelivery | undefined;
   /** The latest settlement, even if it has failed. */
@@ -131,6 +144,8 @@ export class Delivery {
     this.sequence = wire.sequence;
     this.attempt = wire.attempt;
     this.lastAttempt = wire.lastAttempt;
+    this.previousAttempt = wire.previousAttempt;
+    this.staleAt = now() + durationMs(wire.leaseRemaining) / 10;
     this.publishedAt = wire.publishedAt && timestampDate(wire.publishedAt);
     this.leaseExpiresAt = wire.leaseExpiresAt && timestampDate(wire.leaseExpiresAt);
     this.dueAtMs = Math.max(
@@ -149,6 +164,11 @@ export class Delivery {
   /** @internal */
   get telemetry(): Telemetry {
     return this.settler.telemetry;
+  }
+
+  /** @internal Undefined in a test without a server. */
+  get connection(): object | undefined {
+    return this.settler.stub.connection;
   }
 
   /** The name of the message's queue. */
@@ -219,12 +239,10 @@ export class Delivery {
   /**
    * Reports progress for `Client.getMessage`, encoded like a result, without waiting. A worker or
    * subscription sends the latest one within 100 ms; for a delivery from `Client.receive`, the next `extend`
-   * does. It is ignored without an `id`. Throws INVALID_ARGUMENT if it is not JSON or exceeds 1 KiB.
+   * does. It is cut to 1 KiB, and ignored without an `id`. Throws INVALID_ARGUMENT if it is not JSON.
    */
   reportProgress(value: unknown): void {
-    const progress = encodeReport(value, PROGRESS_BYTES_MAX);
-    if (progress.length > PROGRESS_BYTES_MAX)
-      throw invalidArgument("the progress exceeds 1 KiB; report a number or a short text");
+    const progress = cutProgress(encodeReport(value, PROGRESS_BYTES_MAX));
     if (!this.#takesReports) return;
     this.#progress = progress;
     this.settler.reportProgress?.(this.receipt, progress);

@@ -6,7 +6,7 @@ import { inspect } from "node:util";
 
 import { BbqError, isError } from "./error.js";
 import { type Nack, REASON_BYTES_MAX } from "./stub.js";
-import { truncate } from "./validation.js";
+import { escapeControls, truncate } from "./validation.js";
 
 /** The room for the error's message in a reason, if a trace follows. */
 const MESSAGE_BYTES_MAX = 512;
@@ -154,7 +154,7 @@ export function stackTrace(thrown: unknown): string {
   const traces = chainOf(thrown).map((error) => {
     const frames = framesOf(error);
     const isOwn = orElse(false, () => error instanceof BbqError) && !frames.some(isApplicationFrame);
-    return [headline(error), ...(isOwn ? [] : frames)].join("\n");
+    return [headline(error), ...(isOwn ? [] : frames)].map(escapeControls).join("\n");
   });
   return traces.join("\nCaused by: ");
 }

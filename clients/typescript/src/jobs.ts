@@ -18,6 +18,7 @@ import { type Message, plainMessage } from "./message.js";
 import type { QueueStub } from "./stub.js";
 import { duration, durationMs, now } from "./time.js";
 import { checkShape, type Shape } from "./validation.js";
+import { currentCaller, ownQueueError } from "./waiting.js";
 
 const { method } = QueueService;
 
@@ -154,7 +155,12 @@ export interface Cancellation {
   status: MessageStatus;
 }
 
-/** Options of `Client.waitForMessage` and `Client.watchMessage`. Neither cancels the message. */
+/**
+ * Options of `Client.waitForMessage` and `Client.watchMessage`. Neither cancels the message.
+ *
+ * In a handler or task, the job's own signal also ends the wait. A wait for an unfinished message of the job's own
+ * queue throws `Permanent`.
+ */
 export interface WaitOptions {
   /** Throws a `TimeoutError` if the message has not finished after this time. Default: no limit. */
   timeoutMs?: number;
@@ -214,7 +220,12 @@ export async function* follow(
 ): AsyncGenerator<MessageStatus, void> {
   checkName(name);
   checkShape("the wait options", options, WAIT_OPTIONS);
-  const { timeoutMs = Infinity, signal } = options;
+  const { timeoutMs = Infinity } = options;
+  const caller = currentCaller();
+  const isOwnQueue = () =>
+    caller?.isRunning && caller.connection === stub.connection && caller.queue === name.queue;
+  const signals = [options.signal, caller?.signal()].filter((each) => each !== undefined);
+  const signal = signals.length > 1 ? AbortSignal.any(signals) : signals[0];
   if (Number.isNaN(timeoutMs)) throw invalidArgument("`timeoutMs` is NaN; pass a number of milliseconds");
   const end = now() + timeoutMs;
   const timeout = (cause?: BbqError) => {
@@ -222,7 +233,7 @@ export async function* follow(
     return new TimeoutError(cause ? `${message}; previous error: ${cause.message}` : message, cause);
   };
   let version = 0n;
-  let shouldWait = wakeAt === "outcome";
+  let shouldWait = wakeAt === "outcome" && !isOwnQueue();
   while (true) {
     const waitMs = shouldWait ? Math.max(Math.min(end - now(), POLL_MS), 0) : 0;
     const request = { ...name, wait: duration(waitMs), version: wakeAt === "change" ? version : 0n };
@@ -241,6 +252,7 @@ export async function* follow(
     if (response.status!.version !== version) yield status;
     if (status.finished) return;
     if (now() >= end) throw timeout();
+    if (isOwnQueue()) throw ownQueueError(name.queue, name.id);
     version = response.status!.version;
     shouldWait = true;
     await stub.connection.pause(Math.min(durationMs(response.retryAfter), end - now()), signal);

@@ -131,6 +131,8 @@ export class Session implements Settler {
 
   /** The messages that have not started. */
   #waiting: Delivery[] = [];
+  /** Whether `returnStale` has returned messages, and none has started since. */
+  #hasReturnedStale = false;
   /** The messages that have started and have no ack or nack, by receipt. */
   readonly #started = new Map<string, Delivery>();
   readonly #pending = new Map<string, Settlement>();
@@ -177,8 +179,19 @@ export class Session implements Settler {
   take(): Delivery | undefined {
     if (!this.canStart) return undefined;
     const delivery = this.#waiting.shift()!;
+    this.#hasReturnedStale = false;
     this.#started.set(delivery.receipt, delivery);
     return delivery;
+  }
+
+  /**
+   * Returns the waiting messages if a blocked event loop has held them up, because the queue's processing timeout
+   * counts from the delivery. The next message starts in any case, or another queue's jobs could starve this one.
+   */
+  returnStale(): void {
+    if (this.#hasReturnedStale || now() <= (this.#waiting[0]?.staleAt ?? Infinity)) return;
+    this.#hasReturnedStale = true;
+    this.#returnWaiting();
   }
 
   settle(

@@ -3,6 +3,7 @@
 // Invariants:
 // - OpenTelemetry's global providers and standard error are only defaults.
 // - An application's logger cannot fail a job or the worker.
+// - Text from a message or an error cannot control a terminal, or begin a line of the log.
 
 import {
   createNoopMeter,
@@ -17,7 +18,7 @@ import { inspect } from "node:util";
 
 import { invalidArgument } from "./error.js";
 import { Tracing } from "./tracing.js";
-import type { Shape } from "./validation.js";
+import { escapeControls, type Shape } from "./validation.js";
 
 const BUCKETS_SECONDS = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800];
 
@@ -80,11 +81,13 @@ export function safeLogger(logger: Logger = STANDARD_ERROR): Logger {
   const method = (level: keyof Logger): Logger["info"] => {
     if (typeof logger?.[level] !== "function")
       throw invalidArgument("`logger` must have the methods info, warn and error");
-    return async (...line) => {
+    return async (message, ...fields) => {
+      // The remaining line breaks are those of a stack trace.
+      const text = message.split("\n").map(escapeControls).join("\n");
       try {
-        await logger[level](...line);
+        await logger[level](text, ...fields);
       } catch (error) {
-        STANDARD_ERROR.error(`${line[0]}\nThe logger has failed: ${inspect(error)}`);
+        STANDARD_ERROR.error(`${text}\nThe logger has failed: ${inspect(error)}`);
       }
     };
   };

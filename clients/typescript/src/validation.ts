@@ -101,3 +101,13 @@ export function truncate(text: string, bytesMax: number): string {
   // In streaming mode, the decoder holds back a truncated character.
   return new TextDecoder().decode(Buffer.from(text).subarray(0, bytesMax), { stream: true });
 }
+
+/** Control characters except the tab, the separators of lines and paragraphs, and the overrides of text direction. */
+const CONTROLS = /(?!\t)[\p{Cc}\u2028-\u202e\u2066-\u2069]/gu;
+
+/** Makes text from a message or an error safe for one line of a log. The escapes are JSON's. */
+export function escapeControls(text: string): string {
+  return text.replace(CONTROLS, (control) =>
+    control === "\n" ? "\\n" : `\\u${control.charCodeAt(0).toString(16).padStart(4, "0")}`,
+  );
+}

@@ -25,6 +25,7 @@ import type { Nack, QueueStub } from "./stub.js";
 import type { Logger } from "./telemetry.js";
 import { after, Condition, now } from "./time.js";
 import { checkShape, isRecord, type Shape, typeName } from "./validation.js";
+import { runAs } from "./waiting.js";
 
 const CONCURRENCY = 8;
 const GRACE_MS = 25_000;
@@ -218,6 +219,7 @@ export class Worker implements Unfinished {
       for (const queue of this.#queues) {
         if (queue.running.size >= queue.concurrency) continue;
         while (isTurnOver()) await nextTurn();
+        queue.session.returnStale();
         const job = queue.session.take();
         if (job === undefined) continue;
         hasStarted = true;
@@ -316,11 +318,12 @@ export function runJob(run: Run, job: Delivery, reporting: Reporting): Promise<v
     attempt.fail(reason);
     attempt.end();
   };
+  const caller = { connection: job.connection, queue: job.queue, signal: () => job.signal, isRunning: true };
   const handle = async () => {
     let nack: Nack | undefined;
     let isDeferred = false;
     try {
-      await run(job);
+      await runAs(caller, () => run(job));
       // A settlement that the handler has started is part of its work, even if it did not await it.
       if (job.settlement !== undefined) await job.settlement;
     } catch (error) {
@@ -338,6 +341,7 @@ export function runJob(run: Run, job: Delivery, reporting: Reporting): Promise<v
         });
     }
     job.onCancel = undefined;
+    caller.isRunning = false;
     if (job.cancelled !== undefined) return;
     if (!isDeferred) attempt.end(nack);
     // In the background, so that the next message can start.

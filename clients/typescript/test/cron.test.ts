@@ -81,7 +81,10 @@ test("an undeclared schedule is only named, until a sync", TIMEOUT, async () => 
 
 test("a schedule that cannot work fails the declaration or the start", TIMEOUT, async () => {
   assert.throws(() => new Tasks({ defaults: { cron } as never }), /cannot be in `defaults`/);
-  assert.throws(() => new Tasks().task("a", (id: number) => id, { cron }), /passes no arguments/);
+  assert.throws(
+    () => new Tasks({ queue: "shop" }).task("a", (id: number) => id, { cron }),
+    /passes no arguments/,
+  );
   const [queue, limited] = [await createQueue(), await profileWithoutManage()];
   await assert.rejects(deploy(queue, { report: { cron: "often" } }), /task report: .*correct its `cron`/);
   await assert.rejects(deploy(queue, { report: { cron } }, limited), /task report: .*grant `manage`/);

@@ -47,7 +47,7 @@ test("a long message leaves room for the innermost frame and the cause", () => {
   assert.match(lines[1]!, /^ {2}at reserve /);
   assert.equal(lines.at(-1), "Caused by: the root");
   assert(Buffer.byteLength(reason) <= 1_024);
-  assert(stackTrace(error).includes(error.message), "the log has the whole message");
+  assert(stackTrace(error).includes(error.message.replace("\n", "\\n")), "the log has the whole message");
 });
 
 test("a stored trace has the handler's frames, even from deep inside a library", async (context) => {

@@ -57,7 +57,7 @@ test("a task can use the errors and the `currentJob` of another copy", async () 
   const outcome = (error: Error) => runHandler(() => Promise.reject(error), new TestDelivery(""));
   assert.deepEqual(await outcome(new copy.Snooze(5)), { kind: "snoozed", delayMs: 5 });
   assert.equal((await outcome(new copy.Permanent())).kind, "dead-lettered");
-  const tasks = new bbq.Tasks();
+  const tasks = new bbq.Tasks({ queue: "shop" });
   using _ = runInline(tasks);
   const job = await tasks.task("a", () => copy.currentJob().id).enqueue();
   assert.equal(await job.result(), job.id);

@@ -131,7 +131,6 @@ test("a watcher sees the latest progress, although its heartbeat fails once", TI
   for await (const status of client.watchMessage(queue, "a")) {
     seen.push(`${status.state} ${status.progressText()}`);
     if (seen.length === 1) {
-      assert.throws(() => job.reportProgress("x".repeat(1025)), /exceeds 1 KiB/);
       proxy.intercept("Heartbeat", page(502), 1);
       for (const percent of [10, 20]) job.reportProgress(percent);
     } else await job.ack();

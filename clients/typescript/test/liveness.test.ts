@@ -21,7 +21,7 @@ async function untilTouched(path: string): Promise<void> {
 test("the file is touched while the server has never been reached", TIMEOUT, async () => {
   const [ofClient, ofTasks] = [join(directory, "client"), join(directory, "tasks")];
   await using client = Client.connectLazily(NOWHERE, { logger });
-  await using tasks = new Tasks({ profile: { url: NOWHERE }, logger });
+  await using tasks = new Tasks({ queue: "shop", profile: { url: NOWHERE }, logger });
   tasks.task("a", () => {});
   void client.work("q", () => {}, { livenessFile: ofClient });
   void tasks.work({ livenessFile: ofTasks });

@@ -32,6 +32,14 @@ async function attempt(handler: Handler, settings: QueueSettings = {}, options: 
   return { ...log, queue };
 }
 
+test("an error cannot forge a line of the log", TIMEOUT, async () => {
+  const body = "é\x1b[2J\x9b\r\nforged\u2028\n    at forged";
+  const { lines } = await attempt(() => Promise.reject(new Error(body, { cause: body })));
+  const escaped = String.raw`é\u001b[2J\u009b\u000d\nforged\u2028\n    at forged`;
+  assert(lines[0]!.includes(`\nError: ${escaped}\n`) && lines[0]!.endsWith(`\nCaused by: ${escaped}`));
+  assert.doesNotMatch(lines[0]!, /(?!\n)\p{Cc}|^\s*(at )?forged/mu);
+});
+
 test("each attempt ends in one record, whose level follows its outcome", TIMEOUT, async () => {
   const cases: [string, Handler, QueueSettings?][] = [
     ["info succeeded", () => {}],

@@ -7,7 +7,7 @@ import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { syncBuiltinESMExports } from "node:module";
 import { test, type TestContext } from "node:test";
-import { setImmediate as turn } from "node:timers/promises";
+import { setImmediate as turn, setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
@@ -15,6 +15,7 @@ import { JobState, MessageStatusSchema } from "../src/gen/bbq/v1/message_pb.js";
 import * as bbq from "../src/index.js";
 import { currentJob, JobFailed, type QueueSettings, Tasks } from "../src/index.js";
 import { MessageStatus } from "../src/jobs.js";
+import { AttemptEnd } from "../src/proto.js";
 import { resultOf } from "../src/tasks/registry.js";
 import { Runner } from "../src/tasks/runner.js";
 import { parameterCount } from "../src/tasks/signature.js";
@@ -60,7 +61,7 @@ function fakeTimers(context: TestContext): (ms: number) => Promise<void> {
 }
 
 test("the compiler sees a wrong call", async () => {
-  const tasks = new Tasks();
+  const tasks = new Tasks({ queue: "shop" });
   using _ = runInline(tasks);
   const greet = tasks.task("greet", async (id: number, title?: string) => `${title} ${id}`, {
     onFailure: (job) => job.args[0] satisfies number,
@@ -78,7 +79,7 @@ test("the compiler sees a wrong call", async () => {
 });
 
 test("a task with a parameter that JSON would change does not compile", () => {
-  const tasks = new Tasks();
+  const tasks = new Tasks({ queue: "shop" });
   type Json = string | number | boolean | null | Json[] | { [key: string]: Json };
   interface Tree<Leaf> {
     readonly leaf?: Leaf;
@@ -117,7 +118,7 @@ test("a task with a parameter that JSON would change does not compile", () => {
 });
 
 test("the type of a result is what arrives after JSON", async (context) => {
-  const tasks = new Tasks();
+  const tasks = new Tasks({ queue: "shop" });
   using _ = runInline(tasks);
   class Order {
     times: [Date, Date[]] = [new Date(0), []];
@@ -138,7 +139,7 @@ test("the type of a result is what arrives after JSON", async (context) => {
 });
 
 test("a number arrives unchanged as an argument and as a result, or not at all", async () => {
-  const tasks = new Tasks();
+  const tasks = new Tasks({ queue: "shop" });
   using _ = runInline(tasks);
   const echo = tasks.task("echo", (value: { id: number | bigint }) => value.id);
   for (const id of [3889108265204450030n, 3889108265204450000n, 2n ** 60n, 2 ** 60, 1e18, -0, 0.1])
@@ -157,7 +158,7 @@ test("a number arrives unchanged as an argument and as a result, or not at all",
 });
 
 test("a bad declaration or argument fails without a connection", async () => {
-  const tasks = new Tasks({ profile: "/no/such/profile" });
+  const tasks = new Tasks({ queue: "shop", profile: "/no/such/profile" });
   const task = tasks.task("a", (..._: unknown[]) => {});
   for (const name of ["", "\n", "é".repeat(65)]) assert.throws(() => tasks.task(name, nothing), INVALID);
   for (const options of [{ attempts: 0 }, { timeoutMs: 0 }, { backoff: { initialMs: -1 } }, { retries: 1 }])
@@ -212,7 +213,7 @@ test("only a declared queue is created, and a duplicate names the first job", TI
 });
 
 test("an enqueue gives up without a server", TIMEOUT, async () => {
-  await using tasks = new Tasks({ profile: { url: NOWHERE }, enqueueTimeoutMs: 50 });
+  await using tasks = new Tasks({ queue: "shop", profile: { url: NOWHERE }, enqueueTimeoutMs: 50 });
   await assert.rejects(tasks.task("a", nothing).enqueue(), { retryable: true });
 });
 
@@ -264,6 +265,96 @@ test("a hanging hook gives up its slot after a minute, and the job is dead", TIM
   await advance(60_000);
   assert.equal((await ended).kind, "dead-lettered");
   assert(log.mock.calls.some((call) => /onFailure .* still runs/.test(String(call.arguments))));
+});
+
+test("a task has no default queue that applications could share", () => {
+  assert.throws(() => new Tasks().task("a", nothing), /task a has no queue.*no other application/);
+  assert.equal(new Tasks().task("a", nothing, { queue: "shop" }).queue, "shop");
+});
+
+test("only a crash takes the second attempt from a job", async () => {
+  const cases: [bbq.TaskOptions, boolean, AttemptEnd, string][] = [
+    [{ attempts: 1 }, false, AttemptEnd.NACKED, "acked"],
+    [{ attempts: 1 }, false, AttemptEnd.LOST, "dead-lettered"],
+    [{ attempts: 1 }, false, AttemptEnd.UNSPECIFIED, "dead-lettered"],
+    [{ onFailure: nothing }, true, AttemptEnd.LOST, "dead-lettered"],
+    [{ onFailure: nothing }, true, AttemptEnd.NACKED, "acked"],
+    [{ onFailure: nothing }, true, AttemptEnd.UNSPECIFIED, "acked"],
+    [{ onFailure: nothing }, false, AttemptEnd.LOST, "acked"],
+    [{}, true, AttemptEnd.LOST, "acked"],
+  ];
+  for (const [options, lastAttempt, previousAttempt, expected] of cases) {
+    const { handle } = new Runner(
+      new Map([["a", { name: "a", queue: "q", parameters: 0, run: nothing, ...options }]]),
+    );
+    const delivery = new TestDelivery({ body: "", kind: "a" }, { attempt: 2, lastAttempt });
+    assert.equal((await runHandler(handle, Object.assign(delivery, { previousAttempt }))).kind, expected);
+  }
+});
+
+test("a long progress is cut between characters", () => {
+  const delivery = new TestDelivery({ body: "", id: "a" });
+  for (const report of ["x".repeat(1025), `a${"😀".repeat(300)}`]) delivery.reportProgress(report);
+  const kept = delivery.progress.map((bytes) => Buffer.from(bytes).toString());
+  assert.deepEqual(kept, ["x".repeat(1024), `a${"😀".repeat(255)}`]);
+});
+
+test("a wait for another job never blocks the worker", TIMEOUT, async (context) => {
+  const { tasks, queue } = await setUp(context);
+  const unserved = await createQueue();
+  const child = tasks.task("child", () => 7);
+  const waiting = gate();
+  const wait = async (other: string) => {
+    const job = await child.using({ queue: other, delayMs: HOUR_MS }).enqueue();
+    if (other === unserved) waiting.open();
+    await job.result();
+  };
+  const awaits = tasks.task("awaits", wait);
+  const awaitsBriefly = tasks.task("awaitsBriefly", wait, { attempts: 1, timeoutMs: 100 });
+  const collects = tasks.task("collects", (id: string) => child.job(id).result());
+  void tasks.work({ ...QUIET, concurrency: 1 });
+
+  const own = await awaits.enqueue(queue);
+  await assert.rejects(own.result(), /of the same queue/);
+  assert.equal((await own.status()).attempts, 1);
+  const cancelled = await awaits.enqueue(unserved);
+  await waiting.opened;
+  await cancelled.cancel();
+  await assert.rejects((await awaitsBriefly.enqueue(unserved)).result(), /TaskTimeout.*and then threw/);
+  const finished = await child.enqueue();
+  assert.equal(await (await collects.enqueue(finished.id)).result(), 7);
+});
+
+const block = (ms: number) => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+
+test(
+  "a job that has waited behind a blocked event loop gets a new processing timeout",
+  TIMEOUT,
+  async (context) => {
+    const { tasks, queue } = await setUp(context, { maxAttempts: 1, processingTimeoutMs: 5_000 });
+    let unblockedAt = 0;
+    const blocks = tasks.task("blocks", () => (block(600), (unblockedAt = Date.now())));
+    const behind = tasks.task("behind", nothing);
+    await tasks.client.publishAll(queue, [blocks.message(), behind.using({ id: "b" }).message()]);
+    void tasks.work(QUIET);
+    await behind.job("b").result();
+    const { attempts, startedAt } = await behind.job("b").status();
+    assert(attempts === 1 && startedAt!.getTime() > unblockedAt - 300, "it was delivered again");
+  },
+);
+
+test("a blocked event loop does not time out a task that has not started", async () => {
+  const task = { name: "a", queue: "q", parameters: 0, run: () => turn(), timeoutMs: 200 };
+  for (const resume of [async () => {}, () => sleep(1)]) {
+    const middleware: bbq.Middleware = async (_, next) => {
+      // Stands for another job, which runs while the middleware waits.
+      await turn().then(() => block(250));
+      await resume();
+      await next();
+    };
+    const { handle } = new Runner(new Map([["a", task]]), [middleware]);
+    assert.equal((await runHandler(handle, new TestDelivery({ body: "", kind: "a" }))).kind, "acked");
+  }
 });
 
 test("a lost lease uses an attempt", TIMEOUT, async (context) => {
@@ -470,7 +561,7 @@ test("a message gets an id, which a schedule replaces unless it was chosen", TIM
 });
 
 test("tests record jobs, or run them inline", async () => {
-  const tasks = new Tasks({ profile: "/no/such/profile" });
+  const tasks = new Tasks({ queue: "shop", profile: "/no/such/profile" });
   const task = tasks.task("a", (n: number) => (currentJob().attempt < n ? broken() : n), { attempts: 2 });
   using recording = recordJobs(tasks);
   {

@@ -39,7 +39,7 @@ export interface TaskOptions<Args extends unknown[] = unknown[]> {
   timeZone?: string;
   /**
    * Called and awaited before a job becomes a dead letter. Its errors are only logged. It is missed if the
-   * server ends the job: at a cancel, an expiry, or a crash in the last attempt that the queue allows.
+   * server ends the job: at a cancel, an expiry, or a first crash in the last attempt that the queue allows.
    */
   onFailure?(job: JobContext<Args>, error: unknown): unknown;
 }
@@ -143,7 +143,7 @@ export class JobContext<Args extends unknown[] = unknown[]> {
     return this.#delivery.signal;
   }
 
-  /** Sets the progress in `Job.status`: at most 1 KiB. See `Delivery.reportProgress`. */
+  /** Sets the progress in `Job.status`, cut to 1 KiB. See `Delivery.reportProgress`. */
   reportProgress(value: unknown): void {
     this.#delivery.reportProgress(value);
   }

@@ -23,7 +23,10 @@ import { parameterCount } from "./signature.js";
 
 /** Options of `new Tasks`. The `ClientOptions` apply to the client that it creates. */
 export interface TasksOptions extends ClientOptions {
-  /** The queue of the tasks that name none. Default: `tasks`. */
+  /**
+   * The queue of the tasks that name none. No other application on the server may use it. There is no default,
+   * because applications would share that, and run each other's jobs.
+   */
   queue?: string;
   /** What `Client.connect` takes. Default: `findProfile()`. */
   profile?: Profile | string;
@@ -118,7 +121,11 @@ export class Tasks implements AsyncDisposable {
   ): Task<Args, AfterJson<Awaited<Result>>> {
     for (const given of [this.#options.defaults ?? {}, options]) checkDeclaration(name, run, given);
     options = { ...this.#options.defaults, ...options };
-    const queue = options.queue ?? this.#options.queue ?? "tasks";
+    const queue = options.queue ?? this.#options.queue;
+    if (!queue) {
+      const remedy = 'name one that no other application uses, as in new Tasks({ queue: "shop" })';
+      throw invalidArgument(`task ${name} has no queue; ${remedy}`);
+    }
     const definition = { ...options, name, run, queue, parameters: parameterCount(run) };
     if (this.#definitions.has(name)) this.#duplicates.add(name);
     this.#definitions.set(name, definition);
@@ -307,7 +314,8 @@ export class Job<Result = unknown> {
 
   /**
    * Waits through all attempts, and returns the task's value as JSON has carried it: a Date in it is now a
-   * string. Throws `JobFailed`, `ResultLost`, or a `TimeoutError`, which does not cancel the job.
+   * string. Throws `JobFailed`, `ResultLost`, or a `TimeoutError`, which does not cancel the job. In a task,
+   * see `WaitOptions`.
    */
   async result(options?: WaitOptions): Promise<Result> {
     const status = await this.#tasks.client.waitForMessage(this.queue, this.id, options).catch(rethrow);

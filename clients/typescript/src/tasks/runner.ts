@@ -9,10 +9,12 @@
 import type { Delivery } from "../delivery.js";
 import { BbqError } from "../error.js";
 import { Deferral, describe, framesOf, nackFor, stackTrace } from "../failure.js";
+import { AttemptEnd } from "../gen/bbq/v1/message_pb.js";
 import { finishResult, type Middleware, type Run, wrap } from "../handlers.js";
 import { stringify } from "../json.js";
 import { type Logger, STANDARD_ERROR } from "../telemetry.js";
 import { after, now } from "../time.js";
+import { runAs } from "../waiting.js";
 import { decodeArguments } from "./codec.js";
 import { current, type Definition, JobContext, retryDelay } from "./definition.js";
 
@@ -26,6 +28,8 @@ const LOG_INTERVAL_MS = 60_000;
 const PREDECESSOR_SNOOZE_MS = 1_000;
 /** How long after its timeout a job keeps its lease, if the task does not end. */
 const TIMEOUT_GRACE_MS = 30_000;
+/** A timer that is later than this shows that the event loop was blocked. */
+const TIMER_LATENESS_MS = 20;
 /** After this time, a job becomes a dead letter although its hook has not returned. */
 const HOOK_TIMEOUT_MS = 60_000;
 
@@ -38,7 +42,7 @@ export class TaskTimeout extends BbqError {
   }
 }
 
-/** The failure of a job whose last attempt has ended with a crash or a lost lease. */
+/** The failure of a job that does not run again after a crash or a lost lease. */
 export class TaskCrashed extends Error {
   override readonly name = "TaskCrashed";
 }
@@ -48,6 +52,7 @@ export class Runner {
   readonly #run: Run;
   /** The running jobs by id, or else by sequence, with their decoded arguments until the task gets them. */
   readonly #running = new Map<string | bigint, unknown[] | undefined>();
+  readonly #timers = new WeakMap<Delivery, Timer>();
   /** When each waiting kind was logged, oldest first. */
   readonly #loggedAt = new Map<string, number>();
 
@@ -74,10 +79,8 @@ export class Runner {
         const problem = `task ${name} got ${args.length} arguments, but takes ${parameters} in this worker`;
         throw this.#waitForNewerWorker(delivery, problem, "deploy a worker whose task takes them");
       }
-      if (delivery.attempt > attempts) {
-        const cause = "ended with a crash or a lost lease, or ran in a release that allows more attempts";
-        throw new TaskCrashed(`attempt ${attempts}, the last, ${cause}`);
-      }
+      if (hasCrashedForGood(task, delivery))
+        throw new TaskCrashed(`attempt ${delivery.attempt - 1} ended with a crash or a lost lease`);
       if (this.#running.has(key)) {
         const problem = `${delivery.label} waits for an earlier attempt that still runs`;
         this.#logWaiting(name, `${problem}; restart the worker if that hangs`);
@@ -85,6 +88,7 @@ export class Runner {
       }
       this.#running.set(key, args);
       const timer = task.timeoutMs === undefined ? undefined : new Timer(task, delivery, this.logger);
+      if (timer !== undefined) this.#timers.set(delivery, timer);
       try {
         await current.run(new JobContext(delivery, attempts), this.#run, delivery);
         if (timer?.error) throw timer.error;
@@ -133,6 +137,7 @@ export class Runner {
     const decoded = this.#running.get(key);
     // A middleware may call the task again, after the task has changed its arguments.
     if (decoded !== undefined) this.#running.set(key, undefined);
+    this.#timers.get(delivery)?.onTaskStart();
     const value = await run(...(decoded ?? decodeArguments(delivery.body)));
     if (value === undefined) return;
     let result: string;
@@ -154,19 +159,53 @@ class Timer {
   error: TaskTimeout | undefined;
   /** Set when the attempt is failed while its task still runs. Never rejects. */
   abandoned: Promise<void> | undefined;
-  stop: () => void;
+  stop = () => {};
+  #dueAt = Infinity;
+  #hasTaskStarted = false;
 
-  constructor(task: Definition, delivery: Delivery, logger: Logger) {
-    const { name, timeoutMs = Infinity } = task;
-    this.stop = after(timeoutMs, () => {
-      const error = (this.error = new TaskTimeout(`task ${name} exceeded its timeout of ${timeoutMs} ms`));
-      this.stop = after(TIMEOUT_GRACE_MS, () => {
-        // The worker then treats the slot like that of a lost lease, and stops if all its slots are stuck.
-        this.abandoned = fail(task, delivery, error, logger).then(() => delivery.cancel(error));
-      });
-      askToStop(delivery, error);
-    });
+  constructor(
+    private readonly task: Definition,
+    private readonly delivery: Delivery,
+    private readonly logger: Logger,
+  ) {
+    this.#start();
   }
+
+  onTaskStart(): void {
+    if (this.#wasBlocked) this.#start();
+    this.#hasTaskStarted = true;
+  }
+
+  /** Whether a blocked event loop has used up the time while an async middleware kept the task from starting. */
+  get #wasBlocked(): boolean {
+    return !this.#hasTaskStarted && this.error === undefined && now() > this.#dueAt + TIMER_LATENESS_MS;
+  }
+
+  #start(): void {
+    const { timeoutMs = Infinity } = this.task;
+    this.stop();
+    this.#dueAt = now() + timeoutMs;
+    this.stop = after(timeoutMs, () => (this.#wasBlocked ? this.#start() : this.#timeOut()));
+  }
+
+  #timeOut(): void {
+    const { task, delivery, logger } = this;
+    const error = (this.error = new TaskTimeout(
+      `task ${task.name} exceeded its timeout of ${task.timeoutMs} ms`,
+    ));
+    this.stop = after(TIMEOUT_GRACE_MS, () => {
+      // The worker then treats the slot like that of a lost lease, and stops if all its slots are stuck.
+      this.abandoned = fail(task, delivery, error, logger).then(() => delivery.cancel(error));
+    });
+    askToStop(delivery, error);
+  }
+}
+
+function hasCrashedForGood({ attempts = Infinity, onFailure }: Definition, delivery: Delivery): boolean {
+  // After a nack, a release that allows more attempts has asked for this one.
+  if (delivery.attempt > attempts) return delivery.previousAttempt !== AttemptEnd.NACKED;
+  // After another crash, the server would make the dead letter, and no hook would run.
+  return onFailure !== undefined && delivery.lastAttempt && delivery.previousAttempt === AttemptEnd.LOST;
 }
 
 function keyOf(delivery: Delivery): string | bigint {
@@ -216,12 +255,20 @@ async function fail(task: Definition, delivery: Delivery, error: unknown, logger
         reject(new Error(`it still runs after ${HOOK_TIMEOUT_MS} ms`)),
       );
     });
+    // The job's signal may have aborted at its timeout, which must not end the waits of the hook.
+    const caller = {
+      connection: delivery.connection,
+      queue: job.queue,
+      signal: () => undefined,
+      isRunning: true,
+    };
     try {
-      await Promise.race([current.run(job, task.onFailure, job, error), overdue]);
+      await Promise.race([runAs(caller, () => current.run(job, task.onFailure!, job, error)), overdue]);
     } catch (thrown) {
       logger.error(`onFailure of ${delivery.label} has failed: ${stackTrace(thrown)}`);
     }
     stopTimer();
+    caller.isRunning = false;
     if (delivery.cancelled) return;
   }
   const retry = { ...retryDelay(task, delivery.attempt), ...nack };
