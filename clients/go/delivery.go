@@ -43,6 +43,10 @@ type Delivery struct {
 	publishedDelay     time.Duration
 	publishedDeliverAt time.Time
 
+	previousAttempt bbqv1.AttemptEnd
+	// isQueuesLastAttempt is LastAttempt without the kind's limit.
+	isQueuesLastAttempt bool
+
 	client *Client
 	// session is nil for a delivery from Receive. Its owner's lock guards hasCredit.
 	session *session
@@ -127,8 +131,10 @@ func (c *Client) delivery(queue string, wire *bbqv1.Delivery, session *session) 
 		needsAckFirst:  wire.GetAckFirst(),
 		takesStart:     wire.GetStartFirst(),
 
-		publishedDelay:     message.GetDelay().AsDuration(),
-		publishedDeliverAt: fromTimestamp(message.GetDeliverAt()),
+		publishedDelay:      message.GetDelay().AsDuration(),
+		publishedDeliverAt:  fromTimestamp(message.GetDeliverAt()),
+		previousAttempt:     wire.GetPreviousAttempt(),
+		isQueuesLastAttempt: wire.GetLastAttempt(),
 	}
 }
 

@@ -8,6 +8,7 @@ package bbq
 import (
 	"context"
 	"errors"
+	"fmt"
 	"iter"
 	"strings"
 	"time"
@@ -168,10 +169,13 @@ func (c *Client) InspectMessage(ctx context.Context, queue, id string) (MessageD
 //
 // Only ctx limits the wait, not [Deadline]. When its deadline passes, the error wraps
 // [context.DeadlineExceeded], and the message is not cancelled. Other errors are those of [Client.GetMessage].
+//
+// With a handler's context, a wait for an unfinished message of the handler's own queue fails with
+// FailedPrecondition, which wraps [Permanent]. Such handlers could take all slots, and wait for ever.
 func (c *Client) WaitForMessage(ctx context.Context, queue, id string) (MessageStatus, error) {
 	request := &bbqv1.GetMessageRequest{Queue: queue, Id: id, Wait: duration(pollWait)}
 	for {
-		response, err := c.poll(ctx, request)
+		response, err := c.pollUnlessOwnQueue(ctx, request)
 		if status := toStatus(response.GetStatus()); err != nil || status.Finished() {
 			return status, err
 		}
@@ -186,7 +190,7 @@ func (c *Client) WatchMessage(ctx context.Context, queue, id string) iter.Seq2[M
 	return func(yield func(MessageStatus, error) bool) {
 		request := &bbqv1.GetMessageRequest{Queue: queue, Id: id}
 		for {
-			response, err := c.poll(ctx, request)
+			response, err := c.pollUnlessOwnQueue(ctx, request)
 			if err != nil {
 				yield(MessageStatus{}, err)
 				return
@@ -199,6 +203,33 @@ func (c *Client) WatchMessage(ctx context.Context, queue, id string) iter.Seq2[M
 			c.connection.pause(ctx, response.GetRetryAfter().AsDuration())
 		}
 	}
+}
+
+// caller is the job whose handler has made a context. lifetime ends when the job has ended.
+type caller struct {
+	job      *Delivery
+	lifetime context.Context
+}
+
+type callerKey struct{}
+
+// pollUnlessOwnQueue is poll, but fails instead of making a job wait for its own queue.
+func (c *Client) pollUnlessOwnQueue(
+	ctx context.Context, request *bbqv1.GetMessageRequest,
+) (*bbqv1.GetMessageResponse, error) {
+	queue, id := request.GetQueue(), request.GetId()
+	own, isJob := ctx.Value(callerKey{}).(caller)
+	isOwnQueue := isJob && own.lifetime.Err() == nil && own.job.client == c && own.job.Queue == queue
+	if !isOwnQueue || request.GetWait() == nil {
+		return c.poll(ctx, request)
+	}
+	response, err := c.poll(ctx, &bbqv1.GetMessageRequest{Queue: queue, Id: id})
+	if err != nil || toStatus(response.GetStatus()).Finished() {
+		return response, err
+	}
+	return nil, &Error{Code: connect.CodeFailedPrecondition, cause: Permanent("a retry would wait again"),
+		Message: fmt.Sprintf("a job of %s cannot wait for job %q of the same queue, because waiting jobs could take "+
+			"all its slots; put that job into another queue, or snooze until it has finished", queue, id)}
 }
 
 // poll makes one GetMessage call. It has a deadline of its own, so that a silent server is noticed although

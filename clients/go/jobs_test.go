@@ -190,7 +190,7 @@ func TestAWatcherSeesProgressAlthoughItsHeartbeatFailsOnce(t *testing.T) {
 	queue := newQueue(t, client, LeaseDuration(time.Hour))
 	fillWithIDs(t, client, queue, "a")
 	job := next(t, client.Subscribe(ctx, queue))
-	is(t, "too large", CodeOf(job.ReportProgress(strings.Repeat("x", 1025))), connect.CodeInvalidArgument)
+	is(t, "not JSON", CodeOf(job.ReportProgress(func() {})), connect.CodeInvalidArgument)
 	var seen []string
 	for status, err := range client.WatchMessage(ctx, queue, "a") {
 		check(err)
@@ -339,4 +339,17 @@ func TestAScheduleWithAnIDRunsOnRequestButNotBesideItsLastRun(t *testing.T) {
 	updated := must(client.EnsureSchedule(ctx, queue, spec)).Spec.Message
 	is(t, "the message", updated.ID == "run" && updated.Replace, true)
 	is(t, "a replacing run", must(client.RunSchedule(ctx, queue)), Published{2, false})
+}
+
+func TestALongProgressIsCutBetweenCharacters(t *testing.T) {
+	job := &Delivery{Message: Message{ID: "a"}, Receipt: "r"}
+	for report, kept := range map[string]string{
+		strings.Repeat("x", 1024):      strings.Repeat("x", 1024),
+		strings.Repeat("x", 1025):      strings.Repeat("x", 1024),
+		strings.Repeat("\x80", 2000):   strings.Repeat("\x80", 1021),
+		"a" + strings.Repeat("😀", 300): "a" + strings.Repeat("😀", 255),
+	} {
+		check(job.ReportProgress(report))
+		is(t, "the progress", string(job.progress), kept)
+	}
 }

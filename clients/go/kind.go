@@ -25,7 +25,6 @@ import (
 )
 
 const (
-	kindQueueDefault = "tasks"
 	// These are the server's limits and defaults.
 	kindBytesMax             = 128
 	backoffMultiplierDefault = 2
@@ -63,7 +62,8 @@ type KindOption interface {
 	configure(config *kindConfig)
 }
 
-// Queue is the queue of a kind's jobs. The default, also for "", is "tasks".
+// Queue is the queue of a kind's jobs. No other application on the server may use it. [Kind.Enqueue] and
+// [Client.WorkRouter] fail without it, because applications would share a default, and run each other's jobs.
 type Queue string
 
 // Attempts is how many attempts a kind's job gets, including the first and the crashes that the server counts.
@@ -153,6 +153,9 @@ type Enqueuer interface {
 // Enqueue publishes [Kind.Message] to the kind's queue, with the result and the errors of [Client.Publish]. It
 // creates a missing queue, or fails with PermissionDenied if the token may not do that.
 func (k Kind[T]) Enqueue(ctx context.Context, client Enqueuer, arg T) (Published, error) {
+	if err := k.config.checkHasQueue(); err != nil {
+		return Published{}, err
+	}
 	message := k.Message(arg)
 	published, err := client.Publish(ctx, k.config.queue, message)
 	lacksWindow := k.config.window != 0 && hasReason(err, "DEDUPLICATION_DISABLED")
@@ -171,6 +174,9 @@ func (k Kind[T]) Enqueue(ctx context.Context, client Enqueuer, arg T) (Published
 func (k Kind[T]) EnsureSchedule(
 	ctx context.Context, client *Client, name string, spec ScheduleSpec, arg T,
 ) (Schedule, error) {
+	if err := k.config.checkHasQueue(); err != nil {
+		return Schedule{}, err
+	}
 	if err := client.EnsureQueue(ctx, k.config.queue, k.config.queueSettings()...); err != nil {
 		return Schedule{}, err
 	}
@@ -189,7 +195,6 @@ func (k kindConfig) with(options []KindOption) kindConfig {
 	for _, option := range options {
 		option.configure(&k)
 	}
-	k.queue = cmp.Or(k.queue, kindQueueDefault)
 	if err := k.check(); err != nil {
 		panic(fmt.Sprintf("bbq: the kind %q is invalid: %v", k.name, err))
 	}
@@ -225,6 +230,14 @@ func (k kindConfig) check() error {
 		return fmt.Errorf("its RetryBackoff.Max is %v; it may be from Initial (%v) to 30 days", limit, initial)
 	}
 	return nil
+}
+
+func (k kindConfig) checkHasQueue() error {
+	if k.queue != "" {
+		return nil
+	}
+	return &Error{Code: connect.CodeInvalidArgument, unprocessed: true, Message: fmt.Sprintf(
+		`the kind %q has no queue; pass NewKind one that no other application uses, such as bbq.Queue("shop")`, k.name)}
 }
 
 // checkQueue fails if the queue would overrule one of the kind's options.

@@ -73,9 +73,57 @@ func TestAnInvalidKindFailsAtItsDeclaration(t *testing.T) {
 	says(t, guard(func() error { Kind[int]{}.Register(new(Router), ignore); return nil }), "NewKind")
 }
 
+func TestAKindHasNoDefaultQueueThatApplicationsCouldShare(t *testing.T) {
+	client, kind := direct(t), NewKind[int]("a")
+	var router Router
+	kind.Register(&router, ignore)
+	says(t, errorOf(kind.Enqueue(t.Context(), client, 1)), "has no queue")
+	says(t, errorOf(kind.EnsureSchedule(t.Context(), client, "a", ScheduleSpec{}, 1)), "has no queue")
+	says(t, client.WorkRouter(bounded(t), &router), "has no queue")
+}
+
+func TestOnlyACrashTakesTheSecondAttemptFromAJob(t *testing.T) {
+	const nacked, lost = bbqv1.AttemptEnd_ATTEMPT_END_NACKED, bbqv1.AttemptEnd_ATTEMPT_END_LOST
+	for _, of := range []struct {
+		attempts        Attempts
+		hasHook, isLast bool
+		previous        bbqv1.AttemptEnd
+		runs            bool
+	}{
+		{1, false, false, nacked, true}, {1, false, false, lost, false}, {1, false, false, 0, false},
+		{0, true, true, lost, false}, {0, true, true, nacked, true}, {0, true, true, 0, true},
+		{2, true, false, lost, true}, {0, false, true, lost, true},
+	} {
+		var router Router
+		kind := NewKind[int]("a", of.attempts)
+		if registration := kind.Register(&router, ignore); of.hasHook {
+			registration.OnFailure(func(context.Context, *Delivery, *int, error) error { return nil })
+		}
+		job := newClient().delivery("q", &bbqv1.Delivery{Attempt: 2, LastAttempt: of.isLast, PreviousAttempt: of.previous}, nil)
+		job.Message = kind.Message(1)
+		err := router.Handle(t.Context(), job)
+		is(t, fmt.Sprint(of), [2]bool{err == nil, errors.Is(err, ErrCrashed)}, [2]bool{of.runs, !of.runs})
+	}
+}
+
+func TestAJobCannotWaitForAnUnfinishedJobOfItsOwnQueue(t *testing.T) {
+	client, kind := direct(t), NewKind[string]("a", unusedQueue())
+	var router Router
+	kind.Register(&router, func(ctx context.Context, job *Delivery, awaited string) error {
+		return errorOf(client.WaitForMessage(ctx, job.Queue, awaited))
+	})
+	must(kind.With(Message{ID: "child", Delay: time.Hour}).Enqueue(t.Context(), client, ""))
+	must(kind.With(Message{ID: "parent"}).Enqueue(t.Context(), client, "child"))
+	defer beginRouter(t, client, &router)()
+	parent := outcomeOf(t, client, kind.Queue(), "parent")
+	is(t, "the state", parent.State, StateDead)
+	says(t, errors.New(parent.LastError), "of the same queue")
+	must(kind.With(Message{ID: "collector"}).Enqueue(t.Context(), client, "parent"))
+	is(t, "a wait for a finished job", outcomeOf(t, client, kind.Queue(), "collector").State, StateSucceeded)
+}
+
 func TestAKindsMessageIsACallWithoutAnID(t *testing.T) {
 	kind := NewKind[welcome]("welcome")
-	is(t, "the queue", kind.Queue(), "tasks")
 	expected := Message{Kind: "welcome", Body: []byte(`{"args":[{"user_id":7}]}`),
 		Attributes: map[string]string{"content-type": "application/json"}}
 	if message := kind.Message(welcome{UserID: 7}); !reflect.DeepEqual(message, expected) {
@@ -258,7 +306,7 @@ func TestARoutersWorkerWaitsOutAnOutageThatOutlastsACall(t *testing.T) {
 func TestARoutersWorkerIsAliveAndCanBeStoppedWithoutAServer(t *testing.T) {
 	logged(t)
 	var router Router
-	NewKind[int]("a").Register(&router, ignore)
+	NewKind[int]("a", unusedQueue()).Register(&router, ignore)
 	client := connected(t, &Profile{URL: nowhere}, Lazy())
 	for _, closesClient := range []bool{false, true} {
 		path := filepath.Join(t.TempDir(), "alive")

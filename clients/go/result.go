@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"unicode/utf8"
 
 	"connectrpc.com/connect/v2"
 )
@@ -21,9 +22,8 @@ const (
 )
 
 var (
-	errResultTooLarge   = errors.New("it exceeds 16 KiB; store it elsewhere, and set its address as the result")
-	errResultTooLate    = errors.New("call SetResult before you settle the message")
-	errProgressTooLarge = errors.New("it exceeds 1 KiB; report a number or a short text")
+	errResultTooLarge = errors.New("it exceeds 16 KiB; store it elsewhere, and set its address as the result")
+	errResultTooLate  = errors.New("call SetResult before you settle the message")
 )
 
 // SetResult sets the result that the ack carries, for [Client.GetMessage]. A []byte or a string is sent as it
@@ -56,12 +56,9 @@ func (d *Delivery) SetResult(value any) {
 // for the server. A worker or subscription sends the latest one within 100 ms; for a delivery from
 // [Client.Receive], the next [Delivery.Extend] does. It is ignored for a message without an ID.
 //
-// It fails with InvalidArgument if the value has no JSON form or exceeds 1 KiB.
+// It is cut to 1 KiB. It fails with InvalidArgument if the value has no JSON form.
 func (d *Delivery) ReportProgress(value any) error {
 	progress, err := encodeReport(value, progressBytesMax)
-	if len(progress) > progressBytesMax {
-		err = errProgressTooLarge
-	}
 	if err != nil {
 		return &Error{Code: connect.CodeInvalidArgument, Message: "cannot report the progress: " + err.Error(),
 			unprocessed: true, cause: err}
@@ -70,12 +67,21 @@ func (d *Delivery) ReportProgress(value any) error {
 		return nil
 	}
 	d.mutex.Lock()
-	d.progress = progress
+	d.progress = cutProgress(progress)
 	d.mutex.Unlock()
 	if d.session != nil {
 		d.session.reportProgress(d)
 	}
 	return nil
+}
+
+// cutProgress cuts between two UTF-8 characters.
+func cutProgress(progress []byte) []byte {
+	end := min(len(progress), progressBytesMax)
+	for end < len(progress) && end > progressBytesMax-(utf8.UTFMax-1) && !utf8.RuneStart(progress[end]) {
+		end--
+	}
+	return progress[:end]
 }
 
 func (d *Delivery) takesReports() bool { return d.ID != "" && d.isLeased() && !d.Settled() }

@@ -108,6 +108,9 @@ func (c *Client) WorkRouter(ctx context.Context, router *Router, options ...Work
 	}
 	handlers := map[string]Handler{}
 	for _, runner := range router.runners {
+		if err := runner.checkHasQueue(); err != nil {
+			return err
+		}
 		handlers[runner.queue] = router.Handle
 	}
 	return c.work(ctx, handlers, router, options)

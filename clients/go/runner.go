@@ -28,10 +28,9 @@ const (
 	predecessorSnooze = Snooze(time.Second)
 )
 
-// ErrCrashed is wrapped by the failure of a job that arrives with its kind's [Attempts] used up, because the last
-// one ended with a crash or a lost lease, or ran in a release that allows more. The handler does not run again.
-var ErrCrashed = errors.New("the last attempt ended with a crash or a lost lease, " +
-	"or ran in a release that allows more attempts")
+// ErrCrashed is wrapped by the failure of a job whose handler does not run again after a crash or a lost lease:
+// either the kind's [Attempts] are used up, or the queue's last attempt is left to the failure hook.
+var ErrCrashed = errors.New("ended with a crash or a lost lease")
 
 // TimeoutError is the failure of an attempt that has exceeded its kind's [Timeout], and the cause of the handler's
 // context. It wraps [context.DeadlineExceeded].
@@ -113,8 +112,8 @@ func (k Kind[T]) Register(
 //
 // The hook runs before the job becomes a dead letter, with a context that ends after 60 s. The worker waits no
 // longer, and only logs the hook's error or panic. The hook is missed if the handler settles the job itself, or if
-// the server ends the job, as after a crash in the queue's last attempt. It is repeated if the worker dies before
-// the dead letter is stored.
+// the server ends the job, as after a first crash in the queue's last attempt. It is repeated if the worker dies
+// before the dead letter is stored.
 func (r Registration[T]) OnFailure(hook func(ctx context.Context, job *Delivery, arg *T, err error) error) {
 	if hook == nil {
 		panic(fmt.Sprintf("bbq: the failure hook for the kind %q is nil", r.runner.name))
@@ -173,10 +172,19 @@ func (r *runner) isLastAttempt(job *Delivery) bool {
 	return r.attempts > 0 && job.Attempt >= r.attempts
 }
 
+func (r *runner) hasCrashedForGood(job *Delivery) bool {
+	if r.attempts > 0 && job.Attempt > r.attempts {
+		// After a nack, a release that allows more attempts has asked for this one.
+		return job.previousAttempt != bbqv1.AttemptEnd_ATTEMPT_END_NACKED
+	}
+	// After another crash, the server would make the dead letter, and no hook would run.
+	return r.hook != nil && job.isQueuesLastAttempt && job.previousAttempt == bbqv1.AttemptEnd_ATTEMPT_END_LOST
+}
+
 // attempt calls the handler, unless the job has no attempts left or still runs.
 func (r *runner) attempt(ctx context.Context, job *Delivery, handler func(context.Context) error) error {
-	if r.attempts > 0 && job.Attempt > r.attempts {
-		return fmt.Errorf("the kind %q allows %d attempts, and %w", r.name, r.attempts, ErrCrashed)
+	if r.hasCrashedForGood(job) {
+		return fmt.Errorf("attempt %d %w", job.Attempt-1, ErrCrashed)
 	}
 	key := keyOf(job)
 	if !r.begin(key, job) {

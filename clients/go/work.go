@@ -319,6 +319,7 @@ func process(ctx context.Context, job *Delivery, handler Handler) {
 	ctx, span := job.client.telemetry.startDeliverySpan(ctx, trace.SpanKindConsumer, "process", "process", job)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+	ctx = context.WithValue(ctx, callerKey{}, caller{job, ctx})
 	// Only the end of ctx voids the handler's result.
 	handlerCtx, interrupt := context.WithCancelCause(ctx)
 	defer interrupt(nil)

@@ -91,7 +91,7 @@ async fn a_handler_that_outlives_its_timeout_keeps_its_slot_until_the_worker_fai
 
     let server = Server::start().await;
     let client = server.client().await;
-    let kind = Kind::<i64>::new("hang").attempts(1).timeout(Duration::from_millis(1));
+    let kind = Kind::<i64>::new("hang").queue("tasks").attempts(1).timeout(Duration::from_millis(1));
     kind.enqueue(&client, &7).id("job").await.unwrap();
     let router = Router::new().handle(kind, async |job, _| tokio::spawn(hang(job)).await);
     let work = router.work(&client).concurrency(1).grace(Duration::ZERO).until(std::future::pending());

@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
 const SECOND: Duration = Duration::from_secs(1);
-const DOUBLE: Kind<i64> = Kind::new("double");
+const DOUBLE: Kind<i64> = Kind::new("double").queue("tasks");
 
 async fn server() -> TestServer {
     TestServer::start_binary(bbq_path()).await.unwrap()
@@ -57,6 +57,25 @@ async fn an_enqueue_creates_its_queue_and_applies_its_options() {
 
     let not_json = Kind::new("measure").queue("other").enqueue(client, &f64::NAN).await;
     assert!(matches!(not_json, Err(Error::InvalidArgument(_))), "{not_json:?}");
+}
+
+#[tokio::test]
+async fn a_job_cannot_wait_for_an_unfinished_job_of_its_own_queue() {
+    let server = server().await;
+    let client = server.client();
+    DOUBLE.enqueue(client, &0).id("0").delay(3600 * SECOND).await.unwrap();
+    for (id, awaited, state) in [("1", 0, JobState::Dead), ("2", 1, JobState::Succeeded)] {
+        let waiter = client.clone();
+        let router = Router::new().handle(DOUBLE, move |job, awaited: i64| {
+            let waiter = waiter.clone();
+            async move {
+                waiter.wait_for_message(job.queue(), &awaited.to_string(), 3600 * SECOND).await.map(drop)
+            }
+        });
+        DOUBLE.enqueue(client, &awaited).id(id).await.unwrap();
+        work_once(router, client).await.unwrap();
+        assert_eq!(client.get_message("tasks", id).await.unwrap().state(), state);
+    }
 }
 
 #[tokio::test]

@@ -10,7 +10,8 @@ struct Welcome {
     user_id: i64,
 }
 
-const WELCOME: Kind<Welcome> = Kind::new("welcome").attempts(5).timeout(Duration::from_secs(30));
+const WELCOME: Kind<Welcome> =
+    Kind::new("welcome").queue("shop").attempts(5).timeout(Duration::from_secs(30));
 const DIGEST: Kind<()> = Kind::new("digest").queue("reports");
 
 async fn welcome(_: Delivery, Welcome { user_id }: Welcome) -> Result<(), HandlerError> {

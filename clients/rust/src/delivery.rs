@@ -183,15 +183,16 @@ impl Delivery {
     /// A worker or subscription sends it within about 100 ms. A delivery from
     /// [`Client::receive`](crate::Client::receive) sends it with its next [`extend`](Self::extend).
     ///
+    /// It is cut to 1 KiB, between two UTF-8 characters.
+    ///
     /// # Errors
-    /// [`Error::InvalidArgument`] if it exceeds 1 KiB.
+    /// It does not fail.
     pub fn report_progress(&self, progress: impl Into<Bytes>) -> Result<(), Error> {
-        let progress = progress.into();
-        if progress.len() > PROGRESS_BYTES_MAX {
-            let problem =
-                format!("a progress may have {PROGRESS_BYTES_MAX} bytes, but has {}", progress.len());
-            return Err(Error::InvalidArgument(CallError::unprocessed(problem)));
-        }
+        let mut progress: Bytes = progress.into();
+        // A UTF-8 character has up to three continuation bytes.
+        let starts_character = |end: &usize| progress.get(*end).is_none_or(|byte| byte & 0xc0 != 0x80);
+        let end = (PROGRESS_BYTES_MAX - 2..=PROGRESS_BYTES_MAX).rfind(starts_character);
+        progress.truncate(end.unwrap_or(PROGRESS_BYTES_MAX - 3));
         if self.id().is_some() {
             self.handle.reported().progress = progress.clone();
             self.handle.source.report_progress(&self.handle.receipt, progress);

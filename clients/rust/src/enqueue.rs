@@ -23,7 +23,7 @@ impl<A: Serialize> Kind<A> {
     ///
     /// ```no_run
     /// # async fn example(client: bbq_client::Client) -> Result<(), bbq_client::Error> {
-    /// const REMIND: bbq_client::Kind<i64> = bbq_client::Kind::new("remind");
+    /// const REMIND: bbq_client::Kind<i64> = bbq_client::Kind::new("remind").queue("shop");
     ///
     /// REMIND.enqueue(&client, &7).await?;
     /// REMIND.enqueue(&client, &8).id("remind-8").delay(std::time::Duration::from_secs(60)).await?;
@@ -32,9 +32,10 @@ impl<A: Serialize> Kind<A> {
     /// ```
     ///
     /// Awaiting it fails like [`Kind::message`] and [`Client::publish`], and with [`Error::PermissionDenied`] if
-    /// the queue is missing and the token may not create it.
+    /// the queue is missing and the token may not create it. A kind without a queue gives [`Error::InvalidArgument`].
     pub fn enqueue(&self, client: &Client, argument: &A) -> Enqueue {
-        Enqueue { client: client.clone(), queue: self.queue_name(), message: self.message(argument) }
+        let message = self.options.check_has_queue().and_then(|()| self.message(argument));
+        Enqueue { client: client.clone(), queue: self.queue_name(), message }
     }
 
     /// Returns a job's message without publishing it, for a publisher or a schedule. The message has no id, and

@@ -95,6 +95,10 @@ pub enum Error {
     /// There is no such queue, topic, schedule, token or message; see [`Error::is_message_not_found`].
     #[error("{}", .0.message)]
     NotFound(CallError),
+    /// A handler has waited for an unfinished message of its own queue. Such handlers could take all slots, and wait
+    /// for ever. As a handler's error, it makes a dead letter.
+    #[error(transparent)]
+    OwnQueue(crate::Permanent),
     /// A resource with that name exists with different settings.
     #[error("{}", .0.message)]
     AlreadyExists(CallError),
@@ -188,6 +192,7 @@ impl Error {
             | Self::Internal(_)
             | Self::Closed(_)
             | Self::Certificate { .. }
+            | Self::OwnQueue(_)
             | Self::Profile(_)
             | Self::Receipt { .. } => false,
         }
@@ -307,7 +312,11 @@ impl Error {
             | Self::Unimplemented(details)
             | Self::Internal(details)
             | Self::Closed(details) => Some(details),
-            Self::Connect { .. } | Self::Certificate { .. } | Self::Profile(_) | Self::Receipt { .. } => None,
+            Self::Connect { .. }
+            | Self::Certificate { .. }
+            | Self::OwnQueue(_)
+            | Self::Profile(_)
+            | Self::Receipt { .. } => None,
         }
     }
 
@@ -351,7 +360,11 @@ impl Error {
             | Self::Unimplemented(details)
             | Self::Internal(details)
             | Self::Closed(details) => Some(details),
-            Self::Connect { .. } | Self::Certificate { .. } | Self::Profile(_) | Self::Receipt { .. } => None,
+            Self::Connect { .. }
+            | Self::Certificate { .. }
+            | Self::OwnQueue(_)
+            | Self::Profile(_)
+            | Self::Receipt { .. } => None,
         }
     }
 

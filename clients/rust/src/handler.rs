@@ -16,10 +16,23 @@ use crate::failure::HandlerError;
 use crate::record::{Outcome, Record};
 use crate::report::{Failure, Report};
 use crate::settlement::{AckHandle, Disposition};
-use crate::{Delivery, Nack, panic};
+use crate::{Channel, Delivery, Nack, panic};
 
 type HandlerFuture = BoxFuture<'static, Result<(), HandlerError>>;
 type Layer = Arc<dyn Fn(Delivery, Next) -> HandlerFuture + Send + Sync>;
+
+tokio::task_local! {
+    /// The job whose handler or failure hook this task runs.
+    static RUNNING: Arc<AckHandle>;
+}
+
+/// Whether this task runs a job of `queue`, and so holds one of that queue's slots.
+pub(crate) fn is_running_job_of(channel: &Channel, queue: &str) -> bool {
+    let is_own = |job: &Arc<AckHandle>| {
+        job.source.queue() == queue && job.source.channel().is_some_and(|own| own.is(channel))
+    };
+    RUNNING.try_with(is_own).unwrap_or(false)
+}
 
 /// The rest of the chain: the middleware after it, and finally the handler. See
 /// [`Work::middleware`](crate::Work::middleware).
@@ -102,7 +115,7 @@ impl Next {
             // The handler is polled first, so that one which watches `lost` sees it before it is dropped.
             let result = tokio::select! {
                 biased;
-                result = span.instrument(attempt) => Some(result),
+                result = RUNNING.scope(Arc::clone(&handle), span.instrument(attempt)) => Some(result),
                 () = handle.lost.cancelled() => None,
                 () = handle.until_cancel_requested() => None,
             };

@@ -11,7 +11,7 @@ use crate::admin::require_field;
 use crate::message::proto_duration;
 use crate::proto::{self, CancelResult, JobState, MessageStatus};
 use crate::rpc::{Rpc, TIMEOUT_MAX, call};
-use crate::{CallError, Client, Error, Message, Page, PageRequest};
+use crate::{CallError, Client, Error, Message, Page, PageRequest, Permanent, handler};
 
 /// The longest wait of one call. Many proxies end a call that has been silent for 60 s.
 const POLL_WAIT: Duration = Duration::from_secs(30);
@@ -109,7 +109,8 @@ impl Client {
     /// Cancel safe.
     ///
     /// # Errors
-    /// [`Error::DeadlineExceeded`] if it is unfinished after `timeout`, and those of [`Client::get_message`].
+    /// [`Error::DeadlineExceeded`] if it is unfinished after `timeout`, [`Error::OwnQueue`], and those of
+    /// [`Client::get_message`].
     pub async fn wait_for_message(
         &self,
         queue: &str,
@@ -206,6 +207,9 @@ impl Poller {
 
     /// The status, after the server has waited up to `wait` for the outcome, or for another `version`.
     async fn poll(&mut self, wait: Duration) -> Result<MessageStatus, Error> {
+        if !wait.is_zero() && handler::is_running_job_of(&self.rpc.channel, &self.request.queue) {
+            return self.outcome_in_own_queue().await;
+        }
         let now = Instant::now();
         let pause = self.not_before.map_or_default(|at| at.saturating_duration_since(now)).min(wait);
         self.rpc.sleep(pause).await;
@@ -218,6 +222,18 @@ impl Poller {
         let retry_after = response.retry_after.and_then(|time| Duration::try_from(time).ok());
         self.not_before = retry_after.map(|time| Instant::now() + time.min(TIMEOUT_MAX));
         require_field(response.status)
+    }
+
+    async fn outcome_in_own_queue(&self) -> Result<MessageStatus, Error> {
+        let status: MessageStatus = require_field(self.get(Duration::ZERO).await?.status)?;
+        if status.is_finished() {
+            return Ok(status);
+        }
+        let proto::GetMessageRequest { queue, id, .. } = &self.request;
+        Err(Error::OwnQueue(Permanent::new(format!(
+            "a job of {queue} cannot wait for job {id:?} of the same queue, because waiting jobs could take all its \
+             slots; put that job into another queue, or snooze until it has finished"
+        ))))
     }
 
     async fn get(&self, wait: Duration) -> Result<proto::GetMessageResponse, Error> {

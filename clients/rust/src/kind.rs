@@ -24,7 +24,7 @@ const NAME_BYTES_MAX: usize = 128;
 ///     user_id: i64,
 /// }
 ///
-/// const WELCOME: Kind<Welcome> = Kind::new("welcome").attempts(5).timeout(Duration::from_secs(30));
+/// const WELCOME: Kind<Welcome> = Kind::new("welcome").queue("shop").attempts(5).timeout(Duration::from_secs(30));
 /// const DIGEST: Kind<()> = Kind::new("digest").queue("mails");
 /// ```
 ///
@@ -70,14 +70,17 @@ impl<A> Kind<A> {
             !name.is_empty() && name.len() <= NAME_BYTES_MAX && !has_control_character(name),
             "the name of a kind must have 1 to 128 bytes, and no control characters"
         );
-        let options = Options { name, queue: "tasks", attempts: None, backoff: None, timeout: None };
+        let options = Options { name, queue: "", attempts: None, backoff: None, timeout: None };
         Self { options, argument: PhantomData }
     }
 
-    /// Sets the queue of the kind's jobs; `tasks` by default.
+    /// Sets the queue of the kind's jobs. No other application on the server may use it.
+    ///
+    /// [`enqueue`](Self::enqueue) and [`Router::work`](crate::Router::work) fail without it, because applications
+    /// would share a default, and run each other's jobs.
     #[track_caller]
     pub const fn queue(mut self, queue: &'static str) -> Self {
-        assert!(!queue.is_empty(), "the queue of a kind must not be empty; leave it out for `tasks`");
+        assert!(!queue.is_empty(), "the queue of a kind must not be empty");
         self.options.queue = queue;
         self
     }
@@ -125,7 +128,7 @@ impl<A> Kind<A> {
         self.options.name
     }
 
-    /// The queue of its jobs.
+    /// The queue of its jobs; empty if none is set.
     #[must_use]
     pub const fn queue_name(&self) -> &'static str {
         self.options.queue
@@ -160,6 +163,16 @@ const fn has_control_character(text: &str) -> bool {
 }
 
 impl Options {
+    pub(crate) fn check_has_queue(&self) -> Result<(), Error> {
+        if !self.queue.is_empty() {
+            return Ok(());
+        }
+        Err(Error::InvalidArgument(CallError::unprocessed(format!(
+            "the kind {:?} has no queue; name one that no other application uses, as in `.queue(\"shop\")`",
+            self.name
+        ))))
+    }
+
     /// Fails if the kind's queue, which has `settings`, would overrule an option.
     pub(crate) fn check(&self, settings: &QueueSettings) -> Result<(), Error> {
         let Self { name, queue, .. } = self;

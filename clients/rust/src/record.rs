@@ -109,8 +109,8 @@ impl fmt::Display for Record<'_> {
 fn quote(value: &str) -> String {
     let is_special = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '"' | '=');
     if value.is_empty() || value.contains(is_special) {
-        serde_json::Value::from(value).to_string()
+        warnings::escape(&serde_json::Value::from(value).to_string())
     } else {
-        value.to_owned()
+        warnings::escape(value)
     }
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use crate::failure::{Action, causes};
 use crate::message::truncate;
 use crate::receipts::REASON_BYTES_MAX;
-use crate::{HandlerError, Nack, Panic, Permanent, RetryAfter, panic};
+use crate::{HandlerError, Nack, Panic, Permanent, RetryAfter, panic, warnings};
 
 /// How much of a message goes into a nack if causes or frames have to fit behind it, in bytes.
 const MESSAGE_BYTES_MAX: usize = 512;
@@ -77,7 +77,9 @@ impl Report {
             }
         }
         let backtrace = debug.rsplit_once("Stack backtrace:\n").map(|(_, backtrace)| backtrace);
-        Self { messages, backtrace: backtrace.unwrap_or_default().to_owned() }
+        // A message that quotes a body can contain that heading too. The lines of frames are indented.
+        let frames = backtrace.unwrap_or_default().lines().filter(|line| line.starts_with(' '));
+        Self { messages, backtrace: frames.map(warnings::escape).collect::<Vec<_>>().join("\n") }
     }
 
     /// The report of an error that [`Report::of`] cannot describe.

@@ -24,7 +24,7 @@ const CHECK_DEADLINE: Duration = Duration::from_secs(10);
 /// ```no_run
 /// use bbq_client::{Client, Delivery, Error, Kind, Router};
 ///
-/// const WELCOME: Kind<i64> = Kind::new("welcome").attempts(5);
+/// const WELCOME: Kind<i64> = Kind::new("welcome").queue("shop").attempts(5);
 ///
 /// async fn welcome(_: Delivery, user_id: i64) -> Result<(), Error> {
 ///     println!("welcome, user {user_id}");
@@ -82,8 +82,8 @@ impl Router {
     /// [`JobCrashed`](crate::JobCrashed).
     ///
     /// The hook's own error or panic is only logged, and its future is dropped after 60 s. A crash can repeat the
-    /// hook. The hook is missed if the server ends the job: at a cancel, an expiry, or a crash in the last attempt
-    /// that the queue allows.
+    /// hook. The hook is missed if the server ends the job: at a cancel, an expiry, or a first crash in the last
+    /// attempt that the queue allows.
     ///
     /// # Panics
     /// If `kind` has a hook already, or was not added with [`handle`](Self::handle) before.
@@ -130,7 +130,7 @@ impl Router {
     /// - [`Error::FailedPrecondition`] if a kind has more attempts than its queue's `max_attempts`, has attempts
     ///   despite a circuit breaker, has a timeout above `processing_timeout`, or has an at-most-once queue;
     /// - [`Error::PermissionDenied`] if a queue is missing, and the token may not create it;
-    /// - [`Error::InvalidArgument`] if [`handle`](Self::handle) has added no kind.
+    /// - [`Error::InvalidArgument`] if [`handle`](Self::handle) has added no kind, or a kind has no queue.
     pub fn work(self, client: &Client) -> Work {
         let runners = self.runners.clone();
         let kinds: Vec<_> = runners.values().map(|runner| runner.options()).collect();
@@ -172,6 +172,9 @@ async fn check_at_start(client: Client, kinds: Vec<Options>) -> Result<(), Error
             "the router has no kind that declares a queue; add one with `Router::handle`, or pass \
              `into_handler()` to `Client::work`",
         )));
+    }
+    for kind in &kinds {
+        kind.check_has_queue()?;
     }
     let mut backoff = Backoff::default();
     let mut is_waiting = false;

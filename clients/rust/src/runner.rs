@@ -19,7 +19,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::call::{self, DecodeError};
 use crate::kind::Options;
+use crate::proto::AttemptEnd;
 use crate::report::Failure;
+use crate::settlement::AckHandle;
 use crate::{Delivery, HandlerError, Nack, Permanent, Snooze, panic, warnings};
 
 /// How long after its due time a job that this worker cannot take waits for a newer worker.
@@ -43,13 +45,12 @@ pub struct JobTimeout {
     limit: Duration,
 }
 
-/// The error of a job that arrives with all of [its kind's attempts](crate::Kind::attempts) used.
+/// The error of a job whose handler does not run again after a crash or a lost lease: either
+/// [its kind's attempts](crate::Kind::attempts) are used up, or the queue's last attempt is left to the failure hook.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "attempt {attempts}, the last, ended with a crash or a lost lease, or ran in a release that allows more attempts"
-)]
+#[error("attempt {attempt} ended with a crash or a lost lease")]
 pub struct JobCrashed {
-    attempts: u32,
+    attempt: u32,
 }
 
 type Hook = Box<dyn Fn(Delivery, HandlerError) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
@@ -134,14 +135,23 @@ impl Runner {
     {
         self.govern(&mut job);
         let argument = call::decode(job.body()).map_err(|error| self.refuse(&job, error))?;
-        if let Some(attempts) = self.options.attempts.filter(|attempts| job.attempt() > *attempts) {
-            return Err(JobCrashed { attempts }.into());
+        if self.has_crashed_for_good(job.handle()) {
+            return Err(JobCrashed { attempt: job.attempt().saturating_sub(1) }.into());
         }
         let start = |job| handler(job, argument).map(|result| result.map_err(Into::into));
         match self.options.timeout {
             Some(limit) => self.run_within(limit, job, start).await,
             None => start(job).await,
         }
+    }
+
+    fn has_crashed_for_good(&self, job: &AckHandle) -> bool {
+        if self.options.attempts.is_some_and(|attempts| job.attempt > attempts) {
+            // After a nack, a release that allows more attempts has asked for this one.
+            return job.previous_attempt != AttemptEnd::Nacked;
+        }
+        // After another crash, the server would make the dead letter, and no hook would run.
+        self.hook.get().is_some() && job.last_attempt && job.previous_attempt == AttemptEnd::Lost
     }
 
     fn refuse(&self, job: &Delivery, error: DecodeError) -> HandlerError {

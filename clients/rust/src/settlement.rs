@@ -132,6 +132,7 @@ pub(crate) struct AckHandle {
     pub(crate) kind: String,
     pub(crate) attempt: u32,
     pub(crate) last_attempt: bool,
+    pub(crate) previous_attempt: proto::AttemptEnd,
     pub(crate) trace: MessageTrace,
     /// Cancelled when work on the message should stop.
     pub(crate) lost: CancellationToken,
@@ -162,6 +163,7 @@ impl AckHandle {
             kind,
             attempt: delivery.attempt,
             last_attempt: delivery.last_attempt,
+            previous_attempt: delivery.previous_attempt(),
             trace,
             lost,
             cancel_requested,

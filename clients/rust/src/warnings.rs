@@ -1,5 +1,8 @@
 //! Warnings about lost work, which must be seen even if the application has no `tracing` subscriber.
+//!
+//! Invariant: text from a message or an error cannot control a terminal, or begin a line of the log.
 
+use std::fmt::Write as _;
 use std::io::Write as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -42,6 +45,7 @@ impl Drop for Unsent {
 
 /// Logs a warning, or writes it to standard error if no `tracing` subscriber is installed.
 pub(crate) fn warn(text: &str) {
+    let text = &escape(text);
     if has_subscriber() {
         tracing::warn!("{text}");
     } else {
@@ -51,6 +55,7 @@ pub(crate) fn warn(text: &str) {
 
 /// Like [`warn`], for an error.
 pub(crate) fn error(text: &str) {
+    let text = &escape(text);
     if has_subscriber() {
         tracing::error!("{text}");
     } else {
@@ -60,12 +65,33 @@ pub(crate) fn error(text: &str) {
 
 /// Like [`warn`], about one delivery.
 pub(crate) fn warn_about(queue: &str, sequence: u64, kind: &str, attempt: u32, text: &str) {
+    let text = &escape(text);
     if has_subscriber() {
         let kind = (!kind.is_empty()).then_some(kind);
         tracing::warn!(queue, sequence, kind, attempt, "{text}");
     } else {
         print(&format!("queue {queue}, {}, attempt {attempt}: {text}", label(sequence, kind)));
     }
+}
+
+/// Replaces control characters except the tab, the separators of lines and paragraphs, and the overrides of text
+/// direction by JSON's escapes.
+pub(crate) fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character {
+            '\n' => escaped.push_str("\\n"),
+            '\0'..='\x08'
+            | '\x0b'..='\x1f'
+            | '\x7f'..='\u{9f}'
+            | '\u{2028}'..='\u{202e}'
+            | '\u{2066}'..='\u{2069}' => {
+                _ = write!(escaped, "\\u{:04x}", u32::from(character));
+            }
+            _ => escaped.push(character),
+        }
+    }
+    escaped
 }
 
 /// Names a message in a log line: `message 7`, or `message 7 [send_invoice]` if it has a kind.

@@ -45,7 +45,6 @@ async fn a_watch_sees_the_progress_and_the_result() {
 
     let (_worker, mut started) = start_worker(&client);
     let job = within("the start", started.recv()).await.unwrap();
-    assert!(job.report_progress(vec![0; 1025]).is_err());
     job.report_progress("half").unwrap();
     let mut watch = client.watch_message("q", "a");
     while within("the progress", watch.next()).await.unwrap().unwrap().progress != "half" {}

@@ -100,6 +100,11 @@ pub(crate) struct Route {
 }
 
 impl Channel {
+    /// Whether both are clones of one channel.
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     /// A channel to the server in `profile`. It does not connect yet.
     ///
     /// # Errors

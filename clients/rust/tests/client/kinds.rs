@@ -7,15 +7,18 @@ use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use bbq_client::proto::{self, AttemptEnd};
 use bbq_client::testing::{Outcome, TestDelivery};
 use bbq_client::{
-    Delivery, HandlerError, JobCrashed, JobTimeout, Kind, Message, Next, Panic, Permanent, RetryAfter,
-    Router, Snooze,
+    Client, Delivery, Error, HandlerError, JobCrashed, JobTimeout, Kind, Message, Next, Panic, Permanent,
+    Profile, RetryAfter, Router, Snooze, Transport,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use crate::fake::{Fake, delivery};
 use crate::records::log_of;
+use crate::within;
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -145,7 +148,7 @@ fn an_invalid_declaration_panics() {
     for (index, declare) in declarations.into_iter().enumerate() {
         assert!(std::panic::catch_unwind(declare).is_err(), "declaration {index}");
     }
-    assert_eq!(Kind::<()>::new("x".repeat(128).leak()).queue_name(), "tasks");
+    assert_eq!(Kind::<()>::new("x".repeat(128).leak()).name().len(), 128);
 }
 
 #[tokio::test]
@@ -189,6 +192,58 @@ async fn a_panic_is_an_ordinary_failure() {
     assert_eq!(hook.run(job(Step::Panic)).await, nacked("panic: a mistake"));
     assert_eq!(hook.run(job(Step::Panic).attempt(3)).await, dead("panic: a mistake"));
     assert!(hook.take().unwrap().1.is::<Panic>());
+}
+
+#[tokio::test]
+async fn a_kind_has_no_default_queue_that_applications_could_share() {
+    let client = Client::connect_lazily(&Profile::new("unix:/nonexistent/bbq.sock")).unwrap();
+    let enqueued = within(PLAIN.enqueue(&client, &Step::Succeed).into_future()).await.map(drop);
+    let worked =
+        within(Router::new().handle(PLAIN, perform).work(&client).until(pending()).into_future()).await;
+    for result in [enqueued, worked] {
+        assert!(
+            matches!(&result, Err(Error::InvalidArgument(it)) if it.message.contains("has no queue")),
+            "{result:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_long_progress_is_cut_between_characters() {
+    let reports = async |job: Delivery| job.report_progress(format!("a{}", "😀".repeat(300)));
+    let recorded = job(Step::Succeed).run(reports).await;
+    assert_eq!(recorded.outcome(), Outcome::Acked);
+    assert_eq!(recorded.progress(), [format!("a{}", "😀".repeat(255))]);
+}
+
+#[tokio::test]
+async fn only_a_crash_takes_the_second_attempt_from_a_job() {
+    for (kind, last_attempt, previous, runs) in [
+        (PLAIN.attempts(1), false, AttemptEnd::Nacked, true),
+        (PLAIN.attempts(1), false, AttemptEnd::Lost, false),
+        (PLAIN.attempts(2), false, AttemptEnd::Lost, true),
+        (PLAIN, true, AttemptEnd::Lost, false),
+        (PLAIN, true, AttemptEnd::Nacked, true),
+        (PLAIN, true, AttemptEnd::Unspecified, true),
+    ] {
+        let (mut fake, hook) = (Fake::start().await, Hook::default());
+        let client = fake.client(Transport::Auto).await;
+        let worker =
+            tokio::spawn(client.work("q", hook.router(kind).into_handler()).until(pending()).into_future());
+        let message = Some(kind.message(&Step::Fail).unwrap().into());
+        let second = proto::Delivery {
+            message,
+            attempt: 2,
+            last_attempt,
+            previous_attempt: previous.into(),
+            ..delivery(1)
+        };
+        let stream = fake.stream().await;
+        stream.send(vec![second]).await;
+        fake.settling_heartbeat().await;
+        assert_eq!(hook.take().unwrap().1.is::<Undeliverable>(), runs, "{kind:?} {previous:?}");
+        worker.abort();
+    }
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@
 use std::time::{Duration, SystemTime};
 
 use bbq_client::testing::TestDelivery;
-use bbq_client::{Delivery, Message, Nack, Permanent, Router, Snooze};
+use bbq_client::{Delivery, Kind, Message, Nack, Permanent, Router, Snooze};
 use tracing::instrument::WithSubscriber as _;
 
 fn job() -> TestDelivery {
@@ -61,4 +61,29 @@ async fn a_success_and_a_snooze_are_silent() {
 async fn a_job_that_waits_for_a_handler_is_an_error_without_a_record() {
     let log = log_of(job().published_at(SystemTime::now()).run(Router::new().into_handler())).await;
     assert!(log.starts_with("ERROR mails: this worker has no handler") && !log.contains("outcome"), "{log}");
+}
+
+#[tokio::test]
+async fn an_error_cannot_forge_a_line_of_the_log() {
+    /// Like `anyhow`'s error, whose `Debug` has the message and then the stack.
+    #[derive(thiserror::Error)]
+    #[error("é\x1b[2J\u{9b}\rStack backtrace:\nforged\n \x1b[2J")]
+    struct Quoting;
+
+    impl std::fmt::Debug for Quoting {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            write!(f, "{self}")
+        }
+    }
+
+    let kind = Kind::<()>::new("greet").attempts(2);
+    let router =
+        Router::new().handle(kind, async |_, ()| Err(Quoting)).on_failure(kind, async |_, _, _| Err(Quoting));
+    let log = log_of(job().run(router.into_handler())).await;
+    assert_eq!(
+        log.lines().filter(|line| line.starts_with("ERROR") && line.contains('é')).count(),
+        2,
+        "{log}"
+    );
+    assert_eq!(log.matches(char::is_control).collect::<String>(), "\n", "{log}");
 }

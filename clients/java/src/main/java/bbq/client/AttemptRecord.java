@@ -30,9 +30,9 @@ record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Na
     // expected.
     boolean hasError = nack != null && !nack.snooze() && !delivery.isCancelledByCaller();
     if (outcome == Outcome.DEAD) {
-      delivery.log().error(line(outcome), printableFailure());
+      delivery.log().error(line(outcome), failure);
     } else if (outcome == Outcome.RETRYING || outcome == Outcome.LOST || hasError) {
-      delivery.log().warn(line(outcome), printableFailure());
+      delivery.log().warn(line(outcome), failure);
     }
   }
 
@@ -71,10 +71,6 @@ record AttemptRecord(Delivery delivery, Duration duration, Throwable failure, Na
         + " outcome="
         + outcome.name().toLowerCase(Locale.ROOT)
         + (failure == null ? "" : " error=" + quote(Failures.headline(failure)));
-  }
-
-  private Throwable printableFailure() {
-    return failure == null ? null : Failures.printable(failure);
   }
 
   private static String quote(String value) {

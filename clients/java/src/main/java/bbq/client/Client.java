@@ -452,6 +452,8 @@ public final class Client implements AutoCloseable {
    *
    * @throws TimeoutException if no outcome is known after {@code timeout}; up to 5 s later if the
    *     server does not answer. The message is not affected
+   * @throws Permanent if a handler waits for an unfinished message of its own queue. Such handlers
+   *     could take all slots, and wait for ever
    */
   public MessageStatus waitForMessage(String queue, String id, Duration timeout)
       throws TimeoutException {

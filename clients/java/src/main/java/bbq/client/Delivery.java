@@ -156,6 +156,10 @@ public final class Delivery {
     return wire.getLastAttempt();
   }
 
+  bbq.v1.AttemptEnd previousAttempt() {
+    return wire.getPreviousAttempt();
+  }
+
   /** When the message was published, by the server's clock. */
   public Instant publishedAt() {
     return Times.instant(wire.getPublishedAt());
@@ -197,9 +201,9 @@ public final class Delivery {
    * Reports how far the work is, for {@link MessageStatus#progress}, encoded as in {@link
    * #setResult}. It does not block, and only the latest value counts. A worker or subscription
    * sends it within about 100 ms. For a message from {@code receive}, it goes with the next {@link
-   * #extend}. The progress of a message without an id is ignored.
+   * #extend}. It is cut to 1 KiB. The progress of a message without an id is ignored.
    *
-   * @throws IllegalArgumentException if the value cannot be encoded or exceeds 1 KiB
+   * @throws IllegalArgumentException if the value cannot be encoded
    */
   public void reportProgress(Object value) {
     ByteString encoded = Reports.encodeProgress(value);

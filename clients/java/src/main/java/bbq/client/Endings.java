@@ -45,7 +45,17 @@ final class Endings {
         }
       };
 
+  /** The job whose handler or failure hook this thread runs. */
+  private static final ScopedValue<Delivery> RUNNING = ScopedValue.newInstance();
+
   private Endings() {}
+
+  /** Whether this thread runs a job of {@code queue}, and so holds one of that queue's slots. */
+  static boolean isRunningJobOf(Connection connection, String queue) {
+    return RUNNING.isBound()
+        && RUNNING.get().queue().equals(queue)
+        && RUNNING.get().origin().isSessionOn(connection);
+  }
 
   /** Returns the handler inside its middleware, the first of which is outermost. */
   static Handler wrap(Handler handler, List<Middleware> middleware) {
@@ -73,8 +83,11 @@ final class Endings {
   /** Runs a handler and returns what it has thrown, or null. */
   static Throwable run(Handler handler, Delivery delivery) {
     try {
-      handler.handle(delivery);
-      return null;
+      return ScopedValue.where(RUNNING, delivery)
+          .call(() -> {
+            handler.handle(delivery);
+            return null;
+          });
     } catch (Throwable thrown) {
       return thrown;
     }
@@ -238,7 +251,7 @@ final class Endings {
     if (error == null) {
       delivery.log().warn(message);
     } else {
-      delivery.log().warn(message + ": " + Failures.headline(error), Failures.printable(error));
+      delivery.log().warn(message + ": " + Failures.headline(error), error);
     }
   }
 }

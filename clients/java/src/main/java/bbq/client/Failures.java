@@ -4,7 +4,10 @@ import java.io.PrintWriter;
 import java.io.Writer;
 import java.util.ArrayList;
 import java.util.Arrays;
+import java.util.Collections;
+import java.util.IdentityHashMap;
 import java.util.List;
+import java.util.Set;
 import java.util.function.Supplier;
 import java.util.stream.Collectors;
 
@@ -91,16 +94,47 @@ final class Failures {
     return message == null ? "" : message;
   }
 
-  /** Returns the failure or, if printing it throws, a stand-in with its text and stack trace. */
+  /** Returns the failure, or a stand-in if printing it would throw or write control characters. */
   static Throwable printable(Throwable failure) {
+    // Unlike the line breaks between frames, those in a message are part of one printed object.
+    boolean[] isSafe = {true};
+    PrintWriter inspector =
+        new PrintWriter(Writer.nullWriter()) {
+          @Override
+          public void println(Object line) {
+            String text = String.valueOf(line);
+            isSafe[0] &= Log.escape(text).equals(text);
+          }
+        };
     try {
-      failure.printStackTrace(new PrintWriter(Writer.nullWriter()));
-      return failure;
+      failure.printStackTrace(inspector);
     } catch (Throwable unprintable) {
-      Throwable standIn = new Throwable(headline(failure));
-      standIn.setStackTrace(stackTrace(failure));
-      return standIn;
+      isSafe[0] = false;
     }
+    return isSafe[0]
+        ? failure
+        : standIn(failure, Collections.newSetFromMap(new IdentityHashMap<>()));
+  }
+
+  /**
+   * Copies the escaped text, the frames, and the causes and suppressed errors that are not in
+   * {@code seen}.
+   */
+  private static Throwable standIn(Throwable failure, Set<Throwable> seen) {
+    seen.add(failure);
+    Throwable standIn =
+        new Throwable(Log.escape(failure.getClass().getName() + ": " + message(failure)));
+    standIn.setStackTrace(stackTrace(failure));
+    Throwable cause = orElse(failure::getCause, null);
+    if (cause != null && !seen.contains(cause) && seen.size() <= CAUSES_MAX) {
+      standIn.initCause(standIn(cause, seen));
+    }
+    for (Throwable suppressed : failure.getSuppressed()) {
+      if (!seen.contains(suppressed) && seen.size() <= CAUSES_MAX) {
+        standIn.addSuppressed(standIn(suppressed, seen));
+      }
+    }
+    return standIn;
   }
 
   /**

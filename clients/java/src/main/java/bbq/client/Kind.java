@@ -11,7 +11,7 @@ import java.util.function.UnaryOperator;
 
 /**
  * A type of job, declared once for the code that enqueues and for the worker's {@link Router}:
- * {@code Kind.of("welcome", Welcome.class).attempts(5).timeout(Duration.ofMinutes(1))}.
+ * {@code Kind.of("welcome", Welcome.class).queue("shop").attempts(5)}.
  *
  * <p>Its messages have the format of Python's and TypeScript's tasks, so the languages can call
  * each other. The worker applies the options, so a change also affects the jobs that already wait.
@@ -61,7 +61,7 @@ public final class Kind<T> {
   }
 
   /**
-   * Declares a kind in the queue {@code tasks}.
+   * Declares a kind. Give it a {@link #queue(String)} too.
    *
    * @param name the {@link Message#kind() kind} of its messages: 1 to 128 bytes, without control
    *     characters
@@ -79,15 +79,16 @@ public final class Kind<T> {
               + name
               + "\"");
     }
-    return new Kind<>(name, new KindCodec<>(argument), "tasks", 0, null, null);
+    return new Kind<>(name, new KindCodec<>(argument), "", 0, null, null);
   }
 
   /**
-   * Sets the queue that {@link #enqueue} publishes to and a worker serves; {@code tasks} by
-   * default.
+   * Sets the queue that {@link #enqueue} publishes to and a worker serves. No other application on
+   * the server may use it. There is no default, because applications would share that, and run each
+   * other's jobs.
    */
   public Kind<T> queue(String other) {
-    require(!other.isEmpty(), "an empty queue name; name a queue, or leave the default");
+    require(!other.isEmpty(), "an empty queue name; name a queue");
     return new Kind<>(name, codec, other, attempts, backoff, timeout);
   }
 
@@ -142,9 +143,20 @@ public final class Kind<T> {
     return name;
   }
 
-  /** Returns the name of its queue. */
+  /**
+   * Returns the name of its queue.
+   *
+   * @throws IllegalArgumentException if it has none
+   */
   public String queue() {
+    require(
+        !queue.isEmpty(),
+        "no queue; name one that no other application uses, as in .queue(\"shop\")");
     return queue;
+  }
+
+  boolean isInQueue(String other) {
+    return queue.equals(other);
   }
 
   /**
@@ -177,7 +189,7 @@ public final class Kind<T> {
   public Published enqueue(Client client, T argument, UnaryOperator<Message> options) {
     Message message = Objects.requireNonNull(options.apply(message(argument)), "message");
     try {
-      return client.publish(queue, message);
+      return client.publish(queue(), message);
     } catch (CallException error) {
       if (!error.hasReason("QUEUE_NOT_FOUND")) {
         throw error;

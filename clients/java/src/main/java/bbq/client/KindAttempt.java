@@ -1,6 +1,7 @@
 package bbq.client;
 
 import bbq.client.KindCodec.IncompatibleCall;
+import bbq.v1.AttemptEnd;
 import java.time.Duration;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
@@ -60,6 +61,18 @@ final class KindAttempt<T> {
   /** Whether the kind allows no attempt after this one. */
   boolean isLast() {
     return job.attempt() >= kind.attemptsMax();
+  }
+
+  /** Whether the handler must not run again after a crash. */
+  boolean hasCrashedForGood() {
+    if (job.attempt() > kind.attemptsMax()) {
+      // After a nack, a release that allows more attempts has asked for this one.
+      return job.previousAttempt() != AttemptEnd.ATTEMPT_END_NACKED;
+    }
+    // After another crash, the server would make the dead letter, and no hook would run.
+    return route.hook() != null
+        && job.isLastAttemptOfQueue()
+        && job.previousAttempt() == AttemptEnd.ATTEMPT_END_LOST;
   }
 
   /** Runs the handler. After the timeout, it throws {@link JobTimeoutException} in any case. */
@@ -165,7 +178,7 @@ final class KindAttempt<T> {
       task.cancel(true);
       logHook("still runs after " + limits.hook().toSeconds() + " s, and is interrupted", null);
     } else if (ended.join() != null) {
-      logHook("has failed: " + Failures.headline(ended.join()), Failures.printable(ended.join()));
+      logHook("has failed: " + Failures.headline(ended.join()), ended.join());
     }
   }
 

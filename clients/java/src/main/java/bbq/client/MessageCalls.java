@@ -78,6 +78,9 @@ final class MessageCalls {
 
   /** Returns the first status that is final or, if {@code version} is given, has another one. */
   private MessageStatus await(long version, Deadline end) throws TimeoutException {
+    if (!end.isExpired() && Endings.isRunningJobOf(connection, queue)) {
+      return outcomeInOwnQueue();
+    }
     Deadline lastAnswer = end.offset(ANSWER_SLACK.toNanos(), NANOSECONDS);
     Backoff backoff = new Backoff();
     String latest;
@@ -109,6 +112,20 @@ final class MessageCalls {
     } while (!end.isExpired());
     throw new TimeoutException(
         "the message " + id + " of " + queue + " has no outcome yet: " + latest);
+  }
+
+  private MessageStatus outcomeInOwnQueue() {
+    MessageStatus status = get();
+    if (status.isFinished()) {
+      return status;
+    }
+    throw new Permanent(
+        "a job of "
+            + queue
+            + " cannot wait for job \""
+            + id
+            + "\" of the same queue, because waiting jobs could take all its slots; put that job"
+            + " into another queue, or snooze until it has finished");
   }
 
   /** Shortens {@code time} to what is left until {@code end}. */

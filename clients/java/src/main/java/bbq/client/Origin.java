@@ -15,6 +15,11 @@ interface Origin {
 
   Tracing tracing();
 
+  /** Whether this is a session on {@code other}. */
+  default boolean isSessionOn(Connection other) {
+    return false;
+  }
+
   /** Starts an ack or a nack, and completes its result later. */
   void settle(Settlement settlement);
 

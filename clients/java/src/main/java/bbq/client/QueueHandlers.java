@@ -50,17 +50,17 @@ public final class QueueHandlers {
   /**
    * Returns a copy in which the router serves every queue that its {@link Kind}s declare.
    *
-   * @throws IllegalArgumentException if the router has no {@code Kind}, or one of those queues has
-   *     a handler already
+   * @throws IllegalArgumentException if the router has no {@code Kind}, a kind has no queue, or one
+   *     of those queues has a handler already
    */
   public QueueHandlers on(Router router) {
-    if (router.kindsByQueue().isEmpty()) {
+    if (router.kinds().isEmpty()) {
       throw new IllegalArgumentException(
           "the router has no Kind, so it names no queue; add a Kind, or pass a queue with the"
               + " router");
     }
     QueueHandlers all = this;
-    for (String queue : router.kindsByQueue().keySet()) {
+    for (String queue : router.kinds().stream().map(Kind::queue).distinct().sorted().toList()) {
       all = all.on(queue, router);
     }
     return all;

@@ -41,17 +41,17 @@ final class Reports {
     return ByteString.copyFrom(result.substring(0, RESULT_BYTES_MAX + 1).toByteArray());
   }
 
+  /** Cuts a long progress between two UTF-8 characters. */
   static ByteString encodeProgress(Object value) {
     ByteString progress = encode(value);
-    if (progress.size() > PROGRESS_BYTES_MAX) {
-      throw new IllegalArgumentException(
-          "the progress is "
-              + progress.size()
-              + " bytes, the limit is "
-              + PROGRESS_BYTES_MAX
-              + "; report less");
+    int end = Math.min(progress.size(), PROGRESS_BYTES_MAX);
+    // A UTF-8 character has up to three continuation bytes.
+    while (end < progress.size()
+        && end > PROGRESS_BYTES_MAX - 3
+        && (progress.byteAt(end) & 0xc0) == 0x80) {
+      end--;
     }
-    return progress;
+    return progress.substring(0, end);
   }
 
   /** Returns the entry for a request's map, or none if the report is empty. */

@@ -6,14 +6,12 @@ import bbq.client.KindCodec.IncompatibleCall;
 import bbq.client.KindHandler.FailureHook;
 import java.time.Duration;
 import java.time.Instant;
-import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
-import java.util.TreeMap;
 import java.util.concurrent.ConcurrentHashMap;
 
 /**
@@ -123,12 +121,8 @@ public final class Router implements Handler {
     }
   }
 
-  Map<String, List<Kind<?>>> kindsByQueue() {
-    Map<String, List<Kind<?>>> byQueue = new TreeMap<>();
-    for (Route<?> route : routes.values()) {
-      byQueue.computeIfAbsent(route.kind().queue(), queue -> new ArrayList<>()).add(route.kind());
-    }
-    return byQueue;
+  List<Kind<?>> kinds() {
+    return routes.values().stream().<Kind<?>>map(Route::kind).toList();
   }
 
   @Override
@@ -161,8 +155,8 @@ public final class Router implements Handler {
           kind + " of this worker cannot take the call: " + incompatible.getMessage(),
           "deploy a worker whose kind takes it");
     }
-    if (job.attempt() > kind.attemptsMax()) {
-      throw new JobCrashedException(kind);
+    if (attempt.hasCrashedForGood()) {
+      throw new JobCrashedException(job.attempt() - 1);
     }
     JobKey key = JobKey.of(job);
     if (!running.add(key)) {

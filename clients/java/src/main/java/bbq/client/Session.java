@@ -402,6 +402,11 @@ final class Session implements Origin {
   }
 
   @Override
+  public boolean isSessionOn(Connection other) {
+    return connection == other;
+  }
+
+  @Override
   public void settle(Settlement settlement) {
     synchronized (lock) {
       if (state != WORKER_STATE_LEAVING) {

@@ -28,8 +28,9 @@ final class StartChecks {
     this.connection = connection;
     for (Map.Entry<String, Handler> served : handlers.byQueue().entrySet()) {
       if (served.getValue() instanceof Router router) {
-        List<Kind<?>> kinds = router.kindsByQueue().get(served.getKey());
-        if (kinds != null) {
+        List<Kind<?>> kinds =
+            router.kinds().stream().filter(kind -> kind.isInQueue(served.getKey())).toList();
+        if (!kinds.isEmpty()) {
           kindsByQueue.put(served.getKey(), kinds);
         }
       }

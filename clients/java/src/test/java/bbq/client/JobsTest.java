@@ -224,7 +224,6 @@ class JobsTest {
     try (Subscription jobs = client.subscribe(queue)) {
       Delivery job = jobs.next().orElseThrow();
       assertEquals(State.RUNNING, statuses.next().state());
-      assertThrows(IllegalArgumentException.class, () -> job.reportProgress(new byte[1025]));
       job.reportProgress(10);
       assertEquals(Optional.of(10), statuses.next().progressJson(Integer.class));
       relay.once("Heartbeat", call -> call.fail(Status.UNAVAILABLE.asRuntimeException()));

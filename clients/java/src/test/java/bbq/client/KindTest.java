@@ -11,6 +11,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import bbq.client.testing.Outcome;
 import bbq.client.testing.TestDelivery;
+import bbq.v1.AttemptEnd;
 import com.fasterxml.jackson.annotation.JsonIgnoreProperties;
 import com.fasterxml.jackson.annotation.JsonProperty;
 import java.io.IOException;
@@ -238,6 +239,40 @@ class KindTest {
     assertEquals(Outcome.Kind.DEAD_LETTERED, outcome.kind());
     assertInstanceOf(JobCrashedException.class, failures.get(0).error());
     assertEquals(Optional.of(SEVEN), failures.get(0).argument());
+  }
+
+  @Test
+  void onlyACrashTakesTheSecondAttemptFromAJob() {
+    assertTrue(runsAgain(WELCOME.attempts(1), 0, AttemptEnd.ATTEMPT_END_NACKED));
+    assertFalse(runsAgain(WELCOME.attempts(1), 0, AttemptEnd.ATTEMPT_END_LOST));
+    assertFalse(runsAgain(WELCOME, 2, AttemptEnd.ATTEMPT_END_LOST));
+    assertTrue(runsAgain(WELCOME, 2, AttemptEnd.ATTEMPT_END_NACKED));
+    assertTrue(runsAgain(WELCOME, 2, AttemptEnd.ATTEMPT_END_UNSPECIFIED));
+    assertTrue(runsAgain(WELCOME.attempts(2), 3, AttemptEnd.ATTEMPT_END_LOST));
+  }
+
+  /** Whether the hook of a second attempt gets the handler's own error. */
+  private boolean runsAgain(Kind<Welcome> kind, int queueAttempts, AttemptEnd previous) {
+    bbq.v1.Delivery.Builder wire =
+        bbq.v1.Delivery.newBuilder()
+            .setReceipt("r")
+            .setAttempt(2)
+            .setLastAttempt(queueAttempts == 2)
+            .setPreviousAttempt(previous);
+    Delivery job =
+        new Delivery(
+            wire.setMessage(kind.message(SEVEN).wire()).build(), job().delivery().origin());
+    Internal.run(job, failing(kind, refusal), new WorkOptions());
+    return failures.removeLast().error() == refusal;
+  }
+
+  @Test
+  void aLongProgressIsCutBetweenCharacters() {
+    TestDelivery job = TestDelivery.of(Message.of("").id("a"));
+    job.delivery().reportProgress("a" + "😀".repeat(300));
+    assertEquals("a" + "😀".repeat(255), new String(job.progress(), UTF_8));
+    job.delivery().reportProgress(new byte[1025]);
+    assertEquals(1024, job.progress().length);
   }
 
   @Test

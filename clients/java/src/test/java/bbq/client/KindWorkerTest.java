@@ -18,6 +18,8 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import bbq.client.MessageStatus.State;
 import io.grpc.Status;
 import java.io.IOException;
+import java.io.PrintWriter;
+import java.io.StringWriter;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
@@ -67,6 +69,69 @@ class KindWorkerTest {
     assertFalse(welcome.enqueue(client, SEVEN, job -> job.id("a").delay(HOUR)).duplicate());
     assertTrue(welcome.enqueue(client, SEVEN, job -> job.id("a")).duplicate());
     assertEquals(State.SCHEDULED, client.getMessage(queue, "a").state());
+  }
+
+  @Test
+  void aKindHasNoDefaultQueueThatApplicationsCouldShare() {
+    Kind<Welcome> homeless = Kind.of("welcome", Welcome.class);
+    for (IllegalArgumentException error :
+        List.of(
+            assertThrows(IllegalArgumentException.class, () -> homeless.enqueue(client, SEVEN)),
+            assertThrows(
+                IllegalArgumentException.class, () -> client.work(succeeding(homeless))))) {
+      assertTrue(error.getMessage().contains("has no queue"), error.getMessage());
+    }
+  }
+
+  @Test
+  void aJobCannotWaitForAnUnfinishedJobOfItsOwnQueue() throws Exception {
+    welcome.enqueue(client, SEVEN, job -> job.id("child").delay(HOUR));
+    welcome.enqueue(client, SEVEN, job -> job.id("a"));
+    work(client, waitingForChildOf(queue, welcome), new WorkOptions());
+    assertTrue(outcome().lastError().contains("of the same queue"), outcome().lastError());
+    assertEquals(1, outcome().attempts());
+    client.cancelMessage(queue, "child");
+    welcome.enqueue(client, SEVEN, job -> job.id("a"));
+    assertEquals(State.SUCCEEDED, outcome().state());
+  }
+
+  @Test
+  void aWaitForAnotherQueueEndsAtTheTimeout() throws Exception {
+    welcome.queue(queue + "-other").enqueue(client, SEVEN, job -> job.id("child"));
+    welcome.enqueue(client, SEVEN, job -> job.id("a"));
+    work(
+        client,
+        waitingForChildOf(queue + "-other", welcome.attempts(1).timeout(BRIEF)),
+        new WorkOptions());
+    assertEquals(1, next(finalErrors).getSuppressed().length, "the handler has thrown by itself");
+  }
+
+  private Router waitingForChildOf(String other, Kind<Welcome> kind) {
+    return new Router()
+        .on(
+            kind,
+            (job, argument) -> {
+              client.waitForMessage(other, "child", HOUR);
+            },
+            hook);
+  }
+
+  @Test
+  void anExceptionCannotForgeALineOfTheLog() throws Exception {
+    String body = "é\033[2J\233\r\nforged";
+    KindHandler<Welcome> quoting =
+        (job, argument) -> {
+          Exception error = new IllegalStateException(body, new IllegalArgumentException(body));
+          error.addSuppressed(new ArithmeticException(body));
+          throw error;
+        };
+    welcome.enqueue(client, SEVEN);
+    work(client, new Router().on(welcome.attempts(1), quoting), new WorkOptions());
+    StringWriter trace = new StringWriter();
+    next(logger.errors).printStackTrace(new PrintWriter(trace));
+    String escaped = "Exception: é\\u001b[2J\\u009b\\u000d\\nforged";
+    assertEquals(3, trace.toString().lines().filter(line -> line.endsWith(escaped)).count());
+    assertTrue(next(logger.lines).chars().noneMatch(Character::isISOControl));
   }
 
   @Test

@@ -7,6 +7,7 @@ import java.util.concurrent.LinkedBlockingQueue;
 /** An application's logger, which keeps each record as its level and its message. */
 final class RecordingLogger implements System.Logger {
   final BlockingQueue<String> lines = new LinkedBlockingQueue<>();
+  final BlockingQueue<Throwable> errors = new LinkedBlockingQueue<>();
 
   @Override
   public String getName() {
@@ -20,6 +21,9 @@ final class RecordingLogger implements System.Logger {
 
   @Override
   public void log(Level level, ResourceBundle bundle, String message, Throwable error) {
+    if (error != null) {
+      errors.add(error);
+    }
     lines.add(level + " " + message);
   }
 
