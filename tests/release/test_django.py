@@ -103,7 +103,7 @@ def weekly():
     return 7
 """
 REPORTS_SETTINGS = """
-TASKS["default"]["OPTIONS"] = {"TASK_MODULES": ["reports"]}
+TASKS["default"]["OPTIONS"] |= {"TASK_MODULES": ["reports"]}
 TASKS["immediate"] = {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}
 """
 PRELUDE = """
@@ -191,7 +191,7 @@ class Site:
 
     def configure(self, **options):
         with (self._shell.directory / "settings.py").open("a") as settings:
-            settings.write(f"TASKS['default']['OPTIONS'] = {options!r}\n")
+            settings.write(f"TASKS['default']['OPTIONS'] |= {options!r}\n")
 
     def start_worker(self, arguments=""):
         return self._shell.start(f"exec env {self._worker.strip()} {arguments}", until="Running the tasks")
@@ -274,7 +274,7 @@ def {long_name}():
     pass
 
 def kind_of(result):
-    return backend.client.get_message("django.default", result.id).kind
+    return backend.client.get_message("shop.default", result.id).kind
 
 assert kind_of(total.enqueue([])) == "shop.tasks.total"
 assert kind_of({long_name}.enqueue()).endswith("..." + "ж" * 56)
@@ -287,7 +287,7 @@ def test_neither_a_django_message_nor_its_error_causes_an_import(shell, site):
     site.run("""
 for path in ("some_script.Error", "shop.Lazy", "os.abort"):
     result = total.enqueue([])
-    (job,) = backend.client.receive("django.default", wait=60)
+    (job,) = backend.client.receive("shop.default", wait=60)
     job.dead_letter(f"{path}: forged")
     (error,) = finish(result).errors
     assert error.exception_class_path == path
@@ -299,7 +299,7 @@ for path in ("some_script.Error", "shop.Lazy", "os.abort"):
 prefix = total.enqueue([]).id[:-32]
 for number, path in enumerate({paths}):
     id = prefix + str(number) * 32
-    backend.client.publish("django.default", Message(b"", kind=path, id=id))
+    backend.client.publish("shop.default", Message(b"", kind=path, id=id))
     raises(TaskResultDoesNotExist, backend.get_result, id)
 """)
     for path in paths:
@@ -335,7 +335,7 @@ print(later.id)
     site.run(f"""
 later = record.get_result({later!r})
 assert later.status == "READY"
-backend.client.cancel_message("django.default", later.id)
+backend.client.cancel_message("shop.default", later.id)
 assert (finish(later).status, later.errors[0].exception_class) == ("FAILED", TaskAborted)
 """)
 
@@ -374,7 +374,7 @@ def test_a_django_task_sees_its_options_and_runs_without_them_or_an_id(site, pos
 now = timezone.now()
 result = options.using(priority=3, run_after=now).enqueue(counts={1: 2})
 assert finish(result).return_value == [3, str(now), {"counts": {"1": 2}}]
-backend.client.publish("django.default", Message.json({"args": ["bare"]}, kind="shop.tasks.record"))
+backend.client.publish("shop.default", Message.json({"args": ["bare"]}, kind="shop.tasks.record"))
 """)
     eventually("the bare message's task", lambda: postgres("SELECT name FROM done") == "bare")
 
@@ -382,7 +382,7 @@ backend.client.publish("django.default", Message.json({"args": ["bare"]}, kind="
 def test_a_django_child_has_the_settings_of_its_worker_and_its_crash_fails_one_task(shell, site):
     (shell.directory / "elsewhere").mkdir()
     (shell.directory / "elsewhere/other.py").write_text("from settings import *; SECRET_KEY = 'other'")
-    shell.run("bbq queue create django.default --max-attempts 1")
+    shell.run("bbq queue create shop.default --max-attempts 1")
     worker = site.start_worker("default --processes 1 --settings other --pythonpath elsewhere")
     site.run("""
 from bbq_client.tasks import TaskCrashed
@@ -395,7 +395,7 @@ assert finish(secret_key.enqueue()).return_value == "other"
 @IN_THREADS_AND_PROCESSES
 def test_a_django_task_fails_at_its_timeout(shell, site, slots):
     site.configure(TIMEOUT=0.2)
-    shell.run("bbq queue create django.default --max-attempts 1")
+    shell.run("bbq queue create shop.default --max-attempts 1")
     worker = site.start_worker(f"default {slots}")
     site.run("""
 from bbq_client.tasks import TaskTimeout
@@ -407,7 +407,7 @@ assert finish(wait_for.enqueue("go")).errors[0].exception_class is TaskTimeout
 
 def test_a_timeout_in_a_child_cancels_its_query(shell, site, postgres):
     site.configure(TIMEOUT=3)
-    shell.run("bbq queue create django.default --max-attempts 1")
+    shell.run("bbq queue create shop.default --max-attempts 1")
     site.start_worker("default --processes 1")
     site.run("assert 'in query_for' in finish(query_for.enqueue(600)).errors[0].traceback")
     assert postgres("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'") == "0"
@@ -421,8 +421,8 @@ def test_a_django_worker_runs_periodic_tasks_and_leaves_a_newer_call_waiting(sit
 # That of Django's default, or a backlog would starve it.
 assert [schedule.spec.message.priority for schedule in backend.client.list_schedules()] == [4]
 message = Message.json({"args": [[1]], "kwargs": {"tax": 2}}, kind="shop.tasks.total", id="newer")
-backend.client.publish("django.default", message)
-for status in backend.client.watch_message("django.default", "newer"):
+backend.client.publish("shop.default", message)
+for status in backend.client.watch_message("shop.default", "newer"):
     if status.ready_at:
         break
 assert (status.finished, status.attempts) == (False, 0)
@@ -439,7 +439,7 @@ import asyncio, django.db
 from bbq_client import Tasks
 from bbq_client.testing import run_inline
 
-tasks, loops = Tasks(), set()
+tasks, loops = Tasks("shop"), set()
 
 @tasks.task
 async def query():
@@ -507,3 +507,15 @@ for task in (cut, cut_async):
 def test_plain_tasks_run_inline_in_the_transaction_of_a_django_test(shell, plain_site):
     (shell.directory / "test_inline.py").write_text(PLAIN_TESTS)
     shell.run("python manage.py test test_inline")
+
+
+def test_a_site_has_no_default_prefix_that_sites_could_share(site):
+    program = """
+from bbq_client.django import BbqBackend
+from django.core.exceptions import ImproperlyConfigured
+try:
+    BbqBackend("other", {})
+except ImproperlyConfigured as error:
+    print(error)
+"""
+    assert "no other site" in site.run(program, prelude="")

@@ -115,7 +115,9 @@ def test_the_outbox_carries_a_task(shell, postgres, insert, relay):
 
 def test_the_outbox_carries_a_kind_from_go_to_a_python_task(shell, postgres, insert, go_binaries):
     shell.run("bbq queue create orders --deduplication-window 5m")
-    module = "from bbq_client import Tasks\ntasks = Tasks()\n@tasks.task\ndef welcome(user): return user\n"
+    module = (
+        "from bbq_client import Tasks\ntasks = Tasks('shop')\n@tasks.task\ndef welcome(user): return user\n"
+    )
     (shell.directory / "mails.py").write_text(module)
     shell.run(f"'{go_binaries['order']}'")
     id = postgres("SELECT id FROM outbox")

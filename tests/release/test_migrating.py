@@ -73,7 +73,7 @@ def test_the_calls_beside_rivers_and_asynqs_work_as_printed(shell):
     binaries = build_go(directory, {"calls": GO_PROGRAM.replace("CALLS", "\n".join(lines))})
     shell.serve()
     shell.run(f"exec '{binaries['calls']}'")
-    assert shell.json("bbq message show tasks welcome-7")[0]["state"] == "cancelled"
+    assert shell.json("bbq message show shop welcome-7")[0]["state"] == "cancelled"
     assert "@every 90m" in shell.run("bbq schedule list")
 
 

@@ -154,7 +154,7 @@ def task_worker(request, shell, compiled):
 def test_a_worker_runs_the_tasks_that_either_language_enqueues(shell, compiled, task_worker):
     (shell.directory / "signup.py").write_text(SIGNUP_PY)
     shell.environment["BBQ_TOKEN"] = shell.run(
-        "bbq queue create tasks >&2; bbq token create app --grant publish:tasks"
+        "bbq queue create shop >&2; bbq token create app --grant publish:shop"
     ).strip()
     assert shell.run("exec python signup.py") == SIGNUP_OUTPUT
     assert shell.run(f"exec node '{compiled.directory}/signup.mjs'") == SIGNUP_OUTPUT
@@ -166,7 +166,7 @@ def test_the_command_line_and_a_schedule_call_a_task(shell, task_worker):
     shell.run(PUBLISH_TASK + APPLY_SCHEDULE)
     with Client.connect(shell.directory / "bbq-data/client.toml") as client:
         ids = "welcome-7", client.get_schedule("morning").spec.message.id
-        results = [client.wait_for_message("tasks", id, TIMEOUT).result_json() for id in ids]
+        results = [client.wait_for_message("shop", id, TIMEOUT).result_json() for id in ids]
     assert results == ["welcomed user 7", "welcomed user 8"]
 
 
@@ -187,7 +187,7 @@ def test_the_command_of_the_unit_and_the_pod_logs_the_record_of_the_guide(shell)
     assert re.findall(r"[\w-]+", re.search(r"command: (.*)", POD)[1]) == command.split()
     shell.serve()
     (shell.directory / "mails.py").write_text(MAILS_PY)
-    shell.run("""bbq queue create tasks; bbq publish tasks --kind welcome --id w-7 '{"args": [7]}'""")
+    shell.run("""bbq queue create shop; bbq publish shop --kind welcome --id w-7 '{"args": [7]}'""")
     worker = shell.start(f"exec {command}", until=RECORDS.partition("duration_ms")[0])
     assert worker.stop(signal.SIGTERM) == 0
 
@@ -197,16 +197,16 @@ def test_the_sync_command_creates_a_schedule_without_a_worker(shell):
     periodic = '\n@tasks.task(cron="@every 90m")\ndef digest(): pass\n'
     (shell.directory / "mails.py").write_text(MAILS_PY + periodic)
     shell.run(SYNC_COMMAND)
-    assert [schedule["name"] for schedule in shell.json("bbq schedule list")] == ["tasks.cron.digest"]
+    assert [schedule["name"] for schedule in shell.json("bbq schedule list")] == ["shop.cron.digest"]
 
 
 def test_a_worker_of_the_guide_starts_with_a_token_that_may_only_consume(shell, compiled):
     shell.serve()
     (shell.directory / "mails.py").write_text(MAILS_PY)
-    token = shell.run("bbq queue create tasks >&2; bbq token create worker --grant consume:tasks").strip()
-    ensure = "python -c 'from bbq_client import Client; Client.connect().ensure_queue(\"tasks\")'"
+    token = shell.run("bbq queue create shop >&2; bbq token create worker --grant consume:shop").strip()
+    ensure = "python -c 'from bbq_client import Client; Client.connect().ensure_queue(\"shop\")'"
     for command in [WORKER_COMMAND, f"node '{compiled.directory}/worker.mjs'"]:
-        shell.run("""bbq publish tasks --kind welcome --id w-7 '{"args": [7]}'""")
+        shell.run("""bbq publish shop --kind welcome --id w-7 '{"args": [7]}'""")
         worker = shell.start(f"export BBQ_TOKEN={token}; {ensure}; exec {command}", until="succeeded")
         assert worker.stop(signal.SIGTERM) == 0
 
@@ -279,8 +279,8 @@ def test_sentry_hears_of_each_dead_job_once_and_the_histogram_of_each_attempt(sh
     shell.serve()
     (shell.directory / "observed.py").write_text(OBSERVED.format(guide=SENTRY_PY))
     last = "segfaults" if slots == "--processes" else "samples"
-    shell.run("bbq queue create tasks; bbq publish tasks --kind raises 'not JSON'")
-    shell.run(f"for k in raises snoozes hangs aborts {last}; do bbq publish tasks --kind $k --id $k ''; done")
+    shell.run("bbq queue create shop; bbq publish shop --kind raises 'not JSON'")
+    shell.run(f"for k in raises snoozes hangs aborts {last}; do bbq publish shop --kind $k --id $k ''; done")
     worker = shell.start(f"exec bbq-worker observed {slots} 1", until=f"task={last}")
     assert worker.stop(signal.SIGTERM) == 0
 
@@ -295,7 +295,7 @@ def test_sentry_hears_of_each_dead_job_once_and_the_histogram_of_each_attempt(sh
     else:
         assert errors == ["InvalidJson", "KeyError", "TaskTimeout", "CancelledError"]
         with Client.connect(shell.directory / "bbq-data/client.toml") as client:
-            assert client.get_message("tasks", last).result_json() == [
+            assert client.get_message("shop", last).result_json() == [
                 "messaging.process.duration",
                 "dead",
                 "snoozed",
