@@ -14,7 +14,7 @@ use crate::message::proto_duration;
 use crate::proto::publish_request::Target;
 use crate::settlement::{AckHandle, Disposition, Settled, Settlement, Signals, Source, by_receipt};
 use crate::spans::MessageTrace;
-use crate::{CallError, Error, FailedReceipt, Message, Nack, Published, proto};
+use crate::{Error, FailedReceipt, Message, Nack, Published, proto};
 
 /// The largest result that the server keeps: 16 KiB. See [`Delivery::set_result`].
 pub const RESULT_BYTES_MAX: usize = 16 << 10;
