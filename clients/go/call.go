@@ -113,7 +113,7 @@ func parseCall(body []byte) (parsed parsedCall, ok bool) {
 		return parsed, true
 	}
 	var fields map[string]json.RawMessage
-	if jsonv2.Unmarshal(body, &fields, exactJSON) != nil || fields == nil {
+	if jsonv2.Unmarshal(withoutByteOrderMark(body), &fields, exactJSON) != nil || fields == nil {
 		return parsed, false
 	}
 	args, kwargs := fields["args"], fields["kwargs"]

@@ -219,7 +219,7 @@ func (c *Client) pollUnlessOwnQueue(
 ) (*bbqv1.GetMessageResponse, error) {
 	queue, id := request.GetQueue(), request.GetId()
 	own, isJob := ctx.Value(callerKey{}).(caller)
-	isOwnQueue := isJob && own.lifetime.Err() == nil && own.job.client == c && own.job.Queue == queue
+	isOwnQueue := isJob && own.lifetime.Err() == nil && own.job.Queue == queue && c.hasSameURL(own.job.client)
 	if !isOwnQueue || request.GetWait() == nil {
 		return c.poll(ctx, request)
 	}
@@ -230,6 +230,12 @@ func (c *Client) pollUnlessOwnQueue(
 	return nil, &Error{Code: connect.CodeFailedPrecondition, cause: Permanent("a retry would wait again"),
 		Message: fmt.Sprintf("a job of %s cannot wait for job %q of the same queue, because waiting jobs could take "+
 			"all its slots; put that job into another queue, or snooze until it has finished", queue, id)}
+}
+
+// hasSameURL is false for the client of a job in a test without a server.
+func (c *Client) hasSameURL(other *Client) bool {
+	return other != nil && other.connection != nil &&
+		fmt.Sprint(other.connection.configured) == fmt.Sprint(c.connection.configured)
 }
 
 // poll makes one GetMessage call. It has a deadline of its own, so that a silent server is noticed although

@@ -5,6 +5,7 @@ package bbq
 // Invariant: it is the JSON of encoding/json, except where that would change a value silently.
 
 import (
+	"bytes"
 	"encoding"
 	"encoding/json"
 	"encoding/json/jsontext"
@@ -42,6 +43,9 @@ func encodeJSON(value any) ([]byte, error) {
 	}
 	return encoded, nil
 }
+
+// withoutByteOrderMark is for a body that was published from a file.
+func withoutByteOrderMark(body []byte) []byte { return bytes.TrimPrefix(body, []byte(byteOrderMark)) }
 
 // writeExactly gets a pointer to every value. errors.ErrUnsupported leaves the value to encoding/json.
 func writeExactly(encoder *jsontext.Encoder, pointer any) error {
@@ -84,19 +88,26 @@ func hasNumberKeys(held reflect.Type) bool {
 
 // readExactly gets a pointer to every value. errors.ErrUnsupported leaves the value to encoding/json.
 func readExactly(decoder *jsontext.Decoder, pointer any) error {
-	if decoder.PeekKind() != '0' {
+	target := reflect.ValueOf(pointer).Elem()
+	number := jsontext.Kind('0')
+	// A field with the option `string` has its number in quotes.
+	if target.CanFloat() {
+		if isQuoted, _ := jsonv2.GetOption(decoder.Options(), jsonv2.StringifyNumbers); isQuoted {
+			number = '"'
+		}
+	}
+	if decoder.PeekKind() != number {
 		return errors.ErrUnsupported
 	}
-	target := reflect.ValueOf(pointer).Elem()
 	isUntyped := target.Kind() == reflect.Interface && target.NumMethod() == 0
 	if !(isUntyped || target.CanFloat() || target.CanUint()) || hasOwnDecoder(target.Type()) {
 		return errors.ErrUnsupported
 	}
-	token, err := decoder.ReadValue()
+	token, err := decoder.ReadToken()
 	if err != nil {
 		return err
 	}
-	text := string(token)
+	text := token.String()
 	if isUntyped {
 		target.Set(reflect.ValueOf(untypedNumber(text)))
 		return nil

@@ -82,3 +82,11 @@ func TestJSONThatWouldArriveChangedIsNotSent(t *testing.T) {
 	}
 	is(t, "a large float", string(JSON([]celsius{1 << 60}).Body), "[1.152921504606847e+18]")
 }
+
+func TestAQuotedFloatIsNotRoundedAndAByteOrderMarkIsSkipped(t *testing.T) {
+	type quote struct {
+		Price float64 `json:"price,string"`
+	}
+	is(t, "the price", must(decoded[quote](byteOrderMark+`{"price":"0.1"}`)).Price, 0.1)
+	says(t, errorOf(decoded[quote](`{"price":"9007199254740993"}`)), "9007199254740993")
+}

@@ -107,10 +107,10 @@ func TestOnlyACrashTakesTheSecondAttemptFromAJob(t *testing.T) {
 }
 
 func TestAJobCannotWaitForAnUnfinishedJobOfItsOwnQueue(t *testing.T) {
-	client, kind := direct(t), NewKind[string]("a", unusedQueue())
+	client, second, kind := direct(t), direct(t), NewKind[string]("a", unusedQueue())
 	var router Router
 	kind.Register(&router, func(ctx context.Context, job *Delivery, awaited string) error {
-		return errorOf(client.WaitForMessage(ctx, job.Queue, awaited))
+		return errorOf(second.WaitForMessage(ctx, job.Queue, awaited))
 	})
 	must(kind.With(Message{ID: "child", Delay: time.Hour}).Enqueue(t.Context(), client, ""))
 	must(kind.With(Message{ID: "parent"}).Enqueue(t.Context(), client, "child"))

@@ -78,9 +78,10 @@ func JSON(value any) Message {
 // The error wraps its cause and a [Permanent], so a handler that returns it dead-letters the message.
 func DecodeJSON[T any](job *Delivery) (T, error) {
 	var value T
-	err := jsonv2.Unmarshal(job.Body, &value, exactJSON)
+	body := withoutByteOrderMark(job.Body)
+	err := jsonv2.Unmarshal(body, &value, exactJSON)
 	if err == nil {
-		err = validate(job.Body, &value)
+		err = validate(body, &value)
 	}
 	if err != nil {
 		what := Permanent(fmt.Sprintf("cannot decode the body as JSON of %v", reflect.TypeFor[T]()))

@@ -97,6 +97,7 @@ func LoadProfile(path string) (*Profile, error) {
 	}
 	for _, file := range []*string{&profile.CA, &profile.ClientCertificate, &profile.ClientKey,
 		&profile.TokenFile} {
+		*file = expandHome(*file)
 		if *file != "" && !inline(*file) && !filepath.IsAbs(*file) {
 			*file = filepath.Join(directory, *file)
 		}
@@ -138,9 +139,18 @@ func FindProfile() (*Profile, error) {
 
 func variable(name string) string { return strings.TrimSpace(os.Getenv(name)) }
 
+// expandHome replaces a leading ~, which no shell has expanded in a profile or in a file of variables.
+func expandHome(path string) string {
+	rest, isInHome := strings.CutPrefix(path, "~/")
+	if home, err := os.UserHomeDir(); isInHome && err == nil {
+		return filepath.Join(home, rest)
+	}
+	return path
+}
+
 func baseProfile() (*Profile, error) {
 	if path := variable(profileVariable); path != "" {
-		profile, err := LoadProfile(path)
+		profile, err := LoadProfile(expandHome(path))
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", profileVariable, err)
 		}
@@ -193,7 +203,7 @@ func (p *Profile) setCAFile(path string) (err error) {
 	if inline(path) {
 		return errors.New("it must be the path of a file, not PEM text; write the text to a file")
 	}
-	if p.CA, err = filepath.Abs(path); err == nil {
+	if p.CA, err = filepath.Abs(expandHome(path)); err == nil {
 		_, err = p.roots()
 	}
 	return err
@@ -209,7 +219,7 @@ func (p *Profile) setToken(token string) error {
 
 func (p *Profile) setTokenFile(path string) (err error) {
 	p.Token = ""
-	if p.TokenFile, err = filepath.Abs(path); err == nil {
+	if p.TokenFile, err = filepath.Abs(expandHome(path)); err == nil {
 		_, err = readToken(p.TokenFile)
 	}
 	return err

@@ -33,7 +33,8 @@ func readText(path string) (string, error) {
 			path, textFileBytesMax>>20)
 	// UTF-16 without a byte order mark is often valid UTF-8.
 	case !utf8.ValidString(text) || strings.ContainsRune(text, 0):
-		return "", fmt.Errorf("%s is not UTF-8 text; save it as UTF-8 (PowerShell's > writes UTF-16)", path)
+		return "", fmt.Errorf("%s is not UTF-8 text; save it as UTF-8 (PowerShell's > writes UTF-16), "+
+			"or convert DER to PEM", path)
 	}
 	return strings.TrimPrefix(text, byteOrderMark), nil
 }

@@ -43,7 +43,7 @@ class Declined(Exception):
 
 @task
 def decline():
-    raise Declined("no funds")
+    raise Declined("no funds\\nforged")
 
 @task(takes_context=True)
 def lose_connection(context):
@@ -52,7 +52,7 @@ def lose_connection(context):
 
 @task
 def produce(kind: ImportedUnderTypeChecking):
-    return {"nothing": None, "large": "x" * 20_000, "no JSON": object()}[kind]
+    return {"nothing": None, "large": "x" * 20_000, "no JSON": object(), "keys": {1: 2}}[kind]
 
 @task
 def wait_for(path):
@@ -235,7 +235,7 @@ def test_the_django_guide_prints_its_result_and_each_signal_is_sent(site, slots)
 
 
 def test_a_django_result_tells_what_happened(site):
-    site.start_worker()
+    worker = site.start_worker()
     printed = site.run("""
 from asgiref.sync import async_to_sync
 result = finish(async_to_sync(describe.using(priority=-7).aenqueue)("ada", copies=2))
@@ -254,8 +254,10 @@ assert "no funds" in failed.errors[0].traceback and "in decline" in failed.error
 retried = finish(lose_connection.enqueue())
 assert (retried.status, retried.attempts) == ("SUCCESSFUL", 2)
 
+from bbq_client import InvalidArgument
+raises(InvalidArgument, produce.enqueue, {1: 2})
 assert finish(produce.enqueue("nothing")).return_value is None
-for kind in ("large", "no JSON"):
+for kind in ("large", "no JSON", "keys"):
     lossy = finish(produce.enqueue(kind))
     assert (lossy.status, lossy.attempts) == ("SUCCESSFUL", 1)
     raises(ValueError, lambda: lossy.return_value)
@@ -264,6 +266,7 @@ print(result.id)
     # This process has not imported the task.
     fetch = f"from django.tasks import default_task_backend as backend; print(backend.get_result({printed.split()[-1]!r}).task.name)"
     assert site.run(fetch, prelude="") == "describe\n"
+    assert "state=FAILED" in worker.output() and "\nforged" not in worker.output()
 
 
 def test_the_kind_of_a_django_task_is_its_path_or_the_end_of_a_long_one(site):
@@ -372,7 +375,7 @@ def test_a_django_task_sees_its_options_and_runs_without_them_or_an_id(site, pos
     site.start_worker()
     site.run("""
 now = timezone.now()
-result = options.using(priority=3, run_after=now).enqueue(counts={1: 2})
+result = options.using(priority=3, run_after=now).enqueue(counts={"1": 2})
 assert finish(result).return_value == [3, str(now), {"counts": {"1": 2}}]
 backend.client.publish("shop.default", Message.json({"args": ["bare"]}, kind="shop.tasks.record"))
 """)

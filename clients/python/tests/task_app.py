@@ -10,6 +10,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
@@ -191,6 +192,12 @@ def awaits(queue: str) -> None:
     child = pid.using(queue=queue, delay=FOREVER).enqueue()
     note("enqueued")
     child.result()
+
+
+@tasks.task
+def awaits_in_a_pool(queue: str) -> None:
+    with ThreadPoolExecutor() as pool:
+        pool.submit(pid.using(queue=queue, delay=FOREVER).enqueue().result).result()
 
 
 @tasks.task

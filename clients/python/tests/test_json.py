@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time
 from decimal import Decimal
 from enum import Enum
 from typing import Any, Literal, NotRequired, TypedDict
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
@@ -120,6 +121,16 @@ def test_a_key_that_is_no_string_is_sent_only_where_an_annotation_restores_it() 
             encode_progress(value)
     with pytest.raises(InvalidJson, match="must be written as 7"):
         Received('{"7":1,"07":2}').json(dict[int, int])
+
+
+def test_a_time_is_sent_only_with_its_zone() -> None:
+    assert Message.json(time(9, tzinfo=UTC)).body == b'"09:00:00+00:00"'
+    with pytest.raises(InvalidArgument, match="send a datetime"):
+        Message.json(time(9, tzinfo=ZoneInfo("Europe/Berlin")))
+
+
+def test_a_body_from_a_file_may_have_a_byte_order_mark() -> None:
+    assert Received('\ufeff{"a": 1}\r\n').json() == {"a": 1}
 
 
 @pytest.mark.parametrize("number", ["99999999999999.99", "9007199254740993", "1e999", "1e-999"])

@@ -267,7 +267,8 @@ def test_a_wait_for_another_job_never_blocks_the_worker(worker: Worker, mode: st
     unserved = f"{worker.queue}-unserved"
     worker.client.ensure_queue(unserved)
     worker.start(mode, "1")
-    for job in (worker.enqueue(app.awaits, worker.queue), worker.enqueue(app.awaits_async, worker.queue)):
+    for task in (app.awaits, app.awaits_async, app.awaits_in_a_pool):
+        job = worker.enqueue(task, worker.queue)
         assert "of the same queue" in error_of(job) and job.status().attempts == 1
     finished = worker.enqueue(app.pid)
     assert finished.result(TIMEOUT) == worker.enqueue(app.collects, finished.id).result(TIMEOUT)
@@ -313,12 +314,14 @@ def test_a_job_that_another_release_has_failed_gets_its_next_attempt(worker: Wor
 
 
 def test_the_hook_of_a_job_that_keeps_killing_its_worker_runs(worker: Worker) -> None:
-    worker.start(max_attempts=2, retry_backoff=0)
+    worker.client.ensure_queue(worker.queue, max_attempts=3, retry_backoff=0)
     job = worker.enqueue(app.kills_worker)
-    worker.process.wait(TIMEOUT)
+    for _ in range(2):
+        worker.start()
+        worker.process.wait(TIMEOUT)
     worker.start()
     assert error_of(job).startswith("TaskCrashed")
-    assert worker.events(job) == ["attempt 1", "hook TaskCrashed []"]
+    assert worker.events(job) == ["attempt 1", "attempt 2", "hook TaskCrashed []"]
 
 
 def test_the_liveness_file_goes_stale_while_all_children_are_frozen(worker: Worker, tmp_path: Path) -> None:

@@ -40,6 +40,7 @@ pub(crate) fn encode<A: Serialize>(argument: &A) -> Result<Message, Error> {
 }
 
 pub(crate) fn decode<A: DeserializeOwned>(body: &[u8]) -> Result<A, DecodeError> {
+    let body = crate::json::without_byte_order_mark(body);
     let numbers = Numbers::of(body);
     if let Some(argument) = decode_directly(body, &numbers) {
         return Ok(argument);

@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use crate::connection::target::Target;
+use crate::profile::expand_home;
 use crate::{Error, Pem, Profile, Transport};
 
 /// The default profile of [`Profile::find`], relative to the current directory. `bbq serve` writes it.
@@ -108,7 +109,7 @@ impl Environment<'_> {
     fn source(&self, path: Option<&Path>) -> ProfileSource {
         match (path, self.get(PROFILE_VARIABLE), self.get(URL)) {
             (Some(path), _, _) => ProfileSource::Argument(path.to_owned()),
-            (None, Some(path), _) => ProfileSource::Variable(path.into()),
+            (None, Some(path), _) => ProfileSource::Variable(expand_home(path)),
             (None, None, Some(_)) => ProfileSource::Url,
             (None, None, None) => ProfileSource::Default,
         }
@@ -139,7 +140,7 @@ impl Environment<'_> {
                     "{TOKEN_FILE} names no file, and seems to hold a token; use {TOKEN} for that"
                 )));
             }
-            (profile.token, profile.token_file) = (None, Some(file.into()));
+            (profile.token, profile.token_file) = (None, Some(expand_home(file)));
         }
         Ok(profile)
     }
@@ -159,7 +160,7 @@ impl Environment<'_> {
                     "{CA_FILE} holds PEM text; set it to the path of a file"
                 )));
             }
-            profile.ca = Some(Pem::File(file.into()));
+            profile.ca = Some(Pem::File(expand_home(file)));
             check("https://localhost", &profile.ca).map_err(blame(CA_FILE))?;
         }
         if let Some(url) = self.text(URL) {

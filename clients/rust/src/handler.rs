@@ -29,7 +29,7 @@ tokio::task_local! {
 /// Whether this task runs a job of `queue`, and so holds one of that queue's slots.
 pub(crate) fn is_running_job_of(channel: &Channel, queue: &str) -> bool {
     let is_own = |job: &Arc<AckHandle>| {
-        job.source.queue() == queue && job.source.channel().is_some_and(|own| own.is(channel))
+        job.source.queue() == queue && job.source.channel().is_some_and(|own| own.has_same_url(channel))
     };
     RUNNING.try_with(is_own).unwrap_or(false)
 }

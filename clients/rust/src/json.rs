@@ -9,6 +9,7 @@ use serde::ser::{self, Error as _};
 use serde::{Deserialize, Serialize};
 
 use crate::numbers::Numbers;
+use crate::text_file::BYTE_ORDER_MARK;
 use crate::{CallError, Delivery, Error, Message, Permanent};
 
 /// How deeply arrays and objects may be nested. `serde_json` reads no deeper by default.
@@ -41,6 +42,11 @@ impl Message {
     }
 }
 
+/// A body that was published from a file may start with one.
+pub(crate) fn without_byte_order_mark(body: &[u8]) -> &[u8] {
+    body.strip_prefix(BYTE_ORDER_MARK.as_bytes()).unwrap_or(body)
+}
+
 impl Delivery {
     /// Parses the body as JSON, whatever its `content-type` is.
     ///
@@ -52,8 +58,9 @@ impl Delivery {
     /// [`Permanent`] with the parse error, because another attempt would fail too. A handler that returns it
     /// with `?` dead-letters the message.
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, Permanent> {
-        let mut json = serde_json::Deserializer::from_slice(self.body());
-        let value = T::deserialize(Numbers::of(self.body()).exact(&mut json));
+        let body = without_byte_order_mark(self.body());
+        let mut json = serde_json::Deserializer::from_slice(body);
+        let value = T::deserialize(Numbers::of(body).exact(&mut json));
         value.and_then(|value| json.end().map(|()| value)).map_err(|error| {
             Permanent::new(format_args!(
                 "the body is not the JSON of {}: {error}",

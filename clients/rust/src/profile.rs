@@ -108,7 +108,7 @@ impl Profile {
             Error::Profile(format!("{}, line {line}: {}", path.display(), error.message()))
         })?;
         let base = path.parent().unwrap_or(Path::new(""));
-        profile.file_paths_mut().for_each(|file| *file = base.join(&*file));
+        profile.file_paths_mut().for_each(|file| *file = base.join(expand_home(&*file)));
         Ok(profile)
     }
 
@@ -139,6 +139,15 @@ impl Profile {
         let text = toml::to_string_pretty(&profile).map_err(|error| Error::Profile(error.to_string()))?;
         write_private(path, &text)
             .map_err(|error| Error::Profile(format!("cannot write the profile {}: {error}", path.display())))
+    }
+}
+
+/// Replaces a leading `~`, which no shell has expanded in a profile or in a file of variables.
+pub(crate) fn expand_home(path: impl AsRef<Path>) -> PathBuf {
+    let path = path.as_ref();
+    match (path.strip_prefix("~"), std::env::home_dir()) {
+        (Ok(rest), Some(home)) => home.join(rest),
+        _ => path.to_owned(),
     }
 }
 

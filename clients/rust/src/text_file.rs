@@ -8,7 +8,7 @@ use std::path::Path;
 
 /// The largest text file. The limit also stops a read from a device that has no end.
 const FILE_BYTES_MAX: u64 = 16 << 20;
-const BYTE_ORDER_MARK: &str = "\u{feff}";
+pub(crate) const BYTE_ORDER_MARK: &str = "\u{feff}";
 
 /// Reads a file of UTF-8 text, without its byte order mark. Blocks.
 ///
@@ -24,7 +24,10 @@ pub fn read(path: &Path) -> io::Result<String> {
 /// # Errors
 /// As [`read`].
 pub fn read_pem(path: &Path) -> io::Result<String> {
-    Ok(read(path)?.replace(BYTE_ORDER_MARK, ""))
+    let bytes = read_bytes(path)?;
+    let text = decode(&bytes)
+        .map_err(|error| io::Error::new(error.kind(), format!("{error}; convert DER to PEM")))?;
+    Ok(text.replace(BYTE_ORDER_MARK, ""))
 }
 
 /// Reads a file that may be text or binary. Blocks.

@@ -30,7 +30,7 @@ function cutProgress(progress: Uint8Array): Uint8Array {
 export interface Settler {
   readonly queue: string;
   readonly stub: Pick<QueueStub, "extendOne" | "startOne" | "transact" | "timeoutMs"> & {
-    connection?: object;
+    connection?: { readonly url: string };
   };
   readonly telemetry: Telemetry;
   /** The error that has held up settlements since `time`, unless `settle` rejects with that error itself. */
@@ -167,8 +167,8 @@ export class Delivery {
   }
 
   /** @internal Undefined in a test without a server. */
-  get connection(): object | undefined {
-    return this.settler.stub.connection;
+  get url(): string | undefined {
+    return this.settler.stub.connection?.url;
   }
 
   /** The name of the message's queue. */

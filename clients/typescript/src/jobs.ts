@@ -223,7 +223,7 @@ export async function* follow(
   const { timeoutMs = Infinity } = options;
   const caller = currentCaller();
   const isOwnQueue = () =>
-    caller?.isRunning && caller.connection === stub.connection && caller.queue === name.queue;
+    caller?.isRunning && caller.url === stub.connection.url && caller.queue === name.queue;
   const signals = [options.signal, caller?.signal()].filter((each) => each !== undefined);
   const signal = signals.length > 1 ? AbortSignal.any(signals) : signals[0];
   if (Number.isNaN(timeoutMs)) throw invalidArgument("`timeoutMs` is NaN; pass a number of milliseconds");

@@ -59,9 +59,19 @@ export function checkValue(this: Record<string, unknown>, key: string, value: un
   // An invalid Date turns itself into null.
   const checked = value === null && types.isDate(this[key]) ? this[key] : value;
   if (checked === null || ["string", "boolean"].includes(typeof checked)) return value;
+  if (isRecord(checked) && hasOnlyPrivateState(checked))
+    throw new TypeError(
+      "an instance without public fields would arrive empty; give its class a toJSON method",
+    );
   if (Array.isArray(checked) || isRecord(checked) || (checked === undefined && !Array.isArray(this)))
     return value;
   throw new TypeError(`${key === "" ? "it" : `\`${key}\``} is ${typeName(checked)}`);
+}
+
+function hasOnlyPrivateState(object: object): boolean {
+  const prototype: unknown = Object.getPrototypeOf(object);
+  // The prototype of a plain object, also of another realm, has none itself.
+  return prototype !== null && Object.getPrototypeOf(prototype) !== null && Object.keys(object).length === 0;
 }
 
 /** Keeps a leading U+FEFF, which is part of the text that was sent. */

@@ -5,6 +5,7 @@
 // Invariant: an error names the file or variable at fault, and never quotes a token.
 
 import { existsSync } from "node:fs";
+import { homedir } from "node:os";
 import { dirname, resolve } from "node:path";
 import { parse } from "smol-toml";
 
@@ -84,7 +85,7 @@ export function loadProfile(path: string): Profile {
     const type = BOOLEAN_KEYS.includes(name) ? "boolean" : "string";
     if (typeof value !== type) throw invalid(`\`${key}\` must be a ${type}`);
     const isFile = typeof value === "string" && FILE_KEYS.includes(name) && !isPem(value);
-    profile[name] = isFile ? resolve(dirname(path), value) : value;
+    profile[name] = isFile ? resolve(dirname(path), expandHome(value)) : value;
   }
   if (profile["url"] === undefined) throw invalid("`url` is missing");
   if ("token" in profile && "tokenFile" in profile) throw invalid(TWO_TOKENS);
@@ -116,8 +117,8 @@ export function findProfile(path?: string): Profile {
   if (ca !== undefined && usesTls(profile.url)) {
     if (isPem(ca))
       throw new BbqError("PROFILE", "BBQ_CA_FILE: expected a path, got PEM text; write it to a file");
-    profile.ca = resolve(ca);
-    naming("BBQ_CA_FILE", () => readCertificates({ ca: resolve(ca) }));
+    profile.ca = resolve(expandHome(ca));
+    naming("BBQ_CA_FILE", () => readCertificates({ ca: resolve(expandHome(ca)) }));
   }
   if (token !== undefined) {
     naming("BBQ_TOKEN", () => checkToken(token));
@@ -127,7 +128,7 @@ export function findProfile(path?: string): Profile {
   if (tokenFile !== undefined) {
     naming("BBQ_TOKEN_FILE", () => readToken(tokenFile));
     delete profile.token;
-    profile.tokenFile = resolve(tokenFile);
+    profile.tokenFile = resolve(expandHome(tokenFile));
   }
   const transport = override("BBQ_TRANSPORT");
   if (transport !== undefined) profile.transport = oneOf("BBQ_TRANSPORT", transport, TRANSPORTS);
@@ -145,11 +146,16 @@ export function profileFor(urlOrPath: string): Profile {
 function baseProfile(path: string | undefined, url: string | undefined): Profile {
   if (path !== undefined) return loadProfile(path);
   const named = variable(PROFILE_VARIABLE);
-  if (named !== undefined) return naming(PROFILE_VARIABLE, () => loadProfile(named));
+  if (named !== undefined) return naming(PROFILE_VARIABLE, () => loadProfile(expandHome(named)));
   if (url !== undefined) return { url };
   if (existsSync(PROFILE_PATH)) return loadProfile(PROFILE_PATH);
   const remedy = `start a server here with \`bbq serve\`, or set BBQ_URL or ${PROFILE_VARIABLE}`;
   throw new BbqError("PROFILE", `there is no profile at ./${PROFILE_PATH}; ${remedy}`);
+}
+
+/** Replaces a leading `~`, which no shell has expanded in a profile or in a file of variables. */
+function expandHome(path: string): string {
+  return path.startsWith("~/") ? homedir() + path.slice(1) : path;
 }
 
 function variable(name: string): string | undefined {

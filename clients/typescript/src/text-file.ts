@@ -12,7 +12,9 @@ export function readText(path: string): string {
   const content = readBytes(path);
   // UTF-16 without a byte order mark is often valid UTF-8.
   if (!isUtf8(content) || content.includes(0))
-    throw new Error(`${path} is not UTF-8 text; save it as UTF-8 (PowerShell's > writes UTF-16)`);
+    throw new Error(
+      `${path} is not UTF-8 text; save it as UTF-8 (PowerShell's > writes UTF-16), or convert DER to PEM`,
+    );
   return new TextDecoder().decode(content);
 }
 

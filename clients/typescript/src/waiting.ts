@@ -10,8 +10,8 @@ import { Permanent } from "./failure.js";
 
 /** A job that holds a slot of `queue`. */
 export interface Caller {
-  /** The connection that has brought the job. */
-  readonly connection: object | undefined;
+  /** The URL of the client that has brought the job. */
+  readonly url: string | undefined;
   readonly queue: string;
   /** A function, because a job creates its signal only on demand. */
   signal(): AbortSignal | undefined;

@@ -318,7 +318,7 @@ export function runJob(run: Run, job: Delivery, reporting: Reporting): Promise<v
     attempt.fail(reason);
     attempt.end();
   };
-  const caller = { connection: job.connection, queue: job.queue, signal: () => job.signal, isRunning: true };
+  const caller = { url: job.url, queue: job.queue, signal: () => job.signal, isRunning: true };
   const handle = async () => {
     let nack: Nack | undefined;
     let isDeferred = false;

@@ -157,6 +157,19 @@ test("a number arrives unchanged as an argument and as a result, or not at all",
   assert.throws(() => succeeded(Buffer.of(0xe9)).resultText(), TypeError);
 });
 
+test("a result that would arrive empty is lost, and not an empty object", async () => {
+  class Money {
+    #cents = 7;
+    get cents() {
+      return this.#cents;
+    }
+  }
+  const tasks = new Tasks({ queue: "shop" });
+  using _ = runInline(tasks);
+  await assert.rejects((await tasks.task("a", () => [new Money()]).enqueue()).result(), bbq.ResultLost);
+  assert.deepEqual(await (await tasks.task("b", () => [{}]).enqueue()).result(), [{}]);
+});
+
 test("a bad declaration or argument fails without a connection", async () => {
   const tasks = new Tasks({ queue: "shop", profile: "/no/such/profile" });
   const task = tasks.task("a", (..._: unknown[]) => {});

@@ -5,7 +5,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytesize::ByteSize;
-use jiff::{SignedDuration, Span, SpanRelativeTo};
+use jiff::{SignedDuration, Span, SpanRelativeTo, Timestamp, ZonedDateTime};
 
 /// A year is 365.25 days and a month 30.44, as durations are printed. A setting thus means the same on every date.
 const YEAR: SignedDuration = SignedDuration::from_secs(31_557_600);
@@ -28,11 +28,15 @@ pub fn wait(text: &str) -> Result<Duration, String> {
 }
 
 fn signed_duration(text: &str) -> Result<SignedDuration, String> {
+    // Zero is the same in every unit.
+    if text.trim() == "0" {
+        return Ok(SignedDuration::ZERO);
+    }
     if text.as_bytes().array_windows().any(|&[comma, next]| comma == b',' && next.is_ascii_digit()) {
         return Err("a comma could mark thousands or a fraction; give 1500s or 1.5s".to_owned());
     }
     let invalid = |_| {
-        "give numbers with units, the largest first, such as 500ms, 30s, 5m, 1.5h, 1d 12h or PT30S, and less than 10000y".to_owned()
+        "give numbers with units, the largest first, such as 500ms, 30s, 5m, 1.5h, 1d 12h or PT30S; only whole days, and less than 10000y".to_owned()
     };
     let span: Span = text.trim().parse().map_err(invalid)?;
     let calendar = YEAR * i32::from(span.get_years()) + MONTH * span.get_months();
@@ -47,10 +51,18 @@ fn signed_duration(text: &str) -> Result<SignedDuration, String> {
 /// Parses a time in RFC 3339 or ISO 8601, such as `2027-03-01T09:00:00Z` or `2027-03-01 09:00+01:00`.
 ///
 /// # Errors
-/// If it is no time, or has no offset from UTC.
+/// If it is no time, has no zone, or names a zone that has another offset.
 pub fn time(text: &str) -> Result<SystemTime, String> {
-    text.trim().parse::<jiff::Timestamp>().ok().and_then(|time| time.try_into().ok()).ok_or_else(|| {
-        "give a date, a time and a time zone, such as 2027-03-01T09:00:00Z or 2027-03-01T09:00:00+01:00"
+    // `date`, git and Ruby print a space before the zone.
+    let text = text.trim().replace(" +", "+").replace(" -", "-").replace(" UTC", "Z");
+    // A `Timestamp` would ignore a named zone, even if that contradicts the offset.
+    let time = if text.contains('[') {
+        text.parse().map(|zoned: ZonedDateTime| zoned.timestamp())
+    } else {
+        text.parse::<Timestamp>()
+    };
+    time.ok().and_then(|time| time.try_into().ok()).ok_or_else(|| {
+        "give a date, a time and its offset from UTC, such as 2027-03-01T09:00:00Z or 2027-03-01T09:00:00+01:00"
             .to_owned()
     })
 }
@@ -84,7 +96,7 @@ mod tests {
     fn a_duration_has_units_or_is_in_iso_8601() {
         for (text, milliseconds) in [
             ("500ms", 500),
-            ("0s", 0),
+            ("0", 0),
             (" 1.5s\r\n", 1500),
             ("PT30S", 30_000),
             ("pt1m", 60_000),
@@ -137,14 +149,25 @@ mod tests {
             "2026-11-23t17:00:00z",
             "2026-11-23 18:00:00+01:00",
             "2026-11-23 18:00+01",
+            "2026-11-23 09:00:00 -0800",
+            "2026-11-23 17:00:00 UTC",
+            "2026-11-23 18:00[Europe/Berlin]",
             "2026-11-23T22:30:00+0530",
             "2026-11-23T09:00:00.000-08:00",
             "2026-11-23T18:00:00+01:00[Europe/Berlin]",
         ] {
             assert_eq!(time(text), Ok(expected), "{text}");
         }
-        for bad in ["2026-11-23T17:00:00", "2026-11-23", "2026-02-30T17:00:00Z", "11/23/2026", "", "€€€€€€€x"]
-        {
+        for bad in [
+            "2026-11-23T17:00:00",
+            "2026-11-23",
+            "2026-02-30T17:00:00Z",
+            "11/23/2026",
+            "2027-07-01T09:00+01:00[Europe/Berlin]",
+            "2027-07-01T09:00Z[No/Such]",
+            "",
+            "€€€€€€€x",
+        ] {
             assert!(time(bad).is_err(), "{bad}");
         }
     }

@@ -87,8 +87,18 @@ impl Servers {
         let profile = format!("url = '{}'\nca = 'saved.pem'\ntoken_file = 'saved-token'", url(remote));
         let saved = ("BBQ_PROFILE", self.file("saved.toml", notepad(&profile)));
         let with = |name, path| vec![saved.clone(), (name, path)];
+        let home = ("HOME", self.path("").display().to_string());
+        self.file("home.toml", profile.replace("'saved", "'~/saved"));
+        let in_home = [
+            home.clone(),
+            ("BBQ_URL", url(remote)),
+            ("BBQ_CA_FILE", "~/saved.pem".into()),
+            ("BBQ_TOKEN_FILE", "~/saved-token".into()),
+        ];
         let wide = Failure("UTF-16");
         vec![
+            ("home", in_home.into(), Remote),
+            ("home-in-a-profile", vec![home, ("BBQ_PROFILE", "~/home.toml".into())], Remote),
             ("notepad", vec![saved.clone()], Remote),
             ("utf-16-profile", vec![("BBQ_PROFILE", self.file("16.toml", utf_16(&notepad(&profile))))], wide),
             ("utf-16-ca", with("BBQ_CA_FILE", self.file("16.pem", utf_16(&notepad(&ca)))), wide),

@@ -90,6 +90,8 @@ def _simplify(value: Any) -> object:
             return value.model_dump(mode="json", by_alias=True)
         if dataclasses.is_dataclass(value):
             return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None:
+        raise ValueError(f"a time in {value.tzinfo} has no offset without a date; send a datetime")
     if isinstance(value, date | time):
         return value.isoformat()
     if isinstance(value, UUID | Path) or (isinstance(value, Decimal) and value.is_finite()):
@@ -101,7 +103,7 @@ def _simplify(value: Any) -> object:
 
 def decode(body: bytes, kind: Any) -> Any:
     # `JSONDecoder.decode` skips whitespace with regular expressions, which takes as long as a small body.
-    text = body.decode().strip(" \t\n\r")
+    text = body.decode().removeprefix("\ufeff").strip(" \t\n\r")
     # A hook for integers is slow, and only `-0` needs it.
     value, end = (_SIGNED_ZERO_DECODER if "-0" in text else _DECODER).raw_decode(text)
     if end < len(text):

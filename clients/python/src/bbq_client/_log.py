@@ -54,6 +54,13 @@ def _format_own_trace(record: logging.LogRecord) -> bool:
     return True
 
 
+def escape_record(record: logging.LogRecord) -> bool:
+    """A filter for the logger of a framework that reports a task's exception too."""
+    if record.exc_info and record.exc_info[1] is not None:
+        record.exc_text = format_traceback(record.exc_info[1])
+    return True
+
+
 class Log:
     def __init__(self, logger: logging.Logger | None) -> None:
         self.logger = logger or logging.getLogger("bbq_client")

@@ -20,4 +20,7 @@ def read_text(path: str | os.PathLike[str]) -> str:
     if b"\0" not in content:
         with suppress(UnicodeDecodeError):
             return content.decode("utf-8-sig")
-    raise OSError(errno.EILSEQ, "it is not UTF-8 text; save it as UTF-8 (PowerShell's > writes UTF-16)")
+    raise OSError(
+        errno.EILSEQ,
+        "it is not UTF-8 text; save it as UTF-8 (PowerShell's > writes UTF-16), or convert DER to PEM",
+    )

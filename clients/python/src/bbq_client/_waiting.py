@@ -8,7 +8,8 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -42,6 +43,17 @@ class Caller:
 
 
 _caller: ContextVar[Caller | None] = ContextVar("bbq_caller", default=None)
+
+
+def current_caller() -> Caller | None:
+    return _caller.get()
+
+
+@contextmanager
+def on_behalf_of(caller: Caller | None) -> Iterator[None]:
+    """Makes `caller` the waiting job, unless there is one. A thread does not inherit the context of its job."""
+    with _caller.set(_caller.get() or caller):
+        yield
 
 
 def is_own_queue(profile: Profile | None, queue: str) -> bool:

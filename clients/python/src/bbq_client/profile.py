@@ -150,7 +150,7 @@ class Profile:
             raise ProfileError(f"{path}: url is missing")
         for key in ("ca", "client_certificate", "client_key", "token_file"):
             if key in values and "-----BEGIN" not in values[key]:
-                values[key] = str(path.absolute().parent / values[key])
+                values[key] = str(path.absolute().parent / os.path.expanduser(values[key]))
         return values
 
     @classmethod
@@ -163,7 +163,7 @@ class Profile:
         `explicit`, only BBQ_TOKEN_FILE does. Values are trimmed, and an empty one counts as unset.
         BBQ_CA_FILE is ignored unless a URL is https://.
         """
-        token_file = _variable("BBQ_TOKEN_FILE")
+        token_file = _path_variable("BBQ_TOKEN_FILE")
         if token_file and _variable("BBQ_TOKEN"):
             raise ProfileError("both BBQ_TOKEN and BBQ_TOKEN_FILE are set; unset one")
         profile = cls.load(explicit) if explicit else cls._from_environment()
@@ -172,7 +172,7 @@ class Profile:
     @classmethod
     def _from_environment(cls) -> Profile:
         """Checks each value now, because a later error could not name the variable."""
-        path, url = _variable("BBQ_PROFILE"), _variable("BBQ_URL")
+        path, url = _path_variable("BBQ_PROFILE"), _variable("BBQ_URL")
         # The variable also replaces a file's transport that this client would refuse.
         transport = _variable("BBQ_TRANSPORT")
         replaced: dict[str, Any] = {"transport": "auto"} if transport else {}
@@ -196,7 +196,7 @@ class Profile:
         if url:
             with _blaming("BBQ_URL"):
                 profile = replace(profile, url=url)
-        if profile._uses_tls and (ca := _variable("BBQ_CA_FILE")):
+        if profile._uses_tls and (ca := _path_variable("BBQ_CA_FILE")):
             profile = replace(profile, ca=os.path.abspath(ca))
             with _blaming("BBQ_CA_FILE"):
                 if "-----BEGIN" in ca:
@@ -217,6 +217,11 @@ class Profile:
 
 def _variable(name: str) -> str:
     return os.environ.get(name, "").strip()
+
+
+def _path_variable(name: str) -> str:
+    """No shell has expanded the `~` in a file of variables."""
+    return os.path.expanduser(_variable(name))
 
 
 def _flag(name: str) -> bool | None:

@@ -100,9 +100,8 @@ pub(crate) struct Route {
 }
 
 impl Channel {
-    /// Whether both are clones of one channel.
-    pub(crate) fn is(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+    pub(crate) fn has_same_url(&self, other: &Self) -> bool {
+        self.0.url == other.0.url
     }
 
     /// A channel to the server in `profile`. It does not connect yet.

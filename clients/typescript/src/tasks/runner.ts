@@ -257,7 +257,7 @@ async function fail(task: Definition, delivery: Delivery, error: unknown, logger
     });
     // The job's signal may have aborted at its timeout, which must not end the waits of the hook.
     const caller = {
-      connection: delivery.connection,
+      url: delivery.url,
       queue: job.queue,
       signal: () => undefined,
       isRunning: true,

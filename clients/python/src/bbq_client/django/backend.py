@@ -12,7 +12,6 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import inspect
-import json
 import math
 import re
 import secrets
@@ -37,7 +36,7 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string, module_has_submodule
 
-from .. import _process
+from .. import _json, _process
 from .._handlers import may_hold_work
 from ..blocking import Client
 from ..errors import NotFound
@@ -156,8 +155,7 @@ class BbqBackend(BaseTaskBackend):
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Result:
         """Returns once the server has stored the task. It does not wait for a database transaction."""
         result, enqueueable = self._prepare(task, args, kwargs)
-        args, kwargs = _as_json(result)
-        enqueueable.enqueue(*args, **kwargs)
+        enqueueable.enqueue(*result.args, **result.kwargs)
         update(result, enqueued_at=timezone.now())
         task_enqueued.send(type(self), task_result=result)
         return result
@@ -165,8 +163,7 @@ class BbqBackend(BaseTaskBackend):
     async def aenqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Result:
         """Like `enqueue`, on the caller's event loop."""
         result, enqueueable = self._prepare(task, args, kwargs)
-        args, kwargs = _as_json(result)
-        await enqueueable.enqueue_async(*args, **kwargs)
+        await enqueueable.enqueue_async(*result.args, **result.kwargs)
         update(result, enqueued_at=timezone.now())
         await task_enqueued.asend(type(self), task_result=result)
         return result
@@ -264,8 +261,7 @@ class BbqBackend(BaseTaskBackend):
         if may_hold_work(value):
             value = wait_for(value, job)
         try:
-            # Like the arguments in `_as_json`.
-            stored = value = json.loads(json.dumps(normalize_json(value)))
+            stored = value = _json.decode(_json.encode(normalize_json(value)), object)
         except Exception:
             # The job succeeds, and the worker logs that its result is not JSON.
             stored = object()
@@ -309,11 +305,6 @@ class BbqBackend(BaseTaskBackend):
 def _call_middleware(path: str, job: JobContext, run: Callable[[], Any]) -> object:
     """Imports it late, because its module may declare tasks, and that creates the backend."""
     return import_string(path)(job, run)
-
-
-def _as_json(result: Result) -> Any:
-    """Its `args` and `kwargs`. Django lets JSON turn the key 1 into "1", which a plain task would refuse."""
-    return json.loads(json.dumps([result.args, result.kwargs]))
 
 
 def _with_parameters_of(task: Task, run: Callable[..., Any]) -> Callable[..., Any]:

@@ -14,7 +14,7 @@ from contextlib import ExitStack, closing
 from datetime import datetime
 from typing import Any, Generic, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
-from .. import _json, proto
+from .. import _json, _waiting, proto
 from .._handlers import check_handler, is_async
 from .._liveness import LivenessFile, Pulse, touching
 from .._native import Hub
@@ -79,6 +79,7 @@ class Job(Generic[Result]):
 
     def __init__(self, task: Task[..., Result], id: str) -> None:
         self._task, self.id, self.queue, self.duplicate = task, str(id), task.queue, False
+        self._creator = _waiting.current_caller()
 
     def __repr__(self) -> str:
         return f"<job {self.id} [{self._task.name}] of {self.queue}>"
@@ -98,7 +99,8 @@ class Job(Generic[Result]):
         In a task, it raises Cancelled once that task should stop, and FailedPrecondition for an unfinished job of
         that task's own queue.
         """
-        return self._value_of(self._task._tasks.client.wait_for_message(self.queue, self.id, timeout))
+        with _waiting.on_behalf_of(self._creator):
+            return self._value_of(self._task._tasks.client.wait_for_message(self.queue, self.id, timeout))
 
     async def status_async(self) -> MessageStatus:
         """Like `status`, under asyncio."""

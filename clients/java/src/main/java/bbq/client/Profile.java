@@ -224,7 +224,7 @@ public record Profile(
     Optional<String> tokenFile = tokenFile(environment);
     // The default file has an administrator's token, which must not go to another server.
     Profile base =
-        variable(environment, VARIABLE, path -> load(Path.of(path)))
+        variable(environment, VARIABLE, path -> load(Path.of(expandHome(path))))
             .or(() -> variable(environment, URL_VARIABLE, value -> of(value, null, null)))
             .orElseGet(Profile::loadDefault);
     boolean allowPlaintext =
@@ -235,7 +235,7 @@ public record Profile(
             .orElse(base.url);
     String ca = base.ca;
     if (Endpoint.anyIsSecure(url)) {
-      ca = variable(environment, CA_VARIABLE, Profile::checkedCaFile).orElse(ca);
+      ca = variable(environment, CA_VARIABLE, path -> checkedCaFile(expandHome(path))).orElse(ca);
     }
     String transport =
         variable(environment, TRANSPORT_VARIABLE, Profile::checkedTransport).orElse(base.transport);
@@ -272,7 +272,7 @@ public record Profile(
   }
 
   private static Optional<String> tokenFile(Map<String, String> environment) {
-    Optional<String> file = variable(environment, TOKEN_FILE_VARIABLE, path -> path);
+    Optional<String> file = variable(environment, TOKEN_FILE_VARIABLE, Profile::expandHome);
     if (file.isPresent() && variable(environment, TOKEN_VARIABLE, token -> token).isPresent()) {
       throw new ProfileException(
           TOKEN_VARIABLE + " and " + TOKEN_FILE_VARIABLE + " are both set; unset one");
@@ -292,6 +292,12 @@ public record Profile(
               + URL_VARIABLE);
     }
     return load(Path.of(PATH));
+  }
+
+  /** Replaces a leading ~, which no shell has expanded in a profile or in a file of variables. */
+  private static String expandHome(String path) {
+    String home = System.getenv().getOrDefault("HOME", System.getProperty("user.home"));
+    return path.startsWith("~/") ? home + path.substring(1) : path;
   }
 
   private String checkedUrl(String other) {
@@ -368,6 +374,6 @@ public record Profile(
 
   private static String file(JsonNode table, String key, Path base) {
     String value = text(table, key, null);
-    return isPath(value) ? base.resolve(value).toString() : value;
+    return isPath(value) ? base.resolve(expandHome(value)).toString() : value;
   }
 }

@@ -403,7 +403,7 @@ final class Session implements Origin {
 
   @Override
   public boolean isSessionOn(Connection other) {
-    return connection == other;
+    return connection.url().equals(other.url());
   }
 
   @Override

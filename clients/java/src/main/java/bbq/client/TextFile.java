@@ -17,7 +17,7 @@ final class TextFile {
   private static final int BYTES_MAX = 16 << 20;
 
   private static final String NOT_TEXT =
-      " is not UTF-8 text; save it as UTF-8 (PowerShell's > writes UTF-16)";
+      " is not UTF-8 text; save it as UTF-8 (PowerShell's > writes UTF-16), or convert DER to PEM";
 
   private TextFile() {}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from argparse import ArgumentParser
 from functools import partial
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 from django.tasks import DEFAULT_TASK_BACKEND_ALIAS, task_backends
 
+from ...._log import escape_record
 from ....errors import BbqError
 from ....tasks import Tasks, _django
 from ....tasks.command import add_worker_arguments, run_worker
@@ -42,5 +44,6 @@ class Command(BaseCommand):
 def _load(alias: str) -> Tasks:
     # A child inherits the environment and `sys.path`, where Django has put --settings and --pythonpath.
     _django.set_up()
+    logging.getLogger("django.tasks").addFilter(escape_record)
     backend: BbqBackend = task_backends[alias]
     return backend.load_tasks()
