@@ -234,7 +234,10 @@ def test_the_django_guide_prints_its_result_and_each_signal_is_sent(site, slots)
     assert signals == [f"signal total {status}" for status in ("RUNNING", "SUCCESSFUL", "RUNNING", "FAILED")]
 
 
-def test_a_django_result_tells_what_happened(site):
+def test_a_django_result_tells_what_happened(site, shell):
+    with (shell.directory / "settings.py").open("a") as settings:
+        # Django then prints its own record of a failure.
+        settings.write("DEBUG = True\n")
     worker = site.start_worker()
     printed = site.run("""
 from asgiref.sync import async_to_sync

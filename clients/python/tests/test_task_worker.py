@@ -314,14 +314,14 @@ def test_a_job_that_another_release_has_failed_gets_its_next_attempt(worker: Wor
 
 
 def test_the_hook_of_a_job_that_keeps_killing_its_worker_runs(worker: Worker) -> None:
-    worker.client.ensure_queue(worker.queue, max_attempts=3, retry_backoff=0)
+    worker.client.ensure_queue(worker.queue, max_attempts=4, retry_backoff=0)
     job = worker.enqueue(app.kills_worker)
-    for _ in range(2):
+    for _ in range(3):
         worker.start()
         worker.process.wait(TIMEOUT)
     worker.start()
     assert error_of(job).startswith("TaskCrashed")
-    assert worker.events(job) == ["attempt 1", "attempt 2", "hook TaskCrashed []"]
+    assert worker.events(job) == ["attempt 1", "attempt 2", "attempt 3", "hook TaskCrashed []"]
 
 
 def test_the_liveness_file_goes_stale_while_all_children_are_frozen(worker: Worker, tmp_path: Path) -> None:

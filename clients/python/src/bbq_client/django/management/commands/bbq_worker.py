@@ -44,6 +44,8 @@ class Command(BaseCommand):
 def _load(alias: str) -> Tasks:
     # A child inherits the environment and `sys.path`, where Django has put --settings and --pythonpath.
     _django.set_up()
-    logging.getLogger("django.tasks").addFilter(escape_record)
+    # Django logs a task's exception too, also as the context of a signal receiver's.
+    for name in ("django.tasks", "django.dispatch"):
+        logging.getLogger(name).addFilter(escape_record)
     backend: BbqBackend = task_backends[alias]
     return backend.load_tasks()
