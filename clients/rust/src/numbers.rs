@@ -66,7 +66,9 @@ impl<'a> Numbers<'a> {
 
 /// The text of each number in `json`.
 fn literals(json: &[u8]) -> Vec<&str> {
-    let (mut literals, mut at, mut is_in_string) = (Vec::new(), 0, false);
+    let mut literals = Vec::new();
+    let mut at = 0;
+    let mut is_in_string = false;
     while let Some(byte) = json.get(at) {
         match byte {
             b'"' => is_in_string = !is_in_string,

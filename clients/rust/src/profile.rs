@@ -108,7 +108,9 @@ impl Profile {
             Error::Profile(format!("{}, line {line}: {}", path.display(), error.message()))
         })?;
         let base = path.parent().unwrap_or(Path::new(""));
-        profile.file_paths_mut().for_each(|file| *file = base.join(expand_home(&*file)));
+        for file in profile.file_paths_mut() {
+            *file = base.join(expand_home(&*file));
+        }
         Ok(profile)
     }
 
