@@ -262,6 +262,13 @@ impl Reader<'_> {
     }
 }
 
+/// The file that `#[path = "…"]` names.
+fn path_attribute(attribute: &syn::Attribute) -> Option<String> {
+    let pair = attribute.meta.require_name_value().ok().filter(|pair| pair.path.is_ident("path"))?;
+    let syn::Expr::Lit(syn::ExprLit { lit: syn::Lit::Str(file), .. }) = &pair.value else { return None };
+    Some(file.value())
+}
+
 impl Visit<'_> for Reader<'_> {
     fn visit_item(&mut self, item: &Item) {
         let attributes = match item {
@@ -282,6 +289,8 @@ impl Visit<'_> for Reader<'_> {
         if item.content.is_some() {
             self.module().file = parent_file;
             visit::visit_item_mod(self, item);
+        } else if let Some(path) = item.attrs.iter().find_map(path_attribute) {
+            self.read_file(Path::new(&parent_file).with_file_name(path).display().to_string());
         } else {
             let stem = self.current.join("/");
             let file = format!("{stem}.rs");

@@ -31,7 +31,7 @@ pub async fn serve() {
     }
 }
 
-/// What follows `ok`, or another verdict.
+/// The text that the runner prints after `ok`, or its other verdict.
 type Answer = Result<String, &'static str>;
 
 fn send<T: Serialize>(way: &str, value: &T) -> Answer {
