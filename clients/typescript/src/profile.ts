@@ -126,7 +126,7 @@ export function findProfile(path?: string): Profile {
     profile.token = token;
   }
   if (tokenFile !== undefined) {
-    naming("BBQ_TOKEN_FILE", () => readToken(tokenFile));
+    naming("BBQ_TOKEN_FILE", () => readToken(expandHome(tokenFile)));
     delete profile.token;
     profile.tokenFile = resolve(expandHome(tokenFile));
   }
