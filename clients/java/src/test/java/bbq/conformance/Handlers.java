@@ -79,7 +79,9 @@ record Handlers(Client client, String queue) {
     endings.put(
         "slow minimal stage", new Ending(null, job -> later(work).minimalCompletionStage()));
     endings.put("ordinary", new Ending(null, job -> leasedWhileWorking.add(leased())));
-    client.ensureQueue(queue, new QueueSettings().maxAttempts(1));
+    client
+        .withDeadline(Scenarios.FIRST_CALL)
+        .ensureQueue(queue, new QueueSettings().maxAttempts(1));
     client.publishAll(queue, endings.keySet().stream().map(Message::of).toList());
     // With one message in flight, an early ack would make the count 0, or let the work overlap.
     working(
@@ -168,7 +170,9 @@ record Handlers(Client client, String queue) {
     StreamHandler listener = new StreamHandler(log, new SimpleFormatter());
     Logger logger = Logger.getLogger("bbq.client");
     logger.addHandler(listener);
-    client.ensureQueue(queue, new QueueSettings().maxAttempts(1));
+    client
+        .withDeadline(Scenarios.FIRST_CALL)
+        .ensureQueue(queue, new QueueSettings().maxAttempts(1));
     client.publish(queue, "one");
     working(job -> lookUpSku(), ONE, this::untilDeadLetter);
     listener.flush();
@@ -197,7 +201,7 @@ record Handlers(Client client, String queue) {
   }
 
   void helpers() throws Exception {
-    client.ensureQueue(queue);
+    client.withDeadline(Scenarios.FIRST_CALL).ensureQueue(queue);
     client.publishAll(queue, List.of(Message.ofJson(new Order(7, 2)), Message.of("{not JSON")));
     List<Object> seen = new CopyOnWriteArrayList<>();
     WorkOptions options = ONE.middleware(noting("outer", seen)).middleware(noting("inner", seen));
@@ -294,7 +298,7 @@ record Handlers(Client client, String queue) {
   }
 
   void exit() throws Exception {
-    client.ensureQueue(queue);
+    client.withDeadline(Scenarios.FIRST_CALL).ensureQueue(queue);
     String said = Child.run(Map.of(), "publish", queue, queue + "-none");
     holds(said.contains("1 messages for the queue " + queue + "-none "), "the child said: " + said);
     if (!said.contains(" messages for the queue " + queue + " ")) {

@@ -560,12 +560,14 @@ record Scenarios(Host host, Client client, String queue, int messages, int subsc
   }
 
   private void flowControl() {
-    client.ensureQueue(
-        queue,
-        new bbq.client.QueueSettings()
-            .maxInFlightPerKey(1)
-            .rateLimit(1000, Duration.ofSeconds(1), 10)
-            .circuitBreaker(5));
+    client
+        .withDeadline(FIRST_CALL)
+        .ensureQueue(
+            queue,
+            new bbq.client.QueueSettings()
+                .maxInFlightPerKey(1)
+                .rateLimit(1000, Duration.ofSeconds(1), 10)
+                .circuitBreaker(5));
     GetQueueRequest request = GetQueueRequest.newBuilder().setName(queue).build();
     bbq.v1.Queue shown = client.admin(calls -> calls.getQueue(request)).getQueue();
     QueueSettings settings = shown.getSettings();
