@@ -122,20 +122,23 @@ fn any_failed_operation_is_reported_and_loses_nothing() {
         let Outcome { durable, error } = run(&faulty, &path);
         let Some((operation, file)) = faulty.failed_operation() else { continue };
         injected += 1;
-        let error = error.unwrap_or_else(|| {
-            panic!("operation {at}, {operation:?} of {}: no failure was reported", file.display())
-        });
-        // A blob file that the disk cannot read is damage.
-        let is_unreadable = operation == Operation::Read && error.contains("the disk cannot read it");
-        assert!(error.contains("Input/output error") || is_unreadable, "{operation:?}: {error}");
-        let path_in_error =
-            if operation == Operation::SyncDirectory { &file } else { file.parent().unwrap() };
-        assert!(
-            error.contains(path_in_error.to_str().unwrap()),
-            "{operation:?} of {}: {error}",
-            file.display()
-        );
-        assert!(!error.contains("panicked"), "{operation:?}: {error}");
+        if let Some(error) = error {
+            // A blob file that the disk cannot read is damage.
+            let is_unreadable = operation == Operation::Read && error.contains("the disk cannot read it");
+            assert!(error.contains("Input/output error") || is_unreadable, "{operation:?}: {error}");
+            let path_in_error =
+                if operation == Operation::SyncDirectory { &file } else { file.parent().unwrap() };
+            assert!(
+                error.contains(path_in_error.to_str().unwrap()),
+                "{operation:?} of {}: {error}",
+                file.display()
+            );
+            assert!(!error.contains("panicked"), "{operation:?}: {error}");
+        } else {
+            // The mark has two slots, so that one may be unreadable.
+            let is_slot = operation == Operation::Read && file.ends_with("journal/mark");
+            assert!(is_slot, "operation {at}, {operation:?} of {}: no failure was reported", file.display());
+        }
         let mut harness = Harness::open(&path, SEED);
         assert!(harness.last.index >= durable, "{operation:?} of {} lost entries", file.display());
         assert_eq!(harness.model, expected(SEED, harness.last.index));
